@@ -38,8 +38,8 @@ end
 --- both damaged, and with the other errors of fs.read.
 ---@return string? data
 ---@return table? err
----@return string? stale Path of the one of the two that needs to be written again.
----@return boolean? is_damage False if a crash or an upgrade can explain that.
+---@return string? stale Path of the file or of its copy, if that one needs to be written again.
+---@return boolean? is_damage False if a crash or an upgrade can explain the stale file.
 function checked_file.read(path)
   local copy_path = path_of_copy(path)
   local copy, copy_err = core.fs.read(copy_path)
@@ -51,7 +51,10 @@ function checked_file.read(path)
     return nil, err
   end
   if copy_err and copy_err.code == "not_found" then
-    return plain, err, plain and copy_path, false
+    if not plain then
+      return nil, err, nil, false
+    end
+    return plain, nil, copy_path, false
   end
 
   local current, previous, data = parse_copy(copy)
@@ -59,10 +62,15 @@ function checked_file.read(path)
     if plain == data then
       return data
     end
-    return data, nil, path, digest(plain) ~= previous
+    local is_interrupted_write = digest(plain) == previous
+    return data, nil, path, not is_interrupted_write
   end
-  -- Without a header, the file cannot be verified. It is assumed to be intact unless it is empty.
-  if digest(plain) == current or not current and plain and plain ~= "" then
+
+  -- The copy is damaged. If its header is lost too, the file cannot be verified, and is assumed to be
+  -- intact unless it is empty.
+  local is_verified = digest(plain) == current
+  local is_assumed_intact = not current and plain ~= nil and plain ~= ""
+  if is_verified or is_assumed_intact then
     return plain, nil, copy_path, true
   end
   return nil,

@@ -49,10 +49,13 @@ end
 
 -- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
-  if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
-    error("expected a duration in ms, got " .. names.describe_number(ms), 2)
+  if ms ~= nil then
+    if type(ms) ~= "number" or ms < 0 then
+      error("expected a duration in ms, got " .. names.describe_number(ms), 2)
+    end
+    ms = math.floor(ms)
   end
-  return core.cluster_call(id, topic, payload, ms and math.floor(ms))
+  return core.cluster_call(id, topic, payload, ms)
 end
 
 return cluster

@@ -1,11 +1,17 @@
 -- mk.command: the operator commands of an app. apps/operations.lua passes requests to the handler below.
+--
+-- A command runs in its own task, and only for a caller that has its permission. If it fails, the caller
+-- receives the error, and the app is not affected.
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
 
 -- These limits keep each reply within the size of a message between nodes.
-local COMMANDS_MAX, NAME_BYTES_MAX, OPTIONS_BYTES_MAX = 256, 63, 768
-local ERROR_BYTES_MAX, RESULT_BYTES_MAX = 4 << 10, 240 << 10
+local COMMANDS_MAX = 256
+local NAME_BYTES_MAX = 63
+local OPTIONS_BYTES_MAX = 768
+local ERROR_BYTES_MAX = 4 << 10
+local RESULT_BYTES_MAX = 240 << 10
 local OPTIONS = {
   help = "string",
   permission = "string",
@@ -14,7 +20,28 @@ local OPTIONS = {
   read_only = "boolean",
 }
 
-local commands, count = {}, 0
+--- The description of a command that clients receive.
+---@class command.Declaration
+---@field name string
+---@field help string
+---@field permission string
+---@field arguments string Synopsis, such as "NAME [KEY...]".
+---@field columns string[]?
+---@field read_only boolean
+---@field min integer Minimum number of arguments.
+---@field max integer? Maximum number of arguments, or nil for no limit.
+
+---@class command.Request
+---@field text string Name of the command. A read with an empty name lists the commands.
+---@field args string[]
+---@field user string?
+---@field permissions string Permissions of the caller.
+---@field is_read boolean? True if the request may run only a read-only command.
+---@field is_check boolean? True if the request is only to be authorized.
+
+---@type table<string, { declaration: command.Declaration, fn: function }>
+local commands = {}
+local count = 0
 
 local function fail(code, message, ...)
   return nil, core.error(code, message:format(...))
@@ -37,7 +64,8 @@ end
 
 -- Returns the command that the request may run, or nil and an error.
 local function authorize(request)
-  local name, command = request.text, commands[request.text]
+  local name = request.text
+  local command = commands[request.text]
   if not command then
     return fail("not_found", "unknown command")
   end
@@ -85,7 +113,8 @@ local function call_function(fn, request)
   }
 end
 
--- No caller must be able to make the app fail its trial, not even by giving up before an error is raised.
+-- An uncaught error would make the app fail its trial, which no caller may be able to cause. The command's
+-- own task catches the error, because the caller may have stopped waiting by then.
 local function run_protected(fn, request)
   core.begin_run(fn)
   local ok, outcome = pcall(call_function, fn, request)
@@ -96,6 +125,7 @@ local function run_protected(fn, request)
 end
 
 -- Once a command has started, its failure is part of a successful reply, so that the call is audited.
+---@param request command.Request
 local function handle(request)
   if request.text == "" and request.is_read then
     return { commands = list_commands(request) }
@@ -110,22 +140,27 @@ local function handle(request)
   local where = "command " .. request.text
   local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
   if ok then
-    outcome.is_concealed = command.declaration.read_only or nil
+    if command.declaration.read_only then
+      outcome.is_concealed = true -- apps/operations.lua then hides the app's secrets in the result.
+    end
     return outcome
   end
   local text = describe_error(outcome)
-  return {
-    error = core.permits(request.permissions, "admin") and text or core.public_error(where, text),
-  }
+  if not core.permits(request.permissions, "admin") then
+    text = core.public_error(where, text)
+  end
+  return { error = text }
 end
 
 -- Returns the minimum and maximum number of arguments for a synopsis. A nil maximum means no limit.
 local function count_arguments(synopsis)
-  local min = select(2, synopsis:match "^[^[]*":gsub("%w%S*", ""))
+  local required = synopsis:match "^[^[]*" -- Optional arguments start at the first bracket.
+  local _, min = required:gsub("%w%S*", "")
   if synopsis:find("...", 1, true) then
     return min, nil
   end
-  return min, select(2, synopsis:gsub("%S+", ""))
+  local _, max = synopsis:gsub("%S+", "")
+  return min, max
 end
 
 local function find_defect(name, fn, opts)

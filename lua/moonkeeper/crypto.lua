@@ -38,23 +38,22 @@ function crypto.hmac(algorithm, key, data)
   return compute(algorithm, data, key)
 end
 
+local function is_positive_integer(value)
+  return math.type(value) == "integer" and value >= 1
+end
+
 function crypto.pbkdf2(algorithm, password, salt, iterations, size)
   check_arguments(algorithm, "")
   if type(password) ~= "string" or type(salt) ~= "string" then
     error("password and salt must be strings", 2)
   end
-  if
-    math.type(iterations) ~= "integer"
-    or math.type(size) ~= "integer"
-    or iterations < 1
-    or size < 1
-  then
+  if not is_positive_integer(iterations) or not is_positive_integer(size) then
     error("iterations and size must be positive integers", 2)
   end
   local blocks = {}
   repeat
-    blocks[#blocks + 1] =
-      compute(algorithm, salt .. (">I4"):pack(#blocks + 1), password, iterations)
+    local number = #blocks + 1
+    blocks[number] = compute(algorithm, salt .. (">I4"):pack(number), password, iterations)
   until #blocks * #blocks[1] >= size
   return table.concat(blocks):sub(1, size)
 end

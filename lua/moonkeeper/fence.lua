@@ -1,8 +1,8 @@
 -- The `fence` option of proposals: a holder, or a copy of its token and key.
 --
 -- The node checks the token of a lock or a singleton against the creation index of the holder's key, which is
--- deleted before the next holder starts. The key of leader-only work names its run, which the leader checks
--- (src/node/requests/leader_runs.h).
+-- deleted before the next holder starts. The key of leader-only work identifies its tenure (one execution of
+-- the work), which the leader checks (src/node/requests/leader_runs.h).
 local core = require "moonkeeper.core"
 
 local fence = {}
@@ -24,7 +24,8 @@ function fence.resolve(opts)
   for name, option in pairs(opts) do
     resolved[name] = option
   end
-  resolved.fence, resolved.fence_key = holder.token, holder.key
+  resolved.fence = holder.token
+  resolved.fence_key = holder.key
   return resolved
 end
 

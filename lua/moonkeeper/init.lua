@@ -97,6 +97,7 @@ core.wrap_declared_leader_work(function(...)
   return require("moonkeeper.succession").run_leader_work(...)
 end)
 
+-- Reading a misspelled name of the API raises an error that suggests the correct one.
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
     names.strict(part, "mk." .. name)

@@ -1,4 +1,7 @@
 -- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
+--
+-- A write is a command of that state machine. A read of a key's current value is a query, and other reads
+-- use the node's `range` method. Invalid arguments raise an error; other failures return nil and an error.
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
 local names = require "moonkeeper.names"
@@ -81,7 +84,8 @@ end
 local function add_range(keys, args)
   if type(keys) == "table" then
     names.check_options(keys, { from = "string", to = "string" }, 3)
-    args.from, args.to = keys.from or "", keys.to
+    args.from = keys.from or ""
+    args.to = keys.to
   elseif type(keys) == "string" then
     args.prefix = keys
   else
@@ -100,7 +104,8 @@ local function get_at_revision(key, opts)
   if not record then
     return nil
   end
-  record.key, record.index = nil, page.revision
+  record.key = nil
+  record.index = page.revision
   return record.value, nil, record
 end
 
@@ -184,9 +189,17 @@ local function normalize_ops(ops)
       for name, value in pairs(op) do
         copy[name] = value
       end
-      copy.lease = type(op.lease) == "table" and op.lease.id or op.lease
-      copy.ops = op.ops and normalize_ops(op.ops)
-      copy.otherwise = op.otherwise and normalize_ops(op.otherwise)
+      if type(op.lease) == "table" and op.lease.id then
+        copy.lease = op.lease.id
+      else
+        copy.lease = op.lease
+      end
+      if op.ops then
+        copy.ops = normalize_ops(op.ops)
+      end
+      if op.otherwise then
+        copy.otherwise = normalize_ops(op.otherwise)
+      end
       op = copy
     end
     normalized[i] = op
@@ -206,7 +219,9 @@ function kv.txn(ops, opts)
   end
   names.check_options(opts, txn_options, 2)
   local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops) })
-  args.otherwise = args.otherwise and normalize_ops(args.otherwise)
+  if args.otherwise then
+    args.otherwise = normalize_ops(args.otherwise)
+  end
   local result, err = raft.propose("kv", "txn", args, proposal)
   if not result then
     return nil, err
@@ -214,8 +229,8 @@ function kv.txn(ops, opts)
   return result
 end
 
--- Appends the records of a page to items. Values are decoded one at a time, because the writers of a whole
--- page could otherwise exceed the limits of a single call together. Returns an error or nil.
+-- Appends the records of a page to items. Returns an error or nil. Tables arrive encoded and are decoded one
+-- at a time, because values that are each within the limits of the decoder could exceed them together.
 local function add_page(items, page)
   for _, item in ipairs(page.items) do
     if type(item.value) == "table" then
@@ -235,14 +250,17 @@ function kv.list(keys, opts)
   names.check_options(opts, list_options, 2)
   local args, read_opts = split_options(opts, add_range(keys, {}))
   if args.limit then
-    args.limit = args.limit >= 1 and math.tointeger(args.limit)
-      or error("limit must be a positive integer", 2)
+    args.limit = math.tointeger(args.limit)
+    if not args.limit or args.limit < 1 then
+      error("limit must be a positive integer", 2)
+    end
   end
   local range <close>, err = cursor.open(args, read_opts)
   if not range then
     return nil, err
   end
-  local items, page = core.array {}, range.page
+  local items = core.array {}
+  local page = range.page
   while true do
     err = add_page(items, page)
     if err then

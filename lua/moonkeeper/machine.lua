@@ -1,11 +1,16 @@
 -- mk.machine: user-defined replicated state machines.
+--
+-- load() succeeds once the installed version is compatible with the app's source and has migrated its data.
+-- If the app can no longer use the state machine afterward, it has a health problem.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
-local POLL_MS, RETRY_MS, WATCH_MS = 100, 1000, 600000
+local POLL_MS = 100
+local RETRY_MS = 1000
+local WATCH_MS = 600000
 local REMEDY = "Deploy a version of the app that matches the installed state machine, or load a higher "
   .. "version of the state machine that supports this app"
 
@@ -54,7 +59,10 @@ end
 
 -- Waits until the state machine has migrated its data. Returns an error if it fails to do so.
 local function await_migration(name, timeout_ms)
-  local deadline_ms = timeout_ms and core.now_ms() + timeout_ms
+  local deadline_ms
+  if timeout_ms then
+    deadline_ms = core.now_ms() + timeout_ms
+  end
   while true do
     local status, err = fetch_status(name)
     if not status or status.state == "ready" then
@@ -111,11 +119,12 @@ local function load_machine(file, opts)
     error("load(file, opts): file must be a string", 2)
   end
   names.check_options(opts, { timeout_ms = "number" }, 2)
+  opts = opts or {}
   local source, err = core.read_relative_file(file)
   if not source then
     return nil, err
   end
-  local loaded, load_err = core.request("load", source, opts or {})
+  local loaded, load_err = core.request("load", source, opts)
   if not loaded then
     if load_err.code == "conflict" then
       -- No retry can succeed, and the script may discard the error. `moonkeeper dev` reacts to this line.
@@ -124,7 +133,10 @@ local function load_machine(file, opts)
     return nil, load_err
   end
   err = check_compatible(loaded.name, source)
-    or await_migration(loaded.name, opts and opts.timeout_ms)
+  if err then
+    return nil, err
+  end
+  err = await_migration(loaded.name, opts.timeout_ms)
   if err then
     return nil, err
   end

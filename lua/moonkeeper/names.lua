@@ -1,4 +1,5 @@
--- Validation of option and field names, with spelling suggestions.
+-- Validation of option and field names, with spelling suggestions. An unknown name is an error, because a
+-- misspelled option would otherwise be ignored.
 local names = {}
 
 --- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any schema.
@@ -8,6 +9,8 @@ names.MISSING_SETTING = "mk.missing"
 --- A hidden setting that maps the path of each reference to { keys, source, is_unchecked, is_placeholder }.
 --- Only a string that was read has a source.
 names.RESOLVED_SETTING = "mk.resolved"
+
+local BYTES_PER_EDIT = 3 -- A suggestion may differ from a name in a third of its bytes.
 
 -- Returns the Levenshtein distance between two strings.
 local function distance(a, b)
@@ -32,12 +35,14 @@ end
 function names.nearest(name, known)
   local best, best_distance
   for _, candidate in ipairs(known) do
-    local d = candidate:sub(1, #name + 1) == name .. "_" and 1 or distance(name, candidate)
-    if not best_distance or d < best_distance then
-      best, best_distance = candidate, d
+    local lacks_suffix = candidate:sub(1, #name + 1) == name .. "_"
+    local edits = lacks_suffix and 1 or distance(name, candidate)
+    if not best_distance or edits < best_distance then
+      best = candidate
+      best_distance = edits
     end
   end
-  if best and best_distance <= math.max(1, #name // 3) then
+  if best and best_distance <= math.max(1, #name // BYTES_PER_EDIT) then
     return best
   end
 end
@@ -80,8 +85,9 @@ function names.option_error(opts, known)
   end
   for name, value in pairs(opts) do
     local expected = known[name]
-    local words = type(expected) == "table" and expected
-    if words then
+    local words
+    if type(expected) == "table" then
+      words = expected
       expected = "string"
     end
     if not expected then
@@ -109,7 +115,8 @@ end
 function names.check_integers(opts, minimums, level)
   for name, minimum in pairs(minimums) do
     local value = opts[name]
-    if value ~= nil and (math.type(value) ~= "integer" or value < minimum) then
+    local is_valid = math.type(value) == "integer" and value >= minimum
+    if value ~= nil and not is_valid then
       error(("%s must be an integer of at least %d"):format(name, minimum), level + 1)
     end
   end
@@ -118,8 +125,11 @@ end
 -- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
 function names.raise_unknown(t, where, name, level)
   local all = names.sorted_keys(t)
-  local hint = names.nearest(tostring(name), all)
-  hint = names.suggest(hint and where .. "." .. hint, all)
+  local nearest = names.nearest(tostring(name), all)
+  if nearest then
+    nearest = where .. "." .. nearest
+  end
+  local hint = names.suggest(nearest, all)
   error(("unknown field %s.%s; %s"):format(where, tostring(name), hint), level + 1)
 end
 

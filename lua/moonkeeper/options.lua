@@ -1,4 +1,5 @@
--- Option types shared by all functions that propose commands or run queries.
+-- Option types shared by all functions that propose commands or run queries. names.option_error()
+-- describes the format.
 return {
   propose = {
     timeout_ms = "number",

@@ -10,11 +10,15 @@ local raft = {
   is_leader = core.is_leader,
 }
 
+-- Validates an optional duration, and returns it rounded down.
 local function check_ms(ms)
-  if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
+  if ms == nil then
+    return nil
+  end
+  if type(ms) ~= "number" or ms < 0 then
     error("expected a duration in ms, got " .. names.describe_number(ms), 3)
   end
-  return ms and math.floor(ms)
+  return math.floor(ms)
 end
 
 -- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.

@@ -1,10 +1,23 @@
 -- Keeps one running instance for each named entry in a list (mk.config.reconcile).
+--
+-- The script supplies the actions. An added entry is started, and a removed one is stopped. A changed entry
+-- is passed to `update`, if there is such an action. Otherwise, it is restarted, unless only its placement
+-- (the settings that select nodes) has changed and the action `place` accepts that.
+--
+-- Entries are kept and compared as MessagePack. `wanted` always maps the new names to their encoded entries.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
 local PLACEMENT = { "nodes", "labels", "prefer" }
 local ENTRIES_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
+
+--- The progress of the instances that one call of apply() stops.
+---@class reconciler.Stops
+---@field pending table<string, true> Names of the instances that are still stopping.
+---@field removals integer Number of those whose entries were removed.
+---@field changed table Event that is set whenever an instance has stopped.
+---@field err any First error of the action `stop`.
 
 local Reconciler = {}
 Reconciler.__index = Reconciler
@@ -23,9 +36,13 @@ function Reconciler:try_place(running, encoded)
   if not self.actions.place then
     return false
   end
-  local old, new, placement = core.msgpack.decode(running.encoded), core.msgpack.decode(encoded), {}
+  local old = core.msgpack.decode(running.encoded)
+  local new = core.msgpack.decode(encoded)
+  local placement = {}
   for _, field in ipairs(PLACEMENT) do
-    placement[field], old[field], new[field] = new[field], nil, nil
+    placement[field] = new[field]
+    old[field] = nil
+    new[field] = nil
   end
   if core.msgpack.encode(old) ~= core.msgpack.encode(new) then
     return false
@@ -37,12 +54,22 @@ function Reconciler:try_place(running, encoded)
   return true
 end
 
--- Returns the names of the instances that must stop, in order. `wanted` maps names to encoded entries.
+-- Returns true if an instance can keep running with its new entry, which is nil after a removal.
+function Reconciler:try_keep(running, encoded)
+  if not encoded then
+    return false
+  end
+  if encoded == running.encoded or self.actions.update then
+    return true
+  end
+  return self:try_place(running, encoded)
+end
+
+-- Returns the names of the instances that must stop, in order.
 function Reconciler:list_obsolete(wanted)
   local obsolete = {}
   for name, running in pairs(self.running) do
-    local must_restart = wanted[name] ~= running.encoded and not self.actions.update
-    if not wanted[name] or must_restart and not self:try_place(running, wanted[name]) then
+    if not self:try_keep(running, wanted[name]) then
       obsolete[#obsolete + 1] = name
     end
   end
@@ -50,14 +77,15 @@ function Reconciler:list_obsolete(wanted)
   return obsolete
 end
 
--- Begins to stop the obsolete instances concurrently. Returns their progress as { pending, removals, changed,
--- err }: the set of the names that are still stopping, how many of those were removed, an event, and the
--- first error.
+-- Begins to stop the obsolete instances concurrently.
+---@return reconciler.Stops
 function Reconciler:stop_obsolete(wanted)
   local stops = { pending = {}, removals = 0, changed = task.event() }
   for _, name in ipairs(self:list_obsolete(wanted)) do
-    local instance, is_removed = self.running[name].instance, not wanted[name]
-    self.running[name], stops.pending[name] = nil, true
+    local instance = self.running[name].instance
+    local is_removed = not wanted[name]
+    self.running[name] = nil
+    stops.pending[name] = true
     if is_removed then
       stops.removals = stops.removals + 1
     end
@@ -90,8 +118,10 @@ function Reconciler:start_wanted(waiting, wanted, stops)
       if i % ENTRIES_PER_YIELD == 0 then
         core.reset_budget()
       end
-      local running, encoded = self.running[name], wanted[name]
-      if stops.pending[name] or not restarts[name] and stops.removals > 0 then
+      local running = self.running[name]
+      local encoded = wanted[name]
+      local awaits_removals = not restarts[name] and stops.removals > 0
+      if stops.pending[name] or awaits_removals then
         remaining[#remaining + 1] = name
       elseif not running then
         self:start(name, encoded)
@@ -110,13 +140,15 @@ end
 -- Starts, updates and stops instances to match the entries. After an error, `running` is still accurate, so
 -- that the caller can apply the previous entries again.
 function Reconciler:apply(entries)
-  local wanted, order = {}, {}
+  local wanted = {}
+  local order = {}
   for i, entry in ipairs(entries) do
     local name = entry[self.key]
     if name == nil or wanted[name] then
       error(("config: every entry must have a unique '%s'"):format(self.key), 0)
     end
-    order[i], wanted[name] = name, core.msgpack.encode(entry)
+    order[i] = name
+    wanted[name] = core.msgpack.encode(entry)
   end
   local stops = self:stop_obsolete(wanted)
   local ok, err = pcall(self.start_wanted, self, order, wanted, stops)

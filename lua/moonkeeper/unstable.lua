@@ -96,21 +96,21 @@ function unstable.job.access_file(...)
   return require "moonkeeper.job.files"(...)
 end
 
---- Subjects work that no operator can stop to the rules for accounts and trials. Returns a function that
---- withdraws it.
+--- Adds work that no operator can stop to the work registry, so that trials take it into account, and
+--- reports a problem while the host does not allow its account. Returns a function that undoes both.
 ---@param work roster.Work Without is_stopped and has_orders.
 function unstable.job.declare(work)
-  work.is_stopped, work.has_orders =
-    function()
-      return false
-    end, function()
-      return true
-    end
+  function work.is_stopped()
+    return false
+  end
+  function work.has_orders()
+    return true
+  end
   local release_account = require("moonkeeper.job.accounts").use(work.placement)
-  local leave_roster = require("moonkeeper.job.roster").add(work)
+  local unregister_work = require("moonkeeper.job.roster").add(work)
   return function()
     release_account()
-    leave_roster()
+    unregister_work()
   end
 end
 

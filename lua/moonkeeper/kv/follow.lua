@@ -1,12 +1,28 @@
 -- mk.kv.follow: mirrors the keys under a prefix, hiding gaps and failures of the underlying watch.
+--
+-- Each new watch, and each gap, starts with a listing of all keys. The script's function is called only for
+-- the differences between that listing and what it has already received. A failed call is repeated until it
+-- succeeds or its key changes again.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local watch = require "moonkeeper.watch"
 
 local RETRY_MS = 500
-local LISTING = false -- key of the call that ends a listing
+local LISTING = false -- The retrier identifies the call fn(nil), which ends a listing, by this key.
+
+-- Returns the names that were delivered earlier, but are missing from a complete listing.
+local function list_deleted(versions, listed)
+  local deleted = {}
+  for name in pairs(versions) do
+    if not listed[name] then
+      deleted[#deleted + 1] = name
+    end
+  end
+  return deleted
+end
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
+---@param calls callback.Retrier
 local function deliver(prefix, calls, versions)
   local changes <close>, err = watch(prefix, { initial = true })
   if not changes then
@@ -22,10 +38,12 @@ local function deliver(prefix, calls, versions)
   end
   while true do
     if listed then
-      calls:forget(LISTING) -- Its repetition would end this listing too early.
+      -- If the last listing's fn(nil) has failed, repeating it now would end this listing too early.
+      calls:forget(LISTING)
     end
     -- Repetitions and changes alternate, so that neither can hold up the other.
-    local ev, failure = changes:next(calls:retry())
+    local next_retry_in_ms = calls:retry()
+    local ev, failure = changes:next(next_retry_in_ms)
     if not ev then
       if not failure or failure.code ~= "timeout" then
         return
@@ -33,13 +51,7 @@ local function deliver(prefix, calls, versions)
     elseif ev.type == "gap" then
       listed = {}
     elseif ev.type == "synced" then
-      local deleted = {}
-      for name in pairs(versions) do
-        if not listed[name] then
-          deleted[#deleted + 1] = name
-        end
-      end
-      for _, name in ipairs(deleted) do
+      for _, name in ipairs(list_deleted(versions, listed)) do
         update(name, nil, nil)
       end
       listed = nil

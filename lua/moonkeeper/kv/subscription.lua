@@ -11,8 +11,10 @@ local raft = require "moonkeeper.raft"
 local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
-local NAME_BYTES_MAX, PREFIX_BYTES_MAX = 48, 1024
-local WAIT_MS, REQUEST_RETRY_MS = 60000, 100
+local NAME_BYTES_MAX = 48
+local PREFIX_BYTES_MAX = 1024
+local WAIT_MS = 60000
+local REQUEST_RETRY_MS = 100
 local INTEGER_OPTIONS = {
   batch = { default = 100, max = 1000 },
   max_bytes = { default = 16 << 20, max = 1 << 40 },
@@ -40,7 +42,10 @@ local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that c
 
 -- Returns true if the current task is a subscription handler or one of its descendants.
 function subscription.is_in_handler()
-  return next(delivering) and core.lookup_inherited(delivering)
+  if not next(delivering) then
+    return nil
+  end
+  return core.lookup_inherited(delivering)
 end
 
 local Retry = {
@@ -80,7 +85,8 @@ local function decode_batch(name, items)
     core.reset_budget()
     local event = decode_item(item)
     event.id = ("%s-%d-%d"):format(name, item.index, item.sequence)
-    event.key, event.index = item.key, item.index
+    event.key = item.key
+    event.index = item.index
     event.last = i == #items or items[i + 1].index ~= item.index
     events[i] = event
   end
@@ -89,7 +95,16 @@ end
 
 -- ---- delivery ------------------------------------------------------------------------------------
 
--- Delivers the changes of one subscription until this node loses leadership.
+--- Delivers the changes of one subscription until this node loses leadership.
+---@class subscription.Consumer
+---@field name string
+---@field prefix string
+---@field handler function
+---@field settings table Options of subscribe(), with their defaults.
+---@field app string
+---@field lead table Holder of the leader-only work, which fences the commands.
+---@field id integer? ID of the subscription, once its settings are stored.
+---@field acknowledged integer? Sequence number of the last acknowledged change.
 local Consumer = {}
 Consumer.__index = Consumer
 
@@ -109,7 +124,9 @@ Consumer.__close = Consumer.clear_report
 
 -- Repeats a request until it succeeds. Returns nil and an error if the failure is permanent.
 function Consumer:request(send, name, args, opts)
-  args.name, args.app, args.id = self.name, self.app, self.id
+  args.name = self.name
+  args.app = self.app
+  args.id = self.id
   while true do
     local result, err = send("kv", name, args, opts)
     self.lead:check()
@@ -145,7 +162,8 @@ end
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
 -- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
 function Consumer:deliver_batch()
-  local limit, pause_ms = self.settings.batch, self.settings.retry_ms
+  local limit = self.settings.batch
+  local pause_ms = self.settings.retry_ms
   local failing_since_ms
   while true do
     local batch, err = self:read_batch(limit)
@@ -167,13 +185,13 @@ function Consumer:deliver_batch()
       "subscription handler failed",
       { subscription = self.name, err = failure, retry_in_ms = pause_ms }
     )
-    self:report(
-      ok and failure or core.public_error("subscription " .. self.name, failure),
-      "Fix the handler or the service that it calls. The batch is retried."
-    )
+    if not ok then -- A raised error may contain a secret.
+      failure = core.public_error("subscription " .. self.name, failure)
+    end
+    self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
     task.sleep(pause_ms)
-    limit, pause_ms =
-      math.min(limit, #batch.items), math.min(2 * pause_ms, self.settings.retry_max_ms)
+    limit = math.min(limit, #batch.items) -- The batch must not grow between attempts.
+    pause_ms = math.min(2 * pause_ms, self.settings.retry_max_ms)
   end
 end
 
@@ -187,7 +205,8 @@ function Consumer:consume()
   if not done then
     return err
   end
-  self.id, self.acknowledged = done.id, done.acknowledged
+  self.id = done.id
+  self.acknowledged = done.acknowledged
   repeat
     self:clear_report()
     local batch
@@ -215,7 +234,8 @@ function Consumer:run()
   delivering[core.current()] = true
   while true do
     local err = self:consume()
-    if not self.id or err.code == "too_large" then
+    local has_subscribed = self.id ~= nil
+    if not has_subscribed or err.code == "too_large" then
       error(err, 0)
     end
     if err.code ~= "fenced" then
@@ -252,7 +272,8 @@ local function check_args(name, prefix, handler, opts)
 end
 
 function subscription.subscribe(name, prefix, handler, opts)
-  local settings, app = check_args(name, prefix, handler, opts or {}), core.info().app
+  local settings = check_args(name, prefix, handler, opts or {})
+  local app = core.info().app
   if core.runs_as_user() then
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
   end
