@@ -1,6 +1,9 @@
 -- A draining leader hands over at once. Its drain completes only when the work that was healthy here has kept
 -- running on the next leader. If that work fails on all other voters, this node takes the leadership back,
 -- and the drain fails.
+--
+-- A fallback is a node whose drain is not complete, and to which the leadership can therefore return. Work is
+-- identified by the key "APP/NAME". failing_work.lua defines streaks and the rotation.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -27,6 +30,7 @@ local draining_leader = {}
 local handover ---@type draining_leader.Handover?
 local failure ---@type draining_leader.Failure?
 
+-- Returns the key of work that this node has handed over and that has yet to keep running, or nil.
 local function find_unproven_work()
   if not nodes.is_draining() then
     return nil
@@ -93,10 +97,8 @@ function draining_leader.hand_over()
   end
   handover = handover or { work = failing_work.list_proven() }
   report_handover(false)
-  -- Unless the work fails here too, past turns must not delay its trial of the others, nor its return.
-  local turns = failing_work.turns
-  if turns and not turns.tried[core.info().id] then
-    turns.tried = {}
+  -- Earlier failures must delay neither the attempts on the other voters nor the return of the leadership.
+  if failing_work.restart_rotation() then
     failing_work.send(successor)
   end
   transfer.hand_over { successor = successor, reason = "the node is draining", log_level = "info" }
@@ -104,7 +106,10 @@ end
 
 local function fetch_awaited_work(id)
   local status = core.request("status", id)
-  for _, problem in ipairs(status and status.problems or {}) do
+  if not status then
+    return nil
+  end
+  for _, problem in ipairs(status.problems or {}) do
     if problem.code == "drain_pending" then
       return problem.cause:match(PENDING_PATTERN)
     end

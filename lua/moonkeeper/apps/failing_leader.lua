@@ -1,5 +1,8 @@
--- Describes the cluster to leadership_rule.lua, and carries out its decision. The description takes a request
--- to each voter, so the leader reviews it every second only while something fails.
+-- Moves the leadership away from a leader on which work fails or an app is down.
+--
+-- A review describes the cluster to leadership_rule.lua, and carries out its decision. That takes a request
+-- to each voter, so the leader reviews every second only while something fails, and otherwise with a backoff.
+-- The rotation (failing_work.lua) records which voters have already been tried as the leader.
 local core = require "moonkeeper.core"
 local draining_leader = require "moonkeeper.apps.draining_leader"
 local failing_work = require "moonkeeper.apps.failing_work"
@@ -12,32 +15,21 @@ local transfer = require "moonkeeper.apps.transfer"
 
 local REVIEW_MS = 1000
 local REVIEW_MAX_MS = 30000
-local FORGET_MS = 600000 -- time without a failure after which the turns are forgotten
 
 local failing_leader = {}
 
-local lacks_app = false -- true if, at the last review, a voter ran this leader's apps and a missing one
-local review_due_ms = 0 -- for the reviews while something fails
-local situation, backoff -- for the other reviews
+local lacks_app = false -- True if, at the last review, a voter ran this leader's apps and a missing one.
+local review_due_ms = 0 -- The time of the next review while something fails.
+local backoff -- The schedule of the other reviews.
+local situation -- The result of describe_situation() when that backoff began.
 
---- Records whether this leader is having its turn, which is the case only while something fails on it.
-function failing_leader.update_turns()
-  local now_ms = core.cluster_time_ms()
-  local turns = failing_work.turns
-  if turns and now_ms - turns.failed_ms >= FORGET_MS then
-    turns = nil
-  end
-  if lacks_app or failing_work.has_failed_here() then
-    turns = turns or { tried = {} }
-    turns.failed_ms = now_ms
-    turns.tried[core.info().id] = now_ms
-  elseif turns then
-    turns.tried[core.info().id] = nil
-  end
-  failing_work.turns = turns
+--- Records in the rotation whether anything fails on this leader, and informs the followers.
+function failing_leader.update_rotation()
+  failing_work.update_rotation(lacks_app or failing_work.has_failed_here())
   failing_work.share()
 end
 
+-- Sets `lacks_app`, and `ahead_ms` of each voter.
 local function compare_apps(running, voters)
   local now_ms = core.now_ms()
   missing_apps.update(running, voters, now_ms)
@@ -76,8 +68,8 @@ local function describe_cluster()
     return nil
   end
   compare_apps(running, voters)
-  failing_leader.update_turns()
-  if not failing_work.turns then
+  failing_leader.update_rotation()
+  if not failing_work.get_rotation() then
     return nil
   end
   -- The work is examined last, because a retry may have begun while the voters were asked.
@@ -88,20 +80,23 @@ local function describe_cluster()
     failures = list_failures(deployed, running, awaited),
     voters = voters,
     fallbacks = fallbacks,
-    turns = failing_work.turns,
+    turns = failing_work.get_rotation(),
   }
 end
 
--- Passes the streaks and turns to the successor. Returns true if it agrees to take over.
+-- Tells the successor of the failures and the rotation. Returns true if it agrees to take over.
 local function prepare_successor(id, reason)
   if not failing_work.send(id) then
     return false
   end
-  return not nodes.is_draining(id) or nodes.fail_drain(id, reason)
+  if nodes.is_draining(id) then
+    return nodes.fail_drain(id, reason)
+  end
+  return true
 end
 
--- A local app that is merely absent is probably being added host by host, which is no reason to cut the grace
--- periods of other work short.
+-- Returns true if the transfer may cut the grace periods of other work short, which it does for an app that
+-- is down. A local app that is merely absent does not count, because it is probably being added host by host.
 local function is_urgent(failure)
   if failure.work then
     return false
@@ -109,22 +104,12 @@ local function is_urgent(failure)
   return failure.deployed_index ~= nil or host.app(failure.app) ~= nil
 end
 
-local function carry_out(move, turns, now_ms)
+local function carry_out(move, now_ms)
   local failure = move.failure
-  local previous_move_ms = turns.moved_ms
-  if move.resets_turns then
-    turns.tried = {}
-  end
-  turns.tried[core.info().id] = now_ms
-  turns.moved_ms = now_ms
-  turns.index = core.status().commit_index
-  if move.successor then
-    -- The attempt counts as a turn, or a voter that cannot take over would be chosen forever.
-    turns.tried[move.successor] = now_ms
-    if not prepare_successor(move.successor, failure.reason) then
-      turns.moved_ms = previous_move_ms
-      return
-    end
+  local cancel_move = failing_work.record_move(move, now_ms)
+  if move.successor and not prepare_successor(move.successor, failure.reason) then
+    cancel_move()
+    return
   end
   transfer.hand_over {
     successor = move.successor,
@@ -139,7 +124,7 @@ local function review()
   local cluster = describe_cluster()
   local move = cluster and rule.decide(cluster)
   if move then
-    carry_out(move, cluster.turns, cluster.now_ms)
+    carry_out(move, cluster.now_ms)
   end
 end
 
@@ -180,7 +165,7 @@ function failing_leader.step(term)
     review()
     backoff:postpone()
   end
-  if failing_work.turns then
+  if failing_work.get_rotation() then
     return REVIEW_MS
   end
   return backoff:remaining_ms()

@@ -1,10 +1,12 @@
 -- Follows the leader-only work that is failing, and reports it.
 --
--- A failure begins a streak, which ends when a run has returned or has stayed up. A streak that has lasted
--- for 10 s is an error. Work counts as healthy until a retry of it has failed on this leader, so that the
--- failures of other work cannot interrupt its recovery.
+-- A tenure is one execution of such work. A failure begins a streak, which ends when a tenure has returned or
+-- has stayed up. A streak that has lasted for 10 s is an error. Work counts as healthy until a retry of it
+-- has failed on this leader, so that the failures of other work cannot interrupt its recovery.
 --
--- The leader sends its streaks and turns to the other nodes, so that the error and the pace outlast it.
+-- The rotation records which voters have been tried as the leader, and when a failure last moved the
+-- leadership. The leader sends its streaks and the rotation to the other nodes, so that the next leader keeps
+-- reporting the errors, and does not move the leadership again too soon.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
@@ -15,6 +17,7 @@ local TOPIC = "moonkeeper.failing_work"
 local CALL_MS = 1000
 local SHARE_MS = 1000
 local ERROR_MS = 10000
+local FORGET_MS = 600000 -- time without a failure after which the rotation is forgotten
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
 local HANDOVER_MS = 15000
 local IN_PLACE_REMEDY = "See moonkeeper apps logs, and fix the cause. To try another node, run "
@@ -23,25 +26,24 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs, and fix the cause. To try ano
 ---@class failing_work.Streak Part of the peer protocol.
 ---@field since_ms integer Time of the first failure.
 ---@field error string Message of the last failure.
----@field worked_ms integer Length of the last failed run.
----@field was_released boolean True if that run has released the leadership.
----@field stable_ms integer Time after which a run has stayed up.
+---@field worked_ms integer Length of the last failed tenure.
+---@field was_released boolean True if that tenure has released the leadership.
+---@field stable_ms integer Time after which a tenure has stayed up.
 ---@field is_down boolean? True once the streak is an error.
 ---@field tried table An empty table, which release 0.6 requires.
 
----@class failing_work.Run A run that has failed on this node.
+---@class failing_work.Tenure A tenure that has failed on this node.
 ---@field failed_ms integer
 ---@field worked_ms integer
 ---@field streak failing_work.Streak
 
-local failing_work = {
-  ---@type leadership.Turns? Nil unless a leader has failed recently. See failing_leader.lua.
-  turns = nil,
-}
+local failing_work = {}
+
+local rotation ---@type leadership.Rotation? Nil unless a leader has failed recently.
 
 -- The key of work is "APP/NAME".
 local streaks = {} ---@type table<string, failing_work.Streak>
-local last_runs = {} ---@type table<string, failing_work.Run>
+local last_tenures = {} ---@type table<string, failing_work.Tenure>
 local share_due_ms = 0
 local reported_ms = 0 -- the last time at which this node reported an error
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
@@ -53,7 +55,8 @@ local function index_work()
   local by_key = {}
   for _, work in ipairs(host.leader_work()) do
     local key = work.app .. "/" .. work.name
-    -- The holder of a run that has returned can still be released, so the return proves nothing.
+    -- Work that has released the leadership before can do so again after its function has returned. The
+    -- return is then no proof of a recovery, so the work counts as still running.
     if work.done_ms and streaks[key] and streaks[key].was_released then
       work.running_ms = work.done_ms
       work.done_ms = nil
@@ -65,11 +68,11 @@ end
 
 -- Returns false if the work has no streak, or has only inherited one from the previous leader.
 local function has_failed_here(key)
-  return last_runs[key] ~= nil and last_runs[key].streak == streaks[key]
+  return last_tenures[key] ~= nil and last_tenures[key].streak == streaks[key]
 end
 
 local function has_retry_failed_here(key)
-  return has_failed_here(key) and last_runs[key].failed_ms > streaks[key].since_ms
+  return has_failed_here(key) and last_tenures[key].failed_ms > streaks[key].since_ms
 end
 
 local function awaits_retry(key, work)
@@ -121,7 +124,7 @@ function failing_work.list_proven()
   return names.sorted_keys(proven)
 end
 
---- Returns the work that awaits a retry on this leader. A run in progress may well succeed.
+--- Returns the work that awaits a retry on this leader. A tenure in progress may well succeed.
 ---@return leadership.Failure[]
 function failing_work.list_failures()
   local all = index_work()
@@ -189,7 +192,7 @@ end
 local function begin_streak(key, work, was_futile)
   local since_ms = work.failed_ms
   if was_futile and work.worked_ms >= stability.LONG_MS then
-    since_ms = since_ms - work.worked_ms -- The run was mistaken for a recovery.
+    since_ms = since_ms - work.worked_ms -- The tenure was mistaken for a recovery.
   end
   streaks[key] = { since_ms = since_ms, tried = {} }
 end
@@ -202,8 +205,10 @@ local function describe_error(work)
   return message:match "^[^\n]*"
 end
 
+-- A futile tenure, which has achieved nothing according to job/stability.lua, continues the streak. The
+-- failure of any other tenure begins a new one.
 local function count_failure(key, work)
-  local previous = streaks[key] or last_runs[key]
+  local previous = streaks[key] or last_tenures[key]
   local required_ms = stability.required_ms(work, previous and previous.worked_ms)
   local was_futile = required_ms ~= nil
   if not was_futile then
@@ -217,7 +222,7 @@ local function count_failure(key, work)
   streak.worked_ms = work.worked_ms
   streak.was_released = work.has_released
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
-  last_runs[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
+  last_tenures[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
   share_due_ms = 0
   if not was_futile and not work.has_released then
     restart_loops.count(key, work, streak.error)
@@ -232,15 +237,20 @@ local function has_uncounted_failure(key, work)
   if work.has_stopped and not streaks[key] then
     return true
   end
-  return not last_runs[key] or last_runs[key].failed_ms ~= work.failed_ms
+  return not last_tenures[key] or last_tenures[key].failed_ms ~= work.failed_ms
+end
+
+local function has_recovered(work, streak)
+  local running_ms = work.running_ms or 0
+  return work.done_ms or running_ms >= streak.stable_ms
 end
 
 local function update_streak(key, streak, work)
-  if not work or work.done_ms or (work.running_ms or 0) >= streak.stable_ms then
+  if not work or has_recovered(work, streak) then
     end_streak(key)
     return
   end
-  -- A run in progress may well succeed, so only a failure turns the streak into an error.
+  -- A tenure in progress may well succeed, so only a failure makes the streak an error.
   local is_idle = work.has_stopped or awaits_retry(key, work)
   if is_idle and core.now_ms() - streak.since_ms >= ERROR_MS then
     streak.is_down = true
@@ -254,9 +264,9 @@ end
 local function update_on_leader()
   local all = index_work()
   active_ms = core.now_ms()
-  for key in pairs(last_runs) do
+  for key in pairs(last_tenures) do
     if not all[key] then
-      last_runs[key] = nil
+      last_tenures[key] = nil
     end
   end
   for key, work in pairs(all) do
@@ -292,17 +302,69 @@ function failing_work.update(status)
   return has_loops or next(streaks) ~= nil
 end
 
+-- ---- the rotation --------------------------------------------------------------------------------
+
+--- Returns the rotation, which the caller must not change, or nil unless a leader has failed recently.
+---@return leadership.Rotation?
+function failing_work.get_rotation()
+  return rotation
+end
+
+--- Counts this leader as tried for as long as something fails on it.
+function failing_work.update_rotation(is_failing)
+  local now_ms = core.cluster_time_ms()
+  if rotation and now_ms - rotation.failed_ms >= FORGET_MS then
+    rotation = nil
+  end
+  if is_failing then
+    rotation = rotation or { tried = {} }
+    rotation.failed_ms = now_ms
+    rotation.tried[core.info().id] = now_ms
+  elseif rotation then
+    rotation.tried[core.info().id] = nil
+  end
+end
+
+--- Forgets which voters have been tried, unless something fails on this leader. Returns true if it has.
+function failing_work.restart_rotation()
+  if not rotation or rotation.tried[core.info().id] then
+    return false
+  end
+  rotation.tried = {}
+  return true
+end
+
+--- Records a transfer that is about to begin. Returns a function to call if the successor refuses. The
+--- successor counts as tried even then, or a voter that cannot take over would be chosen forever.
+---@param move leadership.Move
+function failing_work.record_move(move, now_ms)
+  local recorded = rotation -- A message from another leader can replace `rotation` before the refusal.
+  local previous_move_ms = recorded.moved_ms
+  if move.resets_rotation then
+    recorded.tried = {}
+  end
+  recorded.tried[core.info().id] = now_ms
+  recorded.moved_ms = now_ms
+  recorded.index = core.status().commit_index
+  if move.successor then
+    recorded.tried[move.successor] = now_ms
+  end
+  return function()
+    recorded.moved_ms = previous_move_ms
+  end
+end
+
 -- ---- messages ------------------------------------------------------------------------------------
 
---- Sends the streaks and turns to a node. Returns true if it has all of the failing work.
+--- Sends the streaks and the rotation to a node. Returns true if it has all of the failing work.
 function failing_work.send(id)
-  local message = { streaks = streaks, turns = failing_work.turns, now_ms = core.now_ms() }
+  local message = { streaks = streaks, turns = rotation, now_ms = core.now_ms() }
   return core.cluster_call(id, TOPIC, message, CALL_MS) == true
 end
 
 --- Keeps the followers up to date, including those that restart.
 function failing_work.share()
-  if not failing_work.turns or core.now_ms() < share_due_ms then
+  if not rotation or core.now_ms() < share_due_ms then
     return
   end
   share_due_ms = core.now_ms() + SHARE_MS
@@ -328,7 +390,8 @@ local function receive(message)
     return false
   end
   local now_ms = core.now_ms()
-  -- The errors of two leaders overlap, or `status`, which asks one node after another, could miss both.
+  -- `moonkeeper status` asks one node after another, and could miss an error that moves between them. This
+  -- node therefore keeps its report for a moment after the new leader has taken over the streak.
   for key in pairs(streaks) do
     if not message.streaks[key] or now_ms - reported_ms >= SHARE_MS then
       end_streak(key)
@@ -336,7 +399,7 @@ local function receive(message)
   end
   active_ms = now_ms
   streaks = message.streaks
-  failing_work.turns = message.turns
+  rotation = message.turns
   for _, streak in pairs(streaks) do
     streak.since_ms = streak.since_ms + now_ms - message.now_ms -- Each node has its own clock.
   end

@@ -19,7 +19,7 @@ local POLL_MS = 250
 local RETRY_MS = 1000
 
 local function step_as_leader(status)
-  failing_leader.update_turns()
+  failing_leader.update_rotation()
   if nodes.is_witness() then
     witness_leader.hand_over()
     return POLL_MS

@@ -2,7 +2,7 @@
 --
 -- A failure moves the leadership only if that interrupts no healthy leader-only work. After one retry in
 -- place, the leadership goes to the eligible voter that was tried longest ago, and at most every 30 s once
--- each has had a turn. The following move it regardless of other work, at the same pace:
+-- each has been tried. The following move it regardless of other work, at the same pace:
 --
 --   * work that asks for it, with on_error = "step_down" or by releasing the leadership;
 --   * an app that has been down on the leader for a minute while it kept running on an eligible voter;
@@ -16,7 +16,7 @@ local NEVER = -math.huge
 ---@field app string
 ---@field work string? "APP/NAME". Nil if the whole app is down.
 ---@field reason string
----@field was_retried boolean? True if the failed run was itself a retry.
+---@field was_retried boolean? True if a retry of the work has failed as well.
 ---@field steps_down boolean?
 ---@field delays_drain boolean? True if a draining node waits for this work to keep running.
 ---@field deployed_index integer? Log index of the latest deployment or rollback of the app.
@@ -26,8 +26,8 @@ local NEVER = -math.huge
 ---@field apps table<string, any> Set of the apps that it runs.
 ---@field ahead_ms table<string, integer> By app, how long it has kept running there while down on the leader.
 
----@class leadership.Turns Part of the peer protocol. The times are cluster times.
----@field tried table<string, integer> By voter, the end of its last turn as a failing leader.
+---@class leadership.Rotation The voters that have been tried. Part of the peer protocol, in cluster time.
+---@field tried table<string, integer> By voter, when it last failed as the leader or was asked to take over.
 ---@field failed_ms integer Time of the last failure.
 ---@field moved_ms integer? Time of the last transfer for a failure.
 ---@field index integer? Commit index at that transfer.
@@ -39,12 +39,12 @@ local NEVER = -math.huge
 ---@field failures leadership.Failure[]
 ---@field voters leadership.Voter[] In order of preference.
 ---@field fallbacks string[] Voters whose drain is not complete.
----@field turns leadership.Turns
+---@field turns leadership.Rotation Named as in the peer protocol.
 
 ---@class leadership.Move
 ---@field failure leadership.Failure
 ---@field successor string? Nil if the leader steps down and leaves the choice to an election.
----@field resets_turns boolean True if the earlier turns no longer count.
+---@field resets_rotation boolean True if all voters count as untried again.
 
 local rule = {}
 
@@ -104,11 +104,11 @@ local function find_tried_longest_ago(candidates, tried)
 end
 
 -- A new version may work on the voters on which the previous one has failed.
-local function is_new_version(failure, turns)
-  if not failure.deployed_index or not turns.index then
+local function is_new_version(failure, rotation)
+  if not failure.deployed_index or not rotation.index then
     return false
   end
-  return failure.deployed_index > turns.index
+  return failure.deployed_index > rotation.index
 end
 
 -- A voter that has not been tried may be healthy, so it gets the leadership at once. After all voters have
@@ -124,8 +124,8 @@ local function find_move(cluster, failure)
   if failure.work and not may_move_work(cluster, failure) then
     return nil
   end
-  local resets_turns = is_new_version(failure, cluster.turns)
-  local tried = resets_turns and {} or cluster.turns.tried
+  local resets_rotation = is_new_version(failure, cluster.turns)
+  local tried = resets_rotation and {} or cluster.turns.tried
   local successor = find_tried_longest_ago(list_candidates(cluster, failure), tried)
   if not successor and not failure.steps_down then
     return nil
@@ -133,7 +133,7 @@ local function find_move(cluster, failure)
   if not is_due(cluster, successor, tried) then
     return nil
   end
-  return { failure = failure, successor = successor, resets_turns = resets_turns }
+  return { failure = failure, successor = successor, resets_rotation = resets_rotation }
 end
 
 --- Returns the move for the first failure that calls for one, or nil if the leadership stays.

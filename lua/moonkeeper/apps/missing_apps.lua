@@ -5,25 +5,26 @@ local stability = require "moonkeeper.job.stability"
 
 ---@class missing_apps.Outage
 ---@field seen_ms integer The last time at which the app was not running on this node.
----@field runs table<string, { generation: integer, since_ms: integer }> By the voters that run the app.
+---@field uptimes table<string, { generation: integer, since_ms: integer }> By the voters that run the app.
 
 local missing_apps = {}
 
 local outages = {} ---@type table<string, missing_apps.Outage>
 
--- An app that fails everywhere can be running whenever a voter is asked, but it then has a new generation.
-local function follow_runs(app, previous_runs, voters, now_ms)
-  local runs = {}
+-- Returns the new `uptimes` of an outage. An app that fails everywhere can happen to be running whenever a
+-- voter is asked. Each restart changes its generation, so the uptime begins anew with each generation.
+local function follow_uptimes(app, previous_uptimes, voters, now_ms)
+  local uptimes = {}
   for _, voter in ipairs(voters) do
     local generation = voter.apps[app]
-    local previous = previous_runs[voter.id]
+    local previous = previous_uptimes[voter.id]
     if previous and previous.generation == generation then
-      runs[voter.id] = previous
+      uptimes[voter.id] = previous
     elseif generation then
-      runs[voter.id] = { generation = generation, since_ms = now_ms }
+      uptimes[voter.id] = { generation = generation, since_ms = now_ms }
     end
   end
-  return runs
+  return uptimes
 end
 
 --- Compares the apps that run on this node with the result of transfer.list_voters().
@@ -31,26 +32,26 @@ function missing_apps.update(running, voters, now_ms)
   for _, voter in ipairs(voters) do
     for app in pairs(voter.apps) do
       if not running[app] then
-        outages[app] = outages[app] or { runs = {} }
+        outages[app] = outages[app] or { uptimes = {} }
         outages[app].seen_ms = now_ms
       end
     end
   end
   for app, outage in pairs(outages) do
-    outage.runs = follow_runs(app, outage.runs, voters, now_ms)
+    outage.uptimes = follow_uptimes(app, outage.uptimes, voters, now_ms)
     local has_recovered = now_ms - outage.seen_ms >= stability.LONG_MS
-    if has_recovered or not next(outage.runs) then
+    if has_recovered or not next(outage.uptimes) then
       outages[app] = nil
     end
   end
 end
 
---- Returns `ahead_ms` of a leadership.Voter.
+--- Returns, for each app that is down here, how long it has kept running on the given voter.
 function missing_apps.measure(id, now_ms)
   local ahead_ms = {}
   for app, outage in pairs(outages) do
-    if outage.runs[id] then
-      ahead_ms[app] = now_ms - outage.runs[id].since_ms
+    if outage.uptimes[id] then
+      ahead_ms[app] = now_ms - outage.uptimes[id].since_ms
     end
   end
   return ahead_ms

@@ -1,7 +1,7 @@
 -- Warns of leader-only work that runs for a while after each restart, but keeps failing.
 --
--- Such work has no lasting streak (failing_work.lua), and the node cannot tell whether its runs achieve
--- anything. The third failure is a warning, until the work has not failed on this node for ten minutes.
+-- To failing_work.lua, such work recovers each time, and the node cannot tell whether it achieves anything.
+-- The third failure is a warning, until the work has not failed on this node for ten minutes.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
@@ -22,7 +22,7 @@ local function describe_version(work)
   return ("%s/%s"):format(app.generation, app.version)
 end
 
---- Counts the failure of a run that had stayed up. `work` is an element of host.leader_work().
+--- Counts a failure of work that had stayed up. `work` is an element of host.leader_work().
 function restart_loops.count(key, work, message)
   local loop = loops[key] or { failures = 0, version = describe_version(work) }
   loops[key] = loop
