@@ -5,6 +5,8 @@ local dependencies = require "moonkeeper.apps.dependencies"
 local outdated = require "moonkeeper.apps.outdated"
 
 local BYTES_MAX = 1536 * 1024 -- The mk.apps state machine enforces the same size limit.
+local FNV_OFFSET_BASIS = 0x811c9dc5
+local FNV_PRIME = 0x01000193
 
 local bundle = {}
 
@@ -18,7 +20,10 @@ end
 
 local function read(fs, path)
   local text, message = fs.read(path)
-  return text or raise("%s", message)
+  if not text then
+    raise("%s", message)
+  end
+  return text
 end
 
 local function collect_script(fs, script)
@@ -64,9 +69,9 @@ end
 
 -- Returns the 32-bit FNV-1a hash, which is displayed to identify an app version.
 local function hash(text)
-  local value = 0x811c9dc5
+  local value = FNV_OFFSET_BASIS
   for i = 1, #text do
-    value = (value ~ text:byte(i)) * 0x01000193 & 0xffffffff
+    value = (value ~ text:byte(i)) * FNV_PRIME & 0xffffffff
   end
   return ("%08x"):format(value)
 end

@@ -1,4 +1,7 @@
 -- Finds the files that an app's source refers to in string literals. Paths are relative to the main script.
+--
+-- The source is not run, so a module whose name is computed is not found. A template is an element of
+-- package.path, such as "?/init.lua".
 local compat = require "moonkeeper.compat"
 local names = require "moonkeeper.names"
 local read_token = require "moonkeeper.lint.lexer"
@@ -25,56 +28,82 @@ local function add_templates(templates, text)
 end
 
 local function list_candidates(templates, module)
-  local paths, stem = {}, module:gsub("%.", "/")
+  local paths = {}
+  local stem = module:gsub("%.", "/")
   for i, template in ipairs(templates) do
     paths[i] = template:gsub("%?", { ["?"] = stem })
   end
   return paths
 end
 
+---@class dependencies.Collection
+---@field fs bundle.FileSystem
+---@field directory string The prefix of all paths in `fs`.
+---@field files table<string, string> The texts that have been found so far, by path.
+---@field templates string[]
+---@field libraries table<string, true> The directories of the libraries that have been added as a whole.
+
+local add_source
+
+-- Adds a file and its dependencies, unless it does not exist or has already been added.
+local function add_file(collection, path)
+  if collection.files[path] then
+    return
+  end
+  local text = collection.fs.read(collection.directory .. path)
+  if text then
+    add_source(collection, path, text)
+  end
+end
+
+function add_source(collection, path, text)
+  collection.files[path] = text
+  add_templates(collection.templates, text)
+  -- The pattern matches require "NAME", require("NAME") and pcall(require, "NAME").
+  for module in text:gmatch "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']" do
+    for _, candidate in ipairs(list_candidates(collection.templates, module)) do
+      add_file(collection, candidate)
+    end
+  end
+  for machine in text:gmatch "[\"']([%w_./-]+%.sm%.lua)[\"']" do
+    add_file(collection, (machine:gsub("^%./", "")))
+  end
+  -- Libraries often compute the names of their own modules, so all of their files are added.
+  local library = path:match("^" .. ROCKS .. "[^/.]+")
+  if library and not collection.libraries[library] then
+    collection.libraries[library] = true
+    for _, file in ipairs(collection.fs.list(collection.directory .. library) or {}) do
+      add_file(collection, library .. "/" .. file)
+    end
+  end
+end
+
 --- Returns a map from path to text with the main script and the files that it may need.
 ---@param fs bundle.FileSystem
 ---@param directory string The prefix of all paths in `fs`.
 function dependencies.collect(fs, directory, main, main_text)
-  local files, templates, is_listed = {}, new_templates(), {}
-  local function add(path, text)
-    text = text or not files[path] and fs.read(directory .. path)
-    if not text then
-      return
-    end
-    files[path] = text
-    add_templates(templates, text)
-    for module in text:gmatch "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']" do
-      for _, candidate in ipairs(list_candidates(templates, module)) do
-        add(candidate)
-      end
-    end
-    for machine in text:gmatch "[\"']([%w_./-]+%.sm%.lua)[\"']" do
-      add((machine:gsub("^%./", "")))
-    end
-    -- Libraries often compute the names of their own modules.
-    local library = path:match("^" .. ROCKS .. "[^/.]+")
-    if library and not is_listed[library] then
-      is_listed[library] = true
-      for _, file in ipairs(fs.list(directory .. library) or {}) do
-        add(library .. "/" .. file)
-      end
-    end
-  end
-  add(main, main_text)
-  return files
+  ---@type dependencies.Collection
+  local collection =
+    { fs = fs, directory = directory, files = {}, templates = new_templates(), libraries = {} }
+  add_source(collection, main, main_text)
+  return collection.files
 end
 
 -- Returns { module, at } for each call of require with a literal name, and the set of the strings within
--- calls of pcall and xpcall. The text must compile.
-local function scan(text)
-  local calls, probed, depth = {}, {}, 0
-  local protected_depth, previous, follows_parenthesis -- `previous` is the name before any parenthesis.
+-- calls of pcall and xpcall. `at` is a position in the text, which must compile.
+local function find_requires(text)
+  local calls = {}
+  local probed = {}
+  local depth = 0 -- The number of open parentheses.
+  local protected_depth -- The depth of the arguments of the outermost open pcall or xpcall.
+  local callee -- The name that precedes the token, with at most opening parentheses in between.
+  local follows_parenthesis = false
   local kind, at, past, value = read_token(text, 1)
   while kind ~= "eof" do
+    local is_literal = kind == "string" and value
     if kind == "(" then
       depth = depth + 1
-      if previous == "pcall" or previous == "xpcall" then
+      if callee == "pcall" or callee == "xpcall" then
         protected_depth = protected_depth or depth
       end
     elseif kind == ")" then
@@ -82,17 +111,20 @@ local function scan(text)
         protected_depth = nil
       end
       depth = depth - 1
-    elseif kind == "string" and value and protected_depth then
+    elseif is_literal and protected_depth then
       probed[value] = true
-    elseif kind == "string" and value and previous == "require" then
+    elseif is_literal and callee == "require" then
+      -- In require("plugins." .. name), the literal is only the beginning of the name.
       local is_computed = follows_parenthesis and read_token(text, past) ~= ")"
       if not is_computed then
         table.insert(calls, { module = value, at = at })
       end
     end
     follows_parenthesis = kind == "("
-    if not follows_parenthesis then
-      previous = kind == "name" and value
+    if kind == "name" then
+      callee = value
+    elseif kind ~= "(" then
+      callee = nil
     end
     kind, at, past, value = read_token(text, past)
   end
@@ -105,36 +137,51 @@ local function is_built_in(module, source)
     or compat.find(module, source) ~= nil
 end
 
+-- Returns the key in `files` from which the module would be loaded, or nil.
+local function find_module(files, prefix, templates, module)
+  for _, path in ipairs(list_candidates(templates, module)) do
+    if files[prefix .. path] then
+      return prefix .. path
+    end
+  end
+  return nil
+end
+
+local function find_line(text, position)
+  local _, newlines = text:sub(1, position):gsub("\n", "")
+  return newlines + 1
+end
+
 --- Returns { module, path, line } for each module that the app's own files require, directly or through
 --- libraries, but that is absent. Ignores a module for which the same file probes with pcall.
 ---@param prefix string The prefix of all keys in `files`.
 function dependencies.list_missing(files, prefix)
-  local missing, templates, queue, is_seen = {}, new_templates(), {}, {}
+  local templates = new_templates()
+  local queue = {} -- The files to examine. A library's file is appended once something requires it.
   for _, path in ipairs(names.sorted_keys(files)) do
     add_templates(templates, files[path])
     if not path:find("^lua_modules/", #prefix + 1) then
       table.insert(queue, path)
     end
   end
-  local function resolve(module)
-    for _, path in ipairs(list_candidates(templates, module)) do
-      if files[prefix .. path] then
-        return prefix .. path
-      end
+  local missing = {}
+  local is_seen = {}
+  for _, path in ipairs(queue) do
+    local text = files[path]:gsub("^#[^\n]*", "") -- load() does not accept a "#!" line.
+    if not load(text, path, "t") then
+      text = ""
     end
-  end
-  for _, path in ipairs(queue) do -- The loop extends the queue.
-    local text = files[path]:gsub("^#[^\n]*", "")
-    local calls, probed = scan(load(text, path, "t") and text or "")
+    local calls, probed = find_requires(text)
     for _, call in ipairs(calls) do
-      local module, found = call.module, resolve(call.module)
+      local module = call.module
+      local found = find_module(files, prefix, templates, module)
       if not is_seen[module] and not probed[module] and not is_built_in(module, files[found]) then
-        local line = select(2, text:sub(1, call.at):gsub("\n", "")) + 1
-        table.insert(
-          found and queue or missing,
-          found or { module = module, path = path, line = line }
-        )
         is_seen[module] = true
+        if found then
+          table.insert(queue, found)
+        else
+          table.insert(missing, { module = module, path = path, line = find_line(text, call.at) })
+        end
       end
     end
   end

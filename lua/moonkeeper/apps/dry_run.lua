@@ -1,16 +1,31 @@
 -- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports of
 -- `moonkeeper lint`, so it can neither change anything nor block the script thread.
+--
+-- The check uses this node's secrets (references.lua), and the reply must not reveal them.
 local account = require "moonkeeper.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local host = require "moonkeeper.apps.host"
 local instance = require "moonkeeper.apps.instance"
 local references = require "moonkeeper.apps.references"
-local roster = require "moonkeeper.job.roster"
+local work_registry = require "moonkeeper.job.roster"
 
-local SECRETS_OWNER = "dry run" -- cannot be the name of an app
+-- The name under which references.lua remembers the secrets of a dry run. No app can have this name.
+local SECRETS_OWNER = "dry run"
 local ERROR_BYTES_MAX = 8000
-local OUTPUT_BYTES_MAX, OBSTACLES_MAX, FILTERS_MAX = 16 << 20, 100, 100
+local OUTPUT_BYTES_MAX = 16 << 20
+local OBSTACLES_MAX = 100
+local FILTERS_MAX = 100
+
+---@class dry_run.Reply
+---@field is_disabled boolean? True if this node runs no deployed apps. All other fields are then absent.
+---@field error string? Why the version would not load.
+---@field environment table? See describe_environment().
+---@field changed_sources table<string, true>? The secrets' sources that have changed since the app read them.
+---@field obstacles table[]? See list_obstacles().
+---@field filters table[]? See list_filters().
+---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
+--- the new version.
 
 local function run_check(request, bundle)
   return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
@@ -20,14 +35,18 @@ local function run_check(request, bundle)
   })
 end
 
--- An error can quote a part of a secret, so only its location leaves the node, unless a deployment would
--- publish it. A second check, which knows that the app has secrets, finds that out.
-local function withhold(request, bundle, text)
+-- Returns what may leave the node of the error of an app with secrets. An error can quote a part of a secret,
+-- so that is normally just its location.
+local function withhold_error(request, bundle, text)
   core.log("warn", "a dry run has failed", { name = request.app, err = text })
+  -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
+  -- that the app has secrets, shows whether this is one of them.
   bundle.has_secrets = true
-  local published = text:find "^config: " and run_check(request, bundle)
-  if published and published.stderr:find "^config: " then
-    return published.stderr:sub(1, ERROR_BYTES_MAX)
+  if text:find "^config: " then
+    local published = run_check(request, bundle)
+    if published and published.stderr:find "^config: " then
+      return published.stderr:sub(1, ERROR_BYTES_MAX)
+    end
   end
   local location = text:match "^config: [%w_.%[%]]+"
     or text:match "^[%w_./-]+%.lua:%d+"
@@ -35,14 +54,19 @@ local function withhold(request, bundle, text)
   return location .. ": the error is in the node's log, because it may contain a secret"
 end
 
--- Returns { id, reason, nodes } for the work that this node finds it may not run anywhere. If `nodes` is not
--- empty, this host lacks the account, and the reason applies only if those nodes all agree.
+-- Returns { id, reason, nodes } for each piece of work that apparently cannot run on any node. If `nodes` is
+-- empty, no member matches the work's placement. Otherwise, this host lacks the work's account, which is an
+-- obstacle only if all of those nodes report the same. Work that a trial would exempt is omitted.
 local function list_obstacles(app, declared)
-  local obstacles, previous = core.array {}, declared[1] and roster.fetch(app, true) or {}
+  local obstacles = core.array {}
+  if #declared == 0 then
+    return obstacles
+  end
+  local previous = work_registry.fetch(app, true) or {}
   for _, work in ipairs(declared) do
-    local permitted, reason = roster.list_permitted(work.title, work)
+    local permitted, reason = work_registry.list_permitted(work.title, work)
     if not reason and work.user and account.find_problem(work.user) then
-      reason = roster.describe_missing_account(work.title, work.user)
+      reason = work_registry.describe_missing_account(work.title, work.user)
     end
     if reason and previous[work.id] ~= "exempt" and #obstacles < OBSTACLES_MAX then
       local ids = core.array {}
@@ -84,7 +108,8 @@ local function describe_environment()
   }
 end
 
-local function find_error(request, reply)
+-- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
+local function check_bundle(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
   local ok, err, secrets =
     pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
@@ -108,27 +133,36 @@ local function find_error(request, reply)
   end
   if result.code == 0 then
     local found = assert(core.msgpack.decode(result.stdout))
-    reply.policy, reply.obstacles = found.policy, list_obstacles(request.app, found.work)
+    reply.policy = found.policy
+    reply.obstacles = list_obstacles(request.app, found.work)
     reply.filters = list_filters(found.filters)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)
-  return secrets and withhold(request, bundle, text) or text
+  if secrets then
+    return withhold_error(request, bundle, text)
+  end
+  return text
 end
 
---- Returns { error, policy, obstacles, filters, changed_sources, environment, is_disabled }. `policy` is
---- set if the running version can be reconfigured. If the app is not loaded, it describes the new version.
+local function decode_policy(app)
+  if app.state ~= "running" or app.policy == "" then
+    return nil
+  end
+  return core.msgpack.decode(app.policy) or nil
+end
+
 ---@param request table If its bundle has no `files`, only the references are checked.
+---@return dry_run.Reply
 return function(request)
   if not host.state().deployed_apps then
     return { is_disabled = true }
   end
   local reply = { environment = describe_environment() }
-  reply.error = find_error(request, reply)
+  reply.error = check_bundle(request, reply)
   local app = host.app(request.app)
   if app then
-    reply.policy = app.state == "running" and app.policy ~= "" and core.msgpack.decode(app.policy)
-      or nil
+    reply.policy = decode_policy(app)
   end
   return reply
 end

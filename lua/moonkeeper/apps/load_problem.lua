@@ -16,8 +16,11 @@ end
 
 --- Returns true if a problem from a node's status concerns this version of the app.
 function load_problem.matches(problem, name, version)
-  local heading = HEADINGS[problem.code] and HEADINGS[problem.code]:format(version, name)
-  return heading ~= nil and problem.cause:sub(1, #heading) == heading
+  if not HEADINGS[problem.code] then
+    return false
+  end
+  local heading = HEADINGS[problem.code]:format(version, name)
+  return problem.cause:sub(1, #heading) == heading
 end
 
 return load_problem

@@ -1,5 +1,6 @@
 -- Implements the RPC methods app_read, app_call, app_console, app_restart and hook_skip. The node that
--- received the request has validated it; see src/node/api/app_methods.c.
+-- received the request has validated it; see src/node/api/app_methods.c. A request names its app in `app`.
+-- Its `text` is the name of the command or the hook, or the input for the console.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.apps.references"
@@ -18,7 +19,10 @@ end
 local function ask_app(prefix, request, payload)
   local reply, err =
     core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
-  if err and (err.code == "rejected" or err.code == "too_large") then
+  if not err then
+    return reply, nil
+  end
+  if err.code == "rejected" or err.code == "too_large" then
     return { error = (err.message:gsub("^handler was ", "")) }
   end
   return reply, err
@@ -26,9 +30,11 @@ end
 
 local methods = {}
 
--- The manager conceals the secrets, because it also knows those of the app's earlier versions.
+-- Runs an operator command of an app. The secrets in the reply are concealed here and not in the app, because
+-- the manager also knows those of the app's earlier versions.
 local function run_command(request, is_read)
-  request.args, request.is_read = request.args or core.array {}, is_read
+  request.args = request.args or core.array {}
+  request.is_read = is_read
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
   if reply and reply.error then
     if request.is_check then
@@ -37,11 +43,13 @@ local function run_command(request, is_read)
     reply.error = references.conceal_within(request.app, reply.error)
   end
   if reply and reply.is_concealed then
-    reply.result, reply.is_concealed = references.conceal(request.app, reply.result), nil
+    reply.result = references.conceal(request.app, reply.result)
+    reply.is_concealed = nil
   end
   if not err or err.code ~= "not_found" then
     return reply, err
   end
+  -- A read without a name asks for the list of commands. An app without commands does not handle the topic.
   if is_read and request.text == "" then
     return { commands = core.array {} }
   end
@@ -76,24 +84,32 @@ function methods.hook_skip(request)
   if hooks == 0 and not host.app(request.app) then
     return fail_unknown_app(request)
   end
-  host.notify() -- saves the positions
+  host.notify() -- This wakes the loop that saves the positions.
   return { hooks = hooks }
 end
 
 core.handle(host.INSPECT_PREFIX .. "app_check", function(params)
-  return require "moonkeeper.apps.dry_run"(params[2])
+  local dry_run = require "moonkeeper.apps.dry_run"
+  return dry_run(params[2])
 end)
+
+local function accepts_app(method_name, app)
+  if app:find "%c" then
+    return false
+  end
+  -- The report of the entries that a hook has missed outlasts its app, and hook_skip must still clear it.
+  return method_name == "hook_skip" or host.app(app) ~= nil
+end
 
 for name, method in pairs(methods) do
   core.handle(host.INSPECT_PREFIX .. name, function(params)
-    local request, id = params[2], core.info().id
-    local needs_app = name ~= "hook_skip" -- A gap outlasts its app.
-    if request.app:find "%c" or (needs_app and not host.app(request.app)) then
+    local request = params[2]
+    if not accepts_app(name, request.app) then
       return fail_unknown_app(request)
     end
     local reply, err = method(request)
     if reply then
-      reply.node = id
+      reply.node = core.info().id
     end
     return reply, err
   end)

@@ -3,6 +3,9 @@
 -- only a bundled script with valid settings runs. Any other version waits for a new deployment.
 local load_problem = require "moonkeeper.apps.load_problem"
 
+local REMEDY = "Adapt its %s (moonkeeper apps show %s) to the release notes, "
+  .. "and run moonkeeper apps deploy %s %s"
+
 local outdated = { API = 1, REASON = "it was deployed under release 0.4" }
 
 --- Returns true if a bundle or saved copy has a user's source code from release 0.4.
@@ -17,17 +20,12 @@ end
 
 --- Returns the cause and the remedy of the health problem, given a version record and why it cannot run.
 function outdated.describe(name, version, failure)
-  local is_bundled = failure ~= outdated.REASON
-  return load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure),
-    (
-      "Adapt its %s (moonkeeper apps show %s) to the release notes, "
-      .. "and run moonkeeper apps deploy %s %s"
-    ):format(
-      is_bundled and "settings" or "source",
-      name,
-      name,
-      is_bundled and version.origin .. " --config FILE" or "SOURCE"
-    )
+  local cause = load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure)
+  if failure == outdated.REASON then
+    return cause, REMEDY:format("source", name, name, "SOURCE")
+  end
+  -- A bundled script has rejected its settings.
+  return cause, REMEDY:format("settings", name, name, version.origin .. " --config FILE")
 end
 
 return outdated

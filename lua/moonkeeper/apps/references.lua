@@ -4,6 +4,10 @@
 -- A job that is restricted to some nodes may lack a value for its program. The value is then an empty string,
 -- and names.MISSING_SETTING lists { keys = the path of the job, message }. mk.config rejects such a
 -- configuration unless the job's schema has the setting `missing_secret`.
+--
+-- The source of a reference is a text such as "file /etc/token". Its place in the configuration is given as a
+-- path, such as "config.jobs.backup", or as a list of keys. The resolved strings count as secrets, and are
+-- remembered so that they can be concealed in replies.
 local names = require "moonkeeper.names"
 
 local FIELDS = {
@@ -45,13 +49,21 @@ local function check_reference(reference, path)
   end
 end
 
--- Replaces each reference below `parent`, in place, with the result of visit(reference, path, keys).
+local function is_reference(value)
+  if type(value) ~= "table" then
+    return false
+  end
+  return value.from_file ~= nil or value.from_env ~= nil
+end
+
+-- Replaces each reference below `parent`, in place, with the result of visit(reference, path, keys). The list
+-- `keys` is reused, so visit() must copy it to keep it.
 local function replace(parent, parent_path, visit, keys)
   keys = keys or {}
   for key, value in pairs(parent) do
     local path = ("%s.%s"):format(parent_path, key)
     table.insert(keys, key)
-    if type(value) == "table" and (value.from_file ~= nil or value.from_env ~= nil) then
+    if is_reference(value) then
       check_reference(value, path)
       parent[key] = visit(value, path, keys)
     elseif type(value) == "table" then
@@ -75,8 +87,17 @@ local function deep_copy(value)
 end
 
 local function describe_source(reference)
-  return reference.from_env and "environment variable " .. reference.from_env
-    or "file " .. reference.from_file
+  if reference.from_env then
+    return "environment variable " .. reference.from_env
+  end
+  return "file " .. reference.from_file
+end
+
+local function nil_if_empty(map)
+  if next(map) == nil then
+    return nil
+  end
+  return map
 end
 
 -- Returns the referenced text, or nil if the file or environment variable does not exist.
@@ -118,7 +139,8 @@ end
 -- Applies the placement rules to settings that have not been validated yet. A node has the labels of the
 -- cluster and those in the app's setting `nodes`.
 local function may_run(job, config, node)
-  local own = as_table(as_table(config.nodes)[node.id])
+  local node_settings = as_table(config.nodes)
+  local own = as_table(node_settings[node.id])
   if own.slots == 0 then
     return false
   end
@@ -137,6 +159,12 @@ local function may_run(job, config, node)
   return not job.label or has(job.label)
 end
 
+---@class references.Entry Tells mk.config, through names.RESOLVED_SETTING, that a setting was a reference.
+---@field keys any[]
+---@field source string? Set if the value is a secret.
+---@field is_placeholder boolean? True if the value is made up.
+---@field is_unchecked boolean? True if the value must not be validated.
+
 --- Returns the references in a configuration. Raises an error if one is malformed.
 function references.list(config)
   local list = {}
@@ -154,7 +182,8 @@ end
 ---@return table config
 ---@return string[] unchecked A message for each unchecked value.
 function references.substitute(config, opts)
-  local resolved, unchecked = {}, {}
+  local resolved = {} ---@type table<string, references.Entry> By path.
+  local unchecked = {}
   config = replace(deep_copy(config), "config", function(reference, path, keys)
     local source = describe_source(reference)
     local entry = { keys = { table.unpack(keys) } }
@@ -177,9 +206,65 @@ function references.substitute(config, opts)
     end
     return reference.default
   end)
-  config[names.RESOLVED_SETTING] = next(resolved) and resolved
+  config[names.RESOLVED_SETTING] = nil_if_empty(resolved)
   table.sort(unchecked)
   return config, unchecked
+end
+
+---@class references.Resolution The state of one call of resolve(), beginning with its arguments.
+---@field config table
+---@field read_file function
+---@field app string?
+---@field resolved table<string, references.Entry> By path. Empty without `app`.
+---@field texts table<string, string|false> By source, its text, or false if it does not exist.
+---@field secret_paths string[] "<PATH>" for each reference that does not use its default.
+---@field missing { keys: any[], message: string }[] The values that restricted jobs lack.
+---@field jobs table<table, table> The settings of the job, by element of `missing`.
+
+-- Records that a value is missing. Raises the message unless only a restricted job needs the value.
+local function add_missing(resolution, keys, message)
+  local job, job_keys = find_restricted_job(resolution.config, keys)
+  if not job then
+    error(message, 0)
+  end
+  local entry = { keys = job_keys, message = message }
+  table.insert(resolution.missing, entry)
+  resolution.jobs[entry] = job
+end
+
+-- Returns the value that replaces a reference.
+local function resolve_reference(resolution, reference, path, keys)
+  local app = resolution.app
+  local source = describe_source(reference)
+  local text = read_text(reference, path, resolution.read_file)
+  resolution.texts[source] = text or false
+  if app then
+    resolution.resolved[path] = { keys = { table.unpack(keys) } }
+  end
+  if not text and reference.default ~= nil then
+    return reference.default
+  end
+  -- A missing value is listed too, because all nodes must agree on whether the app has secrets.
+  table.insert(resolution.secret_paths, "<" .. path .. ">")
+  if not text then
+    add_missing(resolution, keys, ("%s: the %s does not exist"):format(path, source))
+    return ""
+  end
+  local value = convert(reference, path, text)
+  if app and type(value) == "string" and value ~= "" then
+    sources[app][value] = source
+    resolution.resolved[path].source = source
+  end
+  return value
+end
+
+-- Raises an error if a job that lacks a value may run on the node.
+local function check_missing(resolution, node)
+  for _, entry in ipairs(resolution.missing) do
+    if may_run(resolution.jobs[entry], resolution.config, node) then
+      error(entry.message, 0)
+    end
+  end
 end
 
 --- Resolves all references in place. On failure, raises an error whose message never includes a resolved
@@ -194,57 +279,43 @@ function references.resolve(config, read_file, describe_node, app)
   if app then
     sources[app] = sources[app] or {}
   end
-  local paths, missing, jobs, texts, resolved = {}, {}, {}, {}, {}
+  ---@type references.Resolution
+  local resolution = {
+    config = config,
+    read_file = read_file,
+    app = app,
+    resolved = {},
+    texts = {},
+    secret_paths = {},
+    missing = {},
+    jobs = {},
+  }
   replace(config, "config", function(reference, path, keys)
-    local source = describe_source(reference)
-    local text = read_text(reference, path, read_file)
-    texts[source] = text or false
-    if app then
-      resolved[path] = { keys = { table.unpack(keys) } }
-    end
-    if not text and reference.default == nil then
-      local job, job_keys = find_restricted_job(config, keys)
-      local entry =
-        { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
-      if not job then
-        error(entry.message, 0)
-      end
-      missing[#missing + 1], jobs[entry] = entry, job
-      paths[#paths + 1] = "<" .. path .. ">" -- All nodes must agree on whether the app has secrets.
-      return ""
-    end
-    if not text then
-      return reference.default
-    end
-    local value = convert(reference, path, text)
-    if app and type(value) == "string" and value ~= "" then
-      sources[app][value], resolved[path].source = source, source
-    end
-    paths[#paths + 1] = "<" .. path .. ">"
-    return value
+    return resolve_reference(resolution, reference, path, keys)
   end)
-  -- Placement is examined last, because it can contain references too.
-  table.sort(missing, function(a, b)
+  table.sort(resolution.missing, function(a, b)
     return a.message < b.message
   end)
-  local node = missing[1] and describe_node and describe_node()
-  for _, entry in ipairs(missing) do
-    if node and may_run(jobs[entry], config, node) then
-      error(entry.message, 0)
-    end
+  -- Placement is examined last, because it can contain references too.
+  if describe_node and #resolution.missing > 0 then
+    check_missing(resolution, describe_node())
   end
-  config[names.MISSING_SETTING] = missing[1] and missing
-  config[names.RESOLVED_SETTING] = next(resolved) and resolved
+  config[names.MISSING_SETTING] = nil_if_empty(resolution.missing)
+  config[names.RESOLVED_SETTING] = nil_if_empty(resolution.resolved)
   if app then
-    latest_texts[app] = texts
+    latest_texts[app] = resolution.texts
   end
-  table.sort(paths)
-  return config, paths[1] and table.concat(paths, ", ")
+  if #resolution.secret_paths == 0 then
+    return config, nil
+  end
+  table.sort(resolution.secret_paths)
+  return config, table.concat(resolution.secret_paths, ", ")
 end
 
 --- Returns the set of sources that two apps have last resolved to different texts.
 function references.find_changed(old_app, new_app)
-  local changed, old = {}, latest_texts[old_app] or {}
+  local changed = {}
+  local old = latest_texts[old_app] or {}
   for source, text in pairs(latest_texts[new_app] or {}) do
     if old[source] ~= nil and old[source] ~= text then
       changed[source] = true
@@ -253,7 +324,8 @@ function references.find_changed(old_app, new_app)
   return changed
 end
 
---- Makes each reference to a source in such a set compare unequal to its former self.
+--- Marks each reference whose source is in a result of find_changed(). A comparison with the previous
+--- configuration then shows the setting as changed.
 function references.mark_changed(config, changed)
   replace(config, "config", function(reference)
     reference.has_changed = changed[describe_source(reference)]
@@ -283,8 +355,11 @@ function references.conceal(app, value)
       secret_keys[#secret_keys + 1] = key
     end
   end
+  -- Keys are replaced afterward, because a table must not get new keys during pairs().
   for _, key in ipairs(secret_keys) do
-    value[references.conceal(app, key)], value[key] = value[key], nil
+    local element = value[key]
+    value[key] = nil
+    value[references.conceal(app, key)] = element
   end
   return value
 end
@@ -292,11 +367,13 @@ end
 --- Like conceal(), for the strings within a message.
 function references.conceal_within(app, text)
   local secrets = names.sorted_keys(sources[app] or {})
+  -- One secret can contain another, so the longest is replaced first.
   table.sort(secrets, function(a, b)
     return #a > #b
-  end) -- One secret can contain another.
+  end)
   for _, secret in ipairs(secrets) do
-    text = text:gsub(secret:gsub("%p", "%%%0"), "<secret>")
+    local pattern = secret:gsub("%p", "%%%0")
+    text = text:gsub(pattern, "<secret>")
   end
   return text
 end

@@ -12,7 +12,8 @@ local pending = {} -- { is_fresh, done, failure } by app name
 -- Returns its error, or nil.
 local function await_main_chunk(name)
   while true do
-    local revision, app = host.state().revision, host.app(name)
+    local revision = host.state().revision
+    local app = host.app(name)
     if not app then
       return "it has been removed"
     end
@@ -32,7 +33,8 @@ function restarts.request(name, is_fresh)
     return nil, core.error("conflict", "the app is already being restarted")
   end
   local request = { is_fresh = is_fresh, done = task.event() }
-  local is_finite = host.app(name).main_ended -- Some main chunks run for as long as their app.
+  -- Some main chunks run for as long as their app, so the new one is awaited only if the old one has ended.
+  local is_finite = host.app(name).main_ended
   pending[name] = request
   local _ <close> = setmetatable({}, {
     __close = function()
