@@ -7,16 +7,23 @@ local task = require "moonkeeper.task"
 local FILE = ".mk-failure-output"
 local FAILURES_MAX = 128
 local KEEP_MS = 7 * 24 * 3600 * 1000
-local PAUSE_MS, SHUTDOWN_MS = 5000, 500
+local PAUSE_MS = 5000 -- between two saves
+local SHUTDOWN_MS = 500 -- limit for the last save
 
 local failures = core.array {} -- { app, job, time_ms, output }, oldest first
-local purges, saved_purges = 0, 0 -- The file has output of a purged app while these differ.
-local loaded, unsaved = task.event(), task.event()
+-- The file has output of a purged app while these two counters differ.
+local purges = 0
+local saved_purges = 0
+local loaded = task.event()
+local unsaved = task.event()
 
 local function load()
   local data, err = core.fs.read(FILE)
   if not data then
-    return err.code ~= "not_found" and error(err, 0)
+    if err.code ~= "not_found" then
+      error(err, 0)
+    end
+    return
   end
   for _, failure in ipairs(assert(core.msgpack.decode(data))) do
     if core.wall_ms() - failure.time_ms > KEEP_MS then

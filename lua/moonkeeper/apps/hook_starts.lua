@@ -11,13 +11,20 @@ local FILE = ".mk-hook-starts"
 
 local hook_starts = { FILE = FILE }
 
--- The contents of the file are { joined, apps }. `joined` is a log index, and `apps` maps names to records:
---   ran                set of the stored versions whose hooks all have positions
---   current            the version that was last added to that set
---   latest, latest_id  number and log index of the app's latest deployment at that time
---   first, first_id    number and log index of the first version that was loaded, while `ran` is empty
-local state
-local is_changed = false
+---@class hook_starts.Record What this node knows about a deployed app. Versions are given by number.
+---@field ran table<integer, true> The stored versions whose hooks all have positions on this node.
+---@field current integer? The version that was last added to `ran`.
+---@field latest integer The app's latest version at that time.
+---@field latest_id integer The log index of the deployment of `latest`.
+---@field first integer? The first version that this node has loaded. Present only while `ran` is empty.
+---@field first_id integer? The log index of the deployment of `first`.
+
+---@class hook_starts.State The contents of the file.
+---@field joined integer The log index at which this node joined.
+---@field apps table<string, hook_starts.Record>
+
+local state ---@type hook_starts.State?
+local is_changed = false -- True while the file is outdated.
 
 --- Returns true once the state is known, which on a new member requires that it has caught up.
 function hook_starts.load()
@@ -31,7 +38,8 @@ function hook_starts.load()
   if state then
     return true -- Another task was faster.
   end
-  state, is_changed = stored or { joined = host.start_index(), apps = {} }, not stored
+  state = stored or { joined = host.start_index(), apps = {} }
+  is_changed = not stored
   if err and err.code ~= "not_found" then
     core.log(
       "warn",
@@ -61,8 +69,10 @@ function hook_starts.list_apps()
   return state and state.apps or {}
 end
 
---- Forgets an app that is neither stored nor configured. If it was deployed, it has been purged, and its
---- record goes last, so that a restart repeats an interrupted purge. Returns false until it is complete.
+--- Forgets an app that is neither stored nor configured. Returns false until that is complete.
+---
+--- If the app has a record, it was deployed and has been purged. The record is deleted after the app's other
+--- data, so that a restart repeats an interrupted purge.
 function hook_starts.forget(name)
   local record = state and state.apps[name]
   if not record then
@@ -79,7 +89,8 @@ function hook_starts.forget(name)
   return true
 end
 
--- A purge restarts the numbering of the versions.
+-- Returns true if the app has been purged and deployed again since the record was written. A purge restarts
+-- the numbering of the versions, so a number that the record covers then belongs to a later deployment.
 local function was_purged(record, history)
   local oldest = history.versions[1]
   local known_version = record.first or record.latest
@@ -87,25 +98,34 @@ local function was_purged(record, history)
   return oldest.version <= known_version and oldest.id > known_id
 end
 
+-- Goes back from a version to the last one that this node has run, and returns the log index of the earliest
+-- accepted deployment on the way. The `id` of a version is the log index of its deployment.
 local function find_first_missed(record, history, version)
-  local stored, index = {}, version.id
+  local stored = {}
   for _, other in ipairs(history.versions) do
     stored[other.version] = other
   end
+  local index = version.id
   for number = version.version - 1, 1, -1 do
     if record.ran[number] then
       break
     end
     if not stored[number] then
-      return number > record.latest and record.latest_id or index
+      -- The state machine has deleted this version. If the node has never seen it, its index is only known to
+      -- follow the last deployment that the node has seen.
+      if number > record.latest then
+        return record.latest_id
+      end
+      return index
     end
     if stored[number].state == "accepted" then
       index = stored[number].id
     end
   end
   -- The node may also have missed a rollback to the version that this one has replaced.
-  local previous = version.version > record.latest and stored[version.previous]
-  if previous and previous.version ~= record.current then
+  local is_new = version.version > record.latest
+  local previous = stored[version.previous]
+  if is_new and previous and previous.version ~= record.current then
     return math.min(index, previous.id)
   end
   return index
@@ -115,8 +135,10 @@ end
 --- cannot be determined yet.
 ---@param version table Version record from the mk.apps state machine.
 function hook_starts.find(name, version)
-  local history = hook_starts.load()
-    and core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
+  if not hook_starts.load() then
+    return nil
+  end
+  local history = core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
   if not history then
     return nil
   end
@@ -139,15 +161,16 @@ end
 --- Records that all hooks of the current version have their positions on disk.
 ---@param history table Result of the query "history" of mk.apps.
 function hook_starts.mark_run(name, history)
-  local record, current, latest =
-    state.apps[name], history.current, history.versions[#history.versions]
+  local record = state.apps[name]
+  local current = history.current
+  local latest = history.versions[#history.versions]
   if not record or was_purged(record, history) then
     return
   end
   if record.current == current.version and record.latest_id == latest.id then
     return
   end
-  local ran = {}
+  local ran = {} -- The copy omits the versions that are no longer stored.
   for _, version in ipairs(history.versions) do
     ran[version.version] = record.ran[version.version]
   end

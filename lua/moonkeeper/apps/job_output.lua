@@ -1,11 +1,16 @@
 -- Implements the RPC method job_output by asking the app that runs the queue. The node that received the
--- request has authorized its queue and owner. Also cleans up after the queues of purged apps.
+-- request has authorized its queue and owner.
+--
+-- Also cleans up after purged apps, which are those that the mk.apps state machine no longer knows. Each node
+-- deletes their output files, and the leader removes the kinds (job definitions) of their queues. The output
+-- of a queue is in the directory .mk-output/HEX, and the marker file .mk-output/HEX.app names its app.
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
 local DIR = ".mk-output"
-local CALL_MS, STOP_POLL_MS = 2000, 250
+local CALL_MS = 2000
+local STOP_POLL_MS = 250
 local FIELDS =
   { queue = "string", kind = "string", id = "string", token = "integer", offset = "integer" }
 
@@ -14,7 +19,8 @@ local function is_valid(request)
     return false
   end
   for name, value in pairs(request) do
-    if name ~= "owner" and FIELDS[name] ~= (math.type(value) or type(value)) then
+    local value_type = math.type(value) or type(value)
+    if name ~= "owner" and FIELDS[name] ~= value_type then
       return false
     end
   end
@@ -32,7 +38,7 @@ core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
     return nil,
       core.error("invalid", "job_output takes member id, {queue, kind, id, token, offset}")
   end
-  if request.owner ~= nil then
+  if request.owner ~= nil then -- The query fails unless the run belongs to that owner.
     local args = { queue = request.queue, id = request.id, owner = request.owner }
     local _, err = core.request("query", "mk.jobs", "run", args, { read = "local" })
     if err then
@@ -55,7 +61,8 @@ end
 -- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this node.
 local function visit_queues(visit)
   for _, file in ipairs(core.fs.list(DIR) or {}) do
-    local queue, marker = file:match "^(%x+)%.app$", DIR .. "/" .. file
+    local queue = file:match "^(%x+)%.app$"
+    local marker = DIR .. "/" .. file
     local name = queue and core.fs.read(marker)
     if name then
       visit(name, DIR .. "/" .. queue, marker)
@@ -89,56 +96,76 @@ local function discard_if_purged(name, dir, marker)
   end
 end
 
--- Removes a page of the kinds of a purged app's queue, and marks the queue as abandoned with the last one.
--- Returns true if the call must be repeated. After an error, the next deployment tries again.
-local function abandon_step(owner)
-  local function peek(name, after)
-    return core.request(
-      "query",
-      "mk.jobs",
-      name,
-      { queue = owner.queue, after = after },
-      { read = "local" }
-    )
-  end
-  -- The version is read first, so that the command fails if an app has taken over since the checks.
-  local queue, kinds, page = peek "version", {}, {}
-  repeat
-    page = queue and peek("kinds", page.next)
+local function query_jobs(name, args)
+  return core.request("query", "mk.jobs", name, args, { read = "local" })
+end
+
+-- Finds the first page of a queue's kinds that has any left to remove, or else the last page. Returns the
+-- page and an empty definition for each of those kinds, or nil if a read fails or the queue has a new app.
+local function find_remaining_kinds(owner)
+  local after
+  while true do
+    local page = query_jobs("kinds", { queue = owner.queue, after = after })
     if not page or page.app ~= owner.app then
-      return false
+      return nil
     end
+    local kinds = {}
     for _, row in ipairs(page.kinds) do
       if not row.kind.is_removed then
         kinds[row.name] = {}
       end
     end
-  until next(kinds) or not page.next
-  if not is_purged(owner.app) then
+    if next(kinds) or not page.next then
+      return page, kinds
+    end
+    after = page.next
+  end
+end
+
+-- Removes a page of the kinds of a purged app's queue, and marks the queue as abandoned with the last one.
+-- Returns true if the call must be repeated. After an error, the next deployment tries again.
+---@param owner { queue: string, app: string }
+local function remove_page_of_kinds(owner)
+  -- The version is read first, so that the command fails if an app has taken over since the checks.
+  local queue = query_jobs("version", { queue = owner.queue })
+  if not queue then
     return false
   end
-  local app = page.next ~= nil and owner.app
+  local page, kinds = find_remaining_kinds(owner)
+  if not page or not is_purged(owner.app) then
+    return false
+  end
   local args = {
     queue = owner.queue,
     version = queue.version,
     limits = page.limits,
     kinds = kinds,
-    app = app,
+    app = owner.app,
   }
-  return core.request("propose", "mk.jobs", "define", args, {}) and app
+  local is_last_page = page.next == nil
+  if is_last_page then
+    args.app = false -- This marks the queue as abandoned.
+  end
+  if not core.request("propose", "mk.jobs", "define", args, {}) then
+    return false
+  end
+  return not is_last_page
 end
 
 local function abandon_queues()
-  for _, owner in ipairs(core.request("query", "mk.jobs", "owners", {}, { read = "local" }) or {}) do
+  for _, owner in ipairs(query_jobs("owners", {}) or {}) do
     if not host.app(owner.app) and is_purged(owner.app) then
       repeat
-      until not abandon_step(owner)
+        local has_more = remove_page_of_kinds(owner)
+      until not has_more
     end
   end
 end
 
 local job_output = {}
-local is_requested, is_running = false, false
+
+local is_running = false -- True while the task of discard_purged() exists.
+local is_requested = false -- True if that task has to make another pass.
 
 --- Deletes the output files of an app that was purged and deployed again before this node noticed.
 function job_output.discard(name)

@@ -1,28 +1,41 @@
--- The files of the app manager on which a guarantee depends. They are checked files whose data stays in
--- memory, so that a scrub can repair them.
+-- Reads and writes the files of the app manager on which a guarantee depends.
+--
+-- Each file has a checksum and a second copy on disk (moonkeeper.checked_file). Its data also stays in
+-- memory. An hourly scrub compares both copies with that data, and writes them again if one is damaged.
 local checked_file = require "moonkeeper.checked_file"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
 
-local SCRUB_MS, WARNING_MS = 3600000, 24 * 3600000
+local SCRUB_MS = 3600000
+local WARNING_MS = 24 * 3600000 -- time for which a repair is reported
 
 local kept_files = {}
 
--- Maps paths to records with these fields:
---   data         the data that was last read or written successfully, or nil if there is no file
---   is_uncertain a later write has failed or was canceled, so the disk may legitimately differ
---   damaged      path of a damaged file that has yet to be replaced
---   repaired_ms  time of the last repair
---   unlocked     event that is set while no task uses the file
-local files = {}
+---@class kept_files.File
+---@field path string
+---@field data string? The data that was last read or written successfully, or nil if there is no file.
+---@field is_uncertain boolean? True if a later write has failed or was canceled, so the disk may differ.
+---@field damaged string? Path of a damaged copy that has yet to be replaced.
+---@field repaired_ms integer? Time of the last repair.
+---@field unlocked table Event that is set while no task uses the file.
 local File = {
   __close = function(file)
     file.unlocked:set()
   end,
 }
 
+local files = {} ---@type table<string, kept_files.File> By path.
+
+local function nil_if_empty(data)
+  if data == "" then
+    return nil
+  end
+  return data
+end
+
+-- Waits for exclusive access to a file, which lasts until the returned record is closed.
 local function lock(path)
   if not files[path] then
     files[path] = setmetatable({ path = path, unlocked = task.event() }, File)
@@ -41,10 +54,12 @@ local function report_repair(file, err)
   if err then
     return
   end
-  file.damaged, file.repaired_ms = nil, core.now_ms()
+  file.damaged = nil
+  file.repaired_ms = core.now_ms()
   host.set_problem("storage_repaired", file.path, "repaired a damaged file: " .. name)
 end
 
+-- Writes both copies of a locked file, or removes them if data is nil.
 local function store(file, data)
   file.is_uncertain = true
   local ok, err
@@ -54,7 +69,8 @@ local function store(file, data)
     ok, err = checked_file.remove(file.path)
   end
   if ok then
-    file.data, file.is_uncertain = data, false
+    file.data = data
+    file.is_uncertain = false
   end
   if file.damaged then
     report_repair(file, err)
@@ -67,6 +83,7 @@ end
 ---@param decode fun(data: string): any, any Returns nil and an error if the data is unusable.
 function kept_files.read(path, decode)
   local file <close> = lock(path)
+  -- `stale` is the path of a copy that must be written again. That is no damage if a crash can explain it.
   local data, err, stale, is_damage = checked_file.read(path)
   if not data then
     return nil, err
@@ -75,7 +92,8 @@ function kept_files.read(path, decode)
   if not value then
     return nil, decode_err -- Such data must not get a valid checksum.
   end
-  file.data, file.damaged = data ~= "" and data or nil, is_damage and stale or nil
+  file.data = nil_if_empty(data)
+  file.damaged = is_damage and stale or nil
   if stale then
     store(file, file.data)
   end
@@ -85,7 +103,7 @@ end
 --- Replaces a file durably, or removes it if the data is empty. Returns true, or nil and an error.
 function kept_files.write(path, data)
   local file <close> = lock(path)
-  return store(file, data ~= "" and data or nil)
+  return store(file, nil_if_empty(data))
 end
 
 -- Returns true if the file has been repaired, or nil and an error.
@@ -110,7 +128,8 @@ local function scrub_file(path)
 end
 
 local function scrub()
-  local repaired, failure = core.array {}, nil
+  local repaired = core.array {}
+  local failure
   for _, path in ipairs(names.sorted_keys(files)) do
     local is_repaired, err = scrub_file(path)
     if is_repaired then

@@ -10,12 +10,19 @@ local kept_files = require "moonkeeper.apps.kept_files"
 local loop = require "moonkeeper.apps.loop"
 local task = require "moonkeeper.task"
 
-local FILE, EVENT = ".mk-revocations", "moonkeeper.revocation"
+local FILE = ".mk-revocations"
+local EVENT = "moonkeeper.revocation" -- Its payload is a revocations.Lease, or { is_save = true }.
 local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
 local CONCURRENCY = 16
 
-local pending = {} -- { id, key, start_key } by lease ID; see singleton.starts for the optional `start_key`
-local loaded, added = task.event(), task.event()
+---@class revocations.Lease
+---@field id integer
+---@field key string The holder's key, which is attached to the lease.
+---@field start_key string? A key of singleton/starts.lua, which has to be deleted as well.
+
+local pending = {} ---@type table<integer, revocations.Lease> By ID.
+local loaded = task.event()
+local added = task.event()
 
 local function list_pending()
   local list = core.array {}
@@ -33,7 +40,10 @@ end
 local function load()
   local leases, err = kept_files.read(FILE, core.msgpack.decode)
   if not leases then
-    return err.code ~= "not_found" and error(err, 0)
+    if err.code ~= "not_found" then
+      error(err, 0)
+    end
+    return
   end
   for _, lease in ipairs(leases) do
     lease.key = tostring(lease.key)
@@ -48,11 +58,11 @@ local function save()
     core.log("warn", "cannot save the leases to revoke", { err = tostring(err) })
   end
   -- Once all leases are revoked, an outdated file does no harm.
-  host.set_problem(
-    "history_not_saved",
-    "revocations",
-    err and next(pending) and "cannot save the leases to revoke: " .. tostring(err)
-  )
+  local cause
+  if err and next(pending) then
+    cause = "cannot save the leases to revoke: " .. tostring(err)
+  end
+  host.set_problem("history_not_saved", "revocations", cause)
 end
 
 local is_dirty = false
@@ -80,23 +90,25 @@ end
 
 -- ---- revocation ----------------------------------------------------------------------------------
 
--- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
--- assumes that the lease does not end and get granted again between the two requests.
+-- Revokes a lease and removes it from the list. If a request fails, the lease stays pending.
 local function revoke(lease)
-  if
-    lease.start_key and not core.request("propose", "kv", "delete", { key = lease.start_key }, {})
-  then
-    return
+  if lease.start_key then
+    local is_deleted = core.request("propose", "kv", "delete", { key = lease.start_key }, {})
+    if not is_deleted then
+      return
+    end
   end
+  -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
+  -- assumes that the lease does not end and get granted again between the two requests.
   local item = core.request("query", "kv", "get", { key = lease.key }, {})
   if not item then
     return
   end
-  if
-    item.lease == lease.id
-    and not core.request("propose", "kv", "lease_revoke", { id = lease.id }, {})
-  then
-    return
+  if item.lease == lease.id then
+    local is_revoked = core.request("propose", "kv", "lease_revoke", { id = lease.id }, {})
+    if not is_revoked then
+      return
+    end
   end
   pending[lease.id] = nil
   queue_save()
@@ -111,7 +123,11 @@ local function revoke_loop()
   while not core.is_node_stopping() do
     added:clear()
     task.map(list_pending(), CONCURRENCY, revoke)
-    added:wait(next(pending) and loop.RETRY_MS)
+    if next(pending) then
+      added:wait(loop.RETRY_MS)
+    else
+      added:wait()
+    end
   end
 end
 

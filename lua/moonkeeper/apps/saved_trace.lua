@@ -3,24 +3,38 @@
 -- A journal consists of the files .mk-trace/JOURNAL.PART. It begins with a copy of the whole trace, and new
 -- records are appended once per second without syncing. When it has doubled in size, a new journal is written
 -- and the old one is deleted, starting with part 1. The oldest journal that has a part 1 is thus the valid
--- one. Each file is a sequence of pages with their checksums.
+-- one. Each file is a sequence of pages with their checksums. A page is a batch of encoded records.
+local backoff = require "moonkeeper.backoff"
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.crypto"
 local host = require "moonkeeper.apps.host"
 local task = require "moonkeeper.task"
 
-local DIR, FRAME = ".mk-trace", "<s4s1"
+local DIR = ".mk-trace"
+local FRAME = "<s4s1" -- format of a page and its checksum, for string.pack
 local PART_BYTES = 1 << 20
 local PAGES_MAX = 256 -- per save, in case records arrive faster than the disk accepts them
-local SAVE_MS, RETRY_MS, RETRY_MAX_MS = 1000, 10000, 300000
+local SAVE_MS = 1000
+local RETRY_MIN_MS = 10000
+local RETRY_MAX_MS = 300000
 local BYTES_PER_MS = 256 -- average rate of writing, because the disk also serves the Raft log
-local OUTCOME = 3 -- position in a record
+local OUTCOME = 3 -- position of the outcome in a record, which is an array
 
-local valid = 0 -- number of the valid journal
-local current -- that journal, unless appending to it is unsafe: { number, after, bytes, bytes_max }
-local next_save_ms = 0 -- earliest time that this rate allows
-local purges, saved_purges = 0, 0 -- The files have records of a purged app while these differ.
-local loaded, stopping, idle = task.event(), task.event(), task.event()
+---@class saved_trace.Journal
+---@field number integer
+---@field after integer The cursor of host.read_trace() up to which the journal has the records.
+---@field bytes integer Size of all parts.
+---@field bytes_max integer? Size at which it is replaced. Nil until the initial copy is complete.
+
+local valid = 0 -- number of the valid journal, or 0 if there is none
+local current ---@type saved_trace.Journal? Nil if the next save must begin a new journal.
+local next_save_ms = 0 -- earliest time that BYTES_PER_MS allows
+-- The files have records of a purged app while these two counters differ.
+local purges = 0
+local saved_purges = 0
+local loaded = task.event()
+local stopping = task.event()
+local idle = task.event() -- set while a shutdown has no save to wait for
 
 local function path_of(number, part)
   return ("%s/%010d.%04d"):format(DIR, number, part)
@@ -44,17 +58,33 @@ end
 
 -- Restores the pages of a file up to any damage, and returns the last page restored so far.
 local function load_part(path, last)
-  local data, position = assert(core.fs.read(path)), 1
+  local data = assert(core.fs.read(path))
+  local position = 1
   while position <= #data do
     local ok, page, checksum, following = pcall(string.unpack, FRAME, data, position)
     if not ok or checksum ~= crypto.hash("sha256", page) or not host.restore_trace(page) then
       core.log("warn", "skipped a damaged part of the saved trace", { file = path })
       break
     end
-    position, last = following, page
+    position = following
+    last = page
     task.checkpoint()
   end
   return last
+end
+
+-- The last page lists the actions that were still in progress. The process has ended without saving their
+-- outcomes, so they are restored as "unknown".
+local function restore_pending(last_page)
+  local page = {}
+  if last_page then
+    page = assert(core.msgpack.decode(last_page))
+  end
+  local pending = page.pending or core.array {}
+  for _, record in ipairs(pending) do
+    record[OUTCOME] = "unknown"
+  end
+  host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
 end
 
 local function load()
@@ -68,19 +98,17 @@ local function load()
       last = load_part(DIR .. "/" .. name, last)
     end
   end
-  local pending = last and assert(core.msgpack.decode(last)).pending or core.array {}
-  for _, record in ipairs(pending) do
-    record[OUTCOME] = "unknown"
-  end
-  host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
+  restore_pending(last)
 end
 
 local function append(journal)
   for _ = 1, PAGES_MAX do
     local page, after, has_more = host.read_trace(journal.after)
     local frame = FRAME:pack(page, crypto.hash("sha256", page))
-    assert(core.append_file(path_of(journal.number, journal.bytes // PART_BYTES + 1), frame))
-    journal.after, journal.bytes = after, journal.bytes + #frame
+    local part = journal.bytes // PART_BYTES + 1
+    assert(core.append_file(path_of(journal.number, part), frame))
+    journal.after = after
+    journal.bytes = journal.bytes + #frame
     next_save_ms = math.max(next_save_ms, core.now_ms()) + #frame // BYTES_PER_MS
     if not has_more then
       return
@@ -96,9 +124,30 @@ local function save()
   delete_other_journals() -- An earlier attempt may have left a partial copy.
   current = { number = valid + 1, after = 0, bytes = 0 }
   append(current)
-  valid, current.bytes_max = current.number, 2 * current.bytes + PART_BYTES
+  valid = current.number
+  current.bytes_max = 2 * current.bytes + PART_BYTES
   delete_other_journals()
   saved_purges = purges_at_start
+end
+
+local function save_with_retries()
+  local failures = 0
+  while true do
+    local ok, err = pcall(save)
+    host.set_problem(
+      "history_not_saved",
+      "trace",
+      err and "cannot save the trace: " .. tostring(err)
+    )
+    if ok then
+      return
+    end
+    current = nil -- Its last page may be incomplete.
+    pcall(delete_other_journals) -- A partial copy must not keep the disk full.
+    idle:set()
+    failures = failures + 1
+    core.sleep(backoff.delay_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
+  end
 end
 
 core.spawn_work(function()
@@ -114,22 +163,7 @@ core.spawn_work(function()
     end
     idle:clear()
     stopping:wait(math.max(SAVE_MS, next_save_ms - core.now_ms()))
-    local retry_ms = RETRY_MS
-    repeat
-      ok, err = pcall(save)
-      host.set_problem(
-        "history_not_saved",
-        "trace",
-        err and "cannot save the trace: " .. tostring(err)
-      )
-      if not ok then
-        current = nil -- Its last page may be incomplete.
-        pcall(delete_other_journals) -- A partial copy must not keep the disk full.
-        idle:set()
-        core.sleep(retry_ms)
-        retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)
-      end
-    until ok
+    save_with_retries()
   end
 end)
 
