@@ -4,12 +4,14 @@
 --   Work starts only if the wanted version declares it, and only beside work with which it shares a version.
 --
 -- A version declares the singletons and the leader-only work that it registers while it loads or applies
--- settings. The wanted version is the one on trial, or else the current one.
+-- settings. The wanted version is the one on trial, or else the current one. Work is identified by its title,
+-- which consists of its kind and its name, such as "singleton backup".
 --
 -- Each node stores its declarations under one key per app (apps.declarations). Work first appears there, then
 -- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
 -- one in the log therefore sees the earlier one, even with local reads. A node without declarations
 -- neither waits nor is waited for.
+local backoff = require "moonkeeper.backoff"
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
@@ -17,13 +19,33 @@ local names = require "moonkeeper.names"
 local stored = require "moonkeeper.job.stored"
 
 local PREFIX = keys.path("mk.declared", "") -- Writing there requires the permission to run programs.
-local POLL_MIN_MS, POLL_MAX_MS, ASK_MS = 8, 256, 250
-local WARNING_MS, ERROR_MS = 2000, 90000 -- durations after which a wait is reported
+local POLL_MIN_MS = 8
+local POLL_MAX_MS = 256
+local ASK_MS = 250
+local WARNING_MS = 2000 -- duration after which a wait is a warning
+local ERROR_MS = 90000 -- duration after which it is an error
 
 ---@class succession.Declaration
 ---@field version integer ID of the app's version.
 ---@field work table<string, true> Set of titles.
 ---@field has_ended boolean? True once the work that the node's latest version lacks has ended on that node.
+
+---@class succession.Record The key of one app and node.
+---@field app string
+---@field node string
+---@field declarations succession.Declaration[] Begins with that of the node's latest version.
+---@field key_version integer
+
+---@class succession.Leftover Work that may be running, and that this node's version lacks.
+---@field title string
+---@field node string
+---@field companions table<string, true> All work of the version to which it belongs.
+
+---@class succession.View What the rule needs to know about an app.
+---@field own table<string, true> The work in this node's latest declaration.
+---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
+---@field leftovers succession.Leftover[]
+---@field is_refreshing boolean? True once a reader has asked this node to update its declarations.
 
 ---@class succession.Obstacle
 ---@field reason string
@@ -47,7 +69,10 @@ end
 
 --- Returns the name in a title of the given kind, or nil.
 function succession.parse_title(title, kind)
-  return title:sub(1, #kind) == kind and title:sub(#kind + 1) or nil
+  if title:sub(1, #kind) ~= kind then
+    return nil
+  end
+  return title:sub(#kind + 1)
 end
 
 local function is_singleton(title)
@@ -61,13 +86,16 @@ local function is_title(value)
   return is_singleton(value) or succession.parse_title(value, succession.LEADER_WORK) ~= nil
 end
 
--- An operator can store anything.
+-- An operator can store anything under the key, so malformed parts are ignored.
 local function parse_declarations(value)
   local declarations = {}
   for i, element in ipairs(stored.table(value)) do
-    local fields, work = stored.table(element), {}
+    local fields = stored.table(element)
+    local work = {}
     for title in pairs(stored.table(fields.work)) do
-      work[title] = is_title(title) or nil
+      if is_title(title) then
+        work[title] = true
+      end
     end
     declarations[i] =
       { version = stored.count(fields.version), work = work, has_ended = fields.has_ended }
@@ -75,22 +103,25 @@ local function parse_declarations(value)
   return declarations
 end
 
---- Returns { app, node, declarations, key_version } for each key of one app or of all apps, or nil if the
---- read fails. The declarations of a node begin with that of its latest version.
+--- Returns the records of one app or, without an argument, of all apps. Returns nil if the read fails.
+---@return succession.Record[]?
 function succession.list_records(app)
-  local items, records = kv.list(app and succession.key(app, "") or PREFIX, { read = "local" }), {}
+  local prefix = app and succession.key(app, "") or PREFIX
+  local items = kv.list(prefix, { read = "local" })
   if not items then
     return nil
   end
+  local records = {}
   for _, item in ipairs(items) do
     local name, node = item.key:match("^([^/]+)/node=(.+)$", #PREFIX + 1)
-    records[#records + 1] = name
-      and {
+    if name then
+      table.insert(records, {
         app = name,
         node = node,
         declarations = parse_declarations(item.value),
         key_version = item.version,
-      }
+      })
+    end
   end
   return records
 end
@@ -99,7 +130,8 @@ end
 function succession.may_hold(node, title)
   local name = succession.parse_title(title, succession.SINGLETON)
   if not name then
-    return (core.status().leader_id or node) == node
+    local leader_id = core.status().leader_id
+    return not leader_id or leader_id == node
   end
   local holder, err = kv.get(keys.path(name, "holder"), { read = "local" })
   return err ~= nil or holder == node
@@ -119,6 +151,7 @@ local function find_leftover(node, declaration, kept)
   end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
     if not kept[title] and succession.may_hold(node, title) then
+      -- No key shows whether leader-only work is running, so the leader has to declare that it has ended.
       if not is_singleton(title) then
         request_refresh(node)
       end
@@ -127,23 +160,11 @@ local function find_leftover(node, declaration, kept)
   end
 end
 
--- Returns nil if a read fails, or a table with these fields:
---   own         set of the work in this node's latest declaration
---   wanted      set of the work of the wanted version; nil until a node has loaded that version
---   leftovers   { title, node, companions } for running work that this node's version lacks, where
---               `companions` is the set of the work of its own version
-local function read_view(app)
-  local records = succession.list_records(app)
-  local apps = records and core.request("query", "mk.apps", "list", nil, { read = "local" })
-  if not apps then
-    return nil
-  end
-  -- A script can declare different work on each node, so a version has the work of all of them.
-  local by_version, own = {}, nil
+-- Returns the set of the work of each version, by its ID. A script can declare different work on each node,
+-- so a version has the work of all of them.
+local function index_work_by_version(records)
+  local by_version = {}
   for _, record in ipairs(records) do
-    if record.node == me then
-      own = record.declarations[1]
-    end
     for _, declaration in ipairs(record.declarations) do
       local work = by_version[declaration.version] or {}
       for title in pairs(declaration.work) do
@@ -152,17 +173,54 @@ local function read_view(app)
       by_version[declaration.version] = work
     end
   end
-  local view = { own = own and own.work or {}, wanted = {}, leftovers = {} }
-  local wanted = apps[app] and (apps[app].candidate or apps[app].current)
+  return by_version
+end
+
+local function find_own_declaration(records)
+  for _, record in ipairs(records) do
+    if record.node == me then
+      return record.declarations[1]
+    end
+  end
+  return nil
+end
+
+---@return succession.Leftover[]
+local function list_leftovers(records, by_version, own_version)
+  local leftovers = {}
+  for _, record in ipairs(records) do
+    for _, declaration in ipairs(record.declarations) do
+      local title = find_leftover(record.node, declaration, by_version[own_version])
+      if title then
+        local companions = by_version[declaration.version]
+        table.insert(leftovers, { title = title, node = record.node, companions = companions })
+      end
+    end
+  end
+  return leftovers
+end
+
+---@return succession.View? view Nil if a read fails.
+local function read_view(app)
+  local records = succession.list_records(app)
+  if not records then
+    return nil
+  end
+  local apps = core.request("query", "mk.apps", "list", nil, { read = "local" })
+  if not apps then
+    return nil
+  end
+  local by_version = index_work_by_version(records)
+  local view = { own = {}, wanted = {}, leftovers = {} }
+  local deployed = apps[app] or {} -- A removed app has no version, so none of its work is wanted.
+  local wanted = deployed.candidate or deployed.current
   if wanted then
     view.wanted = by_version[wanted.id]
   end
-  for _, record in ipairs(own and records or {}) do
-    for _, declaration in ipairs(record.declarations) do
-      local title = find_leftover(record.node, declaration, by_version[own.version])
-      view.leftovers[#view.leftovers + 1] = title
-        and { title = title, node = record.node, companions = by_version[declaration.version] }
-    end
+  local own = find_own_declaration(records)
+  if own then
+    view.own = own.work
+    view.leftovers = list_leftovers(records, by_version, own.version)
   end
   return view
 end
@@ -183,7 +241,10 @@ end
 ---@return succession.Obstacle?
 function succession.find_any_conflict(app)
   local view = read_view(app)
-  for _, title in ipairs(names.sorted_keys(view and view.own or {})) do
+  if not view then
+    return nil
+  end
+  for _, title in ipairs(names.sorted_keys(view.own)) do
     local conflict = find_conflict(view, title)
     if conflict then
       return conflict
@@ -193,8 +254,10 @@ end
 
 -- ---- in the app ----------------------------------------------------------------------------------
 
-local next_read -- task that has yet to begin reading, so that its result is recent enough for any caller
+local next_read -- A task that is going to read the view, but has not begun yet.
 
+-- Concurrent callers share one read. A caller never joins a read that has already begun, because the view
+-- must include everything that the caller has written.
 local function read_shared_view()
   if not next_read then
     next_read = core.spawn_shared(function()
@@ -229,7 +292,7 @@ end
 local reporter -- title of the work whose wait is reported; one problem stands for all waits of the app
 
 local function report_wait(title, obstacle, waited_ms)
-  if (reporter or title) ~= title then
+  if reporter and reporter ~= title then
     return
   end
   if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
@@ -248,7 +311,8 @@ end
 --- Waits until declared work of this app may start.
 ---@param pause fun(ms: integer, reason: string): boolean? Sleeps. Returns true to abandon the wait.
 function succession.wait(title, pause)
-  local since_ms, poll_ms = core.now_ms(), POLL_MIN_MS
+  local since_ms = core.now_ms()
+  local polls = 0
   local _ <close> = setmetatable({}, {
     __close = function()
       report_wait(title, nil)
@@ -260,15 +324,16 @@ function succession.wait(title, pause)
       return
     end
     report_wait(title, obstacle, core.now_ms() - since_ms)
+    polls = polls + 1
+    local poll_ms = backoff.delay_ms(POLL_MIN_MS, POLL_MAX_MS, polls)
     -- All waits end at multiples of the interval, so that they share their next read.
     if pause(poll_ms - core.now_ms() % poll_ms, obstacle.reason) then
       return
     end
-    poll_ms = math.min(2 * poll_ms, POLL_MAX_MS)
   end
 end
 
---- Performs one run of declared leader-only work.
+--- Calls the function of declared leader-only work as soon as that work may start.
 function succession.run_leader_work(name, fn, holder)
   succession.wait(succession.LEADER_WORK .. name, function(ms)
     core.sleep(ms)

@@ -1,4 +1,11 @@
--- Stores which exclusive work the deployed apps have declared on this node; see moonkeeper.succession.
+-- Control loop that stores which exclusive work (singletons and leader-only work) the deployed apps have
+-- declared on this node. With that, moonkeeper.succession makes added work wait for removed work.
+--
+-- The rule: a version stays declared for as long as any of its work may be running on the node.
+--
+-- The key-value store has one succession.Record per app and node, with one declaration per version. A
+-- declaration lists the work by title, such as "singleton backup". Each node writes its own records, and any
+-- node deletes those of a former member.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kv = require "moonkeeper.kv"
@@ -9,8 +16,8 @@ local succession = require "moonkeeper.succession"
 local ASK_MS = 1000
 
 local me = core.info().id
-local settled -- result of describe_situation() for which nothing is left to do
-local refreshes = 0 -- number of requests to verify the records
+local settled -- The result of describe_situation() for which the records are known to be final.
+local refreshes = 0 -- The number of requests to verify the records.
 
 -- Returns a string that changes with each load, or nil unless the app is running.
 local function identify_load(instance)
@@ -25,7 +32,10 @@ end
 local function list_work(instance)
   local load = identify_load(instance)
   local work, err = core.cluster_call(me, succession.LIST_TOPIC .. instance.name, nil, ASK_MS)
-  if err and err.code ~= "not_found" or identify_load(instance) ~= load then
+  if err and err.code ~= "not_found" then -- An app without singletons does not handle the topic.
+    return nil
+  end
+  if identify_load(instance) ~= load then -- The answer may come from another version.
     return nil
   end
   work = work or {}
@@ -37,71 +47,91 @@ local function list_work(instance)
   return work
 end
 
+local function may_be_running(record, title)
+  if record.node == me then
+    local name = succession.parse_title(title, succession.LEADER_WORK)
+    if name then
+      return host.has_leader_run(record.app, name)
+    end
+  end
+  return succession.may_hold(record.node, title)
+end
+
 -- Returns true if no work of the declaration is running on the record's node, except for the keys of `kept`.
 local function has_ended(record, declaration, kept)
   if declaration.has_ended then
     return true
   end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
-    if kept[title] == nil then
-      local name = record.node == me and succession.parse_title(title, succession.LEADER_WORK)
-      if name and host.has_leader_run(record.app, name) then
-        return false
-      end
-      if not name and succession.may_hold(record.node, title) then
-        return false
-      end
+    if kept[title] == nil and may_be_running(record, title) then
+      return false
     end
   end
   return true
 end
 
 -- Deletes a record once its work has ended. Returns false if the call must be repeated.
-local function discard(record)
+local function discard_record(record)
   for _, declaration in ipairs(record.declarations) do
     if not has_ended(record, declaration, {}) then
       return false
     end
   end
-  return kv.delete(succession.key(record.app, record.node), { if_version = record.key_version })
-    ~= nil
+  local key = succession.key(record.app, record.node)
+  return kv.delete(key, { if_version = record.key_version }) ~= nil
+end
+
+-- Returns the declarations that the record should have, and whether the work of all older versions has ended.
+-- Returns nil if the record must stay as it is for now. `work` is the result of list_work().
+local function revise_declarations(record, latest, work)
+  local declarations = { latest }
+  local is_final = true
+  for _, old in ipairs(record.declarations) do
+    local is_over = has_ended(record, old, work)
+    if old.version ~= latest.version then
+      -- The previous version is always kept, because it shows which work is unchanged.
+      local is_previous = #declarations == 1
+      if is_previous or not is_over then
+        table.insert(declarations, { version = old.version, work = old.work, has_ended = is_over })
+      end
+      if not is_over then
+        is_final = false
+      end
+    elseif not is_over then
+      -- Work of the running version is missing from `work`, but still runs, and so must stay declared. This
+      -- happens on a member that is being removed, which cannot call itself to list its singletons.
+      return nil
+    end
+  end
+  return declarations, is_final
 end
 
 -- Makes the record describe the running app. Returns false if the call must be repeated.
-local function update(record, instance)
+local function update_record(record, instance)
   local work = list_work(instance)
   if not work then
     return false
   end
   local latest = { version = instance.loaded_id, work = {} }
   for title, is_declared in pairs(work) do
-    latest.work[title] = is_declared or nil
-  end
-  if not next(latest.work) and not record.declarations[1] then
-    return true
-  end
-  local declarations, is_final = { latest }, true
-  for _, old in ipairs(record.declarations) do
-    if old.version ~= latest.version then
-      local is_over = has_ended(record, old, work)
-      -- The previous version is always kept, because it shows which work is unchanged.
-      if not is_over or #declarations == 1 then
-        declarations[#declarations + 1] =
-          { version = old.version, work = old.work, has_ended = is_over }
-      end
-      is_final = is_final and is_over
-    elseif not has_ended(record, old, work) then
-      -- Work that still runs must stay declared. A member that is being removed cannot call itself, and
-      -- therefore finds no singletons.
-      return false
+    if is_declared then
+      latest.work[title] = is_declared
     end
+  end
+  if not next(latest.work) and #record.declarations == 0 then
+    return true -- An app that has never had exclusive work needs no record.
+  end
+  local declarations, is_final = revise_declarations(record, latest, work)
+  if not declarations then
+    return false
   end
   if core.msgpack.encode(declarations) == core.msgpack.encode(record.declarations) then
     return is_final
   end
   -- The condition keeps a write that has timed out from replacing a later one.
   local opts = { if_version = record.key_version, reserve = true }
-  return kv.set(succession.key(record.app, me), declarations, opts) ~= nil and is_final
+  local is_stored = kv.set(succession.key(record.app, me), declarations, opts) ~= nil
+  return is_stored and is_final
 end
 
 local function list_members()
@@ -112,6 +142,7 @@ local function list_members()
   return members
 end
 
+-- Returns a string that changes whenever the records may need an update.
 local function describe_situation(instances)
   local loads = {}
   for name, instance in pairs(instances) do
@@ -126,24 +157,32 @@ local function update_all(instances)
   if not records then
     return false
   end
-  local own, members, is_final = {}, list_members(), true
+  local own = {}
+  local members = list_members()
+  local is_final = true
   for _, record in ipairs(records) do
     if record.node == me and instances[record.app] then
       own[record.app] = record
     elseif record.node == me or not members[record.node] then
-      is_final = discard(record) and is_final
+      -- The app has left this node, or the record's node has left the cluster.
+      if not discard_record(record) then
+        is_final = false
+      end
     end
   end
   for _, name in ipairs(names.sorted_keys(instances)) do
     if identify_load(instances[name]) then
       local record = own[name] or { app = name, node = me, declarations = {}, key_version = 0 }
-      is_final = update(record, instances[name]) and is_final
+      if not update_record(record, instances[name]) then
+        is_final = false
+      end
     end
   end
   return is_final
 end
 
--- A main chunk can declare work long after its load, and an operator can delete a key.
+-- A record can become outdated without a load: a main chunk can declare work late, and an operator can delete
+-- the key. Work that is waiting to start therefore asks for a refresh.
 core.handle(succession.REFRESH_TOPIC, function()
   refreshes = refreshes + 1
   host.notify()
@@ -161,7 +200,8 @@ return function(instances)
     end
     settled = situation
   end
-  -- The host reports the end of a load before the instance learns of it.
+  -- The host reports the end of a load before the instance learns of it. No further notification follows, so
+  -- the loop polls during a load.
   for _, instance in pairs(instances) do
     if instance.is_loading then
       return loop.RETRY_MS

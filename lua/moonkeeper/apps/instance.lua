@@ -1,4 +1,11 @@
 -- Loads and unloads the versions of one deployed app on this node.
+--
+-- Outside a rollout, converge() makes the node run the accepted version, and retries a failed load with a
+-- backoff. It loads the same version again after each reload of the node, because the files and variables to
+-- which the configuration refers may have changed. During a rollout, participant.lua calls load_candidate().
+--
+-- A `version` is a record of the mk.apps state machine. Its `id` is the log index of its deployment. An
+-- outdated version was written for release 0.4 and cannot run (outdated.lua).
 local control_keys = require "moonkeeper.job.control_keys"
 local core = require "moonkeeper.core"
 local hook_starts = require "moonkeeper.apps.hook_starts"
@@ -8,16 +15,25 @@ local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.apps.outdated"
 local references = require "moonkeeper.apps.references"
 
--- Fields:
---   loaded_id  ID of the version that was last loaded successfully
---   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
---   reloads    the node's reload count when references were last resolved
---   change     { reloads, outcome } for the latest reload that has had an effect
---   failed     { reloads, error } for the latest attempt to load an accepted version, if it has failed
---   has_tried  true after the first attempt to load an accepted version
---   is_waiting true if the accepted version is outdated, so that retries are futile
---   is_loading true while the host replaces the app, which includes the old version's grace periods
---   restarts   the node's forced-reload count at the last successful load
+---@alias apps.LoadRole The part that the outgoing version has played in a failed load.
+---| "none"
+---| "cause" # Its mk.on_reload callback has failed.
+---| "input" # It has rejected the new configuration, or has passed mk.saved to the new main chunk.
+---| "outdated" # None; the new version is outdated.
+
+---@class apps.Instance
+---@field name string
+---@field is_loading boolean? True while the host replaces the app, including the old version's grace periods.
+---@field loaded_id integer? ID of the version that was last loaded successfully.
+---@field reloads integer? The node's count of reloads at that load.
+---@field restarts integer? The node's count of forced reloads at that load.
+---@field change { reloads: integer, outcome: string }? The latest reload that has had an effect.
+---@field has_tried boolean? True after the first attempt to load an accepted version.
+---@field failed { reloads: integer, error: string }? The latest such attempt, if it has failed.
+---@field is_waiting boolean? True if the accepted version is outdated, so that retries are futile.
+---@field retry loop.Backoff? Begins anew when one of the next two fields changes.
+---@field wanted_id integer? ID of the version that converge() is trying to run.
+---@field retry_reloads integer? The node's count of reloads when the backoff began.
 local Instance = {}
 Instance.__index = Instance
 
@@ -28,7 +44,10 @@ end
 --- Returns the result of host.app() if a version of the app is loaded, or nil.
 function Instance:app()
   local app = host.app(self.name)
-  return app and app.kind == "deployed" and app or nil
+  if app and app.kind == "deployed" then
+    return app
+  end
+  return nil
 end
 
 --- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
@@ -44,9 +63,11 @@ function Instance.describe_node()
   if err then
     error(err)
   end
-  return { id = id, labels = (control_keys.read(item and item.value) or {}).labels }
+  local record = control_keys.read(item and item.value) or {}
+  return { id = id, labels = record.labels }
 end
 
+-- Returns the argument of host.load(). Raises an error if a reference cannot be resolved.
 local function build_spec(name, version, bundle, is_running)
   -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
   -- If they are running already, a failed reload leaves them and the previous values in place.
@@ -75,6 +96,7 @@ local function build_spec(name, version, bundle, is_running)
   }
 end
 
+-- Replaces the app, or stops it if spec is nil. Returns the results of host.load().
 function Instance:replace(spec)
   self.is_loading = true
   local _ <close> = setmetatable({}, {
@@ -92,20 +114,49 @@ local function describe_change(old, new)
   if old.serial ~= new.serial then
     return "reloaded"
   end
-  return old.content ~= new.content and "reconfigured" or nil
+  if old.content ~= new.content then
+    return "reconfigured"
+  end
+  return nil
 end
 
--- Makes one attempt to load a version. Returns the results of host.load(), in which the role can also be
--- "outdated".
+-- Returns true if `app`, a result of Instance:app(), is the given version and has not failed.
+function Instance:is_running(app, version)
+  return app ~= nil and app.state ~= "failed" and self.loaded_id == version.id
+end
+
+-- Records a successful load. `state` and `old` are the results of host.state() and Instance:app() before it.
+function Instance:record_load(version, state, old)
+  if self.reloads ~= state.reloads then
+    local outcome = describe_change(old, self:app())
+    if outcome then
+      self.change = { reloads = state.reloads, outcome = outcome }
+    end
+  end
+  self.loaded_id = version.id
+  self.reloads = state.reloads
+  self.restarts = state.restarts
+end
+
+--- Makes one attempt to load a version. Has the same results as load().
+---@param options { restart: boolean?, fresh: boolean? } `restart` replaces the app even if it could keep
+--- running, and `fresh` starts it without the saved state of the outgoing version.
 function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
   end
   local index = hook_starts.find(self.name, version)
   local state = host.state(self.name)
-  local encoded = index
-    and not state.is_busy
-    and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
+  if not index or state.is_busy then
+    return false
+  end
+  local encoded = core.request(
+    "query",
+    "mk.apps",
+    "bundle",
+    { id = version.id },
+    { read = "local" }
+  )
   if not encoded then
     return false
   end
@@ -116,21 +167,18 @@ function Instance:try_load(version, options)
   if outdated.has_source(bundle) then
     return false, outdated.REASON, "outdated"
   end
-  local is_running = self.loaded_id == version.id and self:app() and self:app().state ~= "failed"
+  local is_running = self:is_running(self:app(), version)
   local ok, spec = pcall(build_spec, self.name, version, bundle, is_running)
   if not ok then
     return false, tostring(spec)
   end
-  spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
+  spec.restart = options.restart or self.restarts ~= state.restarts
+  spec.fresh = options.fresh
   spec.index = index
   local old = self:app()
   local loaded, failure, role = self:replace(spec)
-  local outcome = loaded and self.reloads ~= state.reloads and describe_change(old, self:app())
-  if outcome then
-    self.change = { reloads = state.reloads, outcome = outcome }
-  end
   if loaded then
-    self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts
+    self:record_load(version, state, old)
   end
   if failure and outdated.has_settings(bundle, failure) then
     role = "outdated"
@@ -144,27 +192,36 @@ function Instance:unload()
   end
 end
 
+-- Returns true if a failed load deserves another attempt without the state of the outgoing version.
+local function may_blame_outgoing(role, version, outgoing_id)
+  -- No trial has exercised the outgoing version's mk.on_reload callback.
+  if role == "cause" then
+    return true
+  end
+  -- An accepted version has passed its trial, but perhaps as the successor of another version, whose mk.saved
+  -- had a different form.
+  return role == "input" and version.state ~= "trial" and outgoing_id ~= version.id
+end
+
 --- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The outgoing
 --- version cannot prevent this. If loading fails anyway, the outgoing version keeps running, unless it is
 --- being rolled back.
 ---@param version table Version record from the mk.apps state machine.
 ---@return boolean loaded
 ---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
----@return string? role As for try_load().
+---@return apps.LoadRole? role
 function Instance:load(version)
-  local app, outgoing_id = self:app(), self.loaded_id
+  local app = self:app()
+  local outgoing_id = self.loaded_id
   local is_rollback = app and outgoing_id and outgoing_id > version.id
   local has_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
   local loaded, failure, role = self:try_load(version, { restart = has_failed })
   if not failure then
     return loaded
   end
-  -- No trial has exercised the outgoing version's mk.on_reload callback. An accepted version has passed its
-  -- trial, but perhaps as the successor of another version, whose mk.saved had a different form.
-  local is_untested_successor = version.state ~= "trial" and outgoing_id ~= version.id
   if is_rollback then
     self:unload()
-  elseif role == "cause" or role == "input" and is_untested_successor then
+  elseif may_blame_outgoing(role, version, outgoing_id) then
     core.log(
       "warn",
       "starting the new version without the state of the old one",
@@ -179,44 +236,28 @@ end
 -- Reports that a version waits for a new deployment or, without arguments, that none does.
 function Instance:set_waiting(version, failure)
   self.is_waiting = version ~= nil
-  if not version then
-    return host.set_problem(load_problem.OUTDATED, self.name, nil)
+  if version then
+    host.set_problem(
+      load_problem.OUTDATED,
+      self.name,
+      outdated.describe(self.name, version, failure)
+    )
+  else
+    host.set_problem(load_problem.OUTDATED, self.name, nil)
   end
-  host.set_problem(load_problem.OUTDATED, self.name, outdated.describe(self.name, version, failure))
 end
 
+-- Reports that a version cannot be loaded or, without a failure, withdraws that report.
 function Instance:set_failure(version, failure)
-  host.set_problem(
-    load_problem.FAILED,
-    self.name,
-    failure and load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
-  )
+  local cause
+  if failure then
+    cause = load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
+  end
+  host.set_problem(load_problem.FAILED, self.name, cause)
 end
 
---- Performs the next step required to run an accepted version, or to stop the app if version is nil.
----@return integer? delay_ms Time until the next step is due.
-function Instance:converge(version)
-  local state, app = host.state(), self:app()
-  if not version or not state.deployed_apps then
-    self:set_failure(nil)
-    self:set_waiting(nil)
-    return self:unload()
-  end
-  if self.is_waiting and self.wanted_id == version.id then
-    return self:unload()
-  end
-  self:set_waiting(nil)
-  if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
-    self.wanted_id, self.retry_reloads, self.retry = version.id, state.reloads, loop.backoff()
-  end
-  local is_loaded = app and app.state ~= "failed" and self.loaded_id == version.id
-  -- Reloading the current version does not restart the app, but clears the error left by a failed rollout.
-  if is_loaded and self.reloads == state.reloads and not app.reload_failed then
-    return self:set_failure(nil)
-  end
-  if self.retry:remaining_ms() > 0 then
-    return self.retry:remaining_ms()
-  end
+-- Loads an accepted version and reports the outcome. Returns the same as converge().
+function Instance:load_accepted(version, state)
   local loaded, failure, role = self:load(version)
   if not loaded and not failure then
     return loop.RETRY_MS
@@ -225,19 +266,59 @@ function Instance:converge(version)
   if role == "outdated" then
     self:set_failure(nil)
     self:set_waiting(version, failure)
-    return self:unload()
+    self:unload()
+    return nil
   end
-  self.failed = failure
-    and { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
+  self.failed = nil
+  if failure then
+    self.failed = { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
+  end
   self:set_failure(version, failure)
+  -- The backoff also advances after a success, because the app may fail again right after its start.
   return self.retry:postpone()
+end
+
+--- Performs the next step required to run an accepted version, or to stop the app if version is nil.
+---@return integer? delay_ms Time until the next step is due.
+function Instance:converge(version)
+  local state = host.state()
+  local app = self:app()
+  if not version or not state.deployed_apps then
+    self:set_failure(nil)
+    self:set_waiting(nil)
+    self:unload()
+    return nil
+  end
+  if self.is_waiting and self.wanted_id == version.id then
+    self:unload()
+    return nil
+  end
+  self:set_waiting(nil)
+  if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
+    self.wanted_id = version.id
+    self.retry_reloads = state.reloads
+    self.retry = loop.backoff()
+  end
+  -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that error, and
+  -- does not restart the app.
+  if self:is_running(app, version) and self.reloads == state.reloads and not app.reload_failed then
+    self:set_failure(nil)
+    return nil
+  end
+  if self.retry:remaining_ms() > 0 then
+    return self.retry:remaining_ms()
+  end
+  return self:load_accepted(version, state)
 end
 
 --- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
 --- `moonkeeper apps reload`, or nil if the last one is pending.
 function Instance:find_reload_outcome(after, reloads)
   if self.reloads and self.reloads >= reloads then
-    return self.change and self.change.reloads > after and self.change.outcome or "unchanged"
+    if self.change and self.change.reloads > after then
+      return self.change.outcome
+    end
+    return "unchanged"
   end
   if self.failed and self.failed.reloads >= reloads then
     return "failed", self.failed.error

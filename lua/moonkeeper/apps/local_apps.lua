@@ -10,10 +10,16 @@ local restarts = require "moonkeeper.apps.restarts"
 -- An app whose main chunk is still running after this time is considered to have started successfully.
 local SETTLE_MS = 6000
 
--- Maps app names to { saved, rewrite, retry, serial, since_ms, is_failing, failure }. `saved` is the app's
--- last known good copy, as returned by host.copy(), and the backoff `rewrite` exists until that is on disk.
--- `since_ms` is the start time of the generation that `serial` identifies.
-local records
+---@class local_apps.Record
+---@field saved table? The last good copy, from host.copy(). Its `content` identifies source and settings.
+---@field rewrite loop.Backoff? Schedules the writes of `saved`, and exists until one has succeeded.
+---@field serial integer? Identifies the load of the app that was last seen running.
+---@field since_ms integer? When that load was first seen.
+---@field is_failing boolean? True from a failure until the configured source runs again.
+---@field retry loop.Backoff Schedules the attempts to load the configured source.
+---@field failure string? The error because of which the saved copy runs.
+
+local records ---@type table<string, local_apps.Record>? By app name. Nil until the first update.
 
 local function read_saved_copy(name)
   local saved, err = kept_files.read(host.SAVED_APPS_DIR .. name, core.msgpack.decode)
@@ -25,7 +31,10 @@ local function read_saved_copy(name)
     )
   end
   local is_valid = type(saved) == "table" and type(saved.path) == "string"
-  return is_valid and not outdated.has_source(saved) and saved or nil
+  if not is_valid or outdated.has_source(saved) then
+    return nil
+  end
+  return saved
 end
 
 -- Returns the delay in ms until the next attempt, or nil after success.
@@ -48,10 +57,14 @@ end
 -- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app that is
 -- added later never falls back to the saved copy of an earlier app with the same name.
 local function update_records(specs)
+  local is_startup = records == nil
   local updated = {}
   for name in pairs(specs) do
-    updated[name] = records and records[name]
-      or { retry = loop.backoff(), saved = not records and read_saved_copy(name) or nil }
+    if is_startup then
+      updated[name] = { retry = loop.backoff(), saved = read_saved_copy(name) }
+    else
+      updated[name] = records[name] or { retry = loop.backoff() }
+    end
   end
   for name in pairs(records or {}) do
     if not updated[name] then
@@ -63,28 +76,41 @@ end
 
 -- Saves a copy of a running app once the app has started successfully. Returns the delay in ms until the next
 -- attempt, or nil.
-local function save(name, app, record)
+local function save_copy(name, app, record)
   if record.serial ~= app.serial then
-    record.serial, record.since_ms = app.serial, core.now_ms()
+    record.serial = app.serial
+    record.since_ms = core.now_ms()
   end
   if record.saved and record.saved.content == app.content then
-    return record.rewrite and write_saved_copy(name, record)
+    if record.rewrite then
+      return write_saved_copy(name, record)
+    end
+    return nil
   end
-  local delay_ms = app.main_ended and 0 or record.since_ms + SETTLE_MS - core.now_ms()
-  if delay_ms > 0 then
-    return delay_ms
+  if not app.main_ended then
+    local delay_ms = record.since_ms + SETTLE_MS - core.now_ms()
+    if delay_ms > 0 then
+      return delay_ms
+    end
   end
   local copy = host.copy(name)
   if not copy or copy.content ~= app.content then
-    return 0
+    return 0 -- The app has changed in the meantime.
   end
-  copy.api, record.saved, record.rewrite = outdated.API, copy, loop.backoff()
+  copy.api = outdated.API
+  record.saved = copy
+  record.rewrite = loop.backoff()
   return write_saved_copy(name, record)
 end
 
+-- Starts the saved copy of an app that has failed, unless that copy is the same as what has failed.
 local function fall_back(name, spec, record)
-  local app, saved = host.app(name), record.saved
-  if not app or app.state ~= "failed" or not saved or saved.content == app.content then
+  local app = host.app(name)
+  if not app or app.state ~= "failed" then
+    return
+  end
+  local saved = record.saved
+  if not saved or saved.content == app.content then
     return
   end
   record.failure = app.failure
@@ -119,13 +145,21 @@ local function serve_restart(name)
     if not spec then
       return false, "it has been removed from the configuration file"
     end
-    spec.restart, spec.fresh, spec.is_requested = true, is_fresh, true
+    spec.restart = true
+    spec.fresh = is_fresh
+    spec.is_requested = true
     return host.load(name, spec)
   end)
 end
 
+local function is_deployed(name)
+  local app = host.app(name)
+  return app ~= nil and app.kind == "deployed"
+end
+
+-- Takes the next step for one app. Returns the delay in ms until another one is due, or nil.
 local function check_app(name, spec, record)
-  if (host.app(name) or {}).kind ~= "deployed" then
+  if not is_deployed(name) then
     serve_restart(name)
   end
   local app = host.app(name)
@@ -136,26 +170,24 @@ local function check_app(name, spec, record)
     return recover(name, spec, record)
   end
   record.is_failing = false
-  return save(name, app, record)
+  return save_copy(name, app, record)
 end
 
 local function report_fallback(name, record)
   local app = host.app(name)
-  host.set_problem(
-    "app_fallback",
-    name,
-    app
-        and app.kind == "fallback"
-        and ('application "%s" runs its last good source, because the current one failed: %s'):format(
-          name,
-          record.failure
-        )
-      or nil
-  )
+  local cause
+  if app and app.kind == "fallback" then
+    cause = ('application "%s" runs its last good source, because the current one failed: %s'):format(
+      name,
+      record.failure
+    )
+  end
+  host.set_problem("app_fallback", name, cause)
 end
 
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 return function()
-  local specs, soonest_ms = host.configured(), nil
+  local specs = host.configured()
   for name, record in pairs(records or {}) do
     report_fallback(name, record)
   end
@@ -163,6 +195,7 @@ return function()
     return nil
   end
   update_records(specs)
+  local soonest_ms
   for name, spec in pairs(specs) do
     local delay_ms = check_app(name, spec, records[name])
     if delay_ms then

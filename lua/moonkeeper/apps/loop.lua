@@ -1,8 +1,14 @@
 -- Control loops and retry backoff for the app manager.
+--
+-- A control loop repeats a step that compares the actual state with the desired one. If a step raises an
+-- error, the loop reports it as a health problem and continues.
+local backoff = require "moonkeeper.backoff"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
-local BACKOFF_MIN_MS, BACKOFF_MAX_MS, BACKOFF_RESET_MS = 1000, 10000, 30000
+local BACKOFF_MIN_MS = 1000
+local BACKOFF_MAX_MS = 10000
+local BACKOFF_RESET_MS = 30000
 
 local loop = {
   RETRY_MS = 250, -- Delay after a failed request.
@@ -16,13 +22,14 @@ local loop = {
 function loop.spawn(name, step)
   core.spawn_work(function()
     while true do
+      -- The revision is read first, so that a change during the step ends the following wait at once.
       local revision = host.state().revision
       local ok, result = pcall(step)
-      host.set_problem(
-        "app_manager_failed",
-        name,
-        not ok and ("cannot manage %s: %s"):format(name, tostring(result)) or nil
-      )
+      local cause
+      if not ok then
+        cause = ("cannot manage %s: %s"):format(name, tostring(result))
+      end
+      host.set_problem("app_manager_failed", name, cause)
       if result == loop.STOP then
         return
       end
@@ -35,6 +42,10 @@ function loop.spawn(name, step)
   end)
 end
 
+---@class loop.Backoff
+---@field due_ms integer Time of the next attempt.
+---@field attempts integer Number of attempts since the last reset.
+---@field max_ms integer Longest delay.
 local Backoff = {}
 Backoff.__index = Backoff
 
@@ -48,16 +59,17 @@ end
 function Backoff:postpone()
   local now_ms = core.now_ms()
   if now_ms - self.due_ms > BACKOFF_RESET_MS then
-    self.delay_ms = 0
+    self.attempts = 0
   end
-  self.delay_ms = math.min(math.max(2 * self.delay_ms, BACKOFF_MIN_MS), self.max_ms)
-  self.due_ms = now_ms + self.delay_ms
-  return self.delay_ms
+  self.attempts = self.attempts + 1
+  local delay_ms = backoff.delay_ms(BACKOFF_MIN_MS, self.max_ms, self.attempts)
+  self.due_ms = now_ms + delay_ms
+  return delay_ms
 end
 
 --- Returns an exponential backoff whose first attempt is due immediately.
 function loop.backoff(max_ms)
-  return setmetatable({ due_ms = 0, delay_ms = 0, max_ms = max_ms or BACKOFF_MAX_MS }, Backoff)
+  return setmetatable({ due_ms = 0, attempts = 0, max_ms = max_ms or BACKOFF_MAX_MS }, Backoff)
 end
 
 return loop
