@@ -36,14 +36,17 @@ function Trial:fail(reason)
   )
 end
 
--- A node has applied its claim before it loads the version on trial, so a local read is sufficient.
+--- Returns the trial of the calling app's version, or nil if that version is not on trial. A node has applied
+--- its claim before it loads such a version, so a local read is sufficient.
 function trial.find()
   local info = core.info()
   if not info.app_version then
     return nil
   end
-  local app = (core.request("query", "mk.apps", "list", nil, { read = "local" }) or {})[info.app]
-  if not (app and app.rollout and app.rollout.version == info.app_version) then
+  local apps = core.request("query", "mk.apps", "list", nil, { read = "local" }) or {}
+  local app = apps[info.app]
+  local is_on_trial = app and app.rollout and app.rollout.version == info.app_version
+  if not is_on_trial then
     return nil
   end
   return setmetatable({
@@ -54,6 +57,7 @@ function trial.find()
   }, Trial)
 end
 
+--- Returns whether the calling app's version with this number has failed its trial, or nil and an error.
 function trial.is_rejected(number)
   local app, err = core.request(
     "query",
@@ -62,10 +66,13 @@ function trial.is_rejected(number)
     { name = core.info().app },
     { read = "local" }
   )
-  if not app and err.code ~= "not_found" then
+  if not app then
+    if err.code == "not_found" then
+      return false
+    end
     return nil, err
   end
-  for _, version in ipairs(app and app.versions or {}) do
+  for _, version in ipairs(app.versions or {}) do
     if version.version == number then
       return version.state == "failed"
     end
@@ -81,6 +88,7 @@ local function topic_of(app)
   return "moonkeeper.trial." .. app
 end
 
+-- Answers ask_for_delay() with the first reason that a function of on_trial_end returns, or with false.
 local function run_checks()
   local current = trial.find()
   if not current then
