@@ -4,21 +4,25 @@ local names = require "moonkeeper.names"
 local submit = require "moonkeeper.history.submit"
 local summarize = require "moonkeeper.history.summarize"
 
-local KIND_BYTES_MAX, SUBJECT_BYTES_MAX = 32, 255
+local KIND_BYTES_MAX = 32
+local SUBJECT_BYTES_MAX = 255
 -- All apps share the recorder's queue, so a single app must not be able to fill that queue.
 local EVENTS_PER_SECOND_MAX = 200
+local WINDOW_MS = 1000
 
 local history = {}
 
 local option_types = { subject = "string", severity = { "info", "warning", "error" } }
 
-local window_end_ms, window_count = math.mininteger, 0
+local window_end_ms = math.mininteger
+local window_count = 0 -- events in the window, including the dropped ones
 
 -- Returns false if this app has exceeded its rate limit. The violation is recorded at most once per second.
 local function admit()
   local now_ms = core.now_ms()
   if now_ms >= window_end_ms then
-    window_end_ms, window_count = now_ms + 1000, 0
+    window_end_ms = now_ms + WINDOW_MS
+    window_count = 0
   end
   window_count = window_count + 1
   if window_count == EVENTS_PER_SECOND_MAX + 1 then

@@ -5,16 +5,25 @@
 --- lost its cause because older records were discarded, or has been merged with another node's report.
 ---@return fun(event: table): boolean
 return function()
-  local counts, causes = {}, {} -- highest count per event ID; set of "ID CAUSE" strings
+  local counts = {} -- the highest count that has been seen, by event ID
+  local causes = {} -- the set of the strings "ID CAUSE" that have been seen
   return function(event)
     local is_new = true
-    for _, id in ipairs { event.id, table.unpack(event.merged_ids or {}) } do
-      local count = counts[id] or 0
-      is_new, counts[id] = is_new and event.count > count, math.max(event.count, count)
+    local ids = { event.id, table.unpack(event.merged_ids or {}) }
+    for _, id in ipairs(ids) do
+      local seen_count = counts[id] or 0
+      if event.count > seen_count then
+        counts[id] = event.count
+      else
+        is_new = false
+      end
     end
     if event.cause and event.cause ~= "unknown" then
       local key = event.id .. " " .. event.cause
-      is_new, causes[key] = is_new or not causes[key], true
+      if not causes[key] then
+        causes[key] = true
+        is_new = true
+      end
     end
     return is_new
   end

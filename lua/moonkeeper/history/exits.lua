@@ -46,7 +46,8 @@ end
 -- Returns the Unix times of the latest unplanned exits, newest first.
 local function read_times()
   local times = {}
-  for digits in (core.fs.read(TIMES_FILE) or ""):gmatch "%d+" do
+  local text = core.fs.read(TIMES_FILE) or ""
+  for digits in text:gmatch "%d+" do
     times[#times + 1] = math.tointeger(tonumber(digits))
   end
   return times
@@ -81,7 +82,10 @@ function exits.record_previous(started_ms)
   end
   local record = explain(process, (core.fs.read(FILE)))
   if record then
-    record.source, record.subject, record.severity = "node", NODE, "error"
+    record.source = "node"
+    record.subject = NODE
+    record.severity = "error"
+    -- If the time of the exit is unknown, it is listed just before the start of this process.
     record.time_ms = record.time_ms or started_ms - 1
     store.record(record)
   end

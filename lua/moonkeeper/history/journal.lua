@@ -1,14 +1,28 @@
 -- A bounded set of history records. Adding records is commutative and idempotent,
 -- so journals can be merged without coordination. Stored records are never modified.
+--
+-- A stream consists of the records with the same source, app and user. A full journal discards records of its
+-- largest stream. README.md describes the fields of a record.
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.
 local SUBJECT_RECORDS = 32 -- In a full journal, a subject with more records displaces only its own.
 
--- Fields:
---   entries   { record, bytes, revision } by record ID
---   streams   { name, bytes, entries } by source, app and user
---   revision  number of changes made to the journal
+---@class history.Entry
+---@field record table
+---@field bytes integer Encoded size of the record.
+---@field revision integer Revision of the journal at which the record was added.
+
+---@class history.Stream
+---@field name string
+---@field bytes integer
+---@field entries table<string, history.Entry> By record ID.
+
+---@class history.Journal
+---@field entries table<string, history.Entry> By record ID.
+---@field streams table<string, history.Stream> By name.
+---@field bytes integer
+---@field revision integer Number of changes made to the journal.
 local Journal = {}
 Journal.__index = Journal
 
@@ -44,23 +58,29 @@ local function stream_name(record)
 end
 
 local function remove(self, entry)
-  local id, name = entry.record.id, stream_name(entry.record)
+  local id = entry.record.id
+  local name = stream_name(entry.record)
   local stream = self.streams[name]
-  self.entries[id], stream.entries[id] = nil, nil
-  self.bytes, stream.bytes = self.bytes - entry.bytes, stream.bytes - entry.bytes
+  self.entries[id] = nil
+  self.bytes = self.bytes - entry.bytes
+  stream.entries[id] = nil
+  stream.bytes = stream.bytes - entry.bytes
   if stream.bytes == 0 then
     self.streams[name] = nil
   end
 end
 
 local function is_larger(a, b)
-  return a.bytes > b.bytes or a.bytes == b.bytes and a.name < b.name
+  if a.bytes ~= b.bytes then
+    return a.bytes > b.bytes
+  end
+  return a.name < b.name
 end
 
 -- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt, because the
 -- timeline needs consecutive terms.
 local function find_noisy_subject(stream)
-  local counts, noisy, most = {}, nil, SUBJECT_RECORDS
+  local counts = {}
   for _, entry in pairs(stream.entries) do
     if entry.record.source == "leader" then
       return nil
@@ -68,9 +88,13 @@ local function find_noisy_subject(stream)
     local subject = entry.record.subject or ""
     counts[subject] = (counts[subject] or 0) + 1
   end
+  local noisy
+  local most = SUBJECT_RECORDS
   for subject, count in pairs(counts) do
-    if count > most or count == most and noisy and subject < noisy then
-      noisy, most = subject, count
+    local wins_tie = count == most and noisy and subject < noisy
+    if count > most or wins_tie then
+      noisy = subject
+      most = count
     end
   end
   return noisy
@@ -79,24 +103,28 @@ end
 -- Discards the oldest record of the largest stream, or of its noisy subject, so that an app, a user or a job
 -- cannot displace the events of others.
 local function evict(self)
-  local largest, oldest
+  local largest
   for _, stream in pairs(self.streams) do
     if not largest or is_larger(stream, largest) then
       largest = stream
     end
   end
   local noisy = find_noisy_subject(largest)
+  local oldest
   for _, entry in pairs(largest.entries) do
-    local is_candidate = not noisy or (entry.record.subject or "") == noisy
-    if is_candidate and (not oldest or Journal.is_before(entry.record, oldest.record)) then
-      oldest = entry
+    local subject = entry.record.subject or ""
+    if not noisy or subject == noisy then
+      if not oldest or Journal.is_before(entry.record, oldest.record) then
+        oldest = entry
+      end
     end
   end
   remove(self, oldest)
 end
 
 local function add(self, record)
-  local old, name = self.entries[record.id], stream_name(record)
+  local old = self.entries[record.id]
+  local name = stream_name(record)
   if old and not supersedes(record, old.record) then
     return false
   end
@@ -106,8 +134,11 @@ local function add(self, record)
   self.revision = self.revision + 1
   local entry = { record = record, bytes = #core.msgpack.encode(record), revision = self.revision }
   local stream = self.streams[name] or { name = name, bytes = 0, entries = {} }
-  self.streams[name], self.entries[record.id], stream.entries[record.id] = stream, entry, entry
-  self.bytes, stream.bytes = self.bytes + entry.bytes, stream.bytes + entry.bytes
+  self.streams[name] = stream
+  self.entries[record.id] = entry
+  self.bytes = self.bytes + entry.bytes
+  stream.entries[record.id] = entry
+  stream.bytes = stream.bytes + entry.bytes
   while self.bytes > BYTES_MAX do
     evict(self)
   end
@@ -126,14 +157,17 @@ function Journal:get(id)
 end
 
 local function list(self, after)
-  local by_revision, records = {}, core.array {}
+  local by_revision = {}
+  local revisions = {}
   for _, entry in pairs(self.entries) do
     if entry.revision > after then
-      by_revision[entry.revision], records[#records + 1] = entry.record, entry.revision
+      by_revision[entry.revision] = entry.record
+      revisions[#revisions + 1] = entry.revision
     end
   end
-  table.sort(records)
-  for i, revision in ipairs(records) do
+  table.sort(revisions)
+  local records = core.array {}
+  for i, revision in ipairs(revisions) do
     records[i] = by_revision[revision]
   end
   return records, self.revision
@@ -149,10 +183,16 @@ end
 --- Searches the stream that `new` belongs to and returns the latest record for which matches(new, record) is
 --- true, or nil.
 function Journal:find_latest(new, matches)
-  local stream, latest = self.streams[stream_name(new)], nil
-  for _, entry in pairs(stream and stream.entries or {}) do
-    if matches(new, entry.record) and (not latest or Journal.is_before(latest, entry.record)) then
-      latest = entry.record
+  local stream = self.streams[stream_name(new)]
+  if not stream then
+    return nil
+  end
+  local latest
+  for _, entry in pairs(stream.entries) do
+    if matches(new, entry.record) then
+      if not latest or Journal.is_before(latest, entry.record) then
+        latest = entry.record
+      end
     end
   end
   return latest

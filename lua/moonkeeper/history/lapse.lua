@@ -6,7 +6,8 @@ local core = require "moonkeeper.core"
 ---@field renewed_ms integer Monotonic time of the last renewal.
 ---@field setting string Name of the work's own setting for its lease.
 
--- A stall can cause those that follow it in this list. Only a pause is known to have ended.
+-- A stall can cause those that follow it in this list, so earlier ones are preferred. Any stall except a
+-- pause may still be going on, which is why the texts say "at least".
 local CAUSES = {
   { name = "pause", text = "the node was paused for %.1f s" },
   { name = "network", text = "a majority was unreachable for at least %.1f s" },
@@ -54,7 +55,8 @@ local function add_cause(record, durations_ms, settings)
     return
   end
   record.severity = "warning"
-  record.cause, record.stall_ms = cause.name, durations_ms[cause.name]
+  record.cause = cause.name
+  record.stall_ms = durations_ms[cause.name]
   local finding = cause.text:format(record.stall_ms / 1000)
   record.message = ("%s: %s. To tolerate this, raise %s"):format(record.message, finding, settings)
 end

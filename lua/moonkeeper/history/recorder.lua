@@ -1,4 +1,7 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
+--
+-- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
+-- record of it. README.md describes the fields. timeline.lua words the messages about leaders.
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local exits = require "moonkeeper.history.exits"
@@ -47,8 +50,11 @@ local MEMBER_CHANGES = {
 -- already be higher.
 local terms = {}
 
-local first_term, is_stopping
+local first_term -- The first term in which this process has seen a leader.
+local is_stopping -- True during a shutdown, and otherwise nil.
 
+-- Records that this process exists, or that it is shutting down. From these records, the timeline can tell
+-- whether a lost leader has crashed.
 local function record_process()
   store.replace {
     id = ("first_term/%d/%s"):format(first_term, NODE),
@@ -82,6 +88,7 @@ local function on_leader_elected(ev)
   store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
+-- Records the end of a leadership. There is a `reason` only if this node has stepped down itself.
 local function record_loss(ev, leader, cause, reason)
   local term = terms[leader]
   if not term then
@@ -106,23 +113,35 @@ local function record_loss(ev, leader, cause, reason)
   store.record(record)
 end
 
--- Returns true if the voters that have not been shut down are too few for a quorum.
-local function is_quorum_shut_down()
-  local processes = {} -- the latest first_term record of each node
-  for _, record in ipairs((store.journal:list())) do
-    local is_process = record.source == "leader" and record.kind == "first_term"
-    if is_process and record.term > (processes[record.subject] or { term = 0 }).term then
-      processes[record.subject] = record
+-- Returns the latest first_term record of each node.
+local function index_latest_processes()
+  local processes = {}
+  local records = store.journal:list()
+  for _, record in ipairs(records) do
+    if record.source == "leader" and record.kind == "first_term" then
+      local latest = processes[record.subject]
+      local latest_term = latest and latest.term or 0
+      if record.term > latest_term then
+        processes[record.subject] = record
+      end
     end
   end
-  local voters, remaining = 0, 0
+  return processes
+end
+
+-- Returns true if the voters that have not been shut down are too few for a quorum.
+local function is_quorum_shut_down()
+  local processes = index_latest_processes()
+  local voters = 0
+  local remaining = 0
   for _, member in ipairs(core.members()) do
-    local is_stopped = not member.is_self and (processes[member.id] or {}).stopped
     if member.voter then
       voters = voters + 1
-    end
-    if member.voter and not is_stopped then
-      remaining = remaining + 1
+      local process = processes[member.id]
+      local is_stopped = not member.is_self and process and process.stopped
+      if not is_stopped then
+        remaining = remaining + 1
+      end
     end
   end
   return remaining <= voters // 2
@@ -132,7 +151,10 @@ local function on_step_down(ev)
   if ev.cause == "start" or ev.cause == "shutdown" then
     return -- These have their own records.
   end
-  local cause = ev.cause == "network" and is_quorum_shut_down() and "shutdown" or ev.cause
+  local cause = ev.cause
+  if cause == "network" and is_quorum_shut_down() then
+    cause = "shutdown"
+  end
   record_loss(ev, NODE, cause, ev.reason)
 end
 
@@ -177,16 +199,24 @@ local function on_snapshot(ev)
 end
 
 local function on_health_change(ev)
-  store.record {
+  local record = {
     source = "health",
-    kind = ev.resolved and "problem_resolved" or "problem",
+    kind = "problem",
     time_ms = ev.time_ms,
     code = ev.code,
     subject = ev.subject,
-    app = APP_PROBLEMS[ev.code] and ev.subject:match "^[^/]*" or nil,
-    severity = ev.resolved and "info" or ev.severity,
-    message = ev.resolved and "resolved: " .. ev.cause or ev.cause,
+    severity = ev.severity,
+    message = ev.cause,
   }
+  if APP_PROBLEMS[ev.code] then
+    record.app = ev.subject:match "^[^/]*"
+  end
+  if ev.resolved then
+    record.kind = "problem_resolved"
+    record.severity = "info"
+    record.message = "resolved: " .. ev.cause
+  end
+  store.record(record)
 end
 
 local function record_local_change(ev, kind, format)
@@ -212,15 +242,41 @@ local function on_config_change(ev)
   record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
-local states = {} -- versions of the control records that are in effect, by name
+local active_versions = {} -- versions of the control records that are in effect, by name
 
 -- Every node sees the same control records, so the ID is derived from the version of the key.
+local function record_control_change(name, control, version)
+  local user = tostring(control.user)
+  local action = control.action or ("changed " .. controls.PREFIX .. name)
+  -- The client supplies the action, whose control characters could erase the name on a terminal.
+  local message = ("%s %s"):format(user, action):gsub("%c", "?")
+  store.record {
+    id = "control/" .. version,
+    source = "operator",
+    kind = "operator_command",
+    time_ms = control.at_ms,
+    user = user,
+    subject = name,
+    message = message,
+  }
+end
+
+local function record_control_deletion(name, deleted_version)
+  store.record {
+    id = "control_deleted/" .. deleted_version,
+    source = "operator",
+    kind = "operator_command",
+    subject = name,
+    message = controls.PREFIX .. name .. " was deleted",
+  }
+end
+
+-- Follows the control records. A deleted one has no version.
 local function on_control(name, value, version)
   if not name then
-    return
+    return -- This call marks the end of the initial listing.
   end
-  local record, omitted = controls.read(type(value) == "table" and value or {})
-  local ended = states[name]
+  local control, omitted = controls.read(type(value) == "table" and value or {})
   if omitted then
     core.log(
       "warn",
@@ -228,20 +284,12 @@ local function on_control(name, value, version)
       { name = name, field = omitted }
     )
   end
-  local event = { source = "operator", kind = "operator_command", subject = name }
-  states[name] = record.state and version or nil
-  if record.action or record.user then
-    event.id, event.time_ms = "control/" .. version, record.at_ms
-    event.user = tostring(record.user)
-    -- The client supplies the action, whose control characters could erase the name on a terminal.
-    event.message = ("%s %s")
-      :format(event.user, record.action or "changed " .. controls.PREFIX .. name)
-      :gsub("%c", "?")
-  elseif ended and not version then
-    event.id, event.message = "control_deleted/" .. ended, controls.PREFIX .. name .. " was deleted"
-  end
-  if event.id then
-    store.record(event)
+  local previous_version = active_versions[name]
+  active_versions[name] = control.state and version or nil
+  if control.action or control.user then
+    record_control_change(name, control, version)
+  elseif previous_version and not version then
+    record_control_deletion(name, previous_version)
   end
 end
 
@@ -249,9 +297,11 @@ local PAGED_METHODS =
   { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
 local PAGE_MS = 2000
 
-local requests, last_request = 0, {}
+local requests = 0 -- number of audited requests
+local last_request = {} -- { message, at_ms }
 
--- A command for many tasks sends the same request for each page. The server log lists all of them.
+-- A command for many tasks sends the same request for each page. Only the first is recorded here, but the
+-- server log lists all of them.
 local function is_next_page(ev, message)
   local previous = last_request
   last_request = { message = message, at_ms = core.now_ms() }
@@ -295,6 +345,8 @@ end
 
 local is_flush_queued = false
 
+-- Receives the records of history/submit.lua.
+--
 -- During a shutdown, the node waits for this hook. The request to flush goes to the end of the hook's queue,
 -- so that one flush covers a burst of events.
 local function on_submitted(ev)
@@ -330,19 +382,26 @@ end
 
 -- ---- queries -------------------------------------------------------------------------------------
 
-local cached = {}
+local cached = {} -- the last result of get_timeline()
 
--- [member id], [version] -> { node, version, events }. Omits `events` if the caller already has the current
--- version.
+-- Returns { node, version, events }. The version changes whenever the journal does.
+local function get_timeline()
+  local version = ("%s/%d"):format(store.INCARNATION, store.journal.revision)
+  if cached.version ~= version then
+    local records = store.journal:list()
+    cached = { node = NODE, version = version, events = timeline.build(records) }
+  end
+  return cached
+end
+
+-- Implements the RPC method "events". The reply omits the events if the caller already has their version.
 local function get_events(params)
-  local result = core.call_atomic(function()
-    local version = ("%s/%d"):format(store.INCARNATION, store.journal.revision)
-    if cached.version ~= version then
-      cached = { node = NODE, version = version, events = timeline.build((store.journal:list())) }
-    end
-    return cached
-  end)
-  return params[2] == result.version and { node = NODE, version = result.version } or result
+  local result = core.call_atomic(get_timeline)
+  local known_version = params[2]
+  if known_version == result.version then
+    return { node = NODE, version = result.version }
+  end
+  return result
 end
 
 store.start()

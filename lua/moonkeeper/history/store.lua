@@ -1,41 +1,58 @@
 -- Maintains this node's event journal, saves the journal to a file, and exchanges records with the other
 -- members.
+--
+-- A node sends its own records to all members at once, and relays those of others after a delay. A member
+-- that has joined or restarted receives the whole journal. README.md describes the fields of a record.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.history.journal"
 local summarize = require "moonkeeper.history.summarize"
 local task = require "moonkeeper.task"
 
-local FILE, FORMAT = ".mk-history", 1
+local FILE = ".mk-history"
+local FORMAT = 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
 local REPEAT_MS = 15 * 60 * 1000 -- An event that recurs within this interval counts as a repetition.
 -- The first occurrences of an event, up to this number, are recorded separately. All later occurrences are
 -- merged into a single additional record.
 local SEPARATE_OCCURRENCES = 3
 -- These delays allow changes to be batched and prevent sending and saving from slowing down an election.
-local SEND_DELAY_MS, SAVE_DELAY_MS = 50, 1000
+local SEND_DELAY_MS = 50
+local SAVE_DELAY_MS = 1000
 -- A record normally reaches all members from its author. If each member relayed it at once, an outage that
 -- all n members report would take n^3 calls. After this delay, one call per link relays all those reports.
 local RELAY_DELAY_MS = 5000
-local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
+local CALL_MS = 2000
+local RETRY_MS = 5000
+local SHUTDOWN_MS = 500
 
 local NODE = core.info().id
 local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff)
 
 local store = { journal = Journal.new(), INCARNATION = INCARNATION }
 
-local journal, serial = store.journal, 0
-local loaded, unsaved, unshared, unrelayed = task.event(), task.event(), task.event(), task.event()
--- Maps member IDs to { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
--- acknowledged, and the event `unsent` wakes the task that sends records to that member.
-local peers = {}
+---@class history.Peer
+---@field incarnation string? Identifies the member's process.
+---@field sent integer The last revision of the journal that this process of the member has acknowledged.
+---@field unsent table Event that wakes the task that sends records to the member.
+
+local journal = store.journal
+local serial = 0 -- makes the record IDs of this process unique
+local peers = {} ---@type table<string, history.Peer> By member ID.
+local loaded = task.event() -- set once the file has been read
+local unsaved = task.event() -- wakes save_loop()
+local unshared = task.event() -- wakes share_loop()
+local unrelayed = task.event() -- wakes relay_loop()
 
 -- ---- file ----------------------------------------------------------------------------------------
 
 local function load()
   local data, err = core.fs.read(FILE)
   if not data then
-    return err.code ~= "not_found" and error(err, 0)
+    if err.code ~= "not_found" then
+      error(err, 0)
+    end
+    return
   end
   local file = assert(core.msgpack.decode(data))
   assert(file.format == FORMAT, "unknown format")
@@ -83,16 +100,17 @@ end
 -- member's own records, which it may have lost in a crash. Returns true on success.
 local function send(id)
   local peer = peers[id]
-  local incarnation, sent = peer.incarnation, peer.sent
+  local incarnation = peer.incarnation
+  local sent = peer.sent
   local records, revision = journal:list(sent)
   if sent > 0 and #records == 0 then
     return true
   end
-  if
-    not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS)
-  then
+  local message = { incarnation = INCARNATION, records = records }
+  if not core.cluster_call(id, TOPIC, message, CALL_MS) then
     return false
   end
+  -- If the member has restarted during the call, its new process still needs all records.
   if peer.incarnation == incarnation then
     peer.sent = revision
   end
@@ -162,11 +180,14 @@ end
 local function receive(message, from)
   if not peers[from] or peers[from].incarnation ~= message.incarnation then
     local peer = core.call_atomic(wake_sender, from)
-    peer.incarnation, peer.sent = message.incarnation, 0
+    peer.incarnation = message.incarnation
+    peer.sent = 0
   end
   local has_changed = false
   for _, record in ipairs(message.records) do
-    has_changed = journal:add(record) or has_changed
+    if journal:add(record) then
+      has_changed = true
+    end
   end
   if has_changed then
     unsaved:set()
@@ -188,7 +209,9 @@ local function is_repetition(new, old)
     and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
 end
 
--- A merged record has the ID of its first occurrence, so it cannot supersede the inferences of later ones.
+-- Returns true if `old` is a merged record in which a singleton's holder has itself reported the event that
+-- this node has inferred. Normally, both records have the same ID, and the journal prefers the holder's. A
+-- merged record keeps the ID of its first occurrence, so the later ones are recognized by their tokens.
 local function covers_inference(inferred, old)
   return old.subject == inferred.subject
     and old.kind == inferred.kind
@@ -197,20 +220,32 @@ local function covers_inference(inferred, old)
     and old.token >= inferred.token
 end
 
+-- Numbers a record among the recent occurrences of the same event. After SEPARATE_OCCURRENCES, one more
+-- record is created, and each further occurrence replaces it with a higher count.
+local function count_occurrence(record)
+  local old = journal:find_latest(record, is_repetition)
+  local ordinal = old and old.ordinal or 0
+  if ordinal > SEPARATE_OCCURRENCES then
+    record.id = old.id
+    record.ordinal = ordinal
+    record.count = old.count + 1
+    record.first_ms = old.first_ms or old.time_ms
+  else
+    serial = serial + 1
+    record.id = record.id or ("%s/%06d"):format(INCARNATION, serial)
+    record.ordinal = ordinal + 1
+  end
+end
+
+-- Returns true if the journal has changed.
 local function complete_and_add(record)
   if record.is_inferred and journal:find_latest(record, covers_inference) then
     return false
   end
   local can_merge = record.can_merge or not record.id
   record.can_merge = nil
-  local old = can_merge and journal:find_latest(record, is_repetition)
-  local ordinal = old and old.ordinal or 0
-  if ordinal > SEPARATE_OCCURRENCES then
-    record.id, record.ordinal = old.id, ordinal
-    record.count, record.first_ms = old.count + 1, old.first_ms or old.time_ms
-  elseif can_merge then
-    serial = serial + 1
-    record.id, record.ordinal = record.id or ("%s/%06d"):format(INCARNATION, serial), ordinal + 1
+  if can_merge then
+    count_occurrence(record)
   end
   return journal:add(record)
 end
@@ -218,8 +253,11 @@ end
 --- Records an event that this node has observed.
 ---@param record table A partial record, which this function completes and retains; see README.md.
 function store.record(record)
-  record.node, record.count, record.message = NODE, record.count or 1, summarize(record.message)
-  record.time_ms, record.severity = record.time_ms or core.wall_ms(), record.severity or "info"
+  record.node = NODE
+  record.count = record.count or 1
+  record.message = summarize(record.message)
+  record.time_ms = record.time_ms or core.wall_ms()
+  record.severity = record.severity or "info"
   if not core.call_atomic(complete_and_add, record) then
     return
   end
@@ -230,7 +268,7 @@ end
 --- Like record(), but supersedes an existing record with the same ID.
 function store.replace(record)
   local old = journal:get(record.id)
-  record.count = old and old.count + 1
+  record.count = old and old.count + 1 or 1 -- The journal keeps the record with the higher count.
   store.record(record)
 end
 

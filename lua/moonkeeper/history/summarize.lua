@@ -1,4 +1,7 @@
+-- Shortens a message for the event history, in which each event takes one line.
 local BYTES_MAX = 400
+local ELLIPSIS = "..."
+local LAST_MULTIBYTE_CHARACTER = "[\192-\255][\128-\191]*$" -- in UTF-8; a cut may have left it incomplete
 
 --- Returns the first line of a message, shortened at a character boundary.
 ---@param message string
@@ -8,5 +11,6 @@ return function(message)
   if #line <= BYTES_MAX then
     return line
   end
-  return line:sub(1, BYTES_MAX - 3):gsub("[\192-\255][\128-\191]*$", "") .. "..."
+  local beginning = line:sub(1, BYTES_MAX - #ELLIPSIS):gsub(LAST_MULTIBYTE_CHARACTER, "")
+  return beginning .. ELLIPSIS
 end

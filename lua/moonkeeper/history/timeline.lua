@@ -1,5 +1,8 @@
 -- Merges the history records from all nodes into one event list. See README.md for the record and event
 -- formats.
+--
+-- Each election becomes one event, which also says why the previous leader was lost. Reports of the same
+-- problem by several nodes become one event as well. Every other record is an event of its own.
 local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.history.journal"
 
@@ -26,8 +29,11 @@ local function to_event(record)
   for name, value in pairs(record) do
     event[name] = value
   end
-  event.node, event.ordinal, event.reason = nil, nil, nil
-  event.token, event.holder = nil, nil
+  event.node = nil
+  event.ordinal = nil
+  event.reason = nil
+  event.token = nil
+  event.holder = nil
   return event
 end
 
@@ -37,7 +43,8 @@ end
 -- reported takes precedence over an exit proof, because an exit proof is also sent after a shutdown or a disk
 -- failure.
 local function list_terms(records)
-  local terms, by_number = {}, {}
+  local terms = {}
+  local by_number = {}
   for _, record in ipairs(records) do
     if record.source == "leader" and record.kind == "leader_elected" then
       by_number[record.term] = { elected = record }
@@ -45,17 +52,31 @@ local function list_terms(records)
     end
   end
   for _, record in ipairs(records) do
-    local term = record.source == "leader"
-      and record.kind == "leader_lost"
-      and by_number[record.term]
-    if term and (record.reason or not term.lost) then
-      term.lost = record
+    if record.source == "leader" and record.kind == "leader_lost" and by_number[record.term] then
+      local term = by_number[record.term]
+      local is_from_leader = record.reason ~= nil
+      if is_from_leader or not term.lost then
+        term.lost = record
+      end
     end
   end
   table.sort(terms, function(a, b)
     return a.elected.term < b.elected.term
   end)
   return terms
+end
+
+-- Returns a list of first_term records for each node. Each process of a node creates one such record, with
+-- the first term in which it has seen a leader.
+local function index_processes(records)
+  local processes = {}
+  for _, record in ipairs(records) do
+    if record.source == "leader" and record.kind == "first_term" then
+      processes[record.subject] = processes[record.subject] or {}
+      table.insert(processes[record.subject], record)
+    end
+  end
+  return processes
 end
 
 -- Returns the first_term record for the process that was the leader in a given term, and whether that node
@@ -73,22 +94,29 @@ local function find_process(elected, processes)
   return leading, has_restarted
 end
 
--- A leader that has no successor, or that is elected during its shutdown, steps down too late for the
--- step-down to be recorded.
--- If a leader restarted without having stepped down or shut down, its guardian must have crashed as well.
+-- Returns why the leadership of a term has ended.
 local function find_cause(term, processes)
   if term.lost and term.lost.reason then
     return term.lost.cause
   end
   local process, has_restarted = find_process(term.elected, processes)
+  -- A leader that is shut down without a successor, or that is elected during its shutdown, steps down too
+  -- late for the step-down to be recorded.
   if process and process.stopped then
     return "transfer"
   end
-  return (term.lost or has_restarted) and "crash" or "unknown"
+  -- A loss that the leader has not reported stems from an exit proof. If the leader has restarted without
+  -- even that, its guardian must have crashed as well.
+  if term.lost or has_restarted then
+    return "crash"
+  end
+  return "unknown"
 end
 
-local function explain(event, term, cause)
-  event.cause, event.severity = cause, IS_PLANNED[cause] and "info" or "warning"
+-- Adds the cause of the end of a term to an event, and returns that cause in words.
+local function add_cause(event, term, cause)
+  event.cause = cause
+  event.severity = IS_PLANNED[cause] and "info" or "warning"
   local explanation = ("%s %s"):format(term.elected.subject, CAUSES[cause] or cause)
   if term.lost and term.lost.work then
     event.work = term.lost.work
@@ -103,33 +131,30 @@ local function describe_election(term, previous, processes)
   event.message = ("%s became leader in term %d"):format(event.subject, event.term)
   if previous then
     event.previous = previous.elected.subject
-    local explanation = explain(event, previous, find_cause(previous, processes))
+    local explanation = add_cause(event, previous, find_cause(previous, processes))
     event.message = ("%s after %s (cause: %s)"):format(event.message, explanation, event.cause)
   end
   return event
 end
 
 local function describe_loss(term, processes)
-  local event, cause = to_event(term.lost), find_cause(term, processes)
+  local event = to_event(term.lost)
   event.nodes = core.array { event.subject }
-  event.message = ("the leader %s (cause: %s)"):format(explain(event, term, cause), cause)
+  local explanation = add_cause(event, term, find_cause(term, processes))
+  event.message = ("the leader %s (cause: %s)"):format(explanation, event.cause)
   return event
 end
 
+local function is_prompt_failover(lost, next_term)
+  return next_term ~= nil and next_term.elected.time_ms - lost.time_ms <= FAILOVER_MS
+end
+
 local function add_leader_events(records, events)
-  local terms, processes = list_terms(records), {}
-  for _, record in ipairs(records) do
-    if record.source == "leader" and record.kind == "first_term" then
-      processes[record.subject] = processes[record.subject] or {}
-      table.insert(processes[record.subject], record)
-    end
-  end
+  local terms = list_terms(records)
+  local processes = index_processes(records)
   for i, term in ipairs(terms) do
-    local successor = terms[i + 1]
     events[#events + 1] = describe_election(term, terms[i - 1], processes)
-    if
-      term.lost and (not successor or successor.elected.time_ms - term.lost.time_ms > FAILOVER_MS)
-    then
+    if term.lost and not is_prompt_failover(term.lost, terms[i + 1]) then
       events[#events + 1] = describe_loss(term, processes)
     end
   end
@@ -150,23 +175,42 @@ local function is_same_occurrence(event, record)
     and record.time_ms - event.time_ms <= SAME_PROBLEM_MS
 end
 
+local function merge_report(event, record)
+  table.insert(event.nodes, record.node)
+  table.sort(event.nodes)
+  event.merged_ids = event.merged_ids or core.array {}
+  table.insert(event.merged_ids, record.id)
+end
+
 local function add_other_events(records, events)
   local problems = {} -- the latest event for each problem
   for _, record in ipairs(records) do
-    local key = record.source == "health" and record.code .. " " .. record.subject
-    local same = problems[key]
-    if same and is_same_occurrence(same, record) then
-      table.insert(same.nodes, record.node)
-      table.sort(same.nodes)
-      same.merged_ids = same.merged_ids or core.array {}
-      table.insert(same.merged_ids, record.id)
+    if record.source == "health" then
+      local key = record.code .. " " .. record.subject
+      if problems[key] and is_same_occurrence(problems[key], record) then
+        merge_report(problems[key], record)
+      else
+        problems[key] = to_event(record)
+        events[#events + 1] = problems[key]
+      end
     elseif record.source ~= "leader" then
       events[#events + 1] = to_event(record)
-      if key then
-        problems[key] = events[#events]
-      end
     end
   end
+end
+
+-- Returns as many of the last events as fit in BYTES_MAX.
+local function select_latest(events)
+  local first = 1
+  local bytes = 0
+  for i = #events, 1, -1 do
+    bytes = bytes + #core.msgpack.encode(events[i])
+    if bytes > BYTES_MAX then
+      first = i + 1
+      break
+    end
+  end
+  return table.move(events, first, #events, 1, core.array {})
 end
 
 --- Returns the events, oldest first. Sorts `records` in place.
@@ -176,15 +220,7 @@ function timeline.build(records)
   add_leader_events(records, events)
   add_other_events(records, events)
   table.sort(events, Journal.is_before)
-  local first, bytes = #events, 0
-  while first > 0 do
-    bytes = bytes + #core.msgpack.encode(events[first])
-    if bytes > BYTES_MAX then
-      break
-    end
-    first = first - 1
-  end
-  return table.move(events, first + 1, #events, 1, core.array {})
+  return select_latest(events)
 end
 
 return timeline
