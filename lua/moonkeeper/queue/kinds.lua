@@ -1,13 +1,14 @@
 -- The kinds of a queue: their definitions on this node, and a copy of their replicated records.
 --
 -- A definition contains code and secrets, so it stays on its node. Only the part that transitions depend on,
--- the policy, is replicated. Definitions differ between nodes during a rollout, and the leader's apply.
+-- the policy, is replicated. Definitions differ between nodes during a rollout, so only one node, normally
+-- the leader, publishes its policies to the state machine.
 local accounts = require "moonkeeper.job.accounts"
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
-local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
+local work_registry = require "moonkeeper.job.roster"
 
 local POLICY = {
   "retries",
@@ -23,14 +24,32 @@ local POLICY = {
   "details",
 }
 local LIMITS = { "history", "history_bytes", "failed_history", "failed_history_bytes" }
-local BATCH_MAX, CALL_MS, RECHECK_MS = 50, 1000, 1000
+local BATCH_MAX = 50 -- kinds in one command
+local CALL_MS = 1000 -- time limit for asking another node whether it runs the queue
+local RECHECK_MS = 1000 -- interval for checking whether this node must take over the publishing
 local COALESCE_MS = 50 -- minimum interval between updates of the copy
 local SUBSTITUTE_MS = 2000 -- time for the leader to start the app, before another node publishes instead
-local FAILING_AFTER, SERIAL_FAILING_AFTER = 3, 2 -- consecutive failed runs that make a node suspect
+local FAILING_AFTER = 3 -- consecutive failed runs that make a node suspect
+local SERIAL_FAILING_AFTER = 2 -- the same for a kind with the setting `overlap`, such as a cron job
 local ENVIRONMENT_BYTES_MAX = (128 << 10) - #"TASK_ARGS=\0" -- limit of Linux for one variable
 
 local encode = core.msgpack.encode
 
+---@class queue.Kinds
+---@field queue queue.Queue
+---@field store queue.Store
+---@field wake mk.TaskEvent
+---@field definitions table<string, table> This node's definitions, by name.
+---@field records table<string, table> Copy of the replicated records, by name.
+---@field unchecked table<string, true> Names whose policy may differ from the replicated one.
+---@field listeners fun(name: string)[]
+---@field published mk.TaskEvent Set while all policies are replicated.
+---@field is_synced boolean? Whether the records have been read at least once.
+---@field last integer? Number of the last change of a record that the copy includes.
+---@field epoch integer? Changes when the state machine forgets a kind.
+---@field limits table? Replicated values of LIMITS; nil until the queue exists.
+---@field full { percent: integer, queued: integer }? Quota usage and queued runs from which a kind is full.
+---@field app string|false|nil Replicated name of the deployed app that defines the queue.
 local Kinds = {}
 Kinds.__index = Kinds
 
@@ -46,7 +65,9 @@ end
 function Kinds.policy_of(definition)
   local policy = select_fields(definition, POLICY)
   policy.failing_after = definition.overlap and SERIAL_FAILING_AFTER or FAILING_AFTER
-  policy.args_bytes_max = not definition.run and ENVIRONMENT_BYTES_MAX or nil
+  if not definition.run then
+    policy.args_bytes_max = ENVIRONMENT_BYTES_MAX -- A program receives its arguments in TASK_ARGS.
+  end
   return policy
 end
 
@@ -56,11 +77,21 @@ function Kinds.new(queue)
     store = queue.store,
     wake = queue.store:listen(),
     definitions = {},
-    records = {}, -- by name
-    unchecked = {}, -- set of the names whose policy may differ from the replicated one
+    records = {},
+    unchecked = {},
     listeners = {},
-    published = task.event(), -- set while all policies are replicated
+    published = task.event(),
   }, Kinds)
+end
+
+--- Calls fn(name) whenever the definition or the record of a kind has changed.
+function Kinds:add_listener(fn)
+  table.insert(self.listeners, fn)
+end
+
+--- Must be called after a change of the queue's options, or of the node that should publish them.
+function Kinds:recheck()
+  self.wake:set()
 end
 
 local function notify(self, name)
@@ -75,12 +106,13 @@ function Kinds:define(name, definition)
   local old = self.definitions[name]
   if definition then
     definition.release_account = accounts.use(definition)
-    definition.leave_roster = roster.add {
+    definition.unregister_work = work_registry.add {
       id = ("queue/%s/%s"):format(self.queue.name, name),
       title = self.queue.hooks.describe { kind = name },
       placement = definition,
       is_stopped = function()
-        return (self.records[name] or {}).pause ~= nil
+        local record = self.records[name]
+        return record ~= nil and record.pause ~= nil
       end,
       has_orders = function()
         return self.is_synced
@@ -89,7 +121,7 @@ function Kinds:define(name, definition)
   end
   if old then
     old.release_account()
-    old.leave_roster()
+    old.unregister_work()
   end
   self.definitions[name] = definition
   self.published:clear()
@@ -117,23 +149,30 @@ local function retain_only(self, listed)
   end
 end
 
-local function refresh(self)
-  local after, listed = self.last, {}
+-- Copies the records that have changed since the last call.
+local function refresh_records(self)
+  local after = self.last
+  local listed = {}
   repeat
     local page, err = self.store:peek("kinds", { after = after })
     if err and err.code == "not_found" then
       page = { kinds = {} } -- No node has published the queue yet.
     end
-    if assert(page, err).epoch ~= self.epoch and after then
+    assert(page, err)
+    if after and page.epoch ~= self.epoch then
       self.last = nil -- Only a complete listing shows which kinds are gone.
-      return refresh(self)
+      return refresh_records(self)
     end
     for _, row in ipairs(page.kinds) do
-      row.kind.oldest_ms, listed[row.name] = row.oldest_ms, true
+      row.kind.oldest_ms = row.oldest_ms
+      listed[row.name] = true
       self:update(row.name, row.kind)
     end
-    after, self.epoch = page.last, page.epoch
-    self.limits, self.full, self.app = page.limits, page.full, page.app
+    after = page.last
+    self.epoch = page.epoch
+    self.limits = page.limits
+    self.full = page.full
+    self.app = page.app
   until not page.next
   if not self.last then
     retain_only(self, listed)
@@ -145,7 +184,10 @@ end
 local function find_change(definition, record)
   local is_stored = record and not record.is_removed
   if not definition then
-    return is_stored and {} or nil
+    if is_stored then
+      return {} -- A change without a policy removes the kind.
+    end
+    return nil
   end
   if is_stored and encode(record.policy) == encode(definition.policy) then
     return nil
@@ -154,7 +196,8 @@ local function find_change(definition, record)
 end
 
 local function collect_changes(self)
-  local changes, count = {}, 0
+  local changes = {}
+  local count = 0
   for name in pairs(self.unchecked) do
     changes[name] = find_change(self.definitions[name], self.records[name])
     if changes[name] then
@@ -169,9 +212,11 @@ local function collect_changes(self)
   return changes
 end
 
--- If the leader does not run the queue, the first member that does takes its place.
+-- Returns true if this node should publish its policies. That is the leader's duty, but if the leader does
+-- not run the queue, the online member with the lowest ID that does takes its place.
 local function is_publisher(self)
-  local me, leader = core.info().id, core.status().leader_id
+  local me = core.info().id
+  local leader = core.status().leader_id
   if leader == me then
     return true
   end
@@ -179,9 +224,11 @@ local function is_publisher(self)
     return false
   end
   for _, member in ipairs(cluster.members()) do
-    if member.id == leader or member.online and member.id < me then
+    local precedes_me = member.online and member.id < me
+    if member.id == leader or precedes_me then
       local _, err = cluster.call(member.id, self.queue.topic, {}, CALL_MS)
-      if not err or err.code ~= "not_found" then
+      local may_run_queue = not err or err.code ~= "not_found"
+      if may_run_queue then
         return false
       end
     end
@@ -189,12 +236,14 @@ local function is_publisher(self)
   return true
 end
 
+-- Updates the copy and publishes what differs. Returns the delay until the next step, if any.
 local function step(self)
-  refresh(self)
+  refresh_records(self)
   self.is_synced = true
-  local changes, limits = collect_changes(self), select_fields(self.queue.options, LIMITS)
+  local changes = collect_changes(self)
+  local limits = select_fields(self.queue.options, LIMITS)
   local info = core.info()
-  local app = info.app_version and info.app or nil
+  local app = info.app_version and info.app or nil -- Only a deployed app has a version.
   -- Work needs only the definitions and the limits, so a deployment does not wait for `app`.
   local is_published = not next(changes) and encode(limits) == encode(self.limits or {})
   if is_published then

@@ -6,13 +6,18 @@
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
-local POLL_MS, POLLS_PER_TTL = 250, 90
+local POLL_MS = 250 -- minimum interval between two checks of the leases
+local POLLS_PER_TTL = 90 -- number of checks within the shortest TTL, while the queue does not change
 local SAVED_RESULTS_MS = 3000 -- time for a node that has started to deliver the results that it saved
 
+---@class queue.Recovery
+---@field queue queue.Queue
+---@field store queue.Store
+---@field wake mk.TaskEvent Set when the queue changes.
+---@field hold_ms table<string, integer> By run ID, the time before which its attempt is not declared lost.
 local Recovery = {}
 Recovery.__index = Recovery
 
--- `hold_ms` has, by run ID, the time before which an attempt is not declared lost.
 function Recovery.new(queue)
   return setmetatable(
     { queue = queue, store = queue.store, wake = queue.store:listen(), hold_ms = {} },
@@ -29,22 +34,33 @@ local function is_offline(node)
   return false
 end
 
--- Returns true if the attempt's node may have saved a result at a shutdown of all nodes. In that case, this
--- app has started after the attempt.
+-- Returns how long an attempt of a kind waits for its node to come back after a shutdown of all nodes.
+local function find_patience_ms(queue, kind)
+  local patience_ms
+  if queue.hooks.patience_ms then
+    patience_ms = queue.hooks.patience_ms(kind)
+  end
+  return patience_ms or queue.options.move_after_ms
+end
+
+-- Returns true while an attempt's result may still arrive, and records the end of that wait in `holds`.
+--
+-- If the attempt began before this app started, all nodes may have been shut down in between. The attempt's
+-- node would then have saved the result on its disk, so it gets time to come back and to deliver it.
 local function awaits_result(self, attempt, holds)
   if attempt.token > self.store.connected_index then
     return false
   end
-  local now_ms, patience_ms, key = core.now_ms(), self.queue.hooks.patience_ms, attempt.id
-  holds[key] = self.hold_ms[key] or now_ms + SAVED_RESULTS_MS
-  local limit_ms = patience_ms and patience_ms(attempt.kind) or self.queue.options.move_after_ms
-  if now_ms - self.store.connected_ms < limit_ms and is_offline(attempt.node) then
-    holds[key] = now_ms + SAVED_RESULTS_MS
+  local now_ms = core.now_ms()
+  holds[attempt.id] = self.hold_ms[attempt.id] or now_ms + SAVED_RESULTS_MS
+  local patience_ms = find_patience_ms(self.queue, attempt.kind)
+  if now_ms - self.store.connected_ms < patience_ms and is_offline(attempt.node) then
+    holds[attempt.id] = now_ms + SAVED_RESULTS_MS
   end
-  return now_ms < holds[key]
+  return now_ms < holds[attempt.id]
 end
 
-local function abandon(self, lease, holds)
+local function report_lost_attempts(self, lease, holds)
   for page in self.store:pages("attempts", { lease = lease }) do
     local results = {}
     for _, attempt in ipairs(page.attempts) do
@@ -67,23 +83,28 @@ local function abandon(self, lease, holds)
   end
 end
 
-local function step(self)
-  local holds, wait_ms = {}, nil
+-- Checks each lease that has attempts. Returns the delay until the next check, or nil if there is no lease.
+local function check_leases(self)
+  local holds = {}
+  local wait_ms
   for _, id in ipairs(assert(self.store:peek("leases", {}))) do
     local lease = assert(core.request("query", "kv", "lease", { id = id }, { read = "local" }))
-    -- A client can choose the ID of a lease that has ended.
+    -- The leases of attempts have no owner. If this one has, a client has reused the ID of an ended lease.
     if not lease.id or lease.owner ~= "" then
-      abandon(self, id, holds)
+      report_lost_attempts(self, id, holds)
     end
     wait_ms = math.min(wait_ms or math.huge, (lease.ttl_ms or 0) // POLLS_PER_TTL)
   end
   self.hold_ms = holds
   task.sleep(POLL_MS)
-  return wait_ms and math.max(0, wait_ms - POLL_MS)
+  if not wait_ms then
+    return nil
+  end
+  return math.max(0, wait_ms - POLL_MS)
 end
 
 function Recovery:run()
-  self.store:loop(self.wake, step, self)
+  self.store:loop(self.wake, check_leases, self)
 end
 
 return Recovery

@@ -1,23 +1,36 @@
 -- Access to one queue of the mk.jobs state machine, and the loops that react to its changes.
+--
+-- One blocking query watches the version of the queue and wakes all listeners. Each listener then reads what
+-- it needs from this node's copy of the state.
 local arguments = require "moonkeeper.job.arguments"()
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
-local MACHINE, SOURCE = "mk.jobs", "moonkeeper/machines/jobs.sm.lua"
-local RETRY_MS, WATCH_MS = 250, 600000
-local LOCAL, NO_OPTIONS = { read = "local" }, {}
+local MACHINE = "mk.jobs"
+local SOURCE = "moonkeeper/machines/jobs.sm.lua"
+local RETRY_MS = 250
+local WATCH_MS = 600000 -- duration of one blocking query
+local LOCAL = { read = "local" }
+local NO_OPTIONS = {}
 
+---@class queue.Store
+---@field name string Name of the queue.
+---@field on_notice fun(notice: table)
+---@field listeners mk.TaskEvent[]
+---@field connected mk.TaskEvent Set when the state machine is installed and this node has caught up.
+---@field connected_ms integer? Time at which that happened.
+---@field connected_index integer? Log index that this node had then applied.
 local Store = { RETRY_MS = RETRY_MS }
 Store.__index = Store
 
---- `on_notice` receives the notices in the replies to commands.
+--- `on_notice` receives the notices in the replies to commands. A notice is an outcome of an attempt or a
+--- run, which the sender of the command should log.
 function Store.new(name, on_notice)
   return setmetatable({
     name = name,
     on_notice = on_notice,
     listeners = {},
-    connected = task.event(), -- set when the machine is installed and this node has caught up
-    -- connect() sets `connected_ms` and `connected_index`.
+    connected = task.event(),
   }, Store)
 end
 
@@ -30,7 +43,7 @@ function Store:query(name, args, opts)
   args.queue = self.name
   local reply, err = core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
   if name == "run" or name == "input" then
-    arguments.unpack(reply)
+    arguments.unpack(reply) -- Large arguments are stored in a packed form.
   end
   return reply, err
 end
@@ -61,10 +74,15 @@ function Store:propose(command, args, opts, is_remote)
   if args.args then
     arguments.pack(args)
   end
-  local method = is_remote and not core.is_leader() and "propose_remotely" or "propose"
+  local method = "propose"
+  if is_remote and not core.is_leader() then
+    method = "propose_remotely"
+  end
   local reply, err = core.request(method, MACHINE, command, args, opts or NO_OPTIONS)
-  for _, notice in ipairs(reply and reply.notices or NO_OPTIONS) do
-    self.on_notice(notice)
+  if reply and reply.notices then
+    for _, notice in ipairs(reply.notices) do
+      self.on_notice(notice)
+    end
   end
   return reply, err
 end
@@ -91,8 +109,9 @@ end
 
 --- Returns an event that is set whenever the queue changes.
 function Store:listen()
-  self.listeners[#self.listeners + 1] = task.event()
-  return self.listeners[#self.listeners]
+  local event = task.event()
+  table.insert(self.listeners, event)
+  return event
 end
 
 --- Calls step() forever: again when `wake` is set, or after the delay that it returns. An error is retried.
@@ -105,12 +124,9 @@ function Store:loop(wake, step, ...)
       wake:wait(result)
     else
       task.sleep(RETRY_MS) -- Raises an error if this task was canceled.
-      -- An error with a code is a failed request, such as during an election.
-      core.log(
-        type(result) == "string" and "warn" or "debug",
-        "retrying after error",
-        { queue = self.name, err = tostring(result) }
-      )
+      -- An error that is not a string comes from a failed request, which is normal during an election.
+      local level = type(result) == "string" and "warn" or "debug"
+      core.log(level, "retrying after error", { queue = self.name, err = tostring(result) })
     end
   end
 end
@@ -124,7 +140,7 @@ function Store:run()
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
       local reply = assert(self:query("version", {}, opts))
       if reply.version == version then
-        return RETRY_MS -- A node that is stopping does not block.
+        return RETRY_MS -- While the node is stopping, queries return at once, and this loop would spin.
       end
       version = reply.version
       for _, event in ipairs(self.listeners) do
