@@ -1,4 +1,7 @@
 -- mk.queue: replicated queues of programs and Lua functions. See queue/README.md for the design.
+--
+-- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for them. An
+-- app executes runs only after it has called `define`, which starts the modules in queue/.
 local add_routes = require "moonkeeper.queue.routes"
 local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
@@ -12,15 +15,18 @@ local nodes = require "moonkeeper.job.nodes"
 local output = require "moonkeeper.queue.output"
 local Recovery = require "moonkeeper.queue.recovery"
 local reporting = require "moonkeeper.queue.reporting"
-local Runner = require "moonkeeper.queue.runner"
+local Executor = require "moonkeeper.queue.runner"
 local Store = require "moonkeeper.queue.store"
 local task = require "moonkeeper.task"
 
-local NO_KIND = "(none)"
-local QUEUE_BYTES_MAX, KIND_BYTES_MAX = 100, 128
+local NO_KIND = "(none)" -- the kind of the runs that are submitted with only a command
+local QUEUE_BYTES_MAX = 100
+local KIND_BYTES_MAX = 128
 local START_MS = 10000 -- time for which a submission or a deployment waits for the app's queue to exist
 local WAIT_MS = 5000 -- duration of one blocking query
+local UNFINISHED_VERSION = 1 -- `version` in the reply for a run that has not finished; see jobs.sm.lua
 
+-- Adds settings of moonkeeper.job to a schema. `shared` has their names, separated by spaces.
 local function with_settings(schema, shared)
   for name in shared:gmatch "%S+" do
     schema[name] = job.setting(name)
@@ -59,6 +65,7 @@ local DEFINITION = job.fields(
   )
 )
 
+-- The Lua type of each option of `submit`, or true for any type.
 local SUBMIT_OPTIONS = {
   delay_ms = "number",
   at_ms = "number",
@@ -73,6 +80,17 @@ local SUBMIT_OPTIONS = {
   fence = true,
 }
 
+---@class queue.Queue
+---@field name string
+---@field topic string Topic on which the nodes ask each other which runs they accept.
+---@field options table Values of OPTIONS.
+---@field hooks table Values of HOOKS.
+---@field store queue.Store
+---@field kinds queue.Kinds
+---@field executor queue.Executor? Created by the first call of `define`, like the next two fields.
+---@field monitor queue.Monitor?
+---@field output queue.OutputStore?
+---@field accept_ms integer? Time at which the trial of a deployment stops waiting for the queue.
 local Queue = {}
 Queue.__index = Queue
 Queue.__name = "queue"
@@ -106,9 +124,10 @@ end
 
 -- ---- running ---------------------------------------------------------------------------------------
 
--- A submission must work as soon as the deployment has succeeded.
+-- Returns the reason why the trial of a deployment cannot end yet, if there is one. The trial waits for the
+-- queue to start, because a submission must work as soon as the deployment has succeeded.
 local function delay_acceptance(self)
-  if self.kinds.published.is_set and self.runner.version then
+  if self.kinds.published.is_set and self.executor.version then
     return nil
   end
   self.accept_ms = self.accept_ms or core.now_ms() + START_MS
@@ -117,18 +136,19 @@ local function delay_acceptance(self)
   end
 end
 
+-- Starts the parts that execute and monitor runs, unless they are running already.
 local function start(self)
-  if self.runner then
+  if self.executor then
     return
   end
   add_routes(self, SUBMIT_OPTIONS)
   self.output = output.start(self)
-  self.runner = Runner.new(self)
+  self.executor = Executor.new(self)
   self.monitor = Monitor.new(self)
   local function on_nodes_changed()
-    self.runner:notify()
+    self.executor:notify()
     self.monitor:notify()
-    self.kinds.wake:set()
+    self.kinds:recheck()
   end
   health.on_trial_end(function()
     return delay_acceptance(self)
@@ -139,25 +159,25 @@ local function start(self)
   end
   for _, event in ipairs { "node_online", "node_offline" } do
     core.observe(event, function(ev)
-      self.runner.placement.offline[ev.id] = event == "node_offline"
+      self.executor.placement:set_offline(ev.id, event == "node_offline")
       on_nodes_changed()
     end, { name = self.topic, replay = true })
   end
   self:watch(function(name)
     self.monitor:notify(name)
   end)
-  for _, part in ipairs { self.store, self.kinds, self.runner, self.monitor, Recovery.new(self) } do
+  for _, part in ipairs { self.store, self.kinds, self.executor, self.monitor, Recovery.new(self) } do
     task.spawn(part.run, part)
   end
 end
 
 function Queue:configure(opts)
   self.options = validate("queue " .. self.name, opts, OPTIONS)
-  if not self.runner then
+  if not self.executor then
     return
   end
-  self.kinds.wake:set()
-  self.runner:notify()
+  self.kinds:recheck()
+  self.executor:notify()
 end
 
 local function read_definition(kind, definition)
@@ -165,15 +185,19 @@ local function read_definition(kind, definition)
     definition = { run = definition }
   end
   definition = validate("kind " .. kind, definition, DEFINITION)
-  if kind ~= NO_KIND and (definition.run == nil) == (definition.argv == nil) then
+  local has_function = definition.run ~= nil
+  local has_program = definition.argv ~= nil
+  if kind ~= NO_KIND and has_function == has_program then
     core.usage_error(("kind %s must have either run or argv"):format(kind))
   elseif definition.run and definition.user then
     core.usage_error(("kind %s: user requires argv"):format(kind))
   end
-  definition.name, definition.policy = kind, Kinds.policy_of(definition)
+  definition.name = kind
+  definition.policy = Kinds.policy_of(definition)
   return definition
 end
 
+-- Takes a name and a definition, or a table of definitions by name, in which false removes a kind.
 -- The kinds take effect together, because a kind that is missing for a moment would count as removed.
 function Queue:define(kinds, definition)
   if type(kinds) ~= "table" then
@@ -182,7 +206,11 @@ function Queue:define(kinds, definition)
   local definitions = {}
   for kind, given in pairs(kinds) do
     check_name("kind", kind, KIND_BYTES_MAX)
-    definitions[kind] = given and read_definition(kind, given)
+    if given then
+      definitions[kind] = read_definition(kind, given)
+    else
+      definitions[kind] = false
+    end
     core.reset_budget()
   end
   start(self)
@@ -190,7 +218,7 @@ function Queue:define(kinds, definition)
   for kind, validated in pairs(definitions) do
     self.kinds:define(kind, validated or nil)
   end
-  self.runner:notify()
+  self.executor:notify()
 end
 
 -- ---- submitting ----------------------------------------------------------------------------------
@@ -199,12 +227,19 @@ function Queue:submit(kind, args, opts)
   names.check_options(opts, SUBMIT_OPTIONS, 2)
   local request = copy(opts)
   local proposal = fence.resolve { fence = request.fence }
-  request.kind, request.args, request.fence = kind, args, nil
-  request.key, request.idempotency_key = request.idempotency_key, nil
+  request.kind = kind
+  request.args = args
+  request.fence = nil
+  request.key = request.idempotency_key
+  request.idempotency_key = nil
   local until_ms = core.now_ms() + START_MS
   local reply, err = self.store:propose("submit", request, proposal)
-  -- The kinds of an app that has just started, or that has yet to reach the leader, may not be replicated.
-  local definition = not core.runs_as_user() and self.kinds.definitions[kind]
+  -- If the app has just started, or has yet to reach the leader, the state machine may not know the kind. The
+  -- submission is then repeated with the kind's policy: at once the first time, and later after a delay.
+  local definition
+  if not core.runs_as_user() then
+    definition = self.kinds.definitions[kind]
+  end
   while err and err.code == "not_found" do
     if not definition or core.now_ms() >= until_ms then
       break
@@ -221,7 +256,8 @@ function Queue:submit(kind, args, opts)
   return reply.id, nil, reply.is_duplicate
 end
 
--- The permission `submit` suffices for a request that is limited to the user's own runs.
+-- Sends a request about a run with Store.query or Store.propose. If it is denied, it is repeated with a
+-- restriction to the user's own runs, for which the permission `submit` suffices.
 local function request_run(self, send, name, args, opts)
   local reply, err = send(self.store, name, args, opts)
   if not err or err.code ~= "denied" or args.owner then
@@ -235,6 +271,7 @@ local function query_run(self, args, opts)
   return request_run(self, Store.query, "run", args, opts)
 end
 
+-- Returns the arguments of a request that select a run.
 local function identify(id)
   if type(id) ~= "string" then
     core.usage_error("the ID of a run must be a string, got " .. type(id))
@@ -259,15 +296,16 @@ function Queue:find(kind, key)
 end
 
 function Queue:wait(id, ms)
-  local until_ms, args = core.until_ms(ms) or math.huge, identify(id)
-  args.finished = true
+  local until_ms = core.until_ms(ms) or math.huge
+  local args = identify(id)
+  args.finished = true -- The reply has no `id` until the run has finished.
   local run, err = query_run(self, args)
   while not run or not run.id do
-    if err and (err.code == "not_found" or err.code == "denied") then
-      return nil, err
-    end
-    if err and Store.is_permanent(err) then
-      return nil, err
+    if err then
+      local is_final = err.code == "not_found" or err.code == "denied" or Store.is_permanent(err)
+      if is_final then
+        return nil, err
+      end
     end
     local has_failed = err and err.code ~= "timeout"
     if has_failed or core.is_node_stopping() then
@@ -277,19 +315,25 @@ function Queue:wait(id, ms)
     if left_ms <= 0 then
       return nil, core.error("timeout", "timed out waiting for the run to finish")
     end
-    run, err = query_run(self, args, { changed_from = 1, timeout_ms = left_ms })
+    run, err = query_run(self, args, { changed_from = UNFINISHED_VERSION, timeout_ms = left_ms })
   end
   return run
 end
 
 function Queue:cancel(id)
   local reply, err = request_run(self, Store.propose, "cancel", identify(id))
-  return reply and true, err
+  if not reply then
+    return nil, err
+  end
+  return true, nil
 end
 
 function Queue:retry(id)
   local reply, err = self.store:propose("retry", identify(id))
-  return reply and true, err
+  if not reply then
+    return nil, err
+  end
+  return true, nil
 end
 
 -- ---- schedulers; see mk.unstable.queue -----------------------------------------------------------
@@ -300,18 +344,20 @@ end
 
 -- Calls fn(name), which must not yield, when the definition or the record of a kind has changed.
 function Queue:watch(fn)
-  table.insert(self.kinds.listeners, fn)
+  self.kinds:add_listener(fn)
 end
 
 -- Returns this node's copy of a kind's record (see jobs.sm.lua), and the number of its ready runs that no
 -- node accepts.
 function Queue:kind(name)
-  if not self.runner then
+  if not self.executor then
     return nil
   end
   return self.kinds.records[name], self.monitor.stranded[name]
 end
 
+-- A serial kind, such as a cron job, executes one run at a time. Its cursor is the scheduler's own state.
+--
 -- Adds runs of a serial kind and stores a cursor, atomically, and returns the kind's record. Fails with
 -- `conflict` if the cursor has changed, or if the kind has been paused or resumed. `change` has these fields:
 --
@@ -326,7 +372,8 @@ end
 --   fence          as in mk.raft.propose
 function Queue:advance(kind, change)
   local args = copy(change)
-  args.kind, args.fence = kind, nil
+  args.kind = kind
+  args.fence = nil
   local reply, err = self.store:propose("advance", args, fence.resolve { fence = change.fence })
   if not reply then
     return nil, err

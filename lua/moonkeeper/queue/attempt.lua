@@ -2,6 +2,14 @@
 --
 -- The work runs in a child of the attempt's task, so that it can be canceled or killed without losing the
 -- result. The result exists only after everything that the work started has ended.
+--
+-- An attempt has these states, of which it can skip any but the last:
+--
+--   claimed     Nothing has run. If the attempt is stopped now, its run returns to the queue as "unstarted".
+--   spawning    `is_spawning`: the program is being started, which can include a wait for a process slot.
+--   running     `started_ms` is set.
+--   ending      `ending` is set, and the work is stopping.
+--   concluded   `result` is set and has been passed to the executor.
 local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
@@ -9,9 +17,23 @@ local program = require "moonkeeper.job.program"
 
 local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
-local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 65536, 2048
+local RESULT_BYTES_MAX = 65536
+local ERROR_BYTES_MAX = 2048
+local ENCLOSING_TABLES = 5 -- tables around a result in a message, each of which is encoded in one byte here
+local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 
----@class Attempt
+---@class queue.Attempt
+---@field number integer Identifies the attempt within this app.
+---@field executor queue.Executor
+---@field session queue.Session Holds the lease of the attempt.
+---@field class queue.Class The group of ready runs from which the run was claimed.
+---@field options table Options of the queue at the time of the claim.
+---@field definition table Definition of the kind at that time.
+---@field work mk.Task? The child task that runs the program or function.
+---@field process mk.Process?
+---@field log queue.Log? Receives the output of the process.
+---@field is_spawning boolean?
+---@field is_starved boolean? Whether the attempt has given up waiting for a process slot.
 ---@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input }.
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
@@ -21,12 +43,12 @@ Attempt.__index = Attempt
 
 local last_number = 0 -- Unlike addresses, numbers give attempts a reproducible order.
 
---- `claim` is { class, definition, session }.
-function Attempt.new(runner, claim, run)
+---@param claim queue.Claim
+function Attempt.new(executor, claim, run)
   last_number = last_number + 1
   return setmetatable({
-    runner = runner,
-    options = runner.queue.options,
+    executor = executor,
+    options = executor.queue.options,
     run = run,
     class = claim.class,
     definition = claim.definition,
@@ -35,12 +57,14 @@ function Attempt.new(runner, claim, run)
   }, Attempt)
 end
 
-local function describe(self, err)
-  local text = core.public_error(self.runner.queue.hooks.describe(self.run), err)
+-- Returns the text of an error in a form that may be replicated.
+local function describe_error(self, err)
+  local text = core.public_error(self.executor.queue.hooks.describe(self.run), err)
   if #text <= ERROR_BYTES_MAX then
     return text
   end
-  return text:sub(1, ERROR_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. " [truncated]"
+  -- The cut may have split the last character.
+  return text:sub(1, ERROR_BYTES_MAX):gsub(LAST_MULTIBYTE_CHARACTER, "") .. " [truncated]"
 end
 
 --- Ends the attempt, unless it has already ended for another reason.
@@ -49,7 +73,8 @@ function Attempt:stop(ending)
     return
   end
   self.ending = ending
-  -- A wait for a process slot ends by itself, and then it is certain that nothing has started.
+  -- Work that waits for a process slot is not canceled. It sees the ending and gives up by itself, which
+  -- makes it certain that no program has started.
   if self.work and not self.is_spawning then
     self.work:cancel(ending.error or "the run was canceled")
   end
@@ -59,9 +84,10 @@ local function may_start(self)
   if self.ending or not self.session:is_valid() then
     return false
   end
-  return self.runner:accepts(self.class)
+  return self.executor:accepts(self.class)
 end
 
+-- Calls the function of the kind, and returns the ending.
 local function call_function(self, input)
   local run = self.run
   self.started_ms = core.now_ms()
@@ -70,29 +96,33 @@ local function call_function(self, input)
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
   if err then
-    return { outcome = "failed", error = describe(self, err) }
+    return { outcome = "failed", error = describe_error(self, err) }
   end
   if result == nil then
     return { outcome = "ok" }
   end
   -- Encoding raises an error unless the result leaves room for the five tables that will enclose it.
   local encoded = core.msgpack.encode { { { { { result } } } } }
-  if #encoded - 5 > RESULT_BYTES_MAX then
+  if #encoded - ENCLOSING_TABLES > RESULT_BYTES_MAX then
     return { outcome = "failed", error = ("result exceeds %d bytes"):format(RESULT_BYTES_MAX) }
   end
-  -- The function may change its table while the result waits for delivery.
-  return { outcome = "ok", result = core.msgpack.decode(encoded:sub(6)), bytes = #encoded }
+  -- The result is copied, because the script may change its table while the result waits for delivery.
+  local copy = core.msgpack.decode(encoded:sub(ENCLOSING_TABLES + 1))
+  return { outcome = "ok", result = copy, bytes = #encoded }
 end
 
+-- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
 local function run_program(self, input)
-  local options, spec =
-    self.options, setmetatable({ argv = input.argv }, { __index = self.definition })
-  local values, env = self.runner.queue.hooks.prepare(self.run, input.args)
-  input.args = nil -- As tables, they can take 50 times the size of their JSON.
+  local options = self.options
+  -- A command in the submission overrides that of the kind.
+  local spec = setmetatable({ argv = input.argv }, { __index = self.definition })
+  local values, env = self.executor.queue.hooks.prepare(self.run, input.args)
+  input.args = nil -- Frees the decoded arguments, which can take 50 times the size of their JSON.
   env.MOONKEEPER_FENCE = tostring(self.run.token)
-  self.is_spawning, self.started_ms = true, core.now_ms()
+  self.is_spawning = true
+  self.started_ms = core.now_ms()
   local give_up_ms = self.started_ms + SLOT_MS
-  self.log = self.runner.queue.output:open(self.run)
+  self.log = self.executor.queue.output:open(self.run)
   local process, err = program.spawn(spec, {
     values = values,
     env = env,
@@ -108,28 +138,37 @@ local function run_program(self, input)
       return may_start(self) and self.started_ms < give_up_ms
     end,
   })
-  self.is_spawning, self.process = false, process
+  self.is_spawning = false
+  self.process = process
   if err and err.code == "busy" then
     if self.started_ms >= give_up_ms then
-      self.is_starved, self.runner.starved_ms = true, core.now_ms()
-      self.runner.starved_since_ms = self.runner.starved_since_ms or core.now_ms()
+      self.is_starved = true
+      self.executor:record_starvation()
     end
     self.started_ms = nil
   elseif err then
     error(err, 0)
   elseif not self.ending then
-    self.runner.starved_since_ms = nil
+    if self.executor.starved_since_ms then
+      self.executor:end_starvation()
+    end
     local status = process:wait()
+    if not status then
+      return nil
+    end
     -- A process that was killed at the end of its lease has not failed.
-    if not status or status.signal and self.session:is_lost() then
+    if status.signal and self.session:is_lost() then
       return nil
     end
     return { outcome = status.code == 0 and "ok" or "failed" }
   end
 end
 
-local function execute(self)
-  local store, input, err = self.runner.store, {}, nil
+-- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
+local function run_work(self)
+  local store = self.executor.store
+  local input = {}
+  local err
   if self.run.has_input then
     input, err = store:peek("input", { id = self.run.id })
   end
@@ -139,6 +178,7 @@ local function execute(self)
   if not input or not may_start(self) then
     return nil
   end
+  -- The store has replaced packed_args with args, unless they could not be decoded.
   if input.packed_args then
     error("cannot read the arguments: packed_args is invalid", 0)
   end
@@ -153,24 +193,26 @@ local function end_children()
   core.join_children()
 end
 
+-- The function of the child task.
 local function work(self)
-  core.defer(end_children) -- A block that returns does not wait for its children.
-  local ok, ending = pcall(execute, self)
+  core.defer(end_children) -- A task from core.spawn_block does not wait for its children by itself.
+  local ok, ending = pcall(run_work, self)
   if not ok then
     core.check() -- Raises an error if this task was canceled.
     if self.session:is_lost() then
       return
     end
-    ending = { outcome = "failed", error = describe(self, ending) }
+    ending = { outcome = "failed", error = describe_error(self, ending) }
   end
   self.ending = self.ending or ending
   core.cancel_children "the attempt has ended"
 end
 
 -- Waits for the work, and enforces the time limit.
-local function supervise(self)
+local function wait_for_work(self)
   local timeout_ms = self.run.timeout_ms or self.definition.timeout_ms
   local _, err = self.work:join(timeout_ms)
+  -- The limit counts from the start of the program or function, so some of it may be left.
   while not self.work:is_done() do
     local left_ms = timeout_ms
     if self.started_ms and not self.is_spawning then
@@ -181,16 +223,17 @@ local function supervise(self)
         outcome = "timeout",
         error = ("exceeded the time limit of %d ms"):format(timeout_ms),
       }
+      left_ms = nil -- The work may take any time to stop.
     end
-    _, err = self.work:join(left_ms > 0 and left_ms or nil)
+    _, err = self.work:join(left_ms)
   end
   -- The work was killed for its CPU time, or one of its tasks has failed.
   if err and not self.ending and not self.session:is_lost() then
-    self.ending = { outcome = "failed", error = describe(self, err) }
+    self.ending = { outcome = "failed", error = describe_error(self, err) }
   end
 end
 
---- Passes the result to the runner. The work must have ended or never begun.
+--- Passes the result to the executor. The work must have ended or never begun.
 function Attempt:conclude()
   if self.result then
     return
@@ -206,21 +249,27 @@ function Attempt:conclude()
     for name, value in pairs(ending) do
       result[name] = value
     end
-    result.duration_ms = self.started_ms and core.now_ms() - self.started_ms
+    if self.started_ms then
+      result.duration_ms = core.now_ms() - self.started_ms
+    end
     self.session:record_ending(self.run, ending)
   end
   if self.process then
     local status = self.process:stop() or {}
-    result.code, result.signal, result.output = status.code, status.signal, self.process:tail()
+    result.code = status.code
+    result.signal = status.signal
+    result.output = self.process:tail()
     if not result.error and exec.find_sandbox_hint(self.process) then
       result.error = program.describe_exit(status, self.process)
     end
-    result.is_output_cut = result.output ~= self.process.recent or nil
+    if result.output ~= self.process.recent then
+      result.is_output_cut = true
+    end
     result.output = config.conceal(result.output) -- The result is replicated.
     self.log:close(result.outcome == "ok")
   end
   self.result = result
-  self.runner:add_result(self)
+  self.executor:add_result(self)
 end
 
 --- The function of the attempt's task.
@@ -229,7 +278,8 @@ function Attempt:execute()
     if self.result then
       return
     end
-    -- The reason is that of the cancellation, even if the lease ends while the work stops.
+    -- This task was canceled. The ending is chosen before the wait, so that a planned stop remains one even
+    -- if the lease ends while the work is stopping.
     self:stop(self.session:describe_interruption())
     if self.work then
       core.wait_task(self.work)
@@ -239,7 +289,7 @@ function Attempt:execute()
   if not self.ending then
     self.work = core.spawn_block(work, self)
     core.set_owner(self.work, true) -- Its errors must not fail the other attempts under the same lease.
-    supervise(self)
+    wait_for_work(self)
   end
   self:conclude()
 end

@@ -1,5 +1,11 @@
 -- Reports the problems of a queue, and what a drain must wait for. Every node derives them from the
 -- replicated state. A kind is examined again only when it changes, has waiting runs, or at a long interval.
+--
+--   class         the ready runs that have the same kind and need the same nodes
+--   stranded      describes ready runs that no node accepts
+--   survey        the periodic search for stranded runs
+--   serial kind   a kind with the setting `overlap`, such as a cron job
+--   starved       unable to start a program, because the node or the app has too many processes
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.health"
@@ -9,40 +15,79 @@ local nodes = require "moonkeeper.job.nodes"
 local Placement = require "moonkeeper.queue.placement"
 local task = require "moonkeeper.task"
 
-local INTERVAL_MS, SURVEY_MS, CALL_MS = 30000, 1000, 1000
-local STARVED_MS, FAILING_MS = 10000, 3600000 -- times for which these problems are reported
-local STARVED_ERROR_MS = 60000
+local INTERVAL_MS = 30000 -- interval for examining all kinds
+local SURVEY_MS = 1000 -- minimum interval between surveys
+local CALL_MS = 1000 -- time limit for asking another node
 local CLASSES_PER_CALL = 200
+local FAILING_MS = 3600000 -- time for which a failing node is reported after its last failure
+local STARVED_MS = 10000 -- time for which starvation is reported after it last occurred
+local STARVED_ERROR_MS = 60000 -- duration from which starvation is an error
+local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 
+---@class queue.KindStatus The argument of the hook `examine`, which returns the problems of a kind.
+---@field queue string
+---@field name string
+---@field record table Replicated record of the kind; see jobs.sm.lua.
+---@field members table[] Result of cluster.members().
+---@field stranded integer? Number of stranded runs, if there are any.
+---@field failing string[] Nodes on which the kind keeps failing while it succeeds elsewhere.
+---@field is_full boolean Whether submissions are rejected.
+---@field overdue_ms integer? The setting of the kind.
+---@field is_late boolean? Whether runs have waited or run for longer than overdue_ms.
+---@field is_overdue fun(left_ms: number): boolean True if no time is left and the kind is not paused.
+
+---@class queue.Monitor
+---@field queue queue.Queue
+---@field wake mk.TaskEvent Causes the next survey.
+---@field health table The health monitor that reports the problems.
+---@field changed table<string, true> Kinds to examine in the next check.
+---@field examine_all_ms integer Time from which a check examines all kinds.
+---@field deadlines table<string, number> By kind, the time at which it may become overdue.
+---@field problems table<string, table> By kind, the problems from its last examination.
+---@field stranded table<string, integer> By kind, the number of stranded runs.
+---@field old_keys table? Problem about keys of release 0.4.
+---@field dependents { reasons: string[], until_ms: integer }? Cached result of list_dependents().
 local Monitor = {}
 Monitor.__index = Monitor
 
 -- ---- runs that no node accepts -------------------------------------------------------------------
 
--- Returns the classes that this node does not accept. A node with a hung disk is online, but sees no runs.
-local function refuse(queue, classes)
-  local refused, status = core.array {}, classes[1] and health.status()
+-- Returns the classes that this node does not accept. A stale node, such as one with a hung disk, refuses all
+-- of them, because it does not see new runs although it is online.
+local function list_refused(queue, classes)
+  local refused = core.array {}
+  if not classes[1] then
+    return refused
+  end
+  local status = health.status()
+  local is_stale = status and status.is_stale
   for _, class in ipairs(classes) do
-    if status and status.is_stale or not queue.runner:accepts(class) then
+    if is_stale or not queue.executor:accepts(class) then
       refused[#refused + 1] = class
     end
   end
   return refused
 end
 
+-- Returns the classes that another node does not accept. A node that does not reply accepts none.
+local function fetch_refused(queue, node, classes)
+  local refused = {}
+  for first = 1, #classes, CLASSES_PER_CALL do
+    local batch = table.move(classes, first, first + CLASSES_PER_CALL - 1, 1, {})
+    local reply = cluster.call(node, queue.topic, batch, CALL_MS) or batch
+    table.move(reply, 1, #reply, #refused + 1, refused)
+  end
+  return refused
+end
+
+-- Returns the classes that all nodes refuse.
 -- Only a node itself knows whether it runs the app and has a kind in its settings, so the nodes are asked.
 local function find_stranded(queue, classes)
-  classes = refuse(queue, classes)
+  classes = list_refused(queue, classes)
   for _, member in ipairs(cluster.members()) do
-    -- A member may not have seen its own drain yet.
+    -- A draining member is not asked, because it may not have seen its own drain yet.
     if member.online and not member.is_self and not nodes.is_draining(member.id) then
-      local rest = {}
-      for first = 1, #classes, CLASSES_PER_CALL do
-        local batch = table.move(classes, first, first + CLASSES_PER_CALL - 1, 1, {})
-        batch = cluster.call(member.id, queue.topic, batch, CALL_MS) or batch
-        table.move(batch, 1, #batch, #rest + 1, rest)
-      end
-      classes = rest
+      classes = fetch_refused(queue, member.id, classes)
     end
   end
   return classes
@@ -59,9 +104,11 @@ local function list_ready(queue)
   return classes
 end
 
--- Updates `stranded`, which has the number of ready runs that no node accepts by kind.
+-- Updates `stranded`, and schedules the examination of the kinds whose problems may have changed with time.
+-- Returns 0 if another survey must follow, or nil if it can wait for a change.
 local function survey(self)
-  local ready, stranded = list_ready(self.queue), {}
+  local ready = list_ready(self.queue)
+  local stranded = {}
   for _, class in ipairs(find_stranded(self.queue, ready)) do
     stranded[class.kind] = (stranded[class.kind] or 0) + class.count
   end
@@ -78,7 +125,10 @@ local function survey(self)
   end
   self.stranded = stranded
   task.sleep(SURVEY_MS)
-  return (ready[1] or next(self.deadlines)) and 0
+  if ready[1] or next(self.deadlines) then
+    return 0
+  end
+  return nil
 end
 
 -- ---- problems ------------------------------------------------------------------------------------
@@ -95,7 +145,8 @@ local function list_failing(record, members)
   return failing
 end
 
--- A rejected submission leaves no trace in the state, so its condition is evaluated here.
+-- Returns true if the kind rejects submissions. A rejection leaves no trace in the state, so this repeats the
+-- condition of the state machine.
 local function is_full(record, thresholds, quota)
   if record.queued >= (record.policy.max_queued or math.huge) then
     return true
@@ -124,23 +175,28 @@ local function check_secret(queue, name)
   }
 end
 
--- A serial kind has no record to examine if the leader's settings lack it.
+-- Returns a problem if this node defines a serial kind that has no record, which happens if the leader's
+-- settings lack the kind.
 local function check_published(queue, name)
-  if queue.kinds.records[name] or not (queue.kinds.definitions[name] or {}).overlap then
+  local definition = queue.kinds.definitions[name]
+  local is_serial = definition and definition.overlap
+  if queue.kinds.records[name] or not is_serial then
     return nil
   end
   return {
     cause = queue.hooks.describe { kind = name } .. " is not being scheduled by the leader",
     remedy = "Check that all nodes run this application with the same jobs",
-    after_ms = STARVED_MS,
+    after_ms = UNPUBLISHED_MS,
   }
 end
 
--- Release 0.4 moved these keys into the queue. Its backups can contain some that it had not moved yet.
+-- Returns a problem if keys are left in which early releases stored jobs. Release 0.4 moved them into the
+-- queue, but its backups can contain some that it had not moved yet.
 local function check_old_keys(queue)
   for _, name in ipairs(queue.hooks.old_keys or {}) do
     local prefix = ("%s/%s/"):format(queue.name, name)
-    if (kv.list(prefix, { limit = 1, keys_only = true, read = "local" }) or {})[1] then
+    local items = kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
+    if items and items[1] then
       return {
         cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
         remedy = "Repeat what they request with moonkeeper cron or moonkeeper tasks, and delete them",
@@ -149,21 +205,29 @@ local function check_old_keys(queue)
   end
 end
 
--- Returns the time that the ready or running work of a kind has left until `overdue_ms`.
+-- Returns the time that the ready or running work of a kind has left until `overdue_ms`. Ready runs count
+-- from the start of the longest wait. Running ones count from the time at which the kind became busy or last
+-- succeeded. The end of a pause restarts both counts.
 local function time_left_ms(record, overdue_ms)
   local since_ms = record.oldest_ms or math.huge
   if record.running > 0 and record.busy_ms then
-    since_ms = math.min(since_ms, math.max(record.busy_ms, record.succeeded_ms or 0))
+    local progress_ms = math.max(record.busy_ms, record.succeeded_ms or 0)
+    since_ms = math.min(since_ms, progress_ms)
   end
-  return math.max(since_ms, record.ended_pause and record.ended_pause.until_ms or 0)
-    + overdue_ms
-    - core.wall_ms()
+  local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
+  return math.max(since_ms, resumed_ms) + overdue_ms - core.wall_ms()
 end
 
-local function examine(self, name, members, quota)
-  local queue, record = self.queue, self.queue.kinds.records[name]
-  local overdue_ms = (queue.kinds.definitions[name] or {}).overdue_ms
-  -- Time passes without a change of the record, so the survey has the kind examined at its deadline.
+-- Passes the status of a kind to the hook `examine`. Returns its problems by key, or nil.
+local function examine_kind(self, name, members, quota)
+  local queue = self.queue
+  local record = queue.kinds.records[name]
+  self.deadlines[name] = nil
+  if not record then
+    return nil
+  end
+  -- A kind can become overdue without any change of its record. A deadline that precedes the next periodic
+  -- examination is therefore recorded for the survey.
   local function is_overdue(left_ms)
     if left_ms > 0 and left_ms <= INTERVAL_MS then
       self.deadlines[name] = math.min(self.deadlines[name] or math.huge, core.now_ms() + left_ms)
@@ -171,24 +235,28 @@ local function examine(self, name, members, quota)
     end
     return left_ms <= 0 and not record.pause
   end
-  self.deadlines[name] = nil
-  return record
-    and queue.hooks.examine {
-      queue = queue.name,
-      name = name,
-      record = record,
-      members = members,
-      stranded = self.stranded[name],
-      failing = list_failing(record, members),
-      is_full = is_full(record, queue.kinds.full, quota),
-      overdue_ms = overdue_ms,
-      is_overdue = is_overdue,
-      is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)),
-    }
+  ---@type queue.KindStatus
+  local status = {
+    queue = queue.name,
+    name = name,
+    record = record,
+    members = members,
+    stranded = self.stranded[name],
+    failing = list_failing(record, members),
+    is_full = is_full(record, queue.kinds.full, quota),
+    is_overdue = is_overdue,
+  }
+  local definition = queue.kinds.definitions[name]
+  if definition and definition.overdue_ms then
+    status.overdue_ms = definition.overdue_ms
+    status.is_late = is_overdue(time_left_ms(record, definition.overdue_ms))
+  end
+  return queue.hooks.examine(status)
 end
 
--- The state machine sees the quota only in commands, so an idle queue must send one to give up its history.
-local function offer_history(queue, quota)
+-- When the quota is nearly used up, the state machine deletes finished runs. It sees the quota only during a
+-- command, so an empty one is sent in case the queue is idle.
+local function request_eviction(queue, quota)
   local full = queue.kinds.full
   if not full or quota.used_bytes * 100 < quota.limit_bytes * full.percent then
     return
@@ -199,7 +267,9 @@ local function offer_history(queue, quota)
 end
 
 local function examine_changed(self, quota)
-  local queue, changed, members = self.queue, self.changed, cluster.members()
+  local queue = self.queue
+  local changed = self.changed
+  local members = cluster.members()
   self.changed = {}
   if core.now_ms() >= self.examine_all_ms then
     self.examine_all_ms = core.now_ms() + INTERVAL_MS
@@ -207,25 +277,28 @@ local function examine_changed(self, quota)
       changed[name] = true
     end
     self.old_keys = check_old_keys(queue)
-    offer_history(queue, quota)
+    request_eviction(queue, quota)
   end
   for name in pairs(changed) do
-    local problems = examine(self, name, members, quota)
-      or { [name] = check_published(queue, name) }
+    local problems = examine_kind(self, name, members, quota)
+    if not problems then
+      problems = { [name] = check_published(queue, name) }
+    end
     problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
   end
 end
 
--- A lack of processes only delays runs, unless none has started for a long time.
-local function check_processes(runner)
-  if core.now_ms() - runner.starved_ms >= STARVED_MS then
-    runner.starved_since_ms = nil
+-- Returns a problem if this node has recently been starved. That only delays runs, so it is a warning unless
+-- no program has started for a long time.
+local function check_processes(executor)
+  if core.now_ms() - executor.starved_ms >= STARVED_MS then
+    executor:end_starvation()
     return nil
   end
-  local since_ms = runner.starved_since_ms
-  local is_stalled = since_ms and runner.starved_ms - since_ms >= STARVED_ERROR_MS
+  local since_ms = executor.starved_since_ms
+  local is_stalled = since_ms and executor.starved_ms - since_ms >= STARVED_ERROR_MS
   return {
     severity = is_stalled and "error" or "warning",
     after_ms = 0,
@@ -234,10 +307,15 @@ local function check_processes(runner)
   }
 end
 
-local function check(self)
-  local queue, all = self.queue, {}
+-- Returns all problems of the queue by key, or nil if they cannot be determined now.
+local function collect_problems(self)
+  local queue = self.queue
+  local all = {}
   local prefix = queue.name .. "/"
-  local quota = queue.kinds.is_synced and core.status().leader_id and core.request "quota"
+  if not queue.kinds.is_synced or not core.status().leader_id then
+    return nil
+  end
+  local quota = core.request "quota"
   if not quota then
     return nil
   end
@@ -248,7 +326,7 @@ local function check(self)
     end
   end
   all["(keys)"] = self.old_keys
-  all[prefix .. "(processes)"] = check_processes(queue.runner)
+  all[prefix .. "(processes)"] = check_processes(queue.executor)
   return all
 end
 
@@ -257,7 +335,8 @@ function Monitor:notify(name)
   if name then
     self.changed[name] = true
   else
-    self.examine_all_ms, self.dependents = 0, nil
+    self.examine_all_ms = 0
+    self.dependents = nil
   end
   self.health:wake()
 end
@@ -267,43 +346,49 @@ end
 -- Returns a sentence for each kind that needs this node. A serial kind has a schedule, so it needs a node
 -- even while it has no run.
 local function list_dependents(queue)
-  local classes, own, counts, reasons = list_ready(queue), {}, {}, {}
+  local classes = list_ready(queue)
   for name, record in pairs(queue.kinds.records) do
     if record.policy.overlap and not record.pause then
       classes[#classes + 1] = { kind = name, count = 0 }
     end
   end
+  local own = {}
   for _, class in ipairs(classes) do
-    if queue.runner:allows(class) then
+    if queue.executor:allows(class) then
       own[#own + 1] = class
     end
   end
+  local dependent_kinds = {}
   for _, class in ipairs(find_stranded(queue, own)) do
-    counts[class.kind] = true
+    dependent_kinds[class.kind] = true
   end
-  for i, name in ipairs(names.sorted_keys(counts)) do
+  local reasons = {}
+  for i, name in ipairs(names.sorted_keys(dependent_kinds)) do
     reasons[i] = queue.hooks.describe { kind = name } .. " has no other eligible node"
   end
   return reasons
 end
 
 local function list_drain_reasons(self)
-  local queue, runner, reasons = self.queue, self.queue.runner, {}
-  if not runner.version then
+  local queue = self.queue
+  local executor = self.queue.executor
+  local reasons = {}
+  if not executor.version then
     return { ("the queue %s is being read"):format(queue.name) }
   end
-  -- This can yield, so it comes first. A change to any node in the meantime discards the result.
+  -- list_dependents() yields, so it must precede the look at the attempts. If a node changes in the meantime,
+  -- notify() discards the entry, and the loop starts over.
   while not self.dependents or core.now_ms() >= self.dependents.until_ms do
     local entry = { until_ms = 0 }
     self.dependents = entry
     entry.reasons = list_dependents(queue)
     entry.until_ms = core.now_ms() + SURVEY_MS
   end
-  for _, attempt in pairs(runner.attempts) do
+  for _, attempt in pairs(executor.attempts) do
     reasons[#reasons + 1] = queue.hooks.describe(attempt.run) .. " is running"
   end
   table.sort(reasons)
-  if runner.results[1] or runner.void then
+  if executor.results[1] or executor.void then
     reasons[#reasons + 1] = "the results of runs are being recorded"
   end
   return table.move(self.dependents.reasons, 1, #self.dependents.reasons, #reasons + 1, reasons)
@@ -317,13 +402,13 @@ function Monitor.new(queue)
     changed = {},
     problems = {},
     stranded = {},
-    deadlines = {}, -- by kind
+    deadlines = {},
   }, Monitor)
   cluster.handle(queue.topic, function(classes)
-    return refuse(queue, classes)
+    return list_refused(queue, classes)
   end)
   self.health = health.monitor(function()
-    return check(self)
+    return collect_problems(self)
   end, { interval_ms = INTERVAL_MS })
   nodes.on_drain(function()
     return list_drain_reasons(self)

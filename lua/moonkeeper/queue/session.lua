@@ -3,6 +3,15 @@
 --
 -- Exclusive attempts run under the lease, and are stopped before it can expire. The others run beside it: if
 -- it cannot be renewed in time, they continue, and the session moves them to a new lease.
+--
+-- A session has these states:
+--
+--   waiting    It needs a lease. A session that is not exclusive returns here when its lease becomes invalid.
+--   open       `is_open`: it starts the attempts that the executor adds.
+--   stopping   It is idle, has been canceled or has lost an exclusive lease, and concludes its attempts.
+--   ended      `has_ended`: the executor creates another session for further runs.
+--
+-- An ending is the reason why an attempt has ended, in the form of fields for its result.
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.lease.defaults"
 local job = require "moonkeeper.job"
@@ -11,29 +20,49 @@ local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
 local REPORT_MS = 1000 -- time to deliver results after a planned stop
-local RETRY_MS, TTL_MIN_MS, ADOPT_MAX = 250, 3000, 100
-local IDLE_MS, EXCLUSIVE_IDLE_MS = 60000, 500 -- An exclusive lease is renewed much more often.
+local RETRY_MS = 250
+local TTL_MIN_MS = 3000
+local ADOPT_MAX = 100 -- attempts that one command moves to a new lease
+local IDLE_MS = 60000 -- time for which a session without attempts keeps its lease
+local EXCLUSIVE_IDLE_MS = 500 -- the same for an exclusive lease, which is renewed much more often
 
 local me = core.info().id
 local RESTARTED =
   { outcome = "interrupted", is_planned = true, error = "the app was stopped or restarted" }
 local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the lease of the run" }
 
+---@class queue.Terms The settings that all attempts of a session have in common.
+---@field is_exclusive boolean
+---@field stop_ms integer Time that an attempt has to stop.
+---@field lease_ms integer? If exclusive, the longest outage that the lease survives; nil for the default.
+---@field move_after_ms integer? Otherwise, the time after a node's failure until its attempts may be lost.
+
+---@class queue.Session
+---@field executor queue.Executor
+---@field terms queue.Terms
+---@field is_exclusive boolean
+---@field lease mk.Lease?
+---@field previous_lease mk.Lease? The last lease that had to be replaced.
+---@field attempts table<integer, queue.Attempt> Attempts whose results have not been delivered, by `number`.
+---@field unstarted queue.Attempt[] Attempts that the session's task has yet to start.
+---@field wake mk.TaskEvent
+---@field used_ms integer Time from which the session counts as idle if it has no attempts.
+---@field shutdown table? Ending of the interrupted attempts, once the node is shutting down.
+---@field is_open boolean?
+---@field has_ended boolean?
 local Session = { REPORT_MS = REPORT_MS }
 Session.__index = Session
 
---- `terms` has is_exclusive and stop_ms. An exclusive session may also have lease_ms, and any other
---- has move_after_ms.
-function Session.new(runner, terms)
+---@param terms queue.Terms
+function Session.new(executor, terms)
   return setmetatable({
-    runner = runner,
+    executor = executor,
     terms = terms,
     is_exclusive = terms.is_exclusive,
-    attempts = {}, -- the attempts whose results have not been delivered, by number
+    attempts = {},
     unstarted = {},
     wake = task.event(),
     used_ms = core.now_ms(),
-    -- The runner sets `is_claiming` during an exchange, and `shutdown` to the ending that then applies.
   }, Session)
 end
 
@@ -44,8 +73,17 @@ end
 
 --- Returns true if the attempts are being stopped because the lease could not be renewed.
 function Session:is_lost()
-  local held = self.is_exclusive and self.lease
-  return held and (held:is_lost() or not held:is_valid())
+  if not self.is_exclusive or not self.lease then
+    return false
+  end
+  return self.lease:is_lost() or not self.lease:is_valid()
+end
+
+--- Sets the ending of the attempts that are interrupted from now on, unless the lease is already lost.
+function Session:begin_shutdown(ending)
+  if not self:is_lost() then
+    self.shutdown = ending
+  end
 end
 
 --- Returns the ending of an attempt that has been canceled together with the session.
@@ -66,7 +104,7 @@ function Session:record_ending(run, ending)
     source = "script",
     kind = "run_interrupted",
     subject = run.kind,
-    message = ("%s stopped %s"):format(me, self.runner.queue.hooks.describe(run)),
+    message = ("%s stopped %s"):format(me, self.executor.queue.hooks.describe(run)),
     lapse = {
       renewed_ms = lost.renewed_ms,
       setting = self.is_exclusive and "lease_ms" or "move_after_ms",
@@ -74,6 +112,7 @@ function Session:record_ending(run, ending)
   }
 end
 
+--- Passes an attempt to the session's task. Without a valid lease, the attempt ends as unstarted.
 function Session:add(attempt)
   self.attempts[attempt.number] = attempt
   if not self:is_valid() then
@@ -83,8 +122,10 @@ function Session:add(attempt)
   self.wake:set()
 end
 
+--- Forgets an attempt whose result has been delivered.
 function Session:remove(attempt)
-  self.attempts[attempt.number], self.used_ms = nil, core.now_ms()
+  self.attempts[attempt.number] = nil
+  self.used_ms = core.now_ms()
   if not next(self.attempts) then
     self.wake:set()
   end
@@ -92,19 +133,21 @@ end
 
 -- Returns the time for which the session is still needed, as far as is known now.
 local function needed_ms(self)
-  if self.runner.has_ended then
+  if self.executor.has_ended then
     return 0
   end
-  if next(self.attempts) or self.is_claiming then
+  if next(self.attempts) or self.executor.claiming[self] then
     return math.huge
   end
-  return self.used_ms + (self.is_exclusive and EXCLUSIVE_IDLE_MS or IDLE_MS) - core.now_ms()
+  local idle_ms = self.is_exclusive and EXCLUSIVE_IDLE_MS or IDLE_MS
+  return self.used_ms + idle_ms - core.now_ms()
 end
 
 -- Starts attempts until the session is no longer needed or its lease is invalid.
-local function serve(self)
-  self.is_open, self.used_ms = true, core.now_ms()
-  self.runner:notify()
+local function serve_attempts(self)
+  self.is_open = true
+  self.used_ms = core.now_ms()
+  self.executor:notify()
   repeat
     self.wake:wait(math.max(0, math.min(needed_ms(self), self.lease:remaining_ms())))
     self.wake:clear()
@@ -117,8 +160,9 @@ local function serve(self)
   self.is_open = false
 end
 
--- A planned stop is reported before the lease is revoked, so that it is not mistaken for a node failure.
-local function wind_up(self)
+-- Stops and concludes all attempts. If the stop is planned, their results are delivered before the lease is
+-- revoked, so that the other nodes do not mistake it for a failure of this node.
+local function conclude_attempts(self)
   self.is_open = false
   core.cancel_children "the session has ended"
   core.join_children()
@@ -126,7 +170,7 @@ local function wind_up(self)
     attempt:conclude()
   end
   if next(self.attempts) and not self:is_lost() then
-    self.runner:flush()
+    self.executor:flush()
   end
 end
 
@@ -153,9 +197,9 @@ local function run_exclusive(self)
   end
   self.lease:run(function()
     core.defer(function()
-      wind_up(self)
+      conclude_attempts(self)
     end)
-    serve(self)
+    serve_attempts(self)
   end)
 end
 
@@ -166,11 +210,13 @@ local function try_adopt(self)
     attempts[#attempts + 1] = attempt
   end
   for first = 1, #attempts, ADOPT_MAX do
-    local batch, tokens = table.move(attempts, first, first + ADOPT_MAX - 1, 1, {}), {}
+    local batch = table.move(attempts, first, first + ADOPT_MAX - 1, 1, {})
+    local tokens = {}
+    -- A run can have several attempts here if an earlier one was declared lost. The latest one counts.
     for _, attempt in ipairs(batch) do
       tokens[attempt.run.id] = math.max(tokens[attempt.run.id] or 0, attempt.run.token)
     end
-    local reply = self.runner.store:propose("adopt", { lease = self.lease.id, attempts = tokens })
+    local reply = self.executor.store:propose("adopt", { lease = self.lease.id, attempts = tokens })
     if not reply then
       return false
     end
@@ -183,12 +229,12 @@ local function try_adopt(self)
   return true
 end
 
-local function run_shared(self)
+local function run_nonexclusive(self)
   -- A lease is renewed after a third of its TTL, so at least two thirds remain when a node fails.
   local ttl_ms = math.max(self.terms.move_after_ms * 3 // 2, TTL_MIN_MS)
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()
-    wind_up(self)
+    conclude_attempts(self)
     if self.lease then
       self.lease:__close()
     end
@@ -199,7 +245,7 @@ local function run_shared(self)
       self.lease = lease.grant(ttl_ms)
     end
     if self.lease and try_adopt(self) then
-      serve(self)
+      serve_attempts(self)
     else
       task.sleep(RETRY_MS)
     end
@@ -209,17 +255,18 @@ end
 --- The function of the session's task.
 function Session:run()
   core.defer(function()
-    self.is_open, self.has_ended = false, true
+    self.is_open = false
+    self.has_ended = true
     -- The end of a lease kills the tasks under it before they can conclude.
     for _, attempt in pairs(self.attempts) do
       attempt:conclude()
     end
-    self.runner:notify()
+    self.executor:notify()
   end)
   if self.is_exclusive then
     run_exclusive(self)
   else
-    run_shared(self)
+    run_nonexclusive(self)
   end
 end
 
