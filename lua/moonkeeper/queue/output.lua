@@ -7,6 +7,10 @@
 --
 -- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
 -- which the reader reports. One task performs all writes, so no attempt depends on the disk.
+--
+-- An attempt writes to its log, which adds chunks to the backlog in memory, which that task appends to the
+-- parts. A quick success with little output needs no file, because its replicated result has all the output.
+-- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.crypto"
 local names = require "moonkeeper.names"
@@ -17,11 +21,15 @@ local PART_BYTES = 128 << 10 -- size at which a part is full
 local PARTS_MAX = 32 -- An attempt keeps its first part and the latest ones.
 local FILES_MAX = 8192 -- below the limit of fs.list
 local BACKLOG_BYTES_MAX = 2 << 20 -- output of all attempts that waits for the disk
+local RESUME_BYTES = BACKLOG_BYTES_MAX // 2 -- size of the backlog below which waiting programs continue
+local FLOOD_BYTES_MAX = BACKLOG_BYTES_MAX // 4 -- its limit for a program that has used up PATIENCE_MS
+local EVICTION_TARGET = 0.9 -- fraction of the limits that remains in use after an eviction
 local CHUNK_OVERHEAD_BYTES = 512 -- memory for the tables of a chunk
 local MERGE_BYTES = 8 << 10 -- size up to which a waiting chunk absorbs the next
 local PATIENCE_MS = 1000 -- total time for which a full backlog may delay one program
 local HOLD_MS = 1000 -- time for which short output stays in memory, in case it needs no file
 local PROBE_MS = 10000 -- interval for checking whether a disk that has failed works again
+local SWEEP_MS = 1000 -- minimum interval between sweeps, because a large purge consists of many commands
 local FAILED = ".failed"
 
 local output = {}
@@ -30,7 +38,7 @@ local function digest(text)
   return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text)))
 end
 
--- Names sort by age.
+-- Returns the name of an attempt. It begins with the token, so names sort by age.
 local function format_name(run)
   return ("%016x-%s-%s"):format(run.token, digest(run.kind), digest(run.id))
 end
@@ -41,12 +49,38 @@ end
 
 -- ---- files ---------------------------------------------------------------------------------------
 
--- Fields:
---   parts        by attempt name, the list of its files as { offset, size, suffix }, in order
---   used_bytes   total size of the files; `count` is their number
---   backlog      chunks to write, as { name, offset, data, suffix }, from the index `first` to `last`
---   running      by attempt name, the open logs that have output
---   purges       by kind, the log index of its latest purge
+---@class queue.Part One file.
+---@field offset integer
+---@field size integer
+---@field suffix string FAILED or "".
+
+---@class queue.Chunk An element of the backlog: either output or, with `retained`, a request for a sweep.
+---@field data string
+---@field name string? Name of the attempt.
+---@field offset integer?
+---@field suffix string?
+---@field is_sealed boolean? Set once the chunk is being written, after which `data` must not grow.
+---@field index integer? Argument of Store:sweep.
+---@field retained table<string, true>? Argument of Store:sweep.
+
+---@class queue.OutputStore
+---@field queue queue.Queue
+---@field dir string
+---@field parts table<string, queue.Part[]> By attempt name, its files in order.
+---@field is_loaded boolean? Whether `parts` includes the files that existed at the start.
+---@field used_bytes integer Total size of the files.
+---@field count integer Number of files.
+---@field backlog table<integer, queue.Chunk> Chunks to write, at the indexes from `first` to `last`.
+---@field first integer
+---@field last integer
+---@field backlog_bytes integer
+---@field has_work mk.TaskEvent Wakes the writing task.
+---@field progress mk.TaskEvent Set when that task has made room in the backlog or finished its work.
+---@field running table<string, queue.Log> By attempt name, the open logs that have output.
+---@field purges table<string, integer> By kind, the log index of its latest purge.
+---@field is_reading boolean? Whether a file is being read for a client.
+---@field problem_key string
+---@field has_problem boolean
 local Store = {}
 Store.__index = Store
 
@@ -63,7 +97,8 @@ end
 function Store:add_part(name, part)
   self.parts[name] = self.parts[name] or {}
   table.insert(self.parts[name], part)
-  self.used_bytes, self.count = self.used_bytes + part.size, self.count + 1
+  self.used_bytes = self.used_bytes + part.size
+  self.count = self.count + 1
 end
 
 function Store:remove_part(name, index)
@@ -71,11 +106,12 @@ function Store:remove_part(name, index)
   if not self.parts[name][1] then
     self.parts[name] = nil
   end
-  self.used_bytes, self.count = self.used_bytes - part.size, self.count - 1
+  self.used_bytes = self.used_bytes - part.size
+  self.count = self.count - 1
   retry_while_busy(core.discard_file, self:path(name, part))
 end
 
--- Finds the files of earlier generations and processes. Returns an error on failure.
+-- Finds the files that were written before the app was loaded. Returns an error on failure.
 function Store:load()
   local files, err = retry_while_busy(core.fs.list, self.dir)
   if err and err.code ~= "not_found" then
@@ -99,12 +135,18 @@ end
 -- Frees a tenth of the space by deleting the oldest attempts of the largest groups. The running, failed and
 -- other attempts of each kind form separate groups, so that frequent ones do not displace rare ones.
 function Store:evict()
-  local order, group_bytes, rank = names.sorted_keys(self.parts), {}, {}
-  local min_bytes = self.queue.options.output_bytes // FILES_MAX -- A small file uses up the other limit.
+  local order = names.sorted_keys(self.parts)
+  local group_bytes = {}
+  local rank = {}
+  -- Even a small file uses up one of FILES_MAX, so it counts as the same fraction of output_bytes.
+  local min_bytes = self.queue.options.output_bytes // FILES_MAX
+  -- An attempt is ranked by the space that it and the newer attempts of its group take.
   for i = #order, 1, -1 do
     local name = order[i]
     local parts = self.parts[name]
-    local group = name:match "%-%x+%-" .. (self.running[name] and "running" or parts[#parts].suffix)
+    local kind = name:match "%-%x+%-"
+    local state = self.running[name] and "running" or parts[#parts].suffix
+    local group = kind .. state
     for _, part in ipairs(parts) do
       group_bytes[group] = (group_bytes[group] or 0) + math.max(part.size, min_bytes)
     end
@@ -114,7 +156,7 @@ function Store:evict()
     return rank[a] > rank[b]
   end)
   for _, name in ipairs(order) do
-    while self.parts[name] and self:exceeds(0.9) do
+    while self.parts[name] and self:exceeds(EVICTION_TARGET) do
       self:remove_part(name, 1)
     end
   end
@@ -136,7 +178,8 @@ function Store:save(chunk)
   if chunk.retained then
     return self:sweep(chunk.index, chunk.retained)
   end
-  local name, parts = chunk.name, self.parts[chunk.name] or {}
+  local name = chunk.name
+  local parts = self.parts[chunk.name] or {}
   local part = parts[#parts]
   local continues = part and part.offset + part.size == chunk.offset and part.suffix == chunk.suffix
   if not continues or part.size >= PART_BYTES then
@@ -150,9 +193,10 @@ function Store:save(chunk)
     end
     return err
   end
-  part.size, self.used_bytes = part.size + #chunk.data, self.used_bytes + #chunk.data
+  part.size = part.size + #chunk.data
+  self.used_bytes = self.used_bytes + #chunk.data
   if #parts > PARTS_MAX then
-    self:remove_part(name, 2)
+    self:remove_part(name, 2) -- The first part stays.
   end
   if self:exceeds(1) then
     self:evict()
@@ -198,7 +242,8 @@ function Store:probe()
   return err
 end
 
--- Comparing the files with the runs also covers the purges that this node has missed while it was down.
+-- Requests the deletion of the files whose runs no longer exist. Comparing all files with the runs also
+-- covers the purges that this node has missed while it was down.
 function Store:request_sweep()
   if not next(self.purges) then
     return
@@ -211,27 +256,34 @@ function Store:request_sweep()
     end
   end
   self:enqueue(chunk, math.huge)
-  task.sleep(HOLD_MS) -- A large purge consists of many commands.
+  task.sleep(SWEEP_MS)
 end
 
--- The files are not examined before they are needed, because the previous generation may still be writing.
-function Store:write_loop()
-  local info, marker = core.info(), self.dir .. ".app"
+-- Records which deployed app, if any, owns the directory.
+function Store:record_owner()
+  local info = core.info()
+  local marker = self.dir .. ".app"
   if info.app_version then
     retry_while_busy(core.fs.write, marker, info.app)
-  end
-  if not info.app_version then
+  else
     retry_while_busy(core.discard_file, marker)
   end
+end
+
+-- Writes the backlog forever. The existing files are not listed before they are needed, because the previous
+-- instance of the app may still be writing after a reload.
+function Store:write_loop()
+  self:record_owner()
   while true do
-    local is_idle = not self.has_work:wait(self.has_problem and PROBE_MS or nil)
+    local timeout_ms = self.has_problem and PROBE_MS or nil
+    local is_idle = not self.has_work:wait(timeout_ms)
     self.has_work:clear()
     local err
     if not self.is_loaded then
       err = self:load()
     end
-    if is_idle then
-      err = err or self:probe()
+    if is_idle and not err then
+      err = self:probe()
     end
     while self.first <= self.last do
       local chunk = self.backlog[self.first]
@@ -239,9 +291,10 @@ function Store:write_loop()
       if self.is_loaded then
         err = self:save(chunk)
       end
-      self.backlog[self.first], self.first = nil, self.first + 1
+      self.backlog[self.first] = nil
+      self.first = self.first + 1
       self.backlog_bytes = self.backlog_bytes - #chunk.data - CHUNK_OVERHEAD_BYTES
-      if self.backlog_bytes < BACKLOG_BYTES_MAX // 2 then
+      if self.backlog_bytes < RESUME_BYTES then
         self.progress:set()
       end
     end
@@ -252,6 +305,7 @@ end
 
 -- ---- reading -------------------------------------------------------------------------------------
 
+-- Takes data that begins at the offset `start`, and returns what it has at or after `offset`.
 local function slice(start, data, offset)
   offset = math.max(offset, start)
   return { offset = offset, data = data:sub(offset - start + 1) }
@@ -266,7 +320,10 @@ function Store:read_part(name, part, offset)
   local reader = core.spawn_shared(function()
     local data, err = core.fs.read(self:path(name, part))
     self.is_reading = false
-    return data and slice(part.offset, data:sub(1, part.size), offset), err
+    if not data then
+      return nil, err
+    end
+    return slice(part.offset, data:sub(1, part.size), offset), err
   end)
   return reader:join()
 end
@@ -282,7 +339,8 @@ function Store:read(request)
       return nil, core.error("busy", "the disk is busy")
     end
   end
-  local name, offset = format_name(request), request.offset
+  local name = format_name(request)
+  local offset = request.offset
   local is_known = self.parts[name] ~= nil
   for _, part in ipairs(self.parts[name] or {}) do
     if part.offset + part.size > offset then
@@ -300,36 +358,56 @@ function Store:read(request)
     end
   end
   local log = self.running[name]
-  if log or is_known then
-    return slice(0, log and log.held or "", offset)
+  if log then
+    return slice(0, log.held or "", offset)
+  end
+  if is_known then
+    return slice(0, "", offset)
   end
   return nil, core.error("not_found", "it has been deleted or was never saved")
 end
 
 -- ---- the log of one attempt ----------------------------------------------------------------------
 
--- Fields:
---   held   all output so far, until it is clear that it needs a file
---   size   number of bytes that have been passed to the backlog or dropped
---   index  position of the latest chunk in the backlog; nil if it was dropped
+---@class queue.Log
+---@field store queue.OutputStore
+---@field run { kind: string, id: string, token: integer }
+---@field name string? Name of the attempt, which is computed only when it is needed.
+---@field held string? All output so far, until it is clear that it needs a file.
+---@field tail_bytes integer Amount of output that fits in the result of the attempt.
+---@field timer mk.Task? Releases `held` after HOLD_MS.
+---@field size integer Number of bytes that have been passed to the backlog or dropped.
+---@field index integer? Position of the latest chunk in the backlog; nil if it was dropped.
+---@field patience_ms integer Remaining time for which the program may wait for the disk.
+---@field is_closed boolean?
 local Log = {}
 Log.__index = Log
 
+-- Adds output to the backlog, if possible by extending the log's latest chunk.
 function Log:append(data, suffix)
   local store = self.store
-  local latest = self.index and not suffix and store.backlog[self.index]
+  local latest
+  if self.index and not suffix then
+    latest = store.backlog[self.index]
+  end
   if latest and not latest.is_sealed and #latest.data + #data <= MERGE_BYTES then
-    latest.data, store.backlog_bytes = latest.data .. data, store.backlog_bytes + #data
+    latest.data = latest.data .. data
+    store.backlog_bytes = store.backlog_bytes + #data
   else
     local chunk = { name = self.name, offset = self.size, data = data, suffix = suffix or "" }
     -- A program that no longer waits for the disk must leave room for those that do.
     local is_flooding = self.patience_ms <= 0 and not suffix
-    local limit_bytes = is_flooding and BACKLOG_BYTES_MAX // 4 or BACKLOG_BYTES_MAX
-    self.index = store:enqueue(chunk, limit_bytes) and store.last or nil
+    local limit_bytes = is_flooding and FLOOD_BYTES_MAX or BACKLOG_BYTES_MAX
+    if store:enqueue(chunk, limit_bytes) then
+      self.index = store.last
+    else
+      self.index = nil
+    end
   end
   self.size = self.size + #data
 end
 
+-- Passes the held output to the backlog. Later output goes there directly.
 function Log:release()
   if self.held and self.held ~= "" then
     self:append(self.held)
@@ -421,14 +499,16 @@ function output.start(queue)
   local purged = task.event()
   task.spawn(queue.store.loop, queue.store, purged, self.request_sweep, self)
   queue:watch(function(kind)
-    local index = (queue.kinds.records[kind] or {}).purge_index
+    local record = queue.kinds.records[kind]
+    local index = record and record.purge_index
     if index ~= self.purges[kind] then
       purged:set()
     end
     self.purges[kind] = index
   end)
   core.handle(output.topic(queue.name), function(request)
-    -- The error of a handler would lose its code and, if the app has secrets, its text.
+    -- An error is sent as a normal reply. As an error of the handler, it would lose its code and, if the app
+    -- has secrets, its text.
     local reply, err = self:read(request)
     return reply or { error = { code = err.code, message = err.message } }
   end)

@@ -4,6 +4,11 @@ local http = require "moonkeeper.http"
 local output_stream = require "moonkeeper.job.output_stream"
 
 local WAIT_MS_MAX = 60000
+local QUOTED_BYTES_MAX = 255 -- length of an unknown field's name in an error
+local OK = 200
+local CREATED = 201
+local UNAUTHORIZED = 401
+local UNAVAILABLE = 503
 local OPTIONS =
   { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
 local TEXT = { ["content-type"] = "text/plain", ["x-content-type-options"] = "nosniff" }
@@ -29,7 +34,7 @@ end
 
 local function fail(err, status)
   return respond(
-    status or STATUSES[err.code] or 503,
+    status or STATUSES[err.code] or UNAVAILABLE,
     { error = { code = err.code, message = err.message } }
   )
 end
@@ -42,14 +47,18 @@ end
 local function route(method, path, handle)
   http.route(method, path, function(request)
     if not request.authenticated then
-      return fail(core.error("denied", "authentication required"), 401)
+      return fail(core.error("denied", "authentication required"), UNAUTHORIZED)
     end
     for name in pairs(request.query) do
       if name ~= "wait_ms" then
         return reject "the only query parameter is wait_ms"
       end
     end
-    local wait_ms = tonumber((request.query.wait_ms or "0"):match "^%d+$" or "")
+    local wait_text = request.query.wait_ms or "0"
+    local wait_ms
+    if wait_text:match "^%d+$" then
+      wait_ms = tonumber(wait_text)
+    end
     if not wait_ms or wait_ms > WAIT_MS_MAX then
       return reject("wait_ms must be 0 to %d", WAIT_MS_MAX)
     end
@@ -57,10 +66,13 @@ local function route(method, path, handle)
   end, OPTIONS)
 end
 
-local function fetch(queue, id, wait_ms)
-  local run = wait_ms > 0 and queue:wait(id, wait_ms)
-  if run then
-    return run
+-- Returns a run as soon as it has finished, or in its current state after wait_ms.
+local function fetch_run(queue, id, wait_ms)
+  if wait_ms > 0 then
+    local finished = queue:wait(id, wait_ms)
+    if finished then
+      return finished
+    end
   end
   local found, err = queue:get(id)
   if found then
@@ -76,29 +88,58 @@ local function submit(queue, options, request, wait_ms)
   end
   for name in pairs(task) do
     if name ~= "kind" and name ~= "args" and type(options[name]) ~= "string" then
-      return reject('cannot submit the task: unknown field "%s"', tostring(name):sub(1, 255))
+      return reject(
+        'cannot submit the task: unknown field "%s"',
+        tostring(name):sub(1, QUOTED_BYTES_MAX)
+      )
     end
   end
-  task.key, task.idempotency_key = task.idempotency_key, nil
+  task.key = task.idempotency_key
+  task.idempotency_key = nil
   if wait_ms > 0 then
-    task.keep = true
+    task.keep = true -- Other tasks must not displace the result from the history before it is read.
   end
   local ok, created, failure = pcall(queue.store.propose, queue.store, "submit", task)
-  core.check()
+  core.check() -- Raises an error if pcall has caught the cancellation of this request.
   if not ok then
     return reject "the body is too large or is nested too deeply"
   end
   if not created then
     return fail(failure)
   end
-  -- The task exists even if it cannot be read now.
-  local reply = wait_ms > 0 and fetch(queue, created.id, wait_ms)
-  return respond(
-    created.is_duplicate and 200 or 201,
-    reply or { id = created.id, state = created.state }
-  )
+  local reply
+  if wait_ms > 0 then
+    reply = fetch_run(queue, created.id, wait_ms)
+  end
+  -- The submission has succeeded even if the task cannot be read now.
+  local status = created.is_duplicate and OK or CREATED
+  return respond(status, reply or { id = created.id, state = created.state })
 end
 
+local function send_run(queue, id, wait_ms)
+  local run, err = fetch_run(queue, id, wait_ms)
+  if not run then
+    return fail(err)
+  end
+  return respond(OK, run)
+end
+
+local function send_output(queue, id, wait_ms)
+  local run, err = fetch_run(queue, id, wait_ms)
+  if not run then
+    return fail(err)
+  end
+  local body, failure = output_stream(queue.name, run)
+  if body then
+    return { headers = TEXT, body = body }
+  end
+  if failure.code == "not_found" then
+    return fail(failure)
+  end
+  return fail(failure, UNAVAILABLE)
+end
+
+--- Registers the routes of a queue, unless its name is unsuitable for a URL.
 --- `options` has the Lua type of each option that a submission may contain.
 return function(queue, options)
   if not queue.name:find "^%w[%w_.-]*$" then
@@ -110,19 +151,16 @@ return function(queue, options)
   end)
   route("GET", path .. "/*id", function(request, wait_ms)
     local output_id = request.params.id:match "^(.+)/output$"
-    local run, err = fetch(queue, output_id or request.params.id, wait_ms)
-    if not run or not output_id then
-      return run and respond(200, run) or fail(err)
+    if output_id then
+      return send_output(queue, output_id, wait_ms)
     end
-    local body, failure = output_stream(queue.name, run)
-    return body and { headers = TEXT, body = body }
-      or fail(failure, failure.code ~= "not_found" and 503)
+    return send_run(queue, request.params.id, wait_ms)
   end)
   route("DELETE", path .. "/*id", function(request, wait_ms)
-    local run, err = queue:cancel(request.params.id)
-    if run then
-      run, err = fetch(queue, request.params.id, wait_ms)
+    local is_canceled, err = queue:cancel(request.params.id)
+    if not is_canceled then
+      return fail(err)
     end
-    return run and respond(200, run) or fail(err)
+    return send_run(queue, request.params.id, wait_ms)
   end)
 end
