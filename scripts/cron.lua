@@ -2,7 +2,8 @@
 -- guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
 -- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an mk.queue,
--- which places, executes, retries and records its runs. This script decides which slots become runs.
+-- that is, a kind whose runs execute one at a time. The queue places, executes, retries and records the runs.
+-- This script decides which slots become runs.
 --
 --   cron.scheduler   submits the due slots of each job, on the leader
 --   cron.plan        catch-up policies
@@ -18,7 +19,8 @@ local delegate = require "cron.delegate"
 local monitor = require "cron.monitor"
 local Scheduler = require "cron.scheduler"
 
-local OUTPUT_BYTES = 1024
+local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an attempt
+local JOBS_PER_CHECKPOINT = 100
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
 local setting = mk.unstable.job.setting
@@ -64,8 +66,10 @@ end
 
 local function check_job(job)
   local count = 0
-  for _ in pairs { job.argv, job.handler, job.task } do
-    count = count + 1
+  for _, field in ipairs { "argv", "handler", "task" } do
+    if job[field] ~= nil then
+      count = count + 1
+    end
   end
   if count ~= 1 then
     return "a job must have exactly one of argv, handler and task"
@@ -109,8 +113,9 @@ local queue = mk.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name
 local scheduler = Scheduler.new(queue, configured)
 
--- The command is not among the details, which are replicated, because its arguments can contain secrets.
-local function translate(job)
+-- Returns the definition of a job's kind. Its `details` are replicated, so they omit the command, whose
+-- arguments can contain secrets.
+local function build_definition(job)
   local definition = {
     leader = job.spread and "equal" or "prefer",
     max_queued = job.history,
@@ -132,24 +137,29 @@ local function translate(job)
   end
   if job.handler then
     local fn, err = mk.unstable.job.load_handler(job.handler, settings.handlers_dir)
-    definition.run = fn or error(("config: job %s: %s"):format(job.name, err), 0)
+    if not fn then
+      error(("config: job %s: %s"):format(job.name, err), 0)
+    end
+    definition.run = fn
   end
   return definition
 end
 
+-- Returns the values for the placeholders in argv, and the environment of the program.
 local function prepare(run)
   local attempt = tostring(run.attempt)
-  return { job = run.kind, slot = run.slot, attempt = attempt }, {
-    CRON_JOB = run.kind,
-    CRON_SLOT = run.slot,
-    CRON_ATTEMPT = attempt,
-  }
+  local values = { job = run.kind, slot = run.slot, attempt = attempt }
+  local env = { CRON_JOB = run.kind, CRON_SLOT = run.slot, CRON_ATTEMPT = attempt }
+  return values, env
 end
 
--- After a shutdown of all nodes, a retry waits for the node that may have saved a success. The limit falls as
--- the wait grows, so the wait ends halfway to the next slot, which the retry must not displace.
+-- Returns how long a retry waits, after a shutdown of all nodes, for the node that may have saved a success.
+--
+-- The retry must not displace the next slot. The queue calls this function repeatedly and compares the time
+-- that it has waited with the time left until that slot, so the wait ends halfway there at the latest.
 local function patience_ms(name)
-  local job, now_ms = configured[name], mk.time.wall_ms()
+  local job = configured[name]
+  local now_ms = mk.time.wall_ms()
   if not job or job.retries == 0 then
     return 0
   end
@@ -159,11 +169,15 @@ end
 
 -- All jobs are checked before any is changed. A run in progress is not affected.
 local function apply(new)
-  local wanted, definitions = {}, {}
+  local wanted = {}
+  local definitions = {} -- only for the jobs that have changed; false for a removed one
   for i, job in ipairs(new.jobs) do
     local is_same = mk.msgpack.encode(configured[job.name] or false) == mk.msgpack.encode(job)
-    wanted[job.name], definitions[job.name] = job, not is_same and translate(job) or nil
-    if i % 100 == 0 then
+    wanted[job.name] = job
+    if not is_same then
+      definitions[job.name] = build_definition(job)
+    end
+    if i % JOBS_PER_CHECKPOINT == 0 then
       mk.task.checkpoint()
     end
   end
@@ -177,7 +191,8 @@ local function apply(new)
   }
   for name in pairs(configured) do
     if not wanted[name] then
-      configured[name], definitions[name] = nil, false
+      configured[name] = nil
+      definitions[name] = false
     end
   end
   for name in pairs(definitions) do
@@ -201,7 +216,7 @@ mk.unstable.queue.set_hooks(queue, {
 apply(settings)
 mk.config.on_change(function(new)
   if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
-    return false
+    return false -- These changes need a restart of the app.
   end
   apply(new)
 end)
@@ -212,7 +227,8 @@ mk.unstable.health.publish("cron", { prefix = settings.prefix })
 mk.command("argv", function(names)
   local rows = mk.array {}
   for i, name in ipairs(names) do
-    rows[i] = { job = name, argv = (configured[name] or {}).argv }
+    local job = configured[name]
+    rows[i] = { job = name, argv = job and job.argv }
   end
   return rows
 end, {

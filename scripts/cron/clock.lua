@@ -1,4 +1,7 @@
 -- The wall clock, which can be stepped at any time and can differ between leaders.
+--
+-- A step is a change in the offset between the wall clock and the monotonic clock. This module detects steps,
+-- and estimates when a job was really deployed if the wall clock was wrong at that time.
 local mk = require "moonkeeper"
 
 local DAY_MS = 24 * 3600 * 1000
@@ -11,6 +14,10 @@ local clock = {}
 
 -- ---- steps ---------------------------------------------------------------------------------------
 
+---@class cron.ClockReader
+---@field offset_ms integer Offset of the wall clock after the last step.
+---@field suspect_until_ms integer? Monotonic time until which the wall clock is not trusted.
+---@field on_step fun()
 local Reader = {}
 Reader.__index = Reader
 
@@ -43,7 +50,7 @@ function Reader:detect_step()
   elseif step_ms < -STEP_WARN_MS then
     mk.log.warn("cron: clock moved backward", { seconds = -step_ms // 1000 })
     if step_ms < -DAY_MS then
-      self.suspect_until_ms = nil
+      self.suspect_until_ms = nil -- This is taken as the correction of a large forward step.
     end
   end
   self.on_step()
@@ -57,7 +64,9 @@ end
 
 -- ---- the time of a deployment --------------------------------------------------------------------
 
-local origin -- stamp of the moment at which this app first reached the cluster, with `steady_ms`
+-- The stamp of the moment at which this app first reached the cluster. Its additional field `steady_ms` is
+-- the monotonic time of that moment.
+local origin
 
 function clock.start()
   mk.task.spawn(function()
@@ -84,15 +93,21 @@ local function max_age_ms(stamp)
   if not origin or origin.term > stamp.term then
     return math.huge
   end
-  return mk.time.now_ms() - origin.steady_ms - (stamp.cluster_ms - origin.cluster_ms)
+  local origin_age_ms = mk.time.now_ms() - origin.steady_ms
+  local origin_to_stamp_ms = stamp.cluster_ms - origin.cluster_ms
+  return origin_age_ms - origin_to_stamp_ms
 end
 
--- Returns the time after which a job that was deployed at `stamp` may have slots. A clock that was behind at
--- the deployment must not make older slots look as if they had been missed. A job that has already run by
--- that clock catches up after a moderate correction, so that it has no gap in its slots.
+-- Returns the time after which a job that was deployed at `stamp` may have slots.
+--
+-- That is normally the stamp's wall-clock time. If the clock was behind then, slots from before the
+-- deployment would look as if they had been missed, so the time is computed from the stamp's age instead.
 function clock.earliest_ms(stamp, now_ms, window_ms, has_run)
   local deployed_ms = now_ms - max_age_ms(stamp) - window_ms
-  if stamp.wall_ms < deployed_ms - (has_run and DAY_MS or 0) then
+  -- A job that has already run by the wrong clock catches up after a correction of up to a day, so that it
+  -- has no gap in its slots.
+  local tolerance_ms = has_run and DAY_MS or 0
+  if stamp.wall_ms < deployed_ms - tolerance_ms then
     return deployed_ms
   end
   return stamp.wall_ms

@@ -1,4 +1,7 @@
 -- The `moonkeeper cron` subcommands. They run in the client process.
+--
+-- Each job is a kind of a queue. The subcommands read and change that queue directly, without calling the
+-- cron app. A slot is a time at which a job is scheduled, and the ID of its run is JOB/SLOT.
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
@@ -8,7 +11,10 @@ local references = require "moonkeeper.apps.references"
 local stored = require "moonkeeper.job.stored"
 local view = require "cron.view"
 
-local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
+local DAY_MS = 24 * 3600 * 1000
+local DEFAULT_LIMIT = 1000 -- slots that `simulate` lists
+local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
+local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
 local PREFIX = { "prefix", "PREFIX", "prefix of the script (default: cron)" }
 local STYLES = {
   ok = "good",
@@ -22,12 +28,19 @@ local STYLES = {
   canceled = "warn",
 }
 
-local function styled(state)
-  return { state, STYLES[state] or "bad" }
+local function choose_style(state)
+  return STYLES[state] or "bad"
 end
 
-local function text(value)
-  return type(value) == "string" and value ~= "" and value or "-"
+local function format_text(value)
+  if type(value) == "string" and value ~= "" then
+    return value
+  end
+  return "-"
+end
+
+local function extract_slot(run_id)
+  return run_id:match "/(.*)"
 end
 
 local function open(flags)
@@ -40,11 +53,20 @@ end
 
 -- ---- jobs ----------------------------------------------------------------------------------------
 
--- Returns { name, spec, tz, schedule, state }, plus an error message if the schedule is invalid.
+---@class cron.ListedJob
+---@field name string
+---@field spec string The schedule as text.
+---@field tz string
+---@field schedule table The parsed schedule, which also formats times in the job's time zone.
+---@field state table Result of view.job(), or the job's settings if they come from a file.
+---@field is_unparsed boolean? Whether `schedule` is a substitute that serves only to format times.
+---@field is_overdue boolean? Set when the job's row is formatted.
+
+-- Returns a cron.ListedJob, plus an error message if the schedule is invalid.
 local function read_job(name, value)
   local job = {
     name = name,
-    spec = text(value.schedule),
+    spec = format_text(value.schedule),
     state = value,
     tz = type(value.tz) == "string" and value.tz or "UTC",
   }
@@ -55,10 +77,11 @@ end
 
 -- A job is listed even if this host cannot parse its schedule, for example because of a missing
 -- time zone.
-local function from_kind(name, kind)
+local function convert_kind(name, kind)
   local job, err = read_job(name, view.job(name, kind))
   if err then
-    job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
+    job.is_unparsed = true
+    job.schedule = cli.schedule("@yearly", "UTC")
   end
   if err and not kind.is_removed then
     cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
@@ -71,7 +94,7 @@ local function fetch_jobs(flags)
   for _, row in ipairs(open(flags):list_kinds()) do
     local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
     if not is_gone then
-      jobs[#jobs + 1] = from_kind(row.name, row.kind)
+      jobs[#jobs + 1] = convert_kind(row.name, row.kind)
     end
   end
   return jobs
@@ -88,13 +111,15 @@ local function warn_if_invalid(path, settings)
 end
 
 local function load_jobs(path)
-  local jobs, file = {}, cli.read_config(path, true)
+  local jobs = {}
+  local file = cli.read_config(path, true)
   if not file.apps then
     warn_if_invalid(path, file)
   end
   -- The file is the configuration of either a node or a deployed app.
   for number, app in ipairs(file.apps or { { config = file } }) do
-    local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""
+    local config = app.config
+    local where = file.apps and ("apps[%d].config."):format(number) or ""
     for i, value in ipairs(stored.table(stored.table(config).jobs)) do
       local job, err = read_job(value.name, value)
       if err then
@@ -103,20 +128,20 @@ local function load_jobs(path)
       jobs[#jobs + 1] = job
     end
   end
-  return jobs[1] and jobs or cli.fail("not_found", path .. ": no application defines jobs")
+  if not jobs[1] then
+    cli.fail("not_found", path .. ": no application defines jobs")
+  end
+  return jobs
 end
 
-local function find(jobs, name)
+-- Returns the job with this name, or fails with a suggestion.
+local function require_job(jobs, name)
   local job, nearest = cli.find_named(jobs, name)
+  if not job then
+    local hint = nearest and ('; did you mean "%s"?'):format(nearest) or ""
+    cli.fail("not_found", ('unknown job "%s"%s'):format(name, hint), "moonkeeper cron list")
+  end
   return job
-    or cli.fail(
-      "not_found",
-      ('unknown job "%s"%s'):format(
-        name,
-        nearest and ('; did you mean "%s"?'):format(nearest) or ""
-      ),
-      "moonkeeper cron list"
-    )
 end
 
 -- Returns a job and the reply that it was read from. Reads all jobs only in order to suggest another name.
@@ -124,14 +149,14 @@ local function fetch_job(flags, name)
   local queue = open(flags)
   local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
   if err and err.code == "not_found" then
-    find(fetch_jobs(flags), name)
+    require_job(fetch_jobs(flags), name)
   end
-  return from_kind(name, queue:check(reply, err).kind), reply
+  return convert_kind(name, queue:check(reply, err).kind), reply
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
 
-local function state_of(state)
+local function classify_state(state)
   if state.running then
     return "running"
   end
@@ -144,47 +169,56 @@ local function state_of(state)
   return state.paused_by and "paused" or "waiting"
 end
 
--- A run continues when its job is paused or removed.
+-- Returns the cell for the column STATE.
 local function describe_state(state)
-  local name = state_of(state)
-  local cell = styled(name)
-  if state.running then
-    cell[1] = "running on " .. state.running.node
-    if state.running.is_stopping then
-      cell = { "stopping on " .. state.running.node, "warn" }
-    end
-  end
+  local name = classify_state(state)
+  local style = choose_style(name)
   if name == "paused" then
-    cell[1] = "paused by " .. text(state.paused_by)
-  elseif name ~= "removed" and (state.removed == true or state.paused_by) then
-    cell[1] = cell[1] .. (state.removed == true and " (removed)" or " (paused)")
+    return { "paused by " .. format_text(state.paused_by), style }
+  elseif name == "removed" then
+    return { name, style }
   end
-  return cell
+  local label = name
+  if state.running and state.running.is_stopping then
+    label = "stopping on " .. state.running.node
+    style = "warn"
+  elseif state.running then
+    label = "running on " .. state.running.node
+  end
+  -- A run continues when its job is paused or removed.
+  if state.removed == true then
+    label = label .. " (removed)"
+  elseif state.paused_by then
+    label = label .. " (paused)"
+  end
+  return { label, style }
 end
 
 -- Returns true if the next slot is in the past and the leader has not processed it.
 local function is_overdue(job, next_ms)
-  return next_ms and state_of(job.state) == "waiting" and cli.now_ms() - next_ms > OVERDUE_MS
+  return next_ms and classify_state(job.state) == "waiting" and cli.now_ms() - next_ms > OVERDUE_MS
 end
 
-local function row_of(job)
-  local state, last = job.state, stored.table(job.state.last)
-  local is_due = state.removed ~= true and not state.paused_by and not job.is_unparsed
-  local next_ms = is_due and job.schedule:next(state.considered_ms or cli.now_ms())
+local function format_row(job)
+  local state = job.state
+  local last = stored.table(job.state.last)
+  local is_scheduled = state.removed ~= true and not state.paused_by and not job.is_unparsed
+  local next_ms
+  if is_scheduled then
+    next_ms = job.schedule:next(state.considered_ms or cli.now_ms())
+  end
   job.is_overdue = is_overdue(job, next_ms)
-  return {
-    job.name,
-    job.spec,
-    job.tz,
-    describe_state(state),
-    next_ms and job.schedule:text(next_ms) or { "-", "dim" },
-    last.state and { last.state .. " " .. job.schedule:text(last.slot_ms), styled(last.state)[2] }
-      or { "-", "dim" },
-  }
+  local next_cell = next_ms and job.schedule:text(next_ms) or EMPTY_CELL
+  local last_cell = EMPTY_CELL
+  if last.state then
+    last_cell = { last.state .. " " .. job.schedule:text(last.slot_ms), choose_style(last.state) }
+  end
+  return { job.name, job.spec, job.tz, describe_state(state), next_cell, last_cell }
 end
 
 local function list_jobs(_, flags)
-  local jobs, states = fetch_jobs(flags), mk.array {}
+  local jobs = fetch_jobs(flags)
+  local states = mk.array {}
   for i, job in ipairs(jobs) do
     states[i] = job.state
   end
@@ -194,7 +228,7 @@ local function list_jobs(_, flags)
   if not jobs[1] then
     return cli.note "no jobs found; to add some: moonkeeper apps deploy cron bundled:cron --config FILE"
   end
-  cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", row_of)
+  cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", format_row)
   if cli.output ~= "table" then
     return
   end
@@ -223,16 +257,23 @@ local function describe_exit(run)
   if math.type(run.code) == "integer" then
     return "code " .. run.code
   end
-  return type(run.signal) == "string" and "signal " .. run.signal or text(run.err)
+  if type(run.signal) == "string" then
+    return "signal " .. run.signal
+  end
+  return format_text(run.err)
 end
 
--- A result can be recorded long after the program has exited. A lost attempt has no duration_ms.
+-- Prefers duration_ms, because ended_ms is the time at which the result was recorded, which can be long after
+-- the program has exited. A lost attempt has no duration_ms.
 local function describe_duration(run)
-  local started_ms, ended_ms = math.tointeger(run.started_ms), math.tointeger(run.ended_ms)
+  local started_ms = math.tointeger(run.started_ms)
+  local ended_ms = math.tointeger(run.ended_ms)
   local duration_ms = math.tointeger(run.duration_ms)
-    or started_ms and ended_ms and ended_ms - started_ms
+  if not duration_ms and started_ms and ended_ms then
+    duration_ms = ended_ms - started_ms
+  end
   if not duration_ms or duration_ms < 0 then
-    return { "-", "dim" }
+    return EMPTY_CELL
   end
   return ("%.1f s"):format(duration_ms / 1000)
 end
@@ -254,9 +295,10 @@ local function print_failure_output(runs)
   end
 end
 
-local function history(args, flags)
+local function show_history(args, flags)
   local job = fetch_job(flags, args[1])
-  local runs, rows = open(flags):list("runs", { kind = job.name }), {}
+  local runs = open(flags):list("runs", { kind = job.name })
+  local rows = {}
   for i, run in ipairs(runs) do
     runs[i] = view.run(run)
   end
@@ -267,10 +309,10 @@ local function history(args, flags)
     local started = math.tointeger(run.started_ms)
     rows[i] = {
       job.schedule:text(run.slot_ms),
-      styled(text(run.state)),
+      { format_text(run.state), choose_style(format_text(run.state)) },
       math.tointeger(run.attempt) or 0,
-      text(run.node),
-      started and job.schedule:text(started) or { "-", "dim" },
+      format_text(run.node),
+      started and job.schedule:text(started) or EMPTY_CELL,
       describe_duration(run),
       describe_exit(run),
     }
@@ -282,14 +324,17 @@ end
 -- Returns the run with this slot, or with this time as `cron history` shows it. Without either, returns the
 -- run that started last.
 local function find_run(queue, job, slot)
-  local found = slot
-    and queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
-  if found then
-    return found
+  if slot then
+    local exact = queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
+    if exact then
+      return exact
+    end
   end
+  local found
   for _, run in ipairs(queue:list("runs", { kind = job.name })) do
     local is_match = not slot or slot == run.id or slot == job.schedule:text(run.slot_ms)
-    if is_match and (not found or (run.started_ms or 0) >= (found.started_ms or 0)) then
+    local is_latest = not found or (run.started_ms or 0) >= (found.started_ms or 0)
+    if is_match and is_latest then
       found = run
     end
   end
@@ -297,10 +342,12 @@ local function find_run(queue, job, slot)
 end
 
 local function show_logs(args, flags)
-  local queue, job, reply = open(flags), fetch_job(flags, args[1])
-  local slot, current = args[2], reply.kind.current
+  local queue = open(flags)
+  local job, reply = fetch_job(flags, args[1])
+  local slot = args[2]
+  local current = reply.kind.current
   if flags.follow and current and not slot then
-    slot = current.id:match "/(.*)"
+    slot = extract_slot(current.id)
   end
   local run = find_run(queue, job, slot)
   if not run and not slot then
@@ -323,13 +370,15 @@ local function confirm(message, record)
   cli.print(record)
 end
 
--- The slot has the time of the cluster, from which this host's clock may differ.
-local function run(args, flags)
-  local queue, job, reply = open(flags), fetch_job(flags, args[1])
-  local slot = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
-  local created = queue:command("submit", { kind = job.name, slot = slot })
+local function run_job(args, flags)
+  local queue = open(flags)
+  local job, reply = fetch_job(flags, args[1])
+  -- The time comes from the cluster, because this host's clock may differ. The queue adds a suffix that makes
+  -- the slot unique.
+  local time = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
+  local created = queue:command("submit", { kind = job.name, slot = time })
   local see_history = format_command(flags, "history " .. job.name)
-  slot = created.id:match "/(.*)"
+  local slot = extract_slot(created.id)
   if created.state == "skipped" then
     cli.fail(
       "conflict",
@@ -371,10 +420,8 @@ local function pause(args, flags)
       format_command(flags, "cancel " .. job.name)
     )
   end
-  confirm(
-    message,
-    { state = "paused", changed = open(flags):command("pause", { kind = job.name }).changed }
-  )
+  local changed = open(flags):command("pause", { kind = job.name }).changed
+  confirm(message, { state = "paused", changed = changed })
 end
 
 local function resume(args, flags)
@@ -390,8 +437,8 @@ local function cancel(args, flags)
   if not current then
     return confirm(job.name .. " has no run to cancel", { changed = false })
   end
-  local slot, canceled =
-    current.id:match "/(.*)", open(flags):command("cancel", { id = current.id })
+  local slot = extract_slot(current.id)
+  local canceled = open(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
   if canceled.state == "running" then
     open(flags):await_cancellation { id = current.id }
@@ -401,7 +448,8 @@ local function cancel(args, flags)
 end
 
 local function purge(args, flags)
-  local job, count = fetch_job(flags, args[1]), 0
+  local job = fetch_job(flags, args[1])
+  local count = 0
   for _, state in ipairs { "done", "failed", "canceled", "skipped" } do
     count = count + open(flags):command("purge", { kind = job.name, state = state }).count
   end
@@ -410,25 +458,33 @@ end
 
 -- ---- simulate ------------------------------------------------------------------------------------
 
--- Returns a cursor over the slots of a job between --from and --to.
-local function upcoming(job, flags)
+-- Returns a cursor over the slots of a job between --from and --to. Its field next_ms is the current slot, or
+-- nil at the end. before_ms is the previous slot, and advance() moves to the following one.
+local function open_cursor(job, flags)
   local from_ms = flags.from and job.schedule:parse(flags.from) or cli.now_ms()
   local to_ms = flags.to and job.schedule:parse(flags.to) or from_ms + DAY_MS
   local slots = { job = job, before_ms = from_ms - 1 } -- The start time is inclusive.
   function slots.advance()
     slots.before_ms = slots.next_ms or slots.before_ms
     local next_ms = job.schedule:next(slots.before_ms)
-    slots.next_ms = next_ms and next_ms < to_ms and next_ms or nil
+    if next_ms and next_ms < to_ms then
+      slots.next_ms = next_ms
+    else
+      slots.next_ms = nil
+    end
   end
   slots.advance()
   return slots
 end
 
-local function soonest(all)
+-- Returns the cursor with the earliest slot, or nil if all are at their end.
+local function find_earliest(all)
   local first
   for _, slots in ipairs(all) do
-    if slots.next_ms and (not first or slots.next_ms < first.next_ms) then
-      first = slots
+    if slots.next_ms then
+      if not first or slots.next_ms < first.next_ms then
+        first = slots
+      end
     end
   end
   return first
@@ -444,22 +500,30 @@ local function describe_change(seconds)
   }
 end
 
-local function simulate(args, flags)
-  local limit = flags.limit and math.tointeger(tonumber(flags.limit)) or LIMIT
-  if flags.limit and not flags.limit:match "^%d+$" then
+local function read_limit(flags)
+  if not flags.limit then
+    return DEFAULT_LIMIT
+  end
+  if not flags.limit:match "^%d+$" then
     cli.usage_error(('--limit must be a non-negative integer, got "%s"'):format(flags.limit))
   end
+  return math.tointeger(tonumber(flags.limit)) or DEFAULT_LIMIT
+end
+
+local function simulate(args, flags)
+  local limit = read_limit(flags)
   local jobs = flags.config and load_jobs(flags.config) or fetch_jobs(flags)
   if args[1] then
-    jobs = { find(jobs, args[1]) }
+    jobs = { require_job(jobs, args[1]) }
   end
-  local all, rows = {}, mk.array {}
+  local all = {}
+  local rows = mk.array {}
   for _, job in ipairs(jobs) do
     if not job.is_unparsed then
-      all[#all + 1] = upcoming(job, flags)
+      all[#all + 1] = open_cursor(job, flags)
     end
   end
-  local slots = soonest(all)
+  local slots = find_earliest(all)
   while slots and #rows < limit do
     local schedule = slots.job.schedule
     rows[#rows + 1] = {
@@ -470,7 +534,7 @@ local function simulate(args, flags)
       clock_change_s = schedule:clock_change(slots.before_ms, slots.next_ms),
     }
     slots.advance()
-    slots = soonest(all)
+    slots = find_earliest(all)
   end
   cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
     return { row.time, row.tz, row.job, describe_change(row.clock_change_s) }
@@ -494,7 +558,7 @@ return {
     name = "history",
     arguments = "JOB",
     min = 1,
-    run = history,
+    run = show_history,
     summary = "show the recent runs of a job",
     about = "Show the recent runs of a job, oldest first. The `history` settings limit their number.",
     flags = { PREFIX, cli.READ_FLAG },
@@ -514,7 +578,7 @@ return {
     name = "run",
     arguments = "JOB",
     min = 1,
-    run = run,
+    run = run_job,
     summary = "run a job immediately",
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies. "
       .. "Exits with status 6 if the run is skipped.",

@@ -4,8 +4,31 @@
 -- under PREFIX/delegated/JOB, so that a retry continues with the task and a later run stops it.
 local mk = require "moonkeeper"
 
--- Returns the key for a run, once no task of an earlier run is left. The key is random, because any user who
--- may submit the kind could otherwise occupy it in advance.
+local KEY_BYTES = 16
+
+---@class cron.Delegation The value that is stored for a job.
+---@field queue string Queue of the task.
+---@field kind string Kind of the task.
+---@field run string ID of the cron run that submits the task.
+---@field key string Idempotency key of the task.
+
+-- Cancels the task of an earlier run if it has not finished, and waits for its end.
+local function stop_task(delegation)
+  local target = mk.queue(delegation.queue)
+  local task, err = target:find(delegation.kind, delegation.key)
+  if err then
+    error(err, 0)
+  end
+  if task and not task.ended_ms then
+    target:cancel(task.id)
+    assert(target:wait(task.id))
+  end
+end
+
+-- Returns the idempotency key for a run, once no task of an earlier run is left. The key is random, because
+-- any user who may submit the kind could otherwise occupy it in advance.
+---@param marker string Where the job's delegation is stored.
+---@param current cron.Delegation Without its `key`.
 local function reserve_key(marker, current)
   local previous, read_err = mk.kv.get(marker)
   if read_err then
@@ -16,27 +39,20 @@ local function reserve_key(marker, current)
     if has_same_target and previous.run == current.run then
       return previous.key
     end
-    local target = mk.queue(previous.queue)
-    local task, err = target:find(previous.kind, previous.key)
-    if err then
-      error(err, 0)
-    end
-    if task and not task.ended_ms then
-      target:cancel(task.id)
-      assert(target:wait(task.id))
-    end
+    stop_task(previous)
   end
-  current.key = mk.hex.encode(mk.crypto.random_bytes(16))
+  current.key = mk.hex.encode(mk.crypto.random_bytes(KEY_BYTES))
   assert(mk.kv.set(marker, current, { reserve = true }))
   return current.key
 end
 
 -- Repeats the task of an earlier attempt, unless it has succeeded or is still at work.
-local function revive(target, id)
+local function retry_task(target, id)
   local task, err = target:get(id)
   if not task then
     error(err or ("task %s is no longer retained"):format(id), 0)
   end
+  -- A task that is being canceled cannot be retried until it has stopped.
   if task.cancel then
     task = assert(target:wait(id))
   end
@@ -45,23 +61,25 @@ local function revive(target, id)
   end
 end
 
+-- Takes the queue of cron and the job's setting `task`. Returns the function that each attempt calls.
 return function(queue, settings)
   local target = mk.queue(settings.queue)
   return function(_, run)
-    local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
+    local marker = ("%s/delegated/%s"):format(queue.name, run.kind)
     local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
     local id, err, is_duplicate =
       target:submit(settings.kind, settings.args, { idempotency_key = key })
     if not id then
       return nil, err
     end
+    local finished
     mk.task.defer(function()
       if not finished then
         target:cancel(id)
       end
     end)
     if is_duplicate then
-      revive(target, id)
+      retry_task(target, id)
     end
     finished = assert(target:wait(id))
     if finished.state == "done" then

@@ -1,10 +1,16 @@
 -- The health problems, metrics and events of cron jobs. Every node derives the first two from the replicated
 -- records, so they remain available after a leader change and when the leader is not running this script.
+--
+-- In this file, `job` has the settings of a job, and `kind` has its status in the queue, including its
+-- replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. A slot is a time at which
+-- the job is scheduled, and record.cursor shows how far cron.scheduler has processed the slots.
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 
-local UNSCHEDULED_MS = 5000
-local GRACE_MIN_MS, GRACE_MAX_MS = 60000, 3600000 -- bounds of the time that the next slot has to succeed
+local UNSCHEDULED_MS = 5000 -- time for which a job may lack a scheduler or a node before that is reported
+-- Bounds of the time that a slot has to succeed; see find_deadline().
+local GRACE_MIN_MS = 60000
+local GRACE_MAX_MS = 3600000
 
 local OUTCOMES =
   { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
@@ -30,12 +36,15 @@ end
 
 -- ---- events and metrics --------------------------------------------------------------------------
 
+-- Logs an outcome that this node has recorded. Any outcome but a success also enters the event history.
 function monitor.on_result(run)
-  local job, outcome = run.kind, run.outcome
+  local job = run.kind
+  local outcome = run.outcome
   local function record(event, severity, format, ...)
     mk.history.record(event, format:format(...), { subject = job, severity = severity })
   end
-  local level = (outcome == "ok" or outcome == "canceled") and "info" or "warn"
+  local is_expected = outcome == "ok" or outcome == "canceled"
+  local level = is_expected and "info" or "warn"
   mk.log[level]("cron: " .. outcome, {
     job = job,
     slot = run.slot,
@@ -81,7 +90,7 @@ function monitor.on_result(run)
 end
 
 -- Series outlive a restart of the app, so they must be opened before they can be removed.
-local function export(name, record, is_obsolete)
+local function export_metrics(name, record, is_obsolete)
   local function set(metric, value, outcome)
     local open = metric:find "_total$" and mk.metrics.counter or mk.metrics.gauge
     local series = open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
@@ -98,6 +107,7 @@ local function export(name, record, is_obsolete)
   set("cron_paused", record.pause and 1)
   for _, outcome in ipairs(OUTCOMES) do
     local count = record.counts[outcome] or 0
+    -- A late success retracts an interruption in the record, but an exported counter must not decrease.
     if outcome == "interrupted" then
       count = count + (record.retracted or 0)
     end
@@ -110,59 +120,93 @@ end
 
 -- ---- problems of one job -------------------------------------------------------------------------
 
-local function command(kind, action)
+local function format_command(kind, action)
   local text = ("moonkeeper cron %s %s"):format(action, kind.name)
   return kind.queue == "cron" and text or text .. " --prefix " .. kind.queue
 end
 
--- Returns the time by which the job must succeed again. It is due from its first slot after its last success,
--- its deployment and its last pause. A clock that was behind at the deployment does not make it due earlier.
+-- Returns the time of the job's last success, or 0. A success that was recorded by a clock that was far ahead
+-- would excuse all failures until that time, so it counts only while the latest run has succeeded.
+local function find_last_success_ms(record)
+  local succeeded_ms = record.succeeded_ms or 0
+  if succeeded_ms > mk.time.wall_ms() + GRACE_MAX_MS and record.last.outcome ~= "ok" then
+    return 0
+  end
+  return succeeded_ms
+end
+
+-- Returns the job's first slot after its last success, its deployment and its last pause, or nil.
+local function find_due_slot(record, schedule)
+  local cursor = record.cursor
+  local succeeded_ms = find_last_success_ms(record)
+  local deployed_ms = cursor.deployed and cursor.deployed.wall_ms or 0
+  local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
+  -- If the clock was behind at the deployment, deployed_ms is too early. The job is therefore never due
+  -- before the time from which it has actually been scheduled.
+  local first_span = cursor.processed[1]
+  local scheduled_ms = first_span and first_span.from_ms or cursor.considered_ms
+  return schedule:next(math.max(succeeded_ms, deployed_ms, resumed_ms, scheduled_ms))
+end
+
+-- Returns the time by which the job must succeed again, which is overdue_ms after its due slot. Without that
+-- setting, the following slot also gets a chance, and has about one interval of the schedule to succeed.
 local function find_deadline(record, job)
-  local cursor, schedule = record.cursor or {}, mk.cron.parse(job.schedule, { tz = job.tz })
+  local cursor = record.cursor or {}
+  local schedule = mk.cron.parse(job.schedule, { tz = job.tz })
   if cursor.schedule ~= job.schedule or cursor.tz ~= job.tz then
     return math.huge
   end
-  local succeeded_ms = record.succeeded_ms or 0 -- A clock that was ahead must not excuse later runs.
-  if succeeded_ms > mk.time.wall_ms() + GRACE_MAX_MS and record.last.outcome ~= "ok" then
-    succeeded_ms = 0
+  local due_ms = find_due_slot(record, schedule)
+  if not due_ms then
+    return math.huge
   end
-  local due_ms = schedule:next(
-    math.max(
-      succeeded_ms,
-      (cursor.deployed or {}).wall_ms or 0,
-      (record.ended_pause or {}).until_ms or 0,
-      (cursor.processed[1] or {}).from_ms or cursor.considered_ms
-    )
-  )
-  if due_ms and job.overdue_ms then
+  if job.overdue_ms then
     return due_ms + job.overdue_ms
   end
-  local next_ms = due_ms and schedule:next(due_ms)
-  return next_ms and next_ms + math.min(math.max(next_ms - due_ms, GRACE_MIN_MS), GRACE_MAX_MS)
-    or math.huge
+  local next_ms = schedule:next(due_ms)
+  if not next_ms then
+    return math.huge
+  end
+  local grace_ms = math.min(math.max(next_ms - due_ms, GRACE_MIN_MS), GRACE_MAX_MS)
+  return next_ms + grace_ms
 end
 
--- Returns what keeps a job from succeeding, if anything is known.
-local function describe_obstacle(kind)
-  local record, current, failure = kind.record, kind.record.current, kind.record.failure
-  -- A slot that was skipped for any other cause than an overlap has a reason.
-  local has_skipped = record.last and record.last.outcome == "skipped" and not record.last.reason
-  if
-    current
-    and (has_skipped or record.queued > (current.node and not current.is_stopping and 0 or 1))
-  then
-    return "is behind schedule because its "
-      .. (
-        current.node and ("run %s is still in progress on %s"):format(current.slot, current.node)
-        or "next run is waiting for a retry or a free slot"
-      )
+-- Returns true if the job's current run has caused a later slot to be skipped or to wait.
+local function is_behind_schedule(record)
+  local current = record.current
+  if not current then
+    return false
   end
-  return failure
-    and ("did not succeed on %s (%s): %s"):format(
-      failure.node,
-      failure.outcome,
-      describe_exit(failure)
-    )
+  -- A slot that was skipped for any other cause than an overlap has a reason.
+  if record.last and record.last.outcome == "skipped" and not record.last.reason then
+    return true
+  end
+  if current.node and not current.is_stopping then
+    return record.queued > 0
+  end
+  -- One queued run is normal here. It is either the current run itself or about to replace it.
+  return record.queued > 1
+end
+
+-- Returns what keeps a job from succeeding, or nil if nothing is known.
+local function describe_obstacle(record)
+  if is_behind_schedule(record) then
+    local current = record.current
+    local delay = "next run is waiting for a retry or a free slot"
+    if current.node then
+      delay = ("run %s is still in progress on %s"):format(current.slot, current.node)
+    end
+    return "is behind schedule because its " .. delay
+  end
+  local failure = record.failure
+  if not failure then
+    return nil
+  end
+  return ("did not succeed on %s (%s): %s"):format(
+    failure.node,
+    failure.outcome,
+    describe_exit(failure)
+  )
 end
 
 -- Returns true if a run has failed for good since the last success. The retries of the next run do not
@@ -178,69 +222,90 @@ local function has_failed_run(record)
   return record.last_failed ~= nil and record.last_failed.successes == record.counts.ok
 end
 
--- Unless the job has its own limit, a run that has failed for good need not wait for the deadline.
+-- Returns a problem if the job is failing, behind schedule or overdue.
 local function describe_health(kind, job)
-  local obstacle = describe_obstacle(kind)
+  local obstacle = describe_obstacle(kind.record)
   local is_overdue = kind.is_late
     or kind.is_overdue(find_deadline(kind.record, job) - mk.time.wall_ms())
+  if not obstacle and not is_overdue then
+    return nil
+  end
+  -- Unless the job has its own limit, a run that has failed for good is an error even before the deadline.
   local has_failed = has_failed_run(kind.record) and not job.overdue_ms
+  local is_error = is_overdue or has_failed
   local remedy = (
     "To try again, use %s. "
     .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
-  ):format(command(kind, "run"), mk.info().app)
+  ):format(format_command(kind, "run"), mk.info().app)
   if kind.record.running > 0 then
-    remedy = ("If the run hangs, use %s, and set timeout_ms"):format(command(kind, "cancel"))
+    remedy = ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
   end
-  return (obstacle or is_overdue)
-      and {
-        severity = (is_overdue or has_failed) and "error" or "warning",
-        cause = ("job %s %s"):format(
-          kind.name,
-          obstacle or "is overdue: no run has succeeded since it was due"
-        ),
-        remedy = ("See %s. %s"):format(command(kind, "history"), remedy),
-      }
-    or nil
+  return {
+    severity = is_error and "error" or "warning",
+    cause = ("job %s %s"):format(
+      kind.name,
+      obstacle or "is overdue: no run has succeeded since it was due"
+    ),
+    remedy = ("See %s. %s"):format(format_command(kind, "history"), remedy),
+  }
 end
 
 local function describe_failing_nodes(kind)
-  return kind.failing[1]
-    and {
-      severity = "warning",
-      cause = ("job %s keeps failing on %s and succeeds elsewhere"):format(
-        kind.name,
-        table.concat(kind.failing, ", ")
-      ),
-      remedy = "Repair the host. It gets only occasional runs until one succeeds, or until "
-        .. command(kind, "resume"),
-    }
+  if not kind.failing[1] then
+    return nil
+  end
+  return {
+    severity = "warning",
+    cause = ("job %s keeps failing on %s and succeeds elsewhere"):format(
+      kind.name,
+      table.concat(kind.failing, ", ")
+    ),
+    remedy = "Repair the host. It gets only occasional runs until one succeeds, or until "
+      .. format_command(kind, "resume"),
+  }
 end
 
--- An absence of the job's nodes is an error only once it holds up a run.
-local function describe_placement(kind, job)
-  local cause = "no member matches its nodes and labels"
-    .. (job.user and " and allows " .. job.user or "")
+-- Returns why no node can run the job, or nil if one can.
+local function explain_missing_node(kind, job)
+  local has_matching_member = false
   for _, member in ipairs(kind.members) do
     if member.online and mk.unstable.job.is_eligible(job, member.id) then
-      cause = kind.stranded and "none of its nodes accepts the run"
-      break
+      if kind.stranded then
+        return "none of its nodes accepts the run"
+      end
+      return nil
     end
     if mk.unstable.job.allows(job, member.id) then
-      cause = "its nodes are offline or draining"
+      has_matching_member = true
     end
   end
-  return cause
-    and {
-      after_ms = job.overdue_ms or UNSCHEDULED_MS,
-      severity = kind.record.queued > 0 and "error" or "warning",
-      cause = ("job %s has no eligible node: %s"):format(job.name, cause),
-      remedy = "Start, undrain or label a node that runs this app with the same jobs, or pause the job",
-    }
+  if has_matching_member then
+    return "its nodes are offline or draining"
+  end
+  if job.user then
+    return "no member matches its nodes and labels and allows " .. job.user
+  end
+  return "no member matches its nodes and labels"
 end
 
--- The cursor shows whether the leader decides the job's slots.
+-- Returns a problem if no node can run the job. That is an error only once it holds up a run.
+local function describe_placement(kind, job)
+  local cause = explain_missing_node(kind, job)
+  if not cause then
+    return nil
+  end
+  return {
+    after_ms = job.overdue_ms or UNSCHEDULED_MS,
+    severity = kind.record.queued > 0 and "error" or "warning",
+    cause = ("job %s has no eligible node: %s"):format(job.name, cause),
+    remedy = "Start, undrain or label a node that runs this app with the same jobs, or pause the job",
+  }
+end
+
+-- Returns a problem unless the cursor has the job's current schedule and keeps up with the clock.
 local function describe_scheduling(kind, job)
-  local cursor, now_ms = kind.record.cursor or {}, mk.time.wall_ms()
+  local cursor = kind.record.cursor or {}
+  local now_ms = mk.time.wall_ms()
   local remedy = "Check that the leader runs this application with the same jobs, and see its log"
   if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
     remedy = (
@@ -248,7 +313,8 @@ local function describe_scheduling(kind, job)
       .. "then, pause and resume the job"
     ):format(plan.format_slot(cursor.deployed.wall_ms))
   elseif cursor.schedule == job.schedule and not kind.record.is_removed then
-    if not kind.is_overdue((cursor.next_ms or math.huge) + UNSCHEDULED_MS - now_ms) then
+    local deadline_ms = (cursor.next_ms or math.huge) + UNSCHEDULED_MS
+    if not kind.is_overdue(deadline_ms - now_ms) then
       return nil
     end
   end
@@ -261,8 +327,10 @@ end
 
 -- Updates the metrics of a job and returns its problems. `job` is nil if this node has no such job.
 function monitor.examine(kind, job)
-  local name, record = kind.name, kind.record
-  export(name, record, not job and record.running == 0)
+  local name = kind.name
+  local record = kind.record
+  local is_obsolete = not job and record.running == 0
+  export_metrics(name, record, is_obsolete)
   if not job or record.pause then
     return nil
   end

@@ -1,20 +1,42 @@
--- Scheduling policy. These functions do not read clocks or keys and have no side effects.
+-- Decides what happens to the slots of a job, which are the times at which it is scheduled. These functions
+-- do not read clocks or keys and have no side effects. Each due slot gets one of these actions:
+--
+--   start   The slot is on time, so it runs unless the job's `overlap` setting forbids that.
+--   queue   The slot is late, or follows a late one, and runs after the earlier runs.
+--   miss    The slot is late, and the job's `missed` setting drops it.
+--   skip    The job was paused.
 local mk = require "moonkeeper"
 local spans = require "cron.spans"
 
 local CATCH_UP_MAX_MS = 366 * 24 * 3600 * 1000 -- maximum catch-up period
+local SLOTS_PER_CHECKPOINT = 1000
+
+---@class cron.Due
+---@field slots integer[] The latest due slots, oldest first.
+---@field omitted integer Number of earlier due slots.
+---@field after_ms integer Time after which there are no due slots other than `slots`.
+
+---@class cron.Decision An element of `slots` for mk.unstable.queue.advance.
+---@field slot string The slot as text.
+---@field slot_ms integer
+---@field after_ms integer There is no other slot between this time and slot_ms.
+---@field action "start"|"queue"|"miss"|"skip"
+---@field reason string? Why the slot is skipped.
+---@field expires_ms integer? Time by which the run must have started.
 
 local plan = {}
 
--- Finds the slots in (after_ms, now_ms]. Returns { slots, omitted, after_ms }: the latest `limit` slots,
--- oldest first, the number of earlier ones, and the time after which those in `slots` are the only ones.
+-- Finds the slots in (after_ms, now_ms]. Only the latest `limit` are listed.
+---@return cron.Due
 function plan.due(schedule, after_ms, now_ms, limit)
-  local slots, count = {}, 0
+  local slots = {}
+  local count = 0
   local at = schedule:next(math.max(after_ms, now_ms - CATCH_UP_MAX_MS))
   while at and at <= now_ms do
     count = count + 1
-    slots[count], slots[count - limit - 1] = at, nil
-    if count % 1000 == 0 then
+    slots[count] = at
+    slots[count - limit - 1] = nil -- One slot beyond the limit is kept for `after_ms`.
+    if count % SLOTS_PER_CHECKPOINT == 0 then
       mk.task.checkpoint()
     end
     at = schedule:next(at)
@@ -33,21 +55,31 @@ end
 
 -- Returns true if a pause, which may be nil, had not ended by this time.
 function plan.is_paused(pause, ms)
-  return pause ~= nil and ms <= (pause.until_ms or ms)
+  if not pause then
+    return false
+  end
+  return not pause.until_ms or ms <= pause.until_ms
 end
 
 -- Returns the action for a late slot. With run_once, only the latest missed slot runs.
 local function choose_late_action(options, is_last)
-  if options.missed == "run_all" or options.missed == "run_once" and is_last then
+  if options.missed == "run_all" then
+    return "queue"
+  end
+  if options.missed == "run_once" and is_last then
     return "queue"
   end
   return "miss"
 end
 
--- Returns an mk.QueueSlot for each slot from plan.due() that has not been processed, oldest first. There is
--- no other slot between its additional field after_ms and slot_ms. `now` is { ms, pause, processed }.
+-- Returns a decision for each due slot that has not been processed before, oldest first.
+---@param options table Settings of the job.
+---@param due cron.Due
+---@param now { ms: integer, pause: table?, processed: table[] } `processed` is a list of cron.spans.
+---@return cron.Decision[]
 function plan.decide(options, due, now)
-  local decided, action = {}, nil
+  local decided = {}
+  local previous_action
   for i, slot_ms in ipairs(due.slots) do
     if not spans.has(now.processed, slot_ms) then
       local slot = {
@@ -56,16 +88,19 @@ function plan.decide(options, due, now)
         after_ms = due.slots[i - 1] or due.after_ms,
       }
       if plan.is_paused(now.pause, slot_ms) then
-        action, slot.reason = "skip", "the job was paused by " .. now.pause.user
+        slot.action = "skip"
+        slot.reason = "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > options.window_ms then
-        action = choose_late_action(options, i == #due.slots)
-      elseif action ~= "queue" then -- Once a late slot is queued, later slots queue behind it.
-        action = "start"
+        slot.action = choose_late_action(options, i == #due.slots)
+      elseif previous_action == "queue" then
+        slot.action = "queue" -- Once a late slot is queued, later slots queue behind it.
+      else
+        slot.action = "start"
         if options.missed == "skip" then
           slot.expires_ms = slot_ms + options.window_ms
         end
       end
-      slot.action = action
+      previous_action = slot.action
       decided[#decided + 1] = slot
     end
   end

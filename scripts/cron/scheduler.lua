@@ -1,11 +1,9 @@
--- Submits the due slots of each job, on the leader. The runs and the job's cursor change in one command,
--- which fails if another leader or a pause has come first. The cursor has these fields:
+-- Submits the due slots of each job, on the leader. A slot is a time at which a job is scheduled, and the
+-- job's cursor records which slots have been decided. The runs and the cursor change in one command, which
+-- fails if another leader or a pause has come first, so no slot is submitted twice.
 --
---   schedule, tz, revivals   what it applies to; see mk.Kind for the last one
---   deployed                 clock.stamp() of the moment at which that schedule was first seen
---   considered_ms, next_ms   time up to which slots have been decided, and the first slot after it
---   processed                spans whose slots must not be decided again, even after a clock step
---   pause_version            version of the last ended pause whose slots have been skipped
+-- In this file, `options` are the settings of a job, `record` is its replicated record in the queue, and
+-- `change` is the argument of mk.unstable.queue.advance.
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local plan = require "cron.plan"
@@ -13,11 +11,21 @@ local spans = require "cron.spans"
 
 local RETRY_MS = 1000
 local POLL_MS = 10000 -- interval for checking the wall clock
-local AHEAD_MS = 60000 -- A larger discrepancy of the clock is reported.
+local AHEAD_MS = 60000 -- time by which a cursor may be ahead of the clock without special treatment
 local SLOTS_MAX = 50 -- per command
 local COMMANDS_MAX = 128 -- Thousands of jobs can be due at once, and would exhaust the pending requests.
 
 local encode = mk.msgpack.encode
+
+---@class cron.Cursor
+---@field schedule string Schedule to which the cursor applies.
+---@field tz string Time zone of that schedule.
+---@field revivals integer? Number of times that the job has been removed and added again.
+---@field deployed table? clock.stamp() of the last change to those three fields.
+---@field considered_ms integer Time up to which slots have been decided.
+---@field next_ms integer? First slot after that time.
+---@field processed table[] Spans whose slots must not be decided again, even after a step of the clock.
+---@field pause_version integer? Version of the last ended pause whose slots have been skipped.
 
 -- ---- one job -------------------------------------------------------------------------------------
 
@@ -26,7 +34,9 @@ local function load_cursor(record, options)
   local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
   local is_same = cursor.schedule == options.schedule and cursor.tz == options.tz
   if not is_same or cursor.revivals ~= record.revivals then
-    cursor.schedule, cursor.tz, cursor.revivals = options.schedule, options.tz, record.revivals
+    cursor.schedule = options.schedule
+    cursor.tz = options.tz
+    cursor.revivals = record.revivals
     cursor.deployed = clock.stamp() -- A new schedule does not apply retroactively.
     cursor.considered_ms = cursor.deployed.wall_ms
   end
@@ -40,10 +50,11 @@ end
 -- Moves the cursor after a step of the clock, but never to a time before the deployment. A cursor that
 -- release 0.4 has imported can lack that time.
 local function follow_clock(change, options, now_ms)
-  local cursor, earliest_ms = change.cursor, math.mininteger
+  local cursor = change.cursor
+  local earliest_ms = math.mininteger
   if cursor.deployed then
-    earliest_ms =
-      clock.earliest_ms(cursor.deployed, now_ms, options.window_ms, cursor.processed[1] ~= nil)
+    local has_run = cursor.processed[1] ~= nil
+    earliest_ms = clock.earliest_ms(cursor.deployed, now_ms, options.window_ms, has_run)
   end
   local position_ms = math.max(now_ms, earliest_ms)
   if cursor.considered_ms - position_ms > AHEAD_MS then
@@ -60,7 +71,8 @@ local function follow_clock(change, options, now_ms)
   cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
 end
 
--- Returns the pause within which the due slots may have fallen, even if no leader has seen it, or nil.
+-- Returns the pause within which the due slots may have fallen, or nil. A pause that has ended counts until
+-- the cursor has recorded it, because no leader may have been scheduling the job while it lasted.
 local function find_pause(record, cursor)
   local ended = record.ended_pause
   if not record.pause and ended and ended.version ~= cursor.pause_version then
@@ -69,12 +81,21 @@ local function find_pause(record, cursor)
   return record.pause
 end
 
+---@class cron.Job
+---@field scheduler cron.Scheduler
+---@field name string
+---@field wake mk.TaskEvent
+---@field options table? Settings from which `schedule` was parsed.
+---@field schedule table?
+---@field stranded_ms integer? Time since which the job has had a run that no node accepts.
 local Job = {}
 Job.__index = Job
 
+-- Applies a change and returns the new record. Raises an error on failure.
 function Job:commit(change, record)
   local scheduler = self.scheduler
-  change.version, change.fence = record.cursor_version, scheduler.lead
+  change.version = record.cursor_version
+  change.fence = scheduler.lead
   change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
   scheduler.commands:send(true)
   local _ <close> = setmetatable({}, {
@@ -85,21 +106,29 @@ function Job:commit(change, record)
   return assert(mk.unstable.queue.advance(scheduler.queue, self.name, change))
 end
 
--- A job that forbids late runs waits for a node only as long as its window.
-function Job:is_expired(options, stranded)
+-- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids late
+-- runs. `stranded` is set while no node accepts the run.
+function Job:has_waited_too_long(options, stranded)
   if not stranded or options.missed ~= "skip" then
     self.stranded_ms = nil
-    return nil
+    return false
   end
   self.stranded_ms = self.stranded_ms or mk.time.now_ms()
-  return mk.time.now_ms() - self.stranded_ms > options.window_ms or nil
+  return mk.time.now_ms() - self.stranded_ms > options.window_ms
+end
+
+local function is_current_run_expired(record, now_ms)
+  local current = record.current
+  return current ~= nil and current.expires_ms ~= nil and now_ms > current.expires_ms
 end
 
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
   local cursor = load_cursor(record, options)
-  local change, pause = { cursor = cursor, slots = {} }, find_pause(record, cursor)
-  -- This is the remedy for a deployment by a clock that was ahead.
+  local change = { cursor = cursor, slots = {} }
+  local pause = find_pause(record, cursor)
+  -- A job that was deployed while the clock was ahead has no slots until that time comes. An operator repairs
+  -- this by pausing and resuming the job, which resets the time of the deployment.
   if pause and is_before_deployment(cursor, now_ms) then
     cursor.deployed = clock.stamp()
   end
@@ -110,30 +139,34 @@ function Job:advance(options, record, stranded, now_ms)
       "cron: missed slots exceed the history limit",
       { job = self.name, slots = due.omitted, limit = options.history }
     )
-    change.omitted =
-      { [plan.is_paused(pause, due.after_ms) and "skipped" or "missed"] = due.omitted }
+    local outcome = plan.is_paused(pause, due.after_ms) and "skipped" or "missed"
+    change.omitted = { [outcome] = due.omitted }
   end
   local now = { ms = now_ms, pause = pause, processed = cursor.processed }
   for _, slot in ipairs(plan.decide(options, due, now)) do
     if #change.slots == SLOTS_MAX then
-      record, change = self:commit(change, record), { cursor = cursor, slots = {} }
+      record = self:commit(change, record)
+      change = { cursor = cursor, slots = {} }
     end
-    change.slots[#change.slots + 1], cursor.considered_ms = slot, slot.slot_ms
+    change.slots[#change.slots + 1] = slot
+    cursor.considered_ms = slot.slot_ms
+    -- A slot may look missed only because the clock is ahead, so it can be decided again later.
     if slot.action ~= "miss" then
       spans.add(cursor.processed, slot.after_ms, slot.slot_ms)
     end
   end
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
-  local expires_ms = record.current and record.current.expires_ms
-  change.expire = self:is_expired(options, stranded) and now_ms > (expires_ms or math.huge) or nil
+  if self:has_waited_too_long(options, stranded) and is_current_run_expired(record, now_ms) then
+    change.expire = true
+  end
   if change.expire or encode(cursor) ~= encode(record.cursor or false) then
     self:commit(change, record)
   end
   return cursor
 end
 
--- Returns the delay until the next step, or nil.
+-- Submits the due slots. Returns the delay until the next step, or nil to wait until the job is woken.
 function Job:step()
   local scheduler = self.scheduler
   local options = scheduler.configured[self.name]
@@ -145,7 +178,8 @@ function Job:step()
     return nil
   end
   if options ~= self.options then
-    self.schedule, self.options = mk.cron.parse(options.schedule, { tz = options.tz }), options
+    self.schedule = mk.cron.parse(options.schedule, { tz = options.tz })
+    self.options = options
   end
   local now_ms = mk.time.wall_ms()
   if mk.unstable.cluster.is_time_wrong(now_ms) then
@@ -155,7 +189,9 @@ function Job:step()
   if is_before_deployment(cursor, mk.time.wall_ms()) then
     return AHEAD_MS
   end
-  local wait_ms = (self.schedule:next(cursor.considered_ms) or math.huge) - mk.time.wall_ms()
+  local next_ms = self.schedule:next(cursor.considered_ms) or math.huge
+  local wait_ms = next_ms - mk.time.wall_ms()
+  -- A queued run of a job that forbids late runs may expire before the next slot.
   if options.missed == "skip" and record.queued > 0 then
     wait_ms = math.min(wait_ms, RETRY_MS)
   end
@@ -166,19 +202,32 @@ function Job:run()
   while true do
     self.wake:clear()
     local ok, result = mk.task.try(self.step, self)
-    if not ok and (type(result) == "string" or result.code ~= "conflict") then
-      mk.log.warn("cron: retrying after error", { job = self.name, err = tostring(result) })
+    if ok then
+      self.wake:wait(result)
+    else
+      -- A conflict means only that the record has changed since it was read.
+      local is_conflict = type(result) ~= "string" and result.code == "conflict"
+      if not is_conflict then
+        mk.log.warn("cron: retrying after error", { job = self.name, err = tostring(result) })
+      end
+      self.wake:wait(RETRY_MS)
     end
-    self.wake:wait(not ok and RETRY_MS or result)
   end
 end
 
 -- ---- all jobs ------------------------------------------------------------------------------------
 
+---@class cron.Scheduler
+---@field queue mk.Queue
+---@field configured table<string, table> Current settings of the jobs, by name.
+---@field jobs table<string, cron.Job> Jobs that have a task; empty unless this node leads.
+---@field added mk.TaskEvent Set when a job may need a task.
+---@field lead mk.Holder? Fence for the commands.
+---@field commands table? Channel that serves as a semaphore: it has one element per pending command.
+---@field clock cron.ClockReader?
 local Scheduler = {}
 Scheduler.__index = Scheduler
 
--- `configured` maps the names of the jobs to their current settings.
 function Scheduler.new(queue, configured)
   return setmetatable(
     { queue = queue, configured = configured, jobs = {}, added = mk.task.event() },
@@ -197,9 +246,12 @@ end
 
 -- Runs until this node loses leadership.
 function Scheduler:run(lead)
-  self.lead, self.jobs, self.commands = lead, {}, mk.task.channel(COMMANDS_MAX)
+  self.lead = lead
+  self.jobs = {}
+  self.commands = mk.task.channel(COMMANDS_MAX)
   mk.task.defer(function()
-    self.lead, self.jobs = nil, {}
+    self.lead = nil
+    self.jobs = {}
   end)
   self.clock = clock.reader(function()
     for _, job in pairs(self.jobs) do

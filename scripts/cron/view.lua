@@ -1,17 +1,37 @@
 -- Converts the records of the queue to those that `moonkeeper cron` prints; see scripts/cron.md.
 local view = {}
 
+-- The fields of a run that are copied.
+local RUN_FIELDS = {
+  "slot",
+  "slot_ms",
+  "state",
+  "attempt",
+  "node",
+  "started_ms",
+  "ended_ms",
+  "duration_ms",
+  "code",
+  "signal",
+  "output",
+  "result",
+  "requested_by",
+  "canceled_by",
+}
+
 local function describe_exit(failure)
   if failure.signal then
     return "killed by SIG" .. failure.signal
   end
-  return failure.code and "exited with code " .. failure.code
+  if failure.code then
+    return "exited with code " .. failure.code
+  end
+  return nil
 end
 
----@param kind mk.Kind
+---@param kind table The job's record in the queue; see jobs.sm.lua.
 function view.job(name, kind)
-  local cursor, current, last, failure =
-    kind.cursor or {}, kind.current or {}, kind.last, kind.failure
+  local cursor = kind.cursor or {}
   local job = {
     name = name,
     schedule = cursor.schedule,
@@ -33,43 +53,50 @@ function view.job(name, kind)
   if not kind.is_removed then
     job.next_ms = cursor.next_ms
   end
-  job.running = current.node
-    and { slot = current.slot, node = current.node, is_stopping = current.is_stopping }
-  job.last = last
-    and {
+  local current = kind.current
+  if current and current.node then
+    job.running = { slot = current.slot, node = current.node, is_stopping = current.is_stopping }
+  end
+  local last = kind.last
+  if last then
+    job.last = {
       slot_ms = last.slot_ms,
       state = last.outcome,
       ended_ms = last.ended_ms,
       reason = last.reason,
     }
-  job.failure = failure
-    and {
+  end
+  local failure = kind.failure
+  if failure then
+    job.failure = {
       state = failure.outcome,
       node = failure.node,
       is_retrying = failure.is_retrying,
       reason = failure.error or describe_exit(failure),
     }
+  end
   return job
 end
 
 ---@param run mk.Run
 function view.run(run)
   local record = {}
-  for name in
-    (
-      "slot slot_ms state attempt node started_ms ended_ms duration_ms code signal output result "
-      .. "requested_by canceled_by"
-    ):gmatch "%S+"
-  do
+  for _, name in ipairs(RUN_FIELDS) do
     record[name] = run[name]
   end
   if run.state ~= "queued" and run.state ~= "running" then
     record.state = run.outcome
   end
-  record[run.outcome == "failed" and "err" or "reason"] = run.error
-  record.retry_after = run.earlier and run.earlier[#run.earlier].outcome
+  if run.outcome == "failed" then
+    record.err = run.error
+  else
+    record.reason = run.error
+  end
+  -- The outcome that caused a retry moves to `earlier` when the retry starts.
   if run.state == "queued" then
     record.retry_after = run.outcome
+  elseif run.earlier then
+    record.retry_after = run.earlier[#run.earlier].outcome
   end
   return record
 end
