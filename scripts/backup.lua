@@ -9,9 +9,20 @@ local monitor = require "backup.monitor"
 local run_with_file = require "backup.run_with_file"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
-local CLOCK_POLL_MS = 1000
-local RETRY_MS, RETRY_MAX_MS = 60000, 3600000 -- bounds of the exponential backoff
-local OUTPUT_BYTES = 512
+local CLOCK_POLL_MS = 1000 -- polling interval while the wall clock is wrong
+local RETRY_MS = 60000 -- first delay of the exponential backoff
+local RETRY_MAX_MS = 3600000
+local OUTPUT_BYTES = 512 -- output of a failed command that is reported
+
+---@class backup.Record The value of PREFIX/last, which is called `last` below.
+---@field at_ms integer Start of the last successful attempt, or the time at which the schedule was started.
+---@field file string? Path of the last successful backup.
+---@field node string? Node that completed it.
+---@field duration_ms integer? Duration of the last attempt.
+---@field err string? Why that attempt failed.
+---@field completed integer? Number of successful attempts.
+---@field failed integer? Number of failed attempts.
+---@field pending { at_ms: integer, files: table<string, string> }? The backup that has yet to succeed.
 
 local settings = mk.config.declare({
   directory = { type = "string", required = true, min = 1 },
@@ -64,6 +75,8 @@ local function save(lead, last)
   assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
 end
 
+-- Returns true if an attempt has already been made for the current scheduled time. An attempt whose time is
+-- in the future does not count.
 local function is_retry(pending, now_ms)
   if not pending or pending.at_ms > now_ms + POLL_MS then
     return false
@@ -97,10 +110,11 @@ local function obtain_file(lead, last, now_ms)
   return file
 end
 
--- Returns the file path, or nil and an error message.
+-- Runs the upload command. Returns the file path, or nil and an error message.
 local function upload(file)
   local argv = {}
   for _, arg in ipairs(settings.argv) do
+    -- The pattern also matches the shell's ${name}, which is not in the table and thus stays as it is.
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
   local label = mk.unstable.config.conceal(settings.argv[1])
@@ -128,16 +142,19 @@ end
 
 -- Tries to take a backup and stores the outcome in the replicated record. Returns the file path, or nil and
 -- an error message.
-local function attempt(lead, last, now_ms)
+local function attempt_backup(lead, last, now_ms)
   local started_ms = mk.time.now_ms()
   local file, reason = obtain_file(lead, last, now_ms)
   if file and settings.argv then
     file, reason = upload(file)
   end
-  last.duration_ms, last.err = mk.time.now_ms() - started_ms, reason
+  last.duration_ms = mk.time.now_ms() - started_ms
+  last.err = reason
   if file then
-    last.at_ms, last.file, last.node, last.completed =
-      now_ms, file, mk.info().id, (last.completed or 0) + 1
+    last.at_ms = now_ms
+    last.file = file
+    last.node = mk.info().id
+    last.completed = (last.completed or 0) + 1
     last.pending = nil
   else
     last.failed = (last.failed or 0) + 1
@@ -163,7 +180,7 @@ mk.while_leader("backup", function(lead)
   if settings.prefix ~= "backup" then
     assert(mk.kv.protect(settings.prefix .. "/"))
   end
-  local retry_ms = RETRY_MS
+  local failures = 0
   while true do
     local now_ms = wait_for_correct_time()
     local last = load_last(lead, now_ms)
@@ -171,14 +188,15 @@ mk.while_leader("backup", function(lead)
     if now_ms < due_ms then
       mk.task.sleep(math.min(due_ms - now_ms, POLL_MS))
     else
-      local file, reason = attempt(lead, last, now_ms)
+      local file, reason = attempt_backup(lead, last, now_ms)
       if file then
         mk.log.info("backup: completed", { file = file })
-        retry_ms = RETRY_MS
+        failures = 0
       else
+        failures = failures + 1
+        local retry_ms = mk.unstable.job.backoff_ms(RETRY_MS, RETRY_MAX_MS, failures)
         mk.log.error("backup: failed", { reason = reason, retry_in_ms = retry_ms })
         mk.task.sleep(retry_ms)
-        retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)
       end
     end
   end

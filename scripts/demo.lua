@@ -3,6 +3,8 @@
 local mk = require "moonkeeper"
 
 local PROGRESS = "demo/progress"
+local RECENT_MS = 1000
+local RETRY_MS = 1000
 
 mk.on("leader_elected", function(ev)
   mk.log.info(
@@ -18,7 +20,7 @@ end)
 -- Only recent commits are logged, because a restarted node also receives all commits that it missed.
 mk.on("commit", function(ev)
   local is_bookkeeping = ev.args.key:find "^demo/" or ev.args.key:find "^lock/"
-  if mk.time.wall_ms() - ev.time_ms < 1000 and not is_bookkeeping then
+  if mk.time.wall_ms() - ev.time_ms < RECENT_MS and not is_bookkeeping then
     local value = type(ev.args.value) == "table" and "{...}" or tostring(ev.args.value)
     mk.log.info("hook commit", { index = ev.index, key = ev.args.key, value = value })
   end
@@ -31,7 +33,8 @@ local function run_step(lead)
   if err then
     return nil, err
   end
-  local step = (progress and progress.step or 0) + 1
+  local last_step = progress and progress.step or 0
+  local step = last_step + 1
   mk.log.info("job: running step " .. step)
   local result, exec_err = mk.exec.run { "sleep", "2" }
   if not result then
@@ -48,7 +51,7 @@ mk.while_leader("job", function(lead)
     local done, err = run_step(lead)
     if not done then
       mk.log.warn("job: step failed", { err = tostring(err) })
-      mk.task.sleep(1000)
+      mk.task.sleep(RETRY_MS)
     end
   end
 end, { interruptible = true })

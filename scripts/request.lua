@@ -25,9 +25,16 @@ local settings = mk.config.declare({
   permission = { type = "string" },
 }, { local_settings = { "path", "permission", "timeout_ms", "keep" } })
 
-local STORED = settings.prefix .. "/stored/"
-local NAMED = settings.prefix .. "/named/"
+local STORED = settings.prefix .. "/stored/" -- requests without an idempotency key, in order of arrival
+local NAMED = settings.prefix .. "/named/" -- the other requests, by idempotency key
+local NAME_BYTES_MAX = 255 -- length of an idempotency key
+local RESPONSE_MS = 1000 -- time to send a response after timeout_ms has passed
+local TRIM_INTERVAL_MS = 10000
+local PAGE_KEYS = 1000 -- keys listed per query
 local BATCH = 100 -- keys deleted per command
+
+-- HTTP statuses by error code, for the errors whose message is passed on.
+local STATUSES = { invalid = 400, too_large = 413, rejected = 422, quota_exceeded = 507 }
 
 local function json_response(status, value)
   return {
@@ -41,22 +48,22 @@ local function error_response(status, code, message)
   return json_response(status, { error = { code = code, message = message } })
 end
 
--- `a` is a stored value, which another user may have replaced with anything.
-local function is_same(a, b)
-  if type(a.query) ~= "table" then
+-- `stored` may be any table, because another user may have replaced the value.
+local function is_same_request(stored, received)
+  if type(stored.query) ~= "table" then
     return false
   end
-  for name, text in pairs(a.query) do
-    if b.query[name] ~= text then
+  for name, text in pairs(stored.query) do
+    if received.query[name] ~= text then
       return false
     end
   end
-  for name in pairs(b.query) do
-    if a.query[name] == nil then
+  for name in pairs(received.query) do
+    if stored.query[name] == nil then
       return false
     end
   end
-  return a.method == b.method and a.body == b.body
+  return stored.method == received.method and stored.body == received.body
 end
 
 -- Stores a request under its idempotency key. An identical retry succeeds without a second write.
@@ -71,7 +78,7 @@ local function store_named(key, value)
   end
   local existing, get_err =
     mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
-  if type(existing) == "table" and is_same(existing, value) then
+  if type(existing) == "table" and is_same_request(existing, value) then
     return { key = key }
   end
   return nil, get_err or err
@@ -102,12 +109,12 @@ local function handle_request(req)
     return reject_head()
   end
   local name = req.headers["idempotency-key"]
-  if name and (#name > 255 or not name:find "^[!-~]+$") then
-    return error_response(
-      400,
-      "invalid",
-      "idempotency-key must be 1 to 255 ASCII characters without spaces"
-    )
+  if name then
+    local is_valid = #name <= NAME_BYTES_MAX and name:find "^[!-~]+$"
+    if not is_valid then
+      local message = "idempotency-key must be 1 to %d ASCII characters without spaces"
+      return error_response(400, "invalid", message:format(NAME_BYTES_MAX))
+    end
   end
   local stored, err = store(req, name)
   if stored then
@@ -123,19 +130,13 @@ local function handle_request(req)
     return error_response(503, err.code, "no leader: a majority of the nodes is unreachable")
   elseif err.code == "conflict" then
     return error_response(409, err.code, "another request was stored under this idempotency-key")
-  elseif err.code == "quota_exceeded" then
-    return error_response(507, err.code, err.message)
-  elseif err.code == "invalid" then
-    return error_response(400, err.code, err.message)
-  elseif err.code == "rejected" or err.code == "too_large" then
-    return error_response(err.code == "rejected" and 422 or 413, err.code, err.message)
   end
-  return error_response(503, err.code, err.message)
+  return error_response(STATUSES[err.code] or 503, err.code, err.message)
 end
 
 for _, method in ipairs(settings.methods) do
   mk.http.route(method, settings.path, handle_request, {
-    timeout_ms = settings.timeout_ms + 1000,
+    timeout_ms = settings.timeout_ms + RESPONSE_MS,
     permission = settings.permission,
     cross_origin = false, -- Even GET requests modify state.
   })
@@ -144,12 +145,13 @@ end
 -- Returns delete operations for all stored requests, oldest first, and the number of requests in
 -- excess of `keep`. A failed read is retried on the next pass.
 local function plan_trim()
-  local ops, after = {}, nil
+  local ops = {}
+  local after
   repeat
     local page = mk.raft.query(
       "kv",
       "list",
-      { prefix = STORED, after = after, limit = 1000, keys_only = true }
+      { prefix = STORED, after = after, limit = PAGE_KEYS, keys_only = true }
     )
     if not page then
       return ops, 0
@@ -157,8 +159,8 @@ local function plan_trim()
     for _, item in ipairs(page.items) do
       ops[#ops + 1] = { op = "delete", key = item.key }
     end
-    after = page.next ~= mk.null and page.next or nil
-  until not after
+    after = page.next
+  until not after or after == mk.null
   return ops, #ops - settings.keep
 end
 
@@ -167,9 +169,10 @@ if settings.keep then
     while true do
       local ops, count = plan_trim()
       for i = 1, count, BATCH do
-        mk.kv.txn(table.move(ops, i, math.min(i + BATCH - 1, count), 1, {}), { fence = lead })
+        local batch = table.move(ops, i, math.min(i + BATCH - 1, count), 1, {})
+        mk.kv.txn(batch, { fence = lead })
       end
-      mk.task.sleep(10000)
+      mk.task.sleep(TRIM_INTERVAL_MS)
     end
   end, { interruptible = true })
 end

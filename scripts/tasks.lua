@@ -6,7 +6,9 @@ local mk = require "moonkeeper"
 
 local setting = mk.unstable.job.setting
 
-local NO_KIND = "(none)"
+local NO_KIND = "(none)" -- the kind of the tasks that are submitted with only a command
+local KIND_BYTES_MAX = 128
+-- The settings that are passed to the queue as they are.
 local SHARED_WITH_QUEUE = {
   "stop_ms",
   "finish_ms",
@@ -23,6 +25,7 @@ local NOT_MOVED =
 local kind_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   handler = { type = "string" },
+  -- These three have no default here, because they default to the app's settings of the same names.
   retry_ms = setting("retry_ms", nil),
   leader = setting("leader", nil),
   lease_ms = setting("lease_ms", nil),
@@ -53,7 +56,7 @@ local schema = {
     default = "tasks",
     check = function(prefix)
       -- Nodes protect the keys with this prefix, so no other application uses them.
-      if prefix:sub(1, 5) ~= "tasks" then
+      if not prefix:find "^tasks" then
         return 'must begin with "tasks"'
       end
     end,
@@ -102,12 +105,12 @@ local queue = mk.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
 
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
-local function translate(new, name, kind)
+local function build_definition(new, name, kind)
   local function reject(text)
     error(("config: kinds.%s%s"):format(name, text), 0)
   end
-  if #name > 128 or not name:find "^%C+$" then
-    reject ": a name must have 1 to 128 bytes and no control characters"
+  if #name > KIND_BYTES_MAX or not name:find "^%C+$" then
+    reject((": a name must have 1 to %d bytes and no control characters"):format(KIND_BYTES_MAX))
   end
   if (kind.argv == nil) == (kind.handler == nil) then
     reject " must have either argv or handler"
@@ -121,7 +124,11 @@ local function translate(new, name, kind)
   end
   if kind.handler then
     local fn, err = mk.unstable.job.load_handler(kind.handler, new.handlers_dir)
-    definition.handler, definition.run = nil, fn or reject(".handler: " .. err)
+    if not fn then
+      reject(".handler: " .. err)
+    end
+    definition.handler = nil
+    definition.run = fn
   end
   return definition
 end
@@ -130,7 +137,7 @@ end
 local function apply(new)
   local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do
-    wanted[name] = translate(new, name, kind)
+    wanted[name] = build_definition(new, name, kind)
   end
   local node = new.nodes[mk.info().id] or {}
   local options = { slots = node.slots or new.slots }
@@ -144,7 +151,9 @@ local function apply(new)
     definition.lease_ms = definition.lease_ms or new.lease_ms
   end
   for name in pairs(definitions) do
-    wanted[name] = wanted[name] or false
+    if not wanted[name] then
+      wanted[name] = false -- removes the kind
+    end
   end
   queue:define(wanted)
   definitions = wanted
@@ -154,7 +163,7 @@ mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
 mk.config.on_change(function(new)
   if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
-    return false
+    return false -- These changes need a restart of the app.
   end
   apply(new)
 end)

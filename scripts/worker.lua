@@ -9,12 +9,15 @@ local KILL_MS = 1000 -- time for a killed process to exit
 local TAIL_BYTES = 2048 -- output of a failure that survives a restart of the node
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
--- mk.singleton would refuse a shorter lease too, but in terms of its own options.
+-- The lease must outlast an election. mk.singleton would refuse a shorter one too, but its message would name
+-- its own options instead of this setting.
 local LEASE_RULE = mk.unstable.job.setting "lease_ms"
 function LEASE_RULE.check(lease_ms)
   local min_ms = mk.info().election_ms * 4 // 3
-  return lease_ms < min_ms
-    and ("must be at least %d, or an election could stop the worker"):format(min_ms)
+  if lease_ms < min_ms then
+    return ("must be at least %d, or an election could stop the worker"):format(min_ms)
+  end
+  return false
 end
 
 local settings = mk.config.declare({
@@ -61,36 +64,43 @@ local settings = mk.config.declare({
   },
 })
 
--- The worker is starting until its check passes, which must happen within start_ms.
-local function watch(worker, singleton, process)
-  local ready_ms, failures = mk.time.now_ms() + worker.start_ms, 0
+-- Runs the worker's check at each interval. The worker has two states:
+--
+--   starting   No check has passed yet. The worker fails if that lasts for longer than start_ms, not counting
+--              the time for which the node itself was paused.
+--   running    The worker fails over after `fall` consecutive failed checks.
+local function monitor_health(worker, singleton, process)
+  local start_deadline_ms = mk.time.now_ms() + worker.start_ms
+  local failures = 0
   local is_starting = true
   while true do
     local next_ms = mk.time.now_ms() + worker.interval_ms
     local failure, paused_ms = probe.find_failure(worker)
-    ready_ms = ready_ms + paused_ms
+    start_deadline_ms = start_deadline_ms + paused_ms
     if not failure then
       if is_starting then
         singleton:set_starting(false)
       end
-      is_starting, failures = false, 0
+      is_starting = false
+      failures = 0
     elseif not is_starting then
       failures = failures + 1
       if failures >= worker.fall then
         mk.unstable.job.save_output(process)
         return mk.unstable.singleton.fail_over(singleton, failure)
       end
-    elseif mk.time.now_ms() >= ready_ms then
+    elseif mk.time.now_ms() >= start_deadline_ms then
       mk.unstable.job.save_output(process)
       return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else
       singleton:set_starting(true, failure)
     end
-    ready_ms = ready_ms + probe.wait(next_ms)
+    start_deadline_ms = start_deadline_ms + probe.wait(next_ms)
   end
 end
 
-local function run(worker, singleton)
+-- Runs the program for one tenure of the singleton. Any exit is a failure.
+local function run_program(worker, singleton)
   singleton:set_starting(true, "it is waiting for a process slot")
   local process, err = mk.unstable.job.spawn(worker, { tail_bytes = TAIL_BYTES })
   if not process then
@@ -101,7 +111,7 @@ local function run(worker, singleton)
   mk.unstable.singleton.set_pid(singleton, process.pid)
   singleton:set_starting(worker.check ~= nil)
   if worker.check then
-    mk.task.spawn(watch, worker, singleton, process)
+    mk.task.spawn(monitor_health, worker, singleton, process)
   end
   local status = process:wait()
   mk.unstable.job.save_output(process)
@@ -113,7 +123,8 @@ local function choose_terms(lease_ms)
   if not lease_ms then
     return mk.unstable.lease.defaults.for_worker()
   end
-  -- The stop after a failed renewal is part of the lease, and thus of each failover after a host failure.
+  -- The time to stop after a failed renewal lengthens the lease, and thus each failover after a host failure.
+  -- It is therefore limited to a quarter of lease_ms.
   local terms = { expiry_grace_ms = lease_ms // 4 }
   terms.ttl_ms, terms.renew_ms = mk.unstable.job.lease_timing(lease_ms, terms.expiry_grace_ms)
   return terms
@@ -122,7 +133,7 @@ end
 local function start(worker)
   local terms = choose_terms(worker.lease_ms)
   local function work(_, singleton)
-    run(worker, singleton)
+    run_program(worker, singleton)
   end
   return mk.singleton(settings.prefix .. "/" .. worker.name, work, {
     nodes = worker.nodes,

@@ -1,8 +1,10 @@
 -- Reports health problems and metrics for backups. Every node computes them from the replicated record, so
--- they are not affected by leader changes.
+-- they are not affected by leader changes. That record, `last`, is described in scripts/backup.lua.
 local mk = require "moonkeeper"
 
-local INTERVAL_MS, PROBE_MS, OVERDUE_MS = 30000, 2000, 5000
+local INTERVAL_MS = 30000
+local PROBE_MS = 2000 -- time limit for asking the leader whether it runs this app
+local OVERDUE_MS = 5000 -- time for which the leader may fail to confirm that before it is reported
 
 local completed = mk.metrics.counter(
   "backup_completed_total",

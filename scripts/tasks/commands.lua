@@ -5,7 +5,9 @@ local logs = require "moonkeeper.cli.job_logs"
 local Queue = require "moonkeeper.cli.queue"
 local stored = require "moonkeeper.job.stored"
 
-local NO_KIND, RETRIES_MAX = "(none)", 999999999
+local NO_KIND = "(none)" -- the kind of the tasks that are submitted with only a command
+local RETRIES_MAX = 999999999
+local COMMAND_BYTES_MAX = 60 -- width of the column COMMAND
 local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
 local PREFIX =
@@ -35,6 +37,7 @@ local function read_state(flags)
   )
 end
 
+-- Prepares a task for printing, in place, and returns it.
 local function to_record(task)
   if task.kind == NO_KIND then
     task.kind = nil
@@ -50,7 +53,10 @@ local function describe_error(task)
   if task.signal then
     return "terminated by signal " .. task.signal
   end
-  return (task.code or 0) ~= 0 and "exit code " .. task.code or ""
+  if task.code and task.code ~= 0 then
+    return "exit code " .. task.code
+  end
+  return ""
 end
 
 -- ---- submit --------------------------------------------------------------------------------------
@@ -64,6 +70,7 @@ local function fail_unknown(message, name, names)
   cli.fail("not_found", ('%s "%s"; %s'):format(message, name, hint))
 end
 
+-- Fails with a hint about the existing kinds. Returns only if they cannot be listed.
 local function suggest_kind(queue, name)
   if not queue:request("query", "kinds", {}) then
     return
@@ -78,7 +85,8 @@ local function suggest_kind(queue, name)
 end
 
 local function check_labels(labels)
-  local known, names = {}, {}
+  local known = {}
+  local names = {}
   for _, record in pairs(control.list "node") do
     for _, name in ipairs(stored.table(record.labels)) do
       known[tostring(name)] = true
@@ -103,19 +111,26 @@ local function read_list(flags, name, elements)
   for element in flags[name]:gmatch "[^,]+" do
     list[#list + 1] = element
   end
-  return list[1] and list or cli.invalid_flag(flags, name, "a comma-separated list of " .. elements)
+  if not list[1] then
+    cli.invalid_flag(flags, name, "a comma-separated list of " .. elements)
+  end
+  return list
 end
 
 local function read_duration(flags, name)
   if not flags[name] then
     return nil
   end
-  return cli.duration(flags[name])
-    or cli.usage_error(
+  local duration_ms = cli.duration(flags[name])
+  if not duration_ms then
+    cli.usage_error(
       ('--%s must be a duration such as 30s or 5m, got "%s"'):format(name, flags[name])
     )
+  end
+  return duration_ms
 end
 
+-- Returns the submission for a command line. `is_command` is true if the arguments follow "--".
 local function read_task(args, flags, is_command)
   if not is_command and #args > 1 then
     cli.usage_error(
@@ -140,11 +155,14 @@ local function read_task(args, flags, is_command)
     task.kind = args[1]
   end
   if flags.at then
+    -- Any schedule can parse a time. Only its time zone matters.
     task.at_ms = cli.schedule("@daily", "local"):parse(flags.at)
   end
   if flags.retries then
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
-      or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
+    if not task.retries then
+      cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
+    end
   end
   if flags.args then
     local value, err = cli.json(flags.args)
@@ -156,6 +174,7 @@ local function read_task(args, flags, is_command)
   return task
 end
 
+-- Waits for a task, and fails unless it succeeds. `changed` is added to the JSON output.
 local function wait_for(queue, id, changed)
   local task = to_record(queue:wait(id))
   task.changed = changed
@@ -176,7 +195,8 @@ local function wait_for(queue, id, changed)
 end
 
 local function submit(args, flags, is_command)
-  local queue, task = open(flags), read_task(args, flags, is_command)
+  local queue = open(flags)
+  local task = read_task(args, flags, is_command)
   for _, node in ipairs(task.nodes or {}) do
     control.require_member("restrict the task to", node)
   end
@@ -205,15 +225,18 @@ end
 -- ---- list, show, wait ----------------------------------------------------------------------------
 
 local function to_row(task)
-  local work = ((task.kind or "") .. " " .. table.concat(task.argv or {}, " ")):match "^ ?(.-) ?$"
-  local state = task.due_ms and os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000)
-    or task.state
+  local kind_and_command = (task.kind or "") .. " " .. table.concat(task.argv or {}, " ")
+  local work = kind_and_command:match "^ ?(.-) ?$" -- Drops the separator if either part is empty.
+  local state = task.state
+  if task.due_ms then
+    state = os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000)
+  end
   return {
     task.id,
     { state, STYLES[task.state] },
     task.node or "",
     task.attempt,
-    work:sub(1, 60),
+    work:sub(1, COMMAND_BYTES_MAX),
     { describe_error(task):match "[^\n]*", "dim" },
   }
 end
@@ -245,15 +268,16 @@ end
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 
 -- Returns a subcommand that applies to one task or to a selection. `done` describes its effect.
-local function operation(command, done, default_state)
+local function make_task_command(command, done, default_state)
   return function(args, flags)
-    local is_selection = (flags.kind or flags.state) ~= nil
-    if (args[1] ~= nil) == is_selection then
+    local has_id = args[1] ~= nil
+    local has_filter = flags.kind ~= nil or flags.state ~= nil
+    if has_id == has_filter then
       cli.usage_error "expected either a task ID, or --kind or --state"
     end
-    local queue, selection =
-      open(flags), { kind = flags.kind, state = read_state(flags) or default_state }
-    if args[1] then
+    local queue = open(flags)
+    local selection = { kind = flags.kind, state = read_state(flags) or default_state }
+    if has_id then
       selection = { id = args[1] }
     end
     local reply = queue:command(command, selection)
@@ -268,7 +292,8 @@ local function operation(command, done, default_state)
   end
 end
 
-local function switch(command, done, unchanged)
+-- Returns a subcommand that applies to a kind. `done` and `unchanged` describe its two possible effects.
+local function make_kind_command(command, done, unchanged)
   return function(args, flags)
     local reply = open(flags):command(command, { kind = args[1] })
     cli.confirm_quietly(reply, "%s is %s", args[1], reply.changed and done or unchanged)
@@ -344,7 +369,7 @@ return {
     name = "cancel",
     arguments = "[ID]",
     max = 1,
-    run = operation("cancel", "canceled"),
+    run = make_task_command("cancel", "canceled"),
     summary = "cancel queued or running tasks",
     about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
       .. "the task ID has succeeded or failed.",
@@ -354,7 +379,7 @@ return {
     name = "retry",
     arguments = "[ID]",
     max = 1,
-    run = operation("retry", "queued", "failed"),
+    run = make_task_command("retry", "queued", "failed"),
     summary = "requeue finished tasks",
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
       .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
@@ -365,7 +390,7 @@ return {
     name = "purge",
     arguments = "[ID]",
     max = 1,
-    run = operation("purge", "deleted", "failed"),
+    run = make_task_command("purge", "deleted", "failed"),
     summary = "delete tasks that are not running",
     about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
     flags = { KIND, STATE, PREFIX },
@@ -374,7 +399,7 @@ return {
     name = "pause",
     arguments = "KIND",
     min = 1,
-    run = switch("pause", "paused", "already paused"),
+    run = make_kind_command("pause", "paused", "already paused"),
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
     flags = { PREFIX },
@@ -383,7 +408,7 @@ return {
     name = "resume",
     arguments = "KIND",
     min = 1,
-    run = switch("resume", "resumed", "not paused"),
+    run = make_kind_command("resume", "resumed", "not paused"),
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
     flags = { PREFIX },
