@@ -325,7 +325,8 @@ function failing_work.update_rotation(is_failing)
   end
 end
 
---- Forgets which voters have been tried, unless something fails on this leader. Returns true if it has.
+--- Forgets which voters have been tried, and returns true. Returns false instead if there is no rotation, or
+--- if something fails on this leader.
 function failing_work.restart_rotation()
   if not rotation or rotation.tried[core.info().id] then
     return false

@@ -387,7 +387,7 @@ function Participant:reject(app)
   return loop.RETRY_MS
 end
 
--- Returns the time in ms for which this node still has to report "loading", which is over unless positive.
+-- Returns the time in ms for which this node still has to report "loading". Zero or less means none.
 function Participant:measure_remaining_soak(rollout)
   local loaded_ms = self.trial.loaded_ms
   if not loaded_ms then

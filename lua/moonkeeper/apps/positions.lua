@@ -12,7 +12,7 @@ local names = require "moonkeeper.names"
 
 local FILE = ".mk-hook-positions"
 local SAVE_MS = 1000
--- An exact save also records the progress past entries that no hook receives. This is the interval of those.
+-- The interval between exact saves, which also record the progress past entries that no hook receives.
 local EXACT_MS = 600000
 -- A shutdown waits this long for the calls of hooks. A longer call is interrupted, and will be repeated.
 local STOP_MS = 2000
