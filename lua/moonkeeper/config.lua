@@ -1,6 +1,6 @@
 -- mk.config: access to application settings and schema validation.
 --
--- A changed configuration takes effect only if it is valid and the script's handler accepts it.
+-- A running app adopts a changed configuration only if it is valid and the script's handler accepts it.
 --
 -- A *reference* is a setting that each node reads from a file or a variable, its *source*. Its value is a
 -- secret, which must not reach the cluster's state or a published error. apps/references.lua has already

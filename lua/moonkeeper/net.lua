@@ -193,8 +193,8 @@ local function explain(connection, operation, err)
 end
 
 --- The right to use one direction of a connection. Tasks do not wait for it: concurrent use is an error.
---- If it is released during an operation, even by a cancellation, the peer may have seen only a part of the
---- operation, so the connection is aborted.
+--- If it is released while `is_unfinished` is set, even by a cancellation, the connection is aborted, because
+--- the peer may have seen only a part of an operation. An interrupted read leaves the connection open.
 ---@class net.Mutex
 ---@field connection net.Connection
 ---@field verb string What its holder is doing, for error messages.
