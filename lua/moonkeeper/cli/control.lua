@@ -1,4 +1,6 @@
--- Reads and writes the control records of moonkeeper.job.controls for operator commands.
+-- Reads and writes the control records of moonkeeper.job.controls for operator commands. A record is
+-- identified by a kind, such as "node", and a name, such as "n1/drain". A command only writes the record and
+-- waits; the nodes carry it out.
 local cli = require "moonkeeper.cli"
 local keys = require "moonkeeper.job.control_keys"
 
@@ -21,7 +23,8 @@ end
 --- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
 ---@param if_version integer? If the key has another version, the function returns nil.
 function control.set(kind, name, record, if_version)
-  record.user, record.at_ms = control.identify_user(), cli.now_ms()
+  record.user = control.identify_user()
+  record.at_ms = cli.now_ms()
   local args = { key = keys.path(kind, name), value = record, if_version = if_version }
   local result, err = cli.request_machine("propose", "kv", "set", args)
   if err and err.code == "quota_exceeded" then
@@ -29,7 +32,8 @@ function control.set(kind, name, record, if_version)
     args.reserve = true
     local reserved, reserve_err = cli.request_machine("propose", "kv", "set", args)
     if reserved or reserve_err.code ~= "denied" then
-      result, err = reserved, reserve_err
+      result = reserved
+      err = reserve_err
     end
   end
   if err and err.code == "conflict" then
@@ -44,10 +48,21 @@ function control.get(kind, name)
   return keys.read(item.value), item.version
 end
 
+--- Returns the state that a record imposes, such as "draining", or nil. Exits on failure.
+function control.get_state(kind, name)
+  local record = control.get(kind, name)
+  if not record then
+    return nil
+  end
+  return record.state
+end
+
 --- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
 --- KIND/NAME. `level` is the value of --read.
 function control.try_list(kind, level)
-  local records, prefix, after = {}, kind and keys.path(kind, "") or keys.PREFIX, nil
+  local records = {}
+  local prefix = kind and keys.path(kind, "") or keys.PREFIX
+  local after
   repeat
     local page, err = cli.request_machine(
       "query",
@@ -98,8 +113,10 @@ function control.read_node(operand)
     return operand
   end
   local id = cli.call("status").id
-  return cli.local_socket() and id
-    or cli.usage_error "NODE is required unless the command uses the local node's socket"
+  if not cli.local_socket() then
+    cli.usage_error "NODE is required unless the command uses the local node's socket"
+  end
+  return id
 end
 
 --- Exits unless `id` is nil or a member.

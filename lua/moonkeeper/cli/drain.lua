@@ -1,5 +1,11 @@
 -- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
 -- only writes control records and watches; the nodes move the work, so interrupting the command is harmless.
+--
+-- The record of a drain has two states (see moonkeeper.job.drain):
+--   pending   The node hands its work over, but takes back work that fails elsewhere. When a check finds no
+--             obstacle, the command writes the completion record.
+--   complete  The node takes no work back. The command succeeds when a second check finds no obstacle. If
+--             obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.job.drain"
@@ -7,7 +13,8 @@ local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS = 250
 local DEADLINE = "1h"
-local PROGRESS_MS, REMINDER_MS = 1000, 30000 -- intervals for changed and for unchanged progress
+local PROGRESS_MS = 1000 -- interval between notes if the reasons to wait have changed
+local REMINDER_MS = 30000 -- interval between notes otherwise
 local REASONS_SHOWN = 10
 
 local has_noted_denial = false
@@ -33,6 +40,7 @@ local function list_apps()
 end
 
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
+-- The second result is true if the first reason is a failure that waiting does not resolve.
 local function find_obstacles(id, check)
   local cluster, err = survey.try_collect()
   local records, apps
@@ -46,10 +54,12 @@ local function find_obstacles(id, check)
     check:reset()
     return { "cannot read the state of the cluster: " .. err.message }
   end
-  cluster.draining, cluster.apps = {}, apps
+  cluster.draining = {}
+  cluster.apps = apps
   for name, record in pairs(records) do
-    if record.state then
-      cluster.draining[name:match "^(.*)/drain$" or ""] = true
+    local node_id = name:match "^(.*)/drain$"
+    if node_id and record.state then
+      cluster.draining[node_id] = true
     end
   end
   if not cluster.draining[id] then
@@ -71,10 +81,74 @@ local function format_reasons(reasons)
   return "  " .. table.concat(lines, "\n  ")
 end
 
+---@class drain.Progress
+---@field id string The draining node.
+---@field check table Result of drain.new_check().
+---@field version integer Latest known version of the control record.
+---@field started_ms integer
+---@field timeout_ms integer Time limit, counted from started_ms.
+---@field completed_ms integer? Time at which this command wrote the completion record, while that applies.
+---@field shown string? Reasons in the latest note.
+---@field shown_ms integer Time from which the interval until the next note counts.
+
+-- Writes the completion record, and extends the time limit so that the record can be checked.
+local function write_completion(progress, now_ms)
+  local name = progress.id .. "/drain"
+  local version = control.set("node", name, drain.completion(progress.id), progress.version)
+  if version then
+    progress.version = version
+    progress.completed_ms = now_ms
+  else
+    -- Another command has changed the record. The next check follows that record, or notices the undrain.
+    local _, current_version = control.get("node", name)
+    progress.version = current_version or progress.version
+  end
+  progress.check:advance(progress.version)
+  local elapsed_ms = now_ms - progress.started_ms
+  progress.timeout_ms = math.max(progress.timeout_ms, elapsed_ms + drain.COMPLETION_MS)
+  progress.shown_ms = now_ms
+end
+
+local function is_completion_overdue(progress, now_ms)
+  if not progress.completed_ms then
+    return false
+  end
+  return now_ms - progress.completed_ms >= drain.COMPLETION_MS
+    and not progress.check:is_confirming()
+end
+
+-- Nobody has been told that the node can be stopped, so it must take failing work back again.
+local function revoke_completion(progress, first_record)
+  local version = control.set("node", progress.id .. "/drain", first_record, progress.version)
+  progress.version = version or progress.version
+  progress.completed_ms = nil
+  progress.check:advance(progress.version)
+end
+
+local function note_reasons(progress, text, now_ms)
+  local interval_ms = text == progress.shown and REMINDER_MS or PROGRESS_MS
+  if now_ms - progress.shown_ms < interval_ms then
+    return
+  end
+  local elapsed_s = (now_ms - progress.started_ms) // 1000
+  cli.note(("draining %s for %d s; waiting because:\n%s"):format(progress.id, elapsed_s, text))
+  progress.shown = text
+  progress.shown_ms = now_ms
+end
+
 -- Returns nil when the node can be stopped, or the remaining reasons to wait at the deadline.
-local function wait(id, first_record, version, deadline_ms)
-  local check, started_ms = drain.new_check(version), cli.now_ms()
-  local shown, shown_ms, completion, completed_ms = nil, started_ms, nil, nil
+local function wait_for_drain(id, first_record, version, timeout_ms)
+  local check = drain.new_check(version)
+  local started_ms = cli.now_ms()
+  ---@type drain.Progress
+  local progress = {
+    id = id,
+    check = check,
+    version = version,
+    started_ms = started_ms,
+    timeout_ms = timeout_ms,
+    shown_ms = started_ms,
+  }
   while true do
     local reasons, has_failed = find_obstacles(id, check)
     if has_failed then
@@ -86,48 +160,28 @@ local function wait(id, first_record, version, deadline_ms)
     end
     local now_ms = cli.now_ms()
     if #reasons == 0 then
-      if completion then
+      if progress.completed_ms then
         return nil
       end
-      -- After a conflict, the next check follows the other command's record, or notices the undrain.
-      completion = control.set("node", id .. "/drain", drain.completion(id), version)
-      version = completion or select(2, control.get("node", id .. "/drain")) or version
-      check:advance(version)
-      deadline_ms, shown_ms =
-        math.max(deadline_ms, now_ms - started_ms + drain.COMPLETION_MS), now_ms
-      completed_ms = now_ms
-    elseif
-      completion
-      and now_ms - completed_ms >= drain.COMPLETION_MS
-      and not check:is_confirming()
-    then
-      -- Nobody has been told that the node can be stopped, so it must take failing work back again.
-      version, completion =
-        control.set("node", id .. "/drain", first_record, version) or version, nil
-      check:advance(version)
+      write_completion(progress, now_ms)
+    elseif is_completion_overdue(progress, now_ms) then
+      revoke_completion(progress, first_record)
     end
     local text = format_reasons(reasons)
-    if now_ms - started_ms >= deadline_ms and not check:is_confirming() then
+    if now_ms - started_ms >= progress.timeout_ms and not check:is_confirming() then
       return text
     end
-    if now_ms - shown_ms >= (text == shown and REMINDER_MS or PROGRESS_MS) then
-      cli.note(
-        ("draining %s for %d s; waiting because:\n%s"):format(
-          id,
-          (now_ms - started_ms) // 1000,
-          text
-        )
-      )
-      shown, shown_ms = text, now_ms
-    end
+    note_reasons(progress, text, now_ms)
     cli.sleep(POLL_MS)
   end
 end
 
 local function run(args, flags)
   local id = control.read_node(args[1])
-  local deadline_ms = cli.duration(flags.deadline or DEADLINE)
-    or cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
+  local timeout_ms = cli.duration(flags.deadline or DEADLINE)
+  if not timeout_ms then
+    cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
+  end
   control.require_member("drain", id)
   -- Even if the node is already draining, the write tests whether the other voters can store entries.
   local record, version, was_drained
@@ -137,7 +191,7 @@ local function run(args, flags)
     was_drained = not record.is_pending
     version = control.set("node", id .. "/drain", record, current_version or 0)
   until version
-  local remaining = wait(id, record, version, deadline_ms)
+  local remaining = wait_for_drain(id, record, version, timeout_ms)
   if remaining then
     cli.fail(
       "rejected",

@@ -1,11 +1,16 @@
 -- moonkeeper services: a view of the singletons of the bundled script `service`, and the orders for
 -- maintenance (service.orders).
+--
+-- `unmanage` and `manage` write an order, which is the control record of the kind "service". The host of the
+-- service confirms `unmanage` by writing a pin, the record of the kind "service-pin", which keeps the service
+-- from starting elsewhere. It confirms `manage` by deleting the pin.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local survey = require "moonkeeper.cli.survey"
 local View = require "moonkeeper.cli.singleton_view"
 
-local POLL_MS, ACCEPT_MS = 100, 15000
+local POLL_MS = 100
+local ACCEPT_MS = 15000 -- time for a host to react to an order
 
 local view = View.new("service", require "moonkeeper.cli.script" "service")
 
@@ -22,7 +27,10 @@ end
 local function manage(name, pin, cluster, is_forced)
   local action = "resumed managing the service " .. name
   local function is_confirmed()
-    return not control.get("service-pin", name) or nil
+    if control.get("service-pin", name) then
+      return nil -- control.wait() continues.
+    end
+    return true
   end
   control.set("service", name, { action = action })
   if not pin then
@@ -70,10 +78,30 @@ local function unmanage(service, is_unmanaged)
   })
 end
 
-local function order(verb, name, flags)
-  local state = (control.get("service", name) or {}).state -- This read also brings the node up to date.
-  local cluster, pin = survey.collect(), control.get("service-pin", name)
-  local services, is_unmanaged = view:collect(cluster, flags), state == "unmanaged" or pin ~= nil
+-- Returns a singleton_view.Goal. A node that is just starting reports the failures of earlier holders only
+-- later, so failures count only from the current token or, without a holder, the current log index. That node
+-- may also have claimed the service already without showing it, so any holder after the latest failure counts
+-- as a success.
+local function new_goal(state, service, cluster)
+  local holder_token = 0
+  if service.failure then
+    holder_token = service.failure.token + 1
+  end
+  local current_token = service.token or cluster.contacted.commit_index
+  return {
+    state = state,
+    token = math.max(current_token, holder_token),
+    holder_token = holder_token,
+  }
+end
+
+-- Carries out the verb "manage" or "unmanage".
+local function run_order(verb, name, flags)
+  local state = control.get_state("service", name) -- This read also brings the node up to date.
+  local cluster = survey.collect()
+  local pin = control.get("service-pin", name)
+  local services = view:collect(cluster, flags)
+  local is_unmanaged = state == "unmanaged" or pin ~= nil
   local service = cli.find_named(services, name)
   if pin and not service then
     refuse(
@@ -87,22 +115,22 @@ local function order(verb, name, flags)
     return view:report(verb, { { name = name, state = "removed" } }, true)
   end
   service = view:find(verb, services, name)
-  -- A node that is just starting reports the failures of earlier holders only later.
-  local goal = { state = "unmanaged", token = service.token or cluster.contacted.commit_index }
-  -- It may also have claimed the service already, and not show that yet.
-  goal.holder_token = service.failure and service.failure.token + 1 or 0
-  goal.token = math.max(goal.token, goal.holder_token)
+  local goal, changed
   if verb == "unmanage" then
     unmanage(service, is_unmanaged)
+    changed = state ~= "unmanaged"
+    goal = new_goal("unmanaged", service, cluster)
     function goal.find_error()
-      return (control.get("service", name) or {}).refusal
+      local order = control.get("service", name) or {}
+      return order.refusal
     end
   else
     manage(name, pin, cluster, flags.force)
-    goal.state = service.stopped_by and "stopped" or "running"
+    changed = is_unmanaged
+    goal = new_goal(service.stopped_by and "stopped" or "running", service, cluster)
   end
-  local changed = verb == "unmanage" and state ~= "unmanaged" or verb == "manage" and is_unmanaged
-  view:report(verb, { view:wait(verb, flags, { [name] = goal })[name] }, changed)
+  local outcomes = view:wait(verb, flags, { [name] = goal })
+  view:report(verb, { outcomes[name] }, changed)
 end
 
 local services = view:add_commands {
@@ -121,7 +149,7 @@ local function add_command(verb, summary, about, flags)
     about = about,
     flags = flags,
     run = function(args, given)
-      order(verb, args[1], given)
+      run_order(verb, args[1], given)
     end,
   })
 end

@@ -1,44 +1,93 @@
 -- Lists, stops, starts and restarts singletons for `moonkeeper singletons`, `workers` and `services`. A view
 -- shows the singletons under a prefix by the rest of their names. It writes the records of singleton.orders,
 -- and follows their effect in the status of the nodes.
+--
+-- An entry is what all nodes together report about a singleton. An item is an entry as a view shows it. An
+-- order is a control record that stops, starts or restarts a singleton, and its goal is the state for which
+-- the command then waits. A pin is the record that keeps an unmanaged service on its host.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 
-local POLL_MS, ACCEPT_MS = 100, 15000 -- ACCEPT_MS exceeds the longest backoff.
+local POLL_MS = 100
+local ACCEPT_MS = 15000 -- time for a node to react to an order; exceeds the longest backoff
 local STYLES =
   { running = "good", starting = "warn", stopping = "warn", stopped = "warn", unmanaged = "warn" }
 local IS_HOLDING = { running = true, starting = true, stopping = true }
 local ALL = { "all", false, "apply the command to all of them", "a" }
 
+---@class singleton_view.Entry
+---@field name string
+---@field states table<string, string> State of each candidate, by node ID.
+---@field holder string? Latest known holder.
+---@field token integer? Fencing token of that holder. Tokens are log indexes.
+---@field pid integer?
+---@field has_stayed_up boolean? The holder's work has run for long enough to count as started.
+---@field moved_by string?
+---@field has_preference boolean? The singleton has the option `prefer` or `rank`.
+---@field is_stopped boolean?
+---@field failure { node: string, token: integer, reason: string }? Latest failure.
+
+---@class singleton_view.Item
+---@field name string Name without the prefix of the view.
+---@field state string See find_state().
+---@field node string?
+---@field token integer?
+---@field pid integer?
+---@field has_stayed_up boolean?
+---@field failure { node: string, token: integer, reason: string }?
+---@field stopped_by string? User whose order to stop is in effect.
+---@field removed boolean No reachable node has the singleton.
+---@field error string? Reason why a command has failed for this item.
+
+---@class singleton_view.Goal
+---@field state string "running", "stopped" or "unmanaged".
+---@field token integer? The command fails if a holder with at least this token fails.
+---@field holder_token integer? Lowest token of a holder that satisfies "running". Default: `token`.
+---@field find_error (fun(): string?)? Returns another reason for the command to fail.
+
 local View = {}
 View.__index = View
 
---- Returns the singletons in the status replies, sorted by name. An entry is { name, holder, token, moved_by,
---- pid, has_stayed_up, has_preference, is_stopped, states, failure }, with the latest known holder, the state
---- of each candidate, and the latest failure as { node, token, reason }.
+-- Adds what the node `id` reports about a singleton to its entry.
+local function merge_report(entry, id, singleton)
+  -- Several nodes can name the same holder. The holder's own report then takes precedence.
+  local token = singleton.token or 0
+  local known_token = entry.token or 0
+  local is_from_holder = token == known_token and singleton.holder == id
+  if token > known_token or is_from_holder then
+    entry.holder = singleton.holder
+    entry.token = singleton.token
+    entry.pid = singleton.pid
+    entry.has_stayed_up = singleton.has_stayed_up
+  end
+  local failure = singleton.failure
+  local known_failure_token = entry.failure and entry.failure.token or 0
+  if failure and failure.token > known_failure_token then
+    entry.failure = { node = id, token = failure.token, reason = failure.reason }
+  end
+  if entry.states[id] ~= "running" then
+    entry.states[id] = singleton.state
+  end
+  if singleton.state == "stopped" then
+    entry.is_stopped = true
+  end
+  entry.moved_by = entry.moved_by or singleton.moved_by
+  entry.has_preference = entry.has_preference or singleton.has_preference
+end
+
+--- Returns the singletons in the status replies, sorted by name.
+---@return singleton_view.Entry[]
 function View.merge(statuses)
-  local by_name, entries = {}, mk.array {}
+  local by_name = {}
+  local entries = mk.array {}
   for _, status in ipairs(statuses) do
     for _, app in ipairs(status.apps) do
       for _, singleton in ipairs(app.singletons or {}) do
         local entry = by_name[singleton.name] or { name = singleton.name, states = {} }
-        by_name[singleton.name], entry.moved_by = entry, entry.moved_by or singleton.moved_by
-        local token, known = singleton.token or 0, entry.token or 0
-        if token > known or token == known and singleton.holder == status.id then
-          entry.holder, entry.token = singleton.holder, singleton.token
-          entry.pid, entry.has_stayed_up = singleton.pid, singleton.has_stayed_up
-        end
-        local failure = singleton.failure
-        if failure and failure.token > (entry.failure and entry.failure.token or 0) then
-          entry.failure = { node = status.id, token = failure.token, reason = failure.reason }
-        end
-        if entry.states[status.id] ~= "running" then
-          entry.states[status.id] = singleton.state
-        end
-        entry.has_preference = entry.has_preference or singleton.has_preference
-        entry.is_stopped = entry.is_stopped or singleton.state == "stopped" or nil
+        by_name[singleton.name] = entry
+        merge_report(entry, status.id, singleton)
       end
     end
   end
@@ -74,21 +123,24 @@ local function find_state(entry, is_stopped, pin)
   return is_stopped and "stopped" or "not running"
 end
 
---- Returns { name, state, node, pid, token, has_stayed_up, failure, stopped_by } for each singleton of the
---- view. An order to stop outlasts the removal of a singleton, and is listed so that it remains revocable.
+--- Returns the singletons of the view, sorted by name. An order to stop outlasts the removal of a singleton,
+--- and is listed so that it remains revocable.
+---@return singleton_view.Item[]
 function View:collect(cluster, flags)
-  local prefix, entries, items =
-    self:full_name(flags, ""), View.merge(cluster.statuses), mk.array {}
-  local pins, stops = control.try_list("service-pin", "local") or {}, {}
+  local prefix = self:full_name(flags, "")
+  local entries = View.merge(cluster.statuses)
+  local pins = control.try_list("service-pin", "local") or {}
+  local stops = {} -- the user who has stopped a singleton, by its name
   for key, record in pairs(control.try_list("singleton", "local") or {}) do
-    local name = record.state == "stopped" and key:match "^(.*)/order$"
-    if name then
+    local name = key:match "^(.*)/order$"
+    if name and record.state == "stopped" then
       stops[name] = tostring(record.user)
-    end
-    if name and not cli.find_named(entries, name) then
-      table.insert(entries, { name = name, states = {} })
+      if not cli.find_named(entries, name) then
+        table.insert(entries, { name = name, states = {} })
+      end
     end
   end
+  local items = mk.array {}
   for _, entry in ipairs(entries) do
     local pin = pins[entry.name:match "^service/(.*)"]
     if entry.name:sub(1, #prefix) == prefix then
@@ -114,17 +166,15 @@ end
 --- Returns the item with a name. Exits if there is none.
 function View:find(verb, items, name)
   local item, nearest = cli.find_named(items, name)
-  return item
-    or cli.fail(
-      "not_found",
-      ("cannot %s %s: there is no such %s%s"):format(
-        verb,
-        name,
-        self.noun,
-        nearest and ("; did you mean %s?"):format(nearest) or ""
-      ),
-      ("moonkeeper %ss list"):format(self.noun)
-    )
+  if item then
+    return item
+  end
+  local suggestion = nearest and ("; did you mean %s?"):format(nearest) or ""
+  cli.fail(
+    "not_found",
+    ("cannot %s %s: there is no such %s%s"):format(verb, name, self.noun, suggestion),
+    ("moonkeeper %ss list"):format(self.noun)
+  )
 end
 
 local function list(self, name, flags)
@@ -133,7 +183,8 @@ local function list(self, name, flags)
     items = mk.array { self:find("list", items, name) }
   end
   cli.print_list(items, self.noun:upper() .. "|STATE|NODE|>PID|LAST FAILURE", function(item)
-    local by, failure = item.stopped_by and (" (by %s)"):format(item.stopped_by) or "", item.failure
+    local by = item.stopped_by and (" (by %s)"):format(item.stopped_by) or ""
+    local failure = item.failure
     return {
       item.name,
       { item.state .. by, STYLES[item.state] or "bad" },
@@ -151,40 +202,84 @@ local function is_vacant(name)
   return not cli.query("kv", "get", { key = ("lock/singleton/%s/holder"):format(name) }).value
 end
 
---- Waits until the outcome of a command is known for each name in `goals`, and returns the items by name. A
---- goal is { state, token, holder_token, find_error }: "running" needs a holder whose work has stayed up,
---- with at least `holder_token`, which defaults to `token`. If a holder with at least `token` fails, or
---- find_error() returns a message, the item has the field `error`.
-function View:wait(verb, flags, goals)
-  local outcomes, pending = {}, nil
-  return control.wait(ACCEPT_MS, POLL_MS, function()
-    local cluster, is_changing = survey.try_collect(), false
-    for _, item in ipairs(cluster and self:collect(cluster, flags) or {}) do
-      local goal, failure = not outcomes[item.name] and goals[item.name], item.failure
-      if goal and goal.state ~= "stopped" and failure and failure.token >= goal.token then
-        item.error = ("it has failed on %s: %s"):format(failure.node, failure.reason)
-      elseif goal and goal.find_error then
-        item.error = goal.find_error()
-      end
-      local token_min = goal and (goal.holder_token or goal.token)
-      local is_reached = goal
-        and item.state == goal.state
-        and (goal.state ~= "running" or item.has_stayed_up and item.token >= token_min)
-        and (goal.state ~= "stopped" or is_vacant(self:full_name(flags, item.name)))
-      if is_reached or item.error then
+-- Returns the reason why an item will not reach its goal, or nil.
+local function find_error(item, goal)
+  local failure = item.failure
+  if goal.state ~= "stopped" and failure and failure.token >= goal.token then
+    return ("it has failed on %s: %s"):format(failure.node, failure.reason)
+  end
+  if goal.find_error then
+    return goal.find_error()
+  end
+  return nil
+end
+
+local function has_reached_goal(self, item, goal, flags)
+  if item.state ~= goal.state then
+    return false
+  end
+  if goal.state == "running" then
+    local token_min = goal.holder_token or goal.token
+    return item.has_stayed_up and item.token >= token_min
+  end
+  if goal.state == "stopped" then
+    return is_vacant(self:full_name(flags, item.name))
+  end
+  return true
+end
+
+-- Adds the items that have reached their goal or have failed to `outcomes`. Returns true if the work of an
+-- awaited item is starting or stopping.
+local function collect_outcomes(self, flags, goals, outcomes)
+  local cluster = survey.try_collect()
+  if not cluster then
+    return false
+  end
+  local is_changing = false
+  for _, item in ipairs(self:collect(cluster, flags)) do
+    local goal = goals[item.name]
+    if goal and not outcomes[item.name] then
+      item.error = find_error(item, goal)
+      if has_reached_goal(self, item, goal, flags) or item.error then
         outcomes[item.name] = item
       end
-      if goal and IS_HOLDING[item.state] and not item.has_stayed_up then
+      if IS_HOLDING[item.state] and not item.has_stayed_up then
         is_changing = true
       end
     end
-    pending = {}
-    for name in pairs(goals) do
-      pending[#pending + 1] = not outcomes[name] and name or nil
+  end
+  return is_changing
+end
+
+local function list_pending(goals, outcomes)
+  local pending = {}
+  for name in pairs(goals) do
+    if not outcomes[name] then
+      table.insert(pending, name)
     end
-    table.sort(pending)
-    return #pending == 0 and outcomes or nil, is_changing
-  end) or cli.fail(
+  end
+  table.sort(pending)
+  return pending
+end
+
+--- Waits until each named item has reached its goal or has an `error`, and returns the items by name. Exits
+--- if the nodes do not react in time.
+---@param goals table<string, singleton_view.Goal>
+function View:wait(verb, flags, goals)
+  local outcomes = {}
+  local pending
+  local is_complete = control.wait(ACCEPT_MS, POLL_MS, function()
+    local is_changing = collect_outcomes(self, flags, goals, outcomes)
+    pending = list_pending(goals, outcomes)
+    if #pending == 0 then
+      return true
+    end
+    return nil, is_changing
+  end)
+  if is_complete then
+    return outcomes
+  end
+  cli.fail(
     "timeout",
     ("the order to %s %s is in effect, but no node has carried it out yet"):format(
       verb,
@@ -218,13 +313,14 @@ function View:report(verb, items, changed, is_list)
   end
 end
 
+local function is_unmanaged(service)
+  return control.get("service-pin", service) or control.get_state("service", service)
+end
+
 -- Returns the reason why a command does not apply and the subcommand that changes that, or nil.
 local function find_refusal(self, verb, item, flags)
   local service = self:full_name(flags, item.name):match "^service/(.*)"
-  if
-    service
-    and (control.get("service-pin", service) or (control.get("service", service) or {}).state)
-  then
+  if service and is_unmanaged(service) then
     return "it is unmanaged", "services manage " .. service
   elseif verb == "restart" and item.stopped_by then
     return item.stopped_by .. " has stopped it", self:format_start(flags, item.name)
@@ -236,9 +332,11 @@ function View:format_start(flags, name)
   return self.script and self.script.format_command(flags, command) or command
 end
 
--- Gives an order if it has any effect. Returns its goal, and whether anything changes.
+-- Gives an order if it has any effect. Returns its goal, and whether anything changes. A singleton that has
+-- been removed has no goal, because no node will start it.
 local function give_order(self, verb, item, flags)
-  local key, subject = self:full_name(flags, item.name) .. "/order", self.noun .. " " .. item.name
+  local key = self:full_name(flags, item.name) .. "/order"
+  local subject = self.noun .. " " .. item.name
   if verb == "stop" then
     if item.stopped_by then
       return { state = "stopped" }, false
@@ -258,18 +356,22 @@ local function give_order(self, verb, item, flags)
   if not item.removed then
     return { state = "running", token = version }, true
   end
-  item.state, item.stopped_by = "removed", nil
+  item.state = "removed"
+  item.stopped_by = nil
   return nil, true
 end
 
-local function order(self, verb, name, flags)
+-- Carries out the verb "stop", "start" or "restart" for one singleton or, with --all, for the whole view.
+local function run_order(self, verb, name, flags)
   if (name == nil) == (flags.all == nil) then
     cli.usage_error(
       ("%ss %s needs either the name of a %s or --all"):format(self.noun, verb, self.noun)
     )
   end
   control.list "singleton" -- This read brings the node up to date for the local reads that follow.
-  local items, goals, changed = self:collect(survey.collect(), flags), {}, false
+  local items = self:collect(survey.collect(), flags)
+  local goals = {}
+  local changed = false
   if name then
     items = { self:find(verb, items, name) }
   end
@@ -284,7 +386,8 @@ local function order(self, verb, name, flags)
       )
     elseif not refusal then
       local goal, has_effect = give_order(self, verb, item, flags)
-      goals[item.name], changed = goal, changed or has_effect
+      goals[item.name] = goal
+      changed = changed or has_effect
     end
   end
   local outcomes = self:wait(verb, flags, goals)
@@ -324,7 +427,7 @@ function View:add_orders(command, flag)
       summary = summary:format(self.noun),
       about = about:format(self.noun),
       run = function(args, flags)
-        order(self, verb, args[1], flags)
+        run_order(self, verb, args[1], flags)
       end,
     })
   end

@@ -1,4 +1,8 @@
 -- moonkeeper singletons: lists singletons, moves them between nodes, and stops and starts them.
+--
+-- A move is a control record that names the token of the current holder, which then hands the singleton over.
+-- The command succeeds only when the work of the next holder has stayed up. An entry is what the nodes report
+-- about one singleton (singleton_view.Entry): its holder, its token and the state of each candidate.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -10,6 +14,7 @@ local POLL_MS = 100
 local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
 local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkeeper undrain`
 local READY_MS = 5000 -- time for a restarted node to start its apps and pass their checks
+local BALANCED_DIFFERENCE = 1 -- A move between nodes whose loads differ by this much would only swap them.
 local CAN_TAKE = { standby = true, failing = true }
 
 local IS_CHANGING = { starting = true, stopping = true }
@@ -33,8 +38,10 @@ local function format_holder(entry)
   if state ~= "running" then
     return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
   end
-  return entry.moved_by and ("%s (moved by %s)"):format(entry.holder, entry.moved_by)
-    or entry.holder
+  if entry.moved_by then
+    return ("%s (moved by %s)"):format(entry.holder, entry.moved_by)
+  end
+  return entry.holder
 end
 
 local function format_candidates(entry)
@@ -68,7 +75,8 @@ end
 -- Returns the entry of a singleton, or nil and a suggestion. Suggestions compare the last parts of the names,
 -- because the names of different workers have much in common.
 local function find(cluster, name)
-  local known, full_names = {}, {}
+  local known = {}
+  local full_names = {}
   for i, entry in ipairs(View.merge(cluster.statuses)) do
     if entry.name == name then
       return entry
@@ -107,19 +115,35 @@ local function check_movable(entry, target)
   refuse(entry.name, "no other node is ready to take it")
 end
 
--- Returns the entry of the next holder once its work has stayed up.
+-- Returns true if a later holder than that of the entry `old` is starting, running or stopping the work.
+local function has_new_holder(entry, old)
+  if (entry.token or 0) <= old.token then
+    return false
+  end
+  local state = entry.states[entry.holder]
+  return state == "running" or IS_CHANGING[state]
+end
+
+-- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or does not
+-- appear. The time limit does not apply while work is stopping or starting.
 local function wait_for_move(old)
-  local has_stopped, successor = false, nil
-  return control.wait(ACCEPT_MS, POLL_MS, function()
+  local has_noted_stop = false
+  local successor -- the entry of the next holder, once it has appeared
+  local moved = control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
-    local entry = cluster and find(cluster, old.name) or { states = {} }
-    local state, failure = entry.states[entry.holder], entry.failure
+    if not cluster then
+      return nil
+    end
+    local entry = find(cluster, old.name) or { states = {} }
+    local failure = entry.failure
     if failure and failure.token > old.token then
       refuse(old.name, "it has failed on %s: %s", failure.node, failure.reason)
-    elseif successor and cluster and entry.token ~= successor.token then
+    end
+    if successor and entry.token ~= successor.token then
       refuse(old.name, "it has failed to start on %s; see moonkeeper events", successor.holder)
-    elseif (entry.token or 0) > old.token and (state == "running" or IS_CHANGING[state]) then
-      if state == "starting" and not successor then
+    end
+    if has_new_holder(entry, old) then
+      if entry.states[entry.holder] == "starting" and not successor then
         cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
       end
       if entry.has_stayed_up then
@@ -128,32 +152,44 @@ local function wait_for_move(old)
       successor = entry
       return nil, true
     end
-    if entry.states[old.holder] ~= "stopping" then
-      return nil
-    end
-    if not has_stopped then
+    local is_stopping = entry.states[old.holder] == "stopping"
+    if is_stopping and not has_noted_stop then
       cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder))
+      has_noted_stop = true
     end
-    has_stopped = true
-    return nil, true
-  end) or refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
+    return nil, is_stopping
+  end)
+  if not moved then
+    refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
+  end
+  return moved
+end
+
+-- Returns true if the target, or else any candidate, reports "draining" although no drain is in effect.
+local function reports_ended_drain(entry, target)
+  local ids = target and { target } or names.sorted_keys(entry.states)
+  for _, id in ipairs(ids) do
+    if entry.states[id] == "draining" and not control.get_state("node", id .. "/drain") then
+      return true
+    end
+  end
+  return false
 end
 
 -- Returns the entry once the target, or else each candidate, has noticed that it was undrained. The wait is
 -- limited, because a node that shuts down has the same state.
 local function wait_for_undrain(entry, target)
-  return control.wait(UNDRAIN_MS, POLL_MS, function()
-    for _, id in ipairs(target and { target } or names.sorted_keys(entry.states)) do
-      if
-        entry.states[id] == "draining" and not (control.get("node", id .. "/drain") or {}).state
-      then
-        local cluster = survey.try_collect()
-        entry = cluster and find(cluster, entry.name) or entry
-        return nil
-      end
+  control.wait(UNDRAIN_MS, POLL_MS, function()
+    if not reports_ended_drain(entry, target) then
+      return true
     end
-    return entry
-  end) or entry
+    local cluster = survey.try_collect()
+    if cluster then
+      entry = find(cluster, entry.name) or entry
+    end
+    return nil
+  end)
+  return entry
 end
 
 local function require_entry(verb, name)
@@ -194,15 +230,18 @@ local function request_move(entry, target)
 end
 
 local function move(args)
-  local name, target = args[1], args[2]
+  local name = args[1]
+  local target = args[2]
   control.require_member("move the singleton to", target)
   local entry = wait_for_undrain(require_entry("move", name), target)
   local changed = not target or target ~= entry.holder
   if changed then
     entry = request_move(entry, target)
-  elseif not entry.has_stayed_up then -- It may be starting.
-    entry =
-      check_holder(wait_for_move { name = name, holder = target, token = entry.token - 1 }, target)
+  elseif not entry.has_stayed_up then
+    -- The target already holds the singleton, but may still be starting it. With a lower token, the wait
+    -- treats the current holder as the next one.
+    local predecessor = { name = name, holder = target, token = entry.token - 1 }
+    entry = check_holder(wait_for_move(predecessor), target)
   end
   entry.changed = changed
   cli.confirm(entry, "%s is running on %s", name, entry.holder)
@@ -210,32 +249,33 @@ end
 
 -- ---- rebalancing ---------------------------------------------------------------------------------
 
+-- Returns the number of singletons by holder.
+local function count_loads(entries)
+  local loads = {}
+  for _, entry in ipairs(entries) do
+    if entry.holder then
+      loads[entry.holder] = (loads[entry.holder] or 0) + 1
+    end
+  end
+  return loads
+end
+
 -- Returns the move { entry, target, difference } between the nodes that differ most in their numbers of
 -- singletons, or nil if none would reduce a difference. accepts(state) selects the targets. No singleton is
 -- moved twice, so the command ends even if work keeps changing.
 local function find_best_move(statuses, is_moved, accepts)
-  local entries, loads =
-    View.merge(statuses), setmetatable({}, {
-      __index = function()
-        return 0
-      end,
-    })
-  for _, entry in ipairs(entries) do
-    if entry.holder then
-      loads[entry.holder] = loads[entry.holder] + 1
-    end
-  end
+  local entries = View.merge(statuses)
+  local loads = count_loads(entries)
   local best
+  local best_difference = BALANCED_DIFFERENCE
   for _, entry in ipairs(entries) do
-    if
-      entry.states[entry.holder] == "running"
-      and not entry.has_preference
-      and not is_moved[entry.name]
-    then
+    local is_running = entry.states[entry.holder] == "running"
+    if is_running and not entry.has_preference and not is_moved[entry.name] then
       for _, status in ipairs(statuses) do
-        local difference = loads[entry.holder] - loads[status.id]
-        if accepts(entry.states[status.id]) and difference > (best and best.difference or 1) then
+        local difference = loads[entry.holder] - (loads[status.id] or 0)
+        if accepts(entry.states[status.id]) and difference > best_difference then
           best = { entry = entry, target = status.id, difference = difference }
+          best_difference = difference
         end
       end
     end
@@ -254,15 +294,21 @@ local function choose_move(is_moved, wait_ms)
     ideal = find_best_move(statuses, is_moved, function(state)
       return state ~= "excluded"
     end)
-    if not ideal or possible and possible.difference == ideal.difference then
+    local is_ideal_possible = ideal and possible and possible.difference == ideal.difference
+    if not ideal or is_ideal_possible then
       return true
     end
   end)
-  return possible, not is_ready and ideal or nil
+  if is_ready then
+    return possible, nil
+  end
+  return possible, ideal
 end
 
 local function rebalance()
-  local moves, is_moved, wait_ms = mk.array {}, {}, READY_MS
+  local moves = mk.array {}
+  local is_moved = {}
+  local wait_ms = READY_MS
   while true do
     local chosen, blocked = choose_move(is_moved, wait_ms)
     if blocked and wait_ms > 0 then
@@ -273,16 +319,17 @@ local function rebalance()
           blocked.entry.states[blocked.target] or "unknown"
         )
       )
-      wait_ms = 0
+      wait_ms = 0 -- The command waits for a blocked target, and mentions it, only once.
     end
     if not chosen then
       break
     end
-    local entry, target = chosen.entry, chosen.target
+    local entry = chosen.entry
+    local target = chosen.target
     cli.note(("moving %s from %s to %s"):format(entry.name, entry.holder, target))
     request_move(entry, target)
-    moves[#moves + 1], is_moved[entry.name] =
-      { name = entry.name, from = entry.holder, to = target }, true
+    moves[#moves + 1] = { name = entry.name, from = entry.holder, to = target }
+    is_moved[entry.name] = true
   end
   cli.confirm({ moves = moves, changed = #moves > 0 }, "singletons moved: %d", #moves)
 end
@@ -293,9 +340,14 @@ local function reset(args, flags)
   if (args[1] == nil) == (flags.all == nil) then
     cli.usage_error "singletons reset needs either the name of a singleton or --all"
   end
-  local entries = args[1] and { require_entry("reset", args[1]) }
+  local entries
+  if args[1] then
+    entries = { require_entry("reset", args[1]) }
+  else
+    entries = View.merge(survey.collect().statuses)
+  end
   local done = mk.array {}
-  for i, entry in ipairs(entries or View.merge(survey.collect().statuses)) do
+  for i, entry in ipairs(entries) do
     control.set(
       "singleton",
       entry.name .. "/reset",
@@ -311,14 +363,14 @@ local function reset(args, flags)
   end
 end
 
-singletons[1] = {
+singletons[#singletons + 1] = {
   name = "list",
   summary = "list singletons with their holders and candidates",
   run = list,
   about = "List each singleton with its holder, its fencing token and the states of the other candidates.",
 }
 View.new("singleton"):add_orders(singletons)
-singletons[5] = {
+singletons[#singletons + 1] = {
   name = "move",
   arguments = "NAME [NODE]",
   summary = "move a singleton to another node",
@@ -328,14 +380,14 @@ singletons[5] = {
   about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
     .. "it. The singleton stays there, even if it prefers another node, until it has to move again.",
 }
-singletons[6] = {
+singletons[#singletons + 1] = {
   name = "rebalance",
   summary = "spread the singletons evenly again",
   run = rebalance,
   about = "Move singletons, one at a time, to standby nodes that hold at least two fewer. The command stops "
     .. "at the first move that fails. Singletons with `prefer` or `rank` count, but are not moved.",
 }
-singletons[7] = {
+singletons[#singletons + 1] = {
   name = "reset",
   arguments = "NAME|--all",
   summary = "forget the failures of a singleton",

@@ -4,7 +4,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 
 local function is_witness(id)
-  return (control.get("node", id .. "/witness") or {}).state ~= nil
+  return control.get_state("node", id .. "/witness") ~= nil
 end
 
 local function check_addition(id)
@@ -22,7 +22,7 @@ end
 
 local function change(id, is_added)
   local was_witness = is_witness(id)
-  -- A former member may have left its record behind.
+  -- A former member may have left its record behind, and it must be possible to remove that record.
   if not was_witness then
     control.require_member("change the role of", id)
   end
