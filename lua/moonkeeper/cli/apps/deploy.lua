@@ -1,4 +1,8 @@
 -- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and monitors it.
+--
+-- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the rollout until
+-- the version is accepted or has failed. A reference is a setting such as { from_env = "NAME" }, whose value
+-- each node supplies.
 local bundle = require "moonkeeper.apps.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
@@ -11,7 +15,8 @@ local references = require "moonkeeper.apps.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
 
-local MACHINE, POLL_MS = "mk.apps", 100
+local MACHINE = "mk.apps"
+local POLL_MS = 100
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
 local MESSAGE_BYTES_MAX = 1024 -- enforced by the state machine
@@ -24,7 +29,10 @@ local commands = {}
 
 local function fetch_current_config(name)
   local app, err = cli.request_machine("query", MACHINE, "history", { name = name })
-  if err and err.code == "not_found" or not cli.check(app, err).current then
+  if err and err.code == "not_found" then
+    return {}
+  end
+  if not cli.check(app, err).current then
     return {}
   end
   local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = app.current.id })).config
@@ -36,7 +44,11 @@ end
 
 local function read_app(name, origin, flags)
   local app = check.read_app(name, origin)
-  app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
+  if flags.config then
+    app.config = cli.read_config(flags.config)
+  else
+    app.config = fetch_current_config(name)
+  end
   return app
 end
 
@@ -46,7 +58,12 @@ function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
   local is_resolved, config =
     pcall(references.resolve, app.config, check.read_reference, nil, script)
-  local message = not is_resolved and config or check.find_error(script, app, config, {})
+  local message
+  if is_resolved then
+    message = check.find_error(script, app, config, {})
+  else
+    message = config -- the error from pcall()
+  end
   if message then
     cli.fail("invalid", ("%s: %s"):format(path, message))
   end
@@ -54,7 +71,8 @@ function commands.read_settings(script, path)
 end
 
 function commands.lint(args, flags)
-  local name, app = args[1], read_app(args[1], args[2], flags)
+  local name = args[1]
+  local app = read_app(args[1], args[2], flags)
   local verdict = check.judge(name, app)
   if verdict.error then
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, verdict.error))
@@ -80,14 +98,17 @@ end
 
 -- Returns the arguments of the "deploy" command, and the app's files. Exits if the app is invalid.
 local function prepare(name, origin, flags)
-  local trial_ms = flags.trial
-    and (
-      cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m")
-    )
+  local trial_ms
+  if flags.trial then
+    trial_ms = cli.duration(flags.trial)
+    if not trial_ms then
+      cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m")
+    end
+  end
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
-  -- References name files and variables of the nodes, so the first node checks their values. It may
-  -- never use a default.
+  -- References name files and variables of the nodes, so the first node checks their values. Their defaults
+  -- are not checked here either, because the nodes may never use them.
   local config, unchecked = references.substitute(app.config, { checks_defaults = false })
   local message = check.find_error(name, app, config, unchecked, preview.fetch_environment(name))
   if message then
@@ -143,7 +164,9 @@ end
 
 -- Waits for a rollout to end. Returns the version record for that rollout and the app's version history.
 local function follow(name, id)
-  local printed, app, due_ms = {}, fetch_history(name), math.huge
+  local printed = {}
+  local app = fetch_history(name)
+  local due_ms = math.huge
   while app.rollout and app.rollout.id == id do
     if app.rollout.phase == "confirming" then
       due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS)
@@ -165,13 +188,19 @@ local DEPLOYMENT_PROBLEMS =
 
 -- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
 local function list_problems(name)
-  local cluster, causes, seen = survey.try_collect(), {}, {}
-  for _, status in ipairs(cluster and cluster.statuses or {}) do
+  local cluster = survey.try_collect()
+  if not cluster then
+    return {}
+  end
+  local causes = {}
+  local seen = {}
+  for _, status in ipairs(cluster.statuses) do
     for _, problem in ipairs(status.problems) do
       local is_relevant = DEPLOYMENT_PROBLEMS[problem.code]
         and problem.subject:sub(1, #name + 1) == name .. "/"
       if is_relevant and not seen[problem.cause] then
-        causes[#causes + 1], seen[problem.cause] = problem.cause, true
+        causes[#causes + 1] = problem.cause
+        seen[problem.cause] = true
       end
     end
   end
@@ -207,8 +236,50 @@ local function warn_about_problems(name, version, history)
   )
 end
 
+-- Warns about the state machines and subscriptions that a rollback does not undo.
+local function note_remains(name, history, files)
+  if history.current then
+    machines.note_newer(history.current)
+  else
+    versions.note_subscriptions(name)
+    machines.note_installed(files)
+  end
+end
+
+-- Explains why a version has failed, waits for the rollback, and exits.
+local function fail_deployment(name, version, history, files)
+  local current = history.current and history.current.version
+  cli.note(version.failure)
+  print_failed_output(name, version)
+  inventory.await_version(name, current)
+  note_remains(name, history, files)
+  local outcome = "rolled back, so the app is not running"
+  if current then
+    outcome = "rolled back to version " .. current
+  end
+  cli.fail(
+    "rejected",
+    ('version %d of "%s" failed; %s'):format(version.version, name, outcome),
+    "fixing the error and deploying again"
+  )
+end
+
+-- Exits unless an accepted version is still current, and all reachable nodes run it.
+local function require_current(name, version, history)
+  local current = history.current and history.current.version
+  if current ~= version.version then
+    cli.fail(
+      "conflict",
+      ('version %d of "%s" has already been replaced'):format(version.version, name),
+      "moonkeeper apps history " .. name
+    )
+  end
+  versions.require_applied(name, current)
+end
+
 function commands.deploy(args, flags)
-  local name, deployment, files = args[1], prepare(args[1], args[2], flags)
+  local name = args[1]
+  local deployment, files = prepare(name, args[2], flags)
   if #(flags.message or "") > MESSAGE_BYTES_MAX then
     cli.usage_error(("--message must not exceed %d bytes"):format(MESSAGE_BYTES_MAX))
   end
@@ -225,37 +296,11 @@ function commands.deploy(args, flags)
     cli.note(("%s: rolling out version %d (%s)"):format(name, stored.version, deployment.hash))
   end
   local version, history = follow(name, stored.id)
-  local current = history.current and history.current.version
   if version.failure then
-    cli.note(version.failure)
-    print_failed_output(name, version)
-    inventory.await_version(name, current)
-  elseif current ~= version.version then
-    cli.fail(
-      "conflict",
-      ('version %d of "%s" has already been replaced'):format(version.version, name),
-      "moonkeeper apps history " .. name
-    )
-  else
-    versions.require_applied(name, current)
+    fail_deployment(name, version, history, files)
   end
-  if current then
-    machines.note_newer(history.current)
-  else
-    versions.note_subscriptions(name)
-    machines.note_installed(files)
-  end
-  if version.failure then
-    cli.fail(
-      "rejected",
-      ('version %d of "%s" failed; %s'):format(
-        version.version,
-        name,
-        current and "rolled back to version " .. current or "rolled back, so the app is not running"
-      ),
-      "fixing the error and deploying again"
-    )
-  end
+  require_current(name, version, history)
+  note_remains(name, history, files)
   version.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then
     cli.printf(

@@ -1,4 +1,5 @@
--- Compares two versions of an app.
+-- Compares the files and settings of two versions of an app, for `apps deploy --dry-run`. The comparison of
+-- lines is greedy, so it does not always find the smallest difference.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
@@ -31,7 +32,10 @@ end
 function differences.index_by(field, list)
   local entries = {}
   for i, entry in pairs(list) do
-    local name = math.type(i) and type(entry) == "table" and entry[field]
+    if type(i) ~= "number" or type(entry) ~= "table" then
+      return nil
+    end
+    local name = entry[field]
     if not name or type(name) == "table" or entries[name] then
       return nil
     end
@@ -42,11 +46,13 @@ end
 
 local function compare_values(path, old, new, changes)
   if type(old) == "table" and type(new) == "table" then
-    -- Otherwise, inserting a job would appear to change all later ones.
-    local old_entries, new_entries =
-      differences.index_by("name", old), differences.index_by("name", new)
+    -- Lists of named entries are compared by name. If they were compared by position, inserting a job would
+    -- appear to change all later ones.
+    local old_entries = differences.index_by("name", old)
+    local new_entries = differences.index_by("name", new)
     if old_entries and new_entries then
-      old, new = old_entries, new_entries
+      old = old_entries
+      new = new_entries
     end
     for _, key in ipairs(differences.list_keys(old, new)) do
       compare_values(("%s.%s"):format(path, key), old[key], new[key], changes)
@@ -89,7 +95,9 @@ local function find_match(old, new, i, j)
 end
 
 local function compare_lines(old, new)
-  local lines, i, j = mk.array {}, 1, 1
+  local lines = mk.array {}
+  local i = 1
+  local j = 1
   while old[i] or new[j] do
     local next_i, next_j = find_match(old, new, i, j)
     for k = i, next_i - 1 do
@@ -98,17 +106,24 @@ local function compare_lines(old, new)
     for k = j, next_j - 1 do
       lines[#lines + 1] = ("+%d: %s"):format(k, new[k])
     end
-    i, j = next_i + 1, next_j + 1
+    i = next_i + 1
+    j = next_j + 1
   end
   return lines
+end
+
+local function is_multiline_change(change)
+  if type(change.old) ~= "string" or type(change.new) ~= "string" then
+    return false
+  end
+  return change.old:find "\n" or change.new:find "\n"
 end
 
 --- Returns { path, old, new, lines } for each setting that differs. `lines` is set for multi-line text.
 function differences.of_config(old, new)
   local changes = compare_values("config", old, new, mk.array {})
   for _, change in ipairs(changes) do
-    local is_text = type(change.old) == "string" and type(change.new) == "string"
-    if is_text and (change.old:find "\n" or change.new:find "\n") then
+    if is_multiline_change(change) then
       change.lines = compare_lines(split_lines(change.old), split_lines(change.new))
     end
   end

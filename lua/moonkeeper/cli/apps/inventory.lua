@@ -1,10 +1,12 @@
--- Compares the apps that the nodes report in their status replies.
+-- Compares the apps that the nodes report in their status replies: for `apps list`, for the warnings of
+-- `status`, and to wait until all nodes have switched to a version. `cluster` is a survey.Cluster.
 local cli = require "moonkeeper.cli"
 local load_problem = require "moonkeeper.apps.load_problem"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 
-local POLL_MS, SWITCH_TIMEOUT_MS = 100, 60000
+local POLL_MS = 100
+local SWITCH_TIMEOUT_MS = 60000
 local STYLES = { running = "good", starting = "warn", disabled = "dim" }
 local NONE = { "-", "dim" }
 
@@ -19,8 +21,8 @@ function inventory.find(status, name)
   end
 end
 
--- Returns the sorted names of all apps, and the set of deployed app names. `deployed` is the initial
--- value of that set.
+-- Returns the sorted names of all apps, and a table that tells for each name whether the app is deployed.
+-- `deployed` is the initial value of that table.
 local function list_names(cluster, deployed)
   local names = {}
   for _, status in ipairs(cluster.statuses) do
@@ -51,8 +53,31 @@ local function is_outdated(status, name)
   return false
 end
 
--- Returns { app, node, state, kind, version, hash, source }. The last four fields are set if the app is
--- loaded.
+-- Returns the state of an app that is not in a node's status. `status` is nil for an unreachable node.
+local function explain_absence(status, name, is_deployed)
+  if not status then
+    return "unreachable"
+  end
+  if is_outdated(status, name) then
+    return "outdated"
+  end
+  if is_deployed and not status.deployed_apps then
+    return "disabled"
+  end
+  return "missing"
+end
+
+---An app on one node. The optional fields are set only if the app is loaded.
+---@class inventory.Entry
+---@field app string
+---@field node string
+---@field state string
+---@field kind string?
+---@field version integer? Only for a deployed app.
+---@field hash string?
+---@field source string?
+
+---@return inventory.Entry
 local function describe(node, name, is_deployed)
   local app = node.status and inventory.find(node.status, name)
   if app then
@@ -66,24 +91,32 @@ local function describe(node, name, is_deployed)
       version = app.kind == "deployed" and app.version or nil,
     }
   end
-  if node.status and is_outdated(node.status, name) then
-    return { app = name, node = node.id, state = "outdated" }
+  return { app = name, node = node.id, state = explain_absence(node.status, name, is_deployed) }
+end
+
+-- Returns the text by which an app is compared between nodes, or nil if this node does not count.
+local function format_variant(entry)
+  if entry.version then
+    return ("version %d (%s)"):format(entry.version, entry.hash)
   end
-  local is_disabled = node.status and is_deployed and not node.status.deployed_apps
-  local state = is_disabled and "disabled" or node.status and "missing" or "unreachable"
-  return { app = name, node = node.id, state = state }
+  if entry.hash then
+    return ("%s (%s)"):format(entry.kind, entry.hash)
+  end
+  if entry.state == "missing" then
+    return "missing"
+  end
+  return nil
 end
 
 -- Returns a description such as "version 2 (1a2b3c4d) on n1, n2" for each variant of an app.
 local function list_variants(cluster, name, is_deployed)
-  local labels, nodes = {}, {}
+  local labels = {}
+  local nodes = {}
   for _, node in ipairs(cluster.nodes) do
-    local entry = describe(node, name, is_deployed)
-    local label = entry.version and ("version %d (%s)"):format(entry.version, entry.hash)
-      or entry.hash and ("%s (%s)"):format(entry.kind, entry.hash)
-      or entry.state == "missing" and "missing"
+    local label = format_variant(describe(node, name, is_deployed))
     if label and not nodes[label] then
-      labels[#labels + 1], nodes[label] = label, {}
+      labels[#labels + 1] = label
+      nodes[label] = {}
     end
     if label then
       table.insert(nodes[label], node.id)
@@ -123,7 +156,9 @@ function inventory.print_anonymous_errors(cluster)
     local count = 0
     for _, status in ipairs(cluster.statuses) do
       local app = inventory.find(status, name)
-      count = count + (app and app.anonymous_errors or 0)
+      if app then
+        count = count + (app.anonymous_errors or 0)
+      end
     end
     if count > 0 then
       cli.printf(
@@ -139,7 +174,10 @@ end
 
 -- Returns the deployed apps, indexed by name. The result is empty unless the user is an administrator.
 local function fetch_deployments(cluster)
-  local apps = cluster.leader and cli.request_machine("query", "mk.apps", "list")
+  if not cluster.leader then
+    return {}
+  end
+  local apps = cli.request_machine("query", "mk.apps", "list")
   return apps and cli.decode(apps) or {}
 end
 
@@ -173,10 +211,14 @@ local function print_unsettled(deployments)
 end
 
 function inventory.list()
-  local cluster, entries, wanted = survey.collect(), mk.array {}, {}
+  local cluster = survey.collect()
+  local entries = mk.array {}
+  local wanted = {}
   local deployments = fetch_deployments(cluster)
   for name, app in pairs(deployments) do
-    wanted[name] = (app.current or app.rollout) and true
+    if app.current or app.rollout then
+      wanted[name] = true
+    end
   end
   local names, deployed = list_names(cluster, wanted)
   for _, name in ipairs(names) do
@@ -201,6 +243,8 @@ function inventory.list()
   print_unsettled(deployments)
 end
 
+-- Returns true if a node has nothing left to do. A nil version means that the app should be stopped, and a
+-- node that runs no deployed apps never has to start one.
 local function runs_version(status, name, version)
   local app = inventory.find(status, name)
   if not app or app.kind ~= "deployed" then
@@ -211,14 +255,20 @@ end
 
 -- Returns the reason why a node cannot run the given app version, or nil if no such reason is known.
 local function find_failure_reason(status, name, version)
-  for _, problem in ipairs(version and status.problems or {}) do
-    if load_problem.matches(problem, name, version) then
-      return problem.cause
+  if version then
+    for _, problem in ipairs(status.problems) do
+      if load_problem.matches(problem, name, version) then
+        return problem.cause
+      end
     end
   end
-  return status.quarantine and "the node is quarantined"
-    or status.stuck and "the node is stuck"
-    or nil
+  if status.quarantine then
+    return "the node is quarantined"
+  end
+  if status.stuck then
+    return "the node is stuck"
+  end
+  return nil
 end
 
 local function check_not_replaced(name, version)
@@ -237,30 +287,42 @@ local function check_not_replaced(name, version)
   )
 end
 
+-- Returns { notes, has_switched, is_pending }: a note for each node that has not switched, whether all
+-- reachable nodes have, and whether waiting can still help. `cluster` is nil if no node has replied.
+local function assess_switch(cluster, name, version)
+  if not cluster then
+    return { notes = {}, has_switched = false, is_pending = true }
+  end
+  local progress = { notes = {}, has_switched = true, is_pending = false }
+  for _, node in ipairs(cluster.nodes) do
+    if not node.status then
+      table.insert(progress.notes, node.id .. ": unreachable; it will catch up when it returns")
+    elseif not runs_version(node.status, name, version) then
+      progress.has_switched = false
+      local reason = find_failure_reason(node.status, name, version)
+      if not reason then
+        progress.is_pending = true
+        reason = "has not switched yet; see its log"
+      end
+      table.insert(progress.notes, ("%s: %s"):format(node.id, reason))
+    end
+  end
+  return progress
+end
+
 --- Waits until the reachable nodes run the given version of a deployed app or, if `version` is nil, have
 --- stopped the app. Prints a note for each node that has not switched. Exits if the version is replaced.
 ---@return boolean switched True if all reachable nodes have switched.
 function inventory.await_version(name, version)
   local deadline_ms = cli.now_ms() + SWITCH_TIMEOUT_MS
   while true do
-    local cluster, notes, is_waiting, switched = survey.try_collect(), {}, false, true
-    for _, node in ipairs(cluster and cluster.nodes or {}) do
-      if not node.status then
-        notes[#notes + 1] = node.id .. ": unreachable; it will catch up when it returns"
-      elseif not runs_version(node.status, name, version) then
-        local obstacle = find_failure_reason(node.status, name, version)
-        notes[#notes + 1] = ("%s: %s"):format(
-          node.id,
-          obstacle or "has not switched yet; see its log"
-        )
-        switched, is_waiting = false, is_waiting or not obstacle
-      end
-    end
-    if cluster and not is_waiting or cli.now_ms() >= deadline_ms then
-      for _, note in ipairs(notes) do
+    local cluster = survey.try_collect()
+    local progress = assess_switch(cluster, name, version)
+    if not progress.is_pending or cli.now_ms() >= deadline_ms then
+      for _, note in ipairs(progress.notes) do
         cli.note("  " .. note)
       end
-      return cluster ~= nil and switched
+      return progress.has_switched
     end
     if cluster and version then
       check_not_replaced(name, version)

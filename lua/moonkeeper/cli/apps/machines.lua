@@ -1,4 +1,6 @@
--- Compares the state machines in a version of an app with those that are installed.
+-- Compares the state machines in a version of an app with those that are installed. A state machine is never
+-- downgraded, so the two can differ, for example after a rollback. A difference that a deployment would not
+-- remove is called drift.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
@@ -37,8 +39,14 @@ end
 --- Warns about each state machine that is newer than the source in this version of an app. Prints nothing
 --- if the cluster is unavailable.
 function machines.note_newer(version)
-  local encoded = version and cli.request_machine("query", "mk.apps", "bundle", { id = version.id })
-  for path, source in pairs(encoded and cli.from_msgpack(encoded).files or {}) do
+  if not version then
+    return
+  end
+  local encoded = cli.request_machine("query", "mk.apps", "bundle", { id = version.id })
+  if not encoded then
+    return
+  end
+  for path, source in pairs(cli.from_msgpack(encoded).files or {}) do
     if path:find "%.sm%.lua$" then
       note_if_newer(version.version, source)
     end
@@ -73,7 +81,8 @@ local function list_known(files)
   end
   for path, source in pairs(files) do
     if path:find "%.sm%.lua$" then
-      table.insert(known, { name = select(2, cli.lint_machine(source)), source = source })
+      local _, name = cli.lint_machine(source)
+      table.insert(known, { name = name, source = source })
     end
   end
   return known
@@ -118,7 +127,8 @@ function machines.note_unmatched_filters(filters, files)
   if not filters[1] then
     return
   end
-  local known, is_checked = list_known(files), {}
+  local known = list_known(files)
+  local is_checked = {}
   for _, filter in ipairs(filters) do
     local key = table.concat({ filter.file, filter.line, filter.machine, filter.cmd }, "\0")
     local reason = not is_checked[key] and find_mismatch(filter, known)
@@ -140,7 +150,8 @@ end
 --- it would leave. Exits if a file differs from the installed source of the same version.
 ---@param is_current boolean The app already runs these files, so a deployment would not load them again.
 function machines.compare(files, is_current)
-  local upgrades, drift = mk.array {}, mk.array {}
+  local upgrades = mk.array {}
+  local drift = mk.array {}
   for _, path in ipairs(names.sorted_keys(files)) do
     if path:find "%.sm%.lua$" then
       local _, name, version, hash = cli.lint_machine(files[path])
@@ -158,7 +169,8 @@ function machines.compare(files, is_current)
       end
       local installed_version = installed and installed.version
       local is_newer = installed and installed.version > version
-      if is_newer or (is_current and installed_version ~= version) then
+      local stays_different = is_current and installed_version ~= version
+      if is_newer or stays_different then
         table.insert(
           drift,
           { name = name, path = path, version = version, installed = installed_version }

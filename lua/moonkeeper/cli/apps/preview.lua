@@ -1,4 +1,8 @@
 -- moonkeeper apps deploy --dry-run, and the part of its checks that precedes every deployment.
+--
+-- Each node checks the new bundle, that is the app's files and settings, without starting it. A dry run also
+-- compares that bundle with the current one, and predicts the effect on the app and on each entry of its
+-- work, such as a job. `deployment` has the arguments of the "deploy" command of mk.apps.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
@@ -9,36 +13,64 @@ local references = require "moonkeeper.apps.references"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
+local EFFECT_SUFFIXES = { keep = " as it is", restart = " and all of its work" }
 
 local preview = {}
 
--- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, the set of
--- referenced files and variables that have changed on any node, the obstacles of apps.dry_run by node, and
--- the filters of the commit hooks on all nodes.
+---The reason why a node may not run some work (apps.dry_run).
+---@class preview.Obstacle
+---@field id string The same on all nodes that report the obstacle.
+---@field nodes string[] The obstacle counts only if all of these nodes report it.
+---@field reason string
+
+---How an app applies new settings without a restart. All fields are nil for mk.config.on_change.
+---@class preview.Policy
+---@field setting string? The list that mk.config.reconcile follows.
+---@field key string? The field that identifies an entry of that list.
+---@field updates boolean? A changed entry is updated instead of restarted.
+---@field placement string[]? The fields of an entry that only determine where it runs.
+
+---@class preview.Findings
+---@field nodes { node: string, outcome: string, error: string? }[] One element for each member.
+---@field policy preview.Policy? Nil if any change of the settings restarts the app.
+---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
+---@field obstacles table<string, preview.Obstacle[]> By node ID.
+---@field filters table[] Filters of the commit hooks on all nodes.
+
+local function merge_reply(findings, id, reply)
+  findings.policy = findings.policy or reply.policy
+  findings.obstacles[id] = reply.obstacles
+  for _, filter in ipairs(reply.filters or {}) do
+    table.insert(findings.filters, filter)
+  end
+  for source in pairs(reply.changed_sources or {}) do
+    findings.changed_sources[source] = true
+  end
+end
+
+--- Lets each member check a bundle. If the bundle is too large to send, they check only its references.
+---@return preview.Findings
 local function check_on_nodes(name, app)
-  local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
-  local changed_sources, obstacles, filters = {}, {}, {}
+  local nodes = mk.array {}
+  local findings = { nodes = nodes, changed_sources = {}, obstacles = {}, filters = {} }
+  local encoded = cli.to_msgpack(app)
+  local success = "valid"
   if #encoded > BUNDLE_BYTES_MAX then
-    encoded, success = cli.to_msgpack { config = app.config }, "references valid"
+    encoded = cli.to_msgpack { config = app.config }
+    success = "references valid"
   end
   for i, id in ipairs(inspect.members {}) do
     local reply, err = inspect.request_app("app_check", id, name, cli.binary(encoded))
     if reply then
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
-      policy, obstacles[id] = policy or reply.policy, reply.obstacles
-      for _, filter in ipairs(reply.filters or {}) do
-        filters[#filters + 1] = filter
-      end
-      for source in pairs(reply.changed_sources or {}) do
-        changed_sources[source] = true
-      end
+      merge_reply(findings, id, reply)
     elseif err.code == "unreachable" then
       nodes[i] = { node = id, outcome = "unreachable" }
     else
       nodes[i] = { node = id, outcome = "failed", error = err.message }
     end
   end
-  return nodes, policy, changed_sources, obstacles, filters
+  return findings
 end
 
 --- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps. Returns
@@ -53,7 +85,8 @@ function preview.fetch_environment(name)
   end
 end
 
--- A node that has not answered may be able to run the work.
+-- Returns true if all nodes that an obstacle names have reported it. A node that has not answered may be able
+-- to run the work.
 local function is_unanimous(obstacle, obstacles)
   for _, node in ipairs(obstacle.nodes) do
     local agrees = false
@@ -68,9 +101,11 @@ local function is_unanimous(obstacle, obstacles)
 end
 
 -- Reports the work that no node may run. Returns an exit code if that prevents the deployment.
-local function report_obstacles(deployment, nodes, obstacles)
-  local is_reported, exit_code = {}, nil
-  for _, node in ipairs(nodes) do
+local function report_obstacles(deployment, findings)
+  local obstacles = findings.obstacles
+  local is_reported = {}
+  local exit_code
+  for _, node in ipairs(findings.nodes) do
     for _, obstacle in ipairs(obstacles[node.node] or {}) do
       if not is_reported[obstacle.id] and is_unanimous(obstacle, obstacles) then
         is_reported[obstacle.id] = true
@@ -92,9 +127,9 @@ end
 --- Exits if no node may run some work of the version. Other errors are left to the rollout.
 function preview.require_nodes(deployment)
   local app = cli.from_msgpack(deployment.bundle)
-  local nodes, _, _, obstacles, filters = check_on_nodes(deployment.name, app)
-  machines.note_unmatched_filters(filters, app.files)
-  local exit_code = report_obstacles(deployment, nodes, obstacles)
+  local findings = check_on_nodes(deployment.name, app)
+  machines.note_unmatched_filters(findings.filters, app.files)
+  local exit_code = report_obstacles(deployment, findings)
   if exit_code then
     cli.exit(exit_code)
   end
@@ -102,14 +137,14 @@ end
 
 --- Returns the first error that a reachable node finds in a bundle, or nil.
 function preview.find_error(name, app)
-  for _, node in ipairs((check_on_nodes(name, app))) do
+  for _, node in ipairs(check_on_nodes(name, app).nodes) do
     if node.error then
       return node.error
     end
   end
 end
 
--- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
+-- Returns what replacing the bundle `old` would do to the app. `old` has no path before the first deployment.
 local function predict_effect(old, new, has_new_source, policy)
   if not old.path or outdated.has_source(old) then
     return "start"
@@ -149,15 +184,24 @@ local function predict_action(old, new, effect, policy)
   return differences.exist(old, new, policy.placement or {}) and "restart" or "move"
 end
 
-local function predict_work(old, new, effect, policy)
-  local function index(app)
-    local list = policy and app.config[policy.setting]
-    return type(list) == "table" and differences.index_by(policy.key, list) or {}
+-- Returns the entries of the list that the policy names, by their keys.
+local function index_work(app, policy)
+  local list = policy and app.config[policy.setting]
+  if type(list) ~= "table" then
+    return {}
   end
-  local work, old_entries, new_entries = mk.array {}, index(old), index(new)
+  return differences.index_by(policy.key, list) or {}
+end
+
+local function predict_work(old, new, effect, policy)
+  local work = mk.array {}
+  local old_entries = index_work(old, policy)
+  local new_entries = index_work(new, policy)
   for _, name in ipairs(differences.list_keys(old_entries, new_entries)) do
     local action = predict_action(old_entries[name], new_entries[name], effect, policy)
-    work[#work + 1] = action and { name = name, action = action }
+    if action then
+      work[#work + 1] = { name = name, action = action }
+    end
   end
   return work
 end
@@ -196,7 +240,7 @@ local function print_report(report)
     "A deployment would %s %s%s.",
     report.effect,
     report.app,
-    ({ keep = " as it is", restart = " and all of its work" })[report.effect] or ""
+    EFFECT_SUFFIXES[report.effect] or ""
   )
   for _, entry in ipairs(report.work) do
     cli.printf("  %s %s", entry.action, entry.name)
@@ -206,26 +250,56 @@ local function print_report(report)
   end
 end
 
---- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
-function preview.run(deployment)
-  local name, new = deployment.name, cli.from_msgpack(deployment.bundle)
-  local history = cli.check_deletion(
-    cli.request_machine("query", "mk.apps", "history", { name = name })
-  ) or {}
+-- Returns the encoded bundle of the current version, or nil. Exits if a different version is on trial.
+local function fetch_current_bundle(deployment)
+  local name = deployment.name
+  local history =
+    cli.check_deletion(cli.request_machine("query", "mk.apps", "history", { name = name }))
+  if not history then
+    return nil
+  end
   if history.candidate and history.candidate.hash ~= deployment.hash then
     cli.fail("conflict", ('cannot deploy "%s": another version is being rolled out'):format(name))
   end
-  local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
+  if not history.current then
+    return nil
+  end
+  return cli.query("mk.apps", "bundle", { id = history.current.id })
+end
+
+-- Prints each reason why the deployment would be rejected. Returns an exit code if there is any.
+local function report_rejections(deployment, findings)
+  local exit_code = report_obstacles(deployment, findings)
+  local is_validated = false
+  for _, node in ipairs(findings.nodes) do
+    if node.outcome == "valid" or node.outcome == "references valid" then
+      is_validated = true
+    end
+    if node.error then
+      exit_code = cli.print_error("rejected", node.node .. ": " .. node.error)
+    end
+  end
+  if not exit_code and not is_validated then
+    return cli.print_error("rejected", "no node has checked the app", "moonkeeper status")
+  end
+  return exit_code
+end
+
+--- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
+function preview.run(deployment)
+  local name = deployment.name
+  local new = cli.from_msgpack(deployment.bundle)
+  local stored = fetch_current_bundle(deployment)
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
   local upgrades, drift = machines.compare(new.files, stored == deployment.bundle)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
-  local nodes, policy, changed_sources, obstacles, filters = check_on_nodes(name, new)
-  machines.note_unmatched_filters(filters, new.files)
+  local findings = check_on_nodes(name, new)
+  machines.note_unmatched_filters(findings.filters, new.files)
   local report = {
     app = name,
     dry_run = true,
     changed = stored ~= deployment.bundle,
-    nodes = nodes,
+    nodes = findings.nodes,
     files = differences.of_files(old.files, new.files),
     machine_upgrades = upgrades,
     machine_drift = drift,
@@ -235,22 +309,15 @@ function preview.run(deployment)
   if old.path ~= new.path then
     table.insert(report.files, { path = new.path, change = "new main script" })
   end
-  local exit_code, is_validated = report_obstacles(deployment, nodes, obstacles), false
-  for _, node in ipairs(nodes) do
-    is_validated = is_validated or node.outcome:find "valid$"
-    if node.error then
-      exit_code = cli.print_error("rejected", node.node .. ": " .. node.error)
-    end
-  end
-  if not exit_code and not is_validated then
-    exit_code = cli.print_error("rejected", "no node has checked the app", "moonkeeper status")
-  elseif not exit_code then
-    new = cli.from_msgpack(deployment.bundle) -- The report shares tables with the first copy.
+  local exit_code = report_rejections(deployment, findings)
+  if not exit_code then
+    -- mark_changed() modifies the settings. The report shares tables with `new`, so this needs another copy.
+    local marked = cli.from_msgpack(deployment.bundle)
     if report.changed then
-      references.mark_changed(new.config, changed_sources)
+      references.mark_changed(marked.config, findings.changed_sources)
     end
-    report.effect = predict_effect(old, new, #report.files > 0, policy)
-    report.work = predict_work(old, new, report.effect, policy)
+    report.effect = predict_effect(old, marked, #report.files > 0, findings.policy)
+    report.work = predict_work(old, marked, report.effect, findings.policy)
   end
   if cli.output == "table" then
     print_report(report)

@@ -9,6 +9,7 @@ local function sorted_keys(map)
   return differences.list_keys(map, {})
 end
 
+-- Compiling the name excludes Lua's keywords.
 local function is_identifier(key)
   return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil
 end
@@ -24,7 +25,8 @@ local function format_value(value, indent)
   if type(value) ~= "table" then
     return ("%q"):format(value)
   end
-  local lines, inner = {}, indent .. "  "
+  local lines = {}
+  local inner = indent .. "  "
   for i, key in ipairs(sorted_keys(value)) do
     local label = ""
     if is_identifier(key) then
@@ -38,12 +40,13 @@ local function format_value(value, indent)
 end
 
 local function print_numbered(app, name, path)
-  local text = app.files[path]
-    or app.files[name .. "/" .. path]
-    or cli.fail(
+  local text = app.files[path] or app.files[name .. "/" .. path]
+  if not text then
+    cli.fail(
       "not_found",
       ("the version has no file %s; its main script is %s"):format(path, app.path)
     )
+  end
   if cli.output == "json" then
     return cli.print { path = path, text = text }
   end

@@ -1,4 +1,5 @@
--- moonkeeper apps history, show, rollback and remove.
+-- moonkeeper apps history, show, rollback and remove, which work on the versions that mk.apps stores. A
+-- command that changes the current version succeeds only when all reachable nodes have applied the change.
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
@@ -7,7 +8,8 @@ local preview = require "moonkeeper.cli.apps.preview"
 local show = require "moonkeeper.cli.apps.show"
 
 -- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
-local OUTAGE_MS, RETRY_MS = 60000, 200
+local OUTAGE_MS = 60000
+local RETRY_MS = 200
 local OUTAGE_ERRORS = {
   unreachable = true,
   timeout = true,
@@ -23,7 +25,9 @@ local versions = {}
 --- Sends a request to the mk.apps state machine and retries the request while the cluster is unavailable.
 --- Returns the result as ordinary tables, or nil and an error.
 function versions.request(method, command, args)
-  local deadline_ms, options, has_warned = cli.now_ms() + OUTAGE_MS, {}, false
+  local deadline_ms = cli.now_ms() + OUTAGE_MS
+  local options = {}
+  local has_warned = false
   while true do -- All attempts share the request ID in `options`.
     local result, err = cli.request_machine(method, "mk.apps", command, args, options)
     if not err then
@@ -77,7 +81,10 @@ function versions.history(args)
       }
     end
   )
-  for _, version in ipairs(cli.output == "table" and app.versions or {}) do
+  if cli.output ~= "table" then
+    return
+  end
+  for _, version in ipairs(app.versions) do
     if version.failure then
       cli.printf("version %d: %s", version.version, version.failure:match "[^\n]*")
     end
@@ -106,7 +113,8 @@ end
 
 local function finish(name, result, summary)
   versions.require_applied(name, result.version)
-  result.changed, result.unchanged = not result.unchanged, nil
+  result.changed = not result.unchanged
+  result.unchanged = nil
   if cli.output == "table" then
     cli.printf("%s: %s", name, summary)
   else
@@ -116,7 +124,8 @@ end
 
 -- Returns the operands NAME and [VERSION].
 local function parse_operands(args)
-  local name, number = args[1], args[2] and cli.integer(args[2])
+  local name = args[1]
+  local number = args[2] and cli.integer(args[2])
   if args[2] and not number then
     cli.usage_error(('invalid VERSION "%s"; see moonkeeper apps history %s'):format(args[2], name))
   end
@@ -127,7 +136,10 @@ function versions.show(args, flags)
   local name, number = parse_operands(args)
   local app =
     cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
-  number = number or (app.current or app.versions[#app.versions]).version
+  if not number then
+    local default = app.current or app.versions[#app.versions]
+    number = default.version
+  end
   for _, version in ipairs(app.versions) do
     if version.version == number then
       return show(name, version, flags.file)
@@ -155,7 +167,8 @@ local function may_select(history, number, version)
   return not history.current or version.version == history.current.previous
 end
 
--- The nodes would stop the running version, and then refuse to start this one.
+-- Exits if a version was written for an earlier API and cannot run (moonkeeper.apps.outdated). After such a
+-- rollback, the nodes would stop the running version, and then refuse to start this one.
 local function refuse_outdated(name, version)
   local app =
     cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
@@ -191,18 +204,17 @@ function versions.rollback(args)
   end
   local result =
     check(name, versions.request("propose", "rollback", { name = name, version = number }))
-  -- Version 1 of the state machine does not report this, and a rollback must not depend on an upgrade.
+  -- Version 1 of the state machine does not report `unchanged`, and a rollback must not depend on an upgrade.
   if former and former.version == number and not result.canceled then
     result.unchanged = true
   end
   if result.canceled then
     cli.note(name .. ": canceled the rollout of version " .. result.canceled)
   end
-  if not result.version then
-    versions.note_subscriptions(name)
-  end
   if result.version then
     machines.note_newer(cli.query("mk.apps", "history", { name = name }).current)
+  else
+    versions.note_subscriptions(name)
   end
   local summary = former and "rolled back to version %d" or "restored version %d"
   if result.unchanged then
@@ -227,20 +239,30 @@ function versions.note_subscriptions(name)
   end
 end
 
-function versions.remove(args, flags)
-  local name = args[1]
-  local app = cli.check_deletion(versions.request("query", "history", { name = name }))
-  local own = not app and inventory.find(cli.call "status", name)
-  if own and own.kind ~= "deployed" then
+local function refuse_local_app(name)
+  local app = inventory.find(cli.call "status", name)
+  if app and app.kind ~= "deployed" then
     cli.fail(
       "rejected",
       ('cannot remove "%s": it is a local app'):format(name),
       "removing it from node.lua and running moonkeeper apps reload"
     )
   end
-  local request = { name = name, keep = not flags.purge or nil }
+end
+
+function versions.remove(args, flags)
+  local name = args[1]
+  local app = cli.check_deletion(versions.request("query", "history", { name = name }))
+  if not app then
+    refuse_local_app(name)
+  end
+  local request = { name = name }
+  if not flags.purge then
+    request.keep = true
+  end
   local result, err = versions.request("propose", "remove", request)
-  if err and err.code == "rejected" and request.keep then -- Version 1 of the state machine cannot keep it.
+  if err and err.code == "rejected" and request.keep then
+    -- Version 1 of the state machine cannot keep the versions of a removed app, so it is upgraded first.
     cli.check(versions.load_machine())
     result, err = versions.request("propose", "remove", request)
   end
