@@ -25,7 +25,8 @@ end
 
 -- Returns the sorted names of the fields if the value is a list of records, or nil.
 local function list_fields(rows)
-  local fields, count = {}, 0
+  local fields = {}
+  local count = 0
   for _, row in pairs(rows) do
     count = count + 1
     if rows[count] == nil or not is_record(row) then
@@ -53,6 +54,7 @@ local function print_rows(rows, columns)
   end)
 end
 
+-- Prints a list of records as a table, a single record as one row per field, and other tables as JSON.
 local function print_result(result, command)
   if result == nil then
     return
@@ -61,9 +63,11 @@ local function print_result(result, command)
     return print(to_cell(result))
   end
   local fields = list_fields(result)
-  local columns = fields and (command.columns or fields)
-  if columns and #columns > 0 and #columns <= cli.COLUMNS_MAX then
-    return print_rows(result, columns)
+  if fields then
+    local columns = command.columns or fields
+    if #columns > 0 and #columns <= cli.COLUMNS_MAX then
+      return print_rows(result, columns)
+    end
   end
   if not is_record(result) then
     return cli.print(result)
@@ -93,12 +97,14 @@ end
 
 -- Returns the reply and the declaration of the command, or nil and an error.
 local function call(id, app, name, arguments)
+  -- Without the name of a command, app_read lists the app's commands.
   local listing, err = inspect.request_app("app_read", id, app, nil, nil)
   if not listing then
     return nil, err
   end
   local command, nearest = cli.find_named(listing.commands, name)
-  local method = command and command.read_only and "app_read" or "app_call"
+  local is_read_only = command and command.read_only
+  local method = is_read_only and "app_read" or "app_call"
   local reply, failure = inspect.request_app(method, listing.node, app, name, arguments)
   if reply then
     return reply, command or {}
@@ -110,7 +116,8 @@ local function call(id, app, name, arguments)
 end
 
 local function call_all(app, name, arguments)
-  local replies, exit_code = mk.array {}, 0
+  local replies = mk.array {}
+  local exit_code = 0
   for _, id in ipairs(inspect.list_hosts(app, {})) do
     local reply, detail = call(id, app, name, arguments)
     replies[#replies + 1] = reply or { node = id, error = detail.message }
@@ -130,11 +137,13 @@ local function call_all(app, name, arguments)
 end
 
 return function(args, flags)
-  local app, name, arguments = args[1], args[2], table.move(args, 3, #args, 1, mk.array {})
-  if flags.all and (flags.node or not name) then
-    cli.usage_error "--all needs a COMMAND and excludes --node"
-  end
+  local app = args[1]
+  local name = args[2]
+  local arguments = table.move(args, 3, #args, 1, mk.array {})
   if flags.all then
+    if flags.node or not name then
+      cli.usage_error "--all needs a COMMAND and excludes --node"
+    end
     return call_all(app, name, arguments)
   end
   if not name then

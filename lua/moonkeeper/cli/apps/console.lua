@@ -17,13 +17,17 @@ local function evaluate(id, app, source)
   return err and cli.report(err) or 0
 end
 
+-- Returns true if the source compiles neither as an expression nor as a statement, but more input could help.
 local function is_incomplete(source)
   if load("return " .. source, "=console", "t") then
     return false
   end
-  local _, as_statement = load(source, "=console", "t")
-  local _, as_expression = load("return " .. source, "=console", "t")
-  return as_statement ~= nil and (as_statement:find "<eof>$" or as_expression:find "<eof>$") ~= nil
+  local _, statement_error = load(source, "=console", "t")
+  if not statement_error then
+    return false
+  end
+  local _, expression_error = load("return " .. source, "=console", "t")
+  return statement_error:find "<eof>$" ~= nil or expression_error:find "<eof>$" ~= nil
 end
 
 -- Returns the next complete expression or statement, or nil at the end of the input.
@@ -49,11 +53,17 @@ return function(args, flags)
   end
   -- The session stays on one node, even if the leader changes.
   local connected, err = inspect.request_app("app_console", flags.node, app, "")
-  local id, exit_code = cli.check(connected, err).node, 0
+  local id = cli.check(connected, err).node
+  local exit_code = 0
   if cli.is_interactive then
     cli.note(GREETING:format(app, id))
   end
-  for source in read_input, ("%s@%s"):format(app, id) do
+  local prompt = ("%s@%s"):format(app, id)
+  while true do
+    local source = read_input(prompt)
+    if not source then
+      break
+    end
     if source:find "%S" then
       exit_code = math.max(exit_code, evaluate(id, app, source))
     end

@@ -1,4 +1,5 @@
 -- moonkeeper apps hooks: lists script hooks and their statistics, and lets a commit hook skip an entry.
+-- A gap is a range of log entries that were compacted before a commit hook received them.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -47,7 +48,9 @@ local function list()
   if cli.output ~= "table" then
     return cli.print(cli.call "hooks")
   end
-  local rows, statuses = {}, {}
+  local rows = {}
+  local statuses = {}
+  -- Within the function, requests go to the member `id`.
   local exit_code = cli.each_member(function(id)
     for _, hook in ipairs(cli.call "hooks") do
       rows[#rows + 1] = to_row(id, hook)
@@ -64,7 +67,8 @@ local function list()
 end
 
 local function skip(args, flags)
-  local app, index = args[2], cli.integer(args[3] or "")
+  local app = args[2]
+  local index = cli.integer(args[3] or "")
   if not index or index == 0 then
     cli.usage_error "hooks skip requires an app and a log index"
   end

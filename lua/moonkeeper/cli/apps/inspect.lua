@@ -1,4 +1,4 @@
--- Code shared by `apps tasks`, `apps logs` and `apps log-level`. The contacted node relays each request to
+-- Sends the requests of the `apps` actions to individual members. The contacted node relays each request to
 -- the target member, so these commands also work through the local socket.
 local cli = require "moonkeeper.cli"
 
@@ -12,7 +12,8 @@ function inspect.try_members(flags)
   end
   local ids = {}
   for _, member in ipairs(members) do
-    if not member.invited and member.id == (flags.node or member.id) then
+    local is_selected = not flags.node or member.id == flags.node
+    if is_selected and not member.invited then
       ids[#ids + 1] = member.id
     end
   end
@@ -33,7 +34,8 @@ end
 -- specific to that member, such as permission errors.
 function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
-  if err and (err.code == "denied" or err.code == "invalid") then
+  local code = err and err.code
+  if code == "denied" or code == "invalid" then
     cli.check(nil, err)
   end
   return result, err
@@ -43,7 +45,7 @@ end
 function inspect.report(id, err, action)
   local cause = err.message ~= "" and err.message or err.code
   cli.note(("cannot %s %s: %s"):format(action or "inspect", id, cause))
-  return 1
+  return cli.EXIT_ERROR
 end
 
 function inspect.fail_unknown_app(name)
@@ -69,15 +71,21 @@ end
 -- Returns the selected members that run an app or are unreachable, with the leader last, and the longest
 -- time that their work may take to stop.
 function inspect.list_hosts(name, flags)
-  local ids, leaders, grace_ms = {}, {}, 0
+  local ids = {}
+  local leaders = {}
+  local grace_ms = 0
   for _, id in ipairs(inspect.members(flags)) do
-    local status = inspect.request(id, "status") or { apps = { { app = name } }, grace_ms = 0 }
-    for _, app in ipairs(status.apps) do
-      if app.app == name then
-        table.insert(status.role == "leader" and leaders or ids, id)
+    local status = inspect.request(id, "status")
+    if status then
+      for _, app in ipairs(status.apps) do
+        if app.app == name then
+          table.insert(status.role == "leader" and leaders or ids, id)
+        end
       end
+      grace_ms = math.max(grace_ms, status.grace_ms)
+    else
+      table.insert(ids, id)
     end
-    grace_ms = math.max(grace_ms, status.grace_ms)
   end
   table.move(leaders, 1, #leaders, #ids + 1, ids)
   if #ids == 0 then
@@ -89,6 +97,7 @@ end
 -- Exits if all members deny that they run the app.
 function inspect.check_app(members, name)
   for _, id in ipairs(members) do
+    -- Only the error matters, so the listing starts after the last possible task.
     local _, err = inspect.request(id, "app_tasks", name, math.maxinteger)
     if not err or err.code ~= "not_found" then
       return

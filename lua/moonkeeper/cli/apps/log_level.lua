@@ -4,7 +4,9 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 
 return function(args, flags)
-  local items, exit_code, changed = mk.array {}, 0, false
+  local items = mk.array {}
+  local exit_code = 0
+  local changed = false
   for _, id in ipairs(inspect.members(flags)) do
     local level, err = inspect.request(id, "log_level")
     if level and args[1] and level ~= args[1] then
@@ -12,7 +14,7 @@ return function(args, flags)
       changed = changed or not err
     end
     if err then
-      exit_code = inspect.report(id, err, args[1] and "set the log level of")
+      exit_code = inspect.report(id, err, args[1] and "set the log level of" or "inspect")
     else
       items[#items + 1] = { node = id, level = level }
     end

@@ -5,10 +5,27 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 local DEFAULT_LINES = 100
 local POLL_MS = 500
 local PAGES_MAX = 32 -- page limit per member and poll; covers twice the output that a node retains
+local CONTROL_EXCEPT_TAB = "[\0-\8\10-\31\127]"
+
+---@class logs.Cursor
+---@field epoch integer? Identifies the member's process. Nil until its first reply.
+---@field next integer? Position of the next line in that process.
+---@field is_failing boolean? The latest request failed.
+
+---@class logs.Reader
+---@field app string? Nil selects all apps.
+---@field tail integer Number of recent lines to start with.
+---@field members string[]
+---@field cursors table<string, logs.Cursor> By member ID.
+---@field exit_code integer
 
 -- Quotes text that matches the pattern or could contain terminal control sequences.
 local function quote(text, pattern)
-  return (text:find(pattern) or not utf8.len(text)) and ("%q"):format(text):gsub("\n", "n") or text
+  if utf8.len(text) and not text:find(pattern) then
+    return text
+  end
+  -- %q writes a line feed as a backslash and a line feed, which this turns into \n.
+  return (("%q"):format(text):gsub("\n", "n"))
 end
 
 local function format_fields(fields)
@@ -32,7 +49,7 @@ local function print_line(line)
   if cli.output == "json" then
     return cli.printf("%s", cli.to_json(line))
   end
-  local message = quote(line.message, "[\0-\8\10-\31\127]")
+  local message = quote(line.message, CONTROL_EXCEPT_TAB)
   if cli.output == "simple" then
     return cli.printf("%s", message)
   end
@@ -64,14 +81,17 @@ local function print_merged(lines, count)
     print_line(lines[i])
   end
   if not io.stdout:flush() then
-    cli.exit(1)
+    cli.exit(cli.EXIT_ERROR)
   end
 end
 
 -- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or nil.
 local function read_member(reader, id, cursor, lines)
   for _ = 1, PAGES_MAX do
-    local tail = not cursor.epoch and reader.tail or nil
+    local tail
+    if not cursor.epoch then
+      tail = reader.tail
+    end
     local page, err = inspect.request(id, "app_logs", reader.app, tail, cursor.epoch, cursor.next)
     if err then
       return err
@@ -82,9 +102,11 @@ local function read_member(reader, id, cursor, lines)
       cli.note(id .. " discarded some lines before they could be read")
     end
     for _, line in ipairs(cli.decode(page.lines)) do
-      line.node, lines[#lines + 1] = id, line
+      line.node = id
+      lines[#lines + 1] = line
     end
-    cursor.epoch, cursor.next = page.epoch, page.next
+    cursor.epoch = page.epoch
+    cursor.next = page.next
     if not page.more then
       break
     end
@@ -100,7 +122,8 @@ local function poll(reader)
     if err and not cursor.is_failing then
       reader.exit_code = inspect.report(id, err)
     end
-    reader.cursors[id], cursor.is_failing = cursor, err ~= nil
+    reader.cursors[id] = cursor
+    cursor.is_failing = err ~= nil
   end
   return lines
 end

@@ -33,17 +33,29 @@ local function describe_failure(app)
   )
 end
 
+-- Reloads the contacted node. Returns the outcomes of its apps, and an error if those of the deployed apps
+-- are missing. The reply to "reload" covers only local apps. For the deployed ones, "app_reloads" returns a
+-- count of reloads and, when it is given that count, waits for the next reload.
+local function request_reload(flags)
+  local before, count_err = cli.request "app_reloads"
+  local reply = cli.decode(cli.call("reload", flags.force == true))
+  if not before then
+    return reply, count_err
+  end
+  local deployed, err = cli.request("app_reloads", before.reloads, cli.timeout_ms())
+  if deployed then
+    for _, app in ipairs(cli.decode(deployed.apps) or {}) do
+      table.insert(reply.apps, app)
+    end
+  end
+  return reply, err
+end
+
 -- Adds the node's reply to `report`, and exits if an app has failed.
 local function reload_node(id, flags, report)
-  local deployed, err = cli.request "app_reloads"
-  local reply, exit_code = cli.decode(cli.call("reload", flags.force == true)), nil
-  if deployed then
-    deployed, err = cli.request("app_reloads", deployed.reloads, cli.timeout_ms())
-  end
-  for _, app in ipairs(deployed and cli.decode(deployed.apps) or {}) do
-    table.insert(reply.apps, app)
-  end
-  reply.node, reply.changed = id, false
+  local reply, err = request_reload(flags)
+  reply.node = id
+  reply.changed = false
   for _, app in ipairs(reply.apps) do
     if app.outcome ~= "failed" and app.outcome ~= "unchanged" then
       reply.changed = true
@@ -56,6 +68,7 @@ local function reload_node(id, flags, report)
   elseif not flags.all then
     cli.print(reply)
   end
+  local exit_code
   if err then
     exit_code = cli.report(err)
   end
@@ -76,7 +89,8 @@ local function reload_all(flags, report)
     if failed_id then
       return cli.note(("%s was not reloaded, because %s failed."):format(id, failed_id))
     end
-    failed_id = id -- reload_node() does not return if it fails.
+    -- If reload_node() fails, it does not return, and each_member() continues with the next member.
+    failed_id = id
     reload_node(id, flags, report)
     failed_id = nil
   end)

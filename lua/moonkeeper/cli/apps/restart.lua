@@ -6,21 +6,28 @@ local mk = require "moonkeeper"
 local TIMEOUT_MIN_MS = 30000 -- covers the time limits of all phases of a reload
 
 return function(args, flags)
-  local app, outcomes, exit_code = args[1], mk.array {}, 0
+  local app = args[1]
+  local outcomes = mk.array {}
+  local exit_code = 0
   local ids, grace_ms = inspect.list_hosts(app, flags)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS) + grace_ms)
-  local is_changed, has_failed = false, false
+  local is_changed = false
+  local has_failed = false
   for _, id in ipairs(ids) do
     local outcome = { node = id, outcome = "skipped" }
     outcomes[#outcomes + 1] = outcome
     if not has_failed then
       local _, err = inspect.request_app("app_restart", id, app, flags.fresh == true)
-      outcome.outcome, outcome.error = err and "failed" or "restarted", err and err.message
       if err then
+        outcome.outcome = "failed"
+        outcome.error = err.message
         exit_code = inspect.report(id, err, ("restart %s on"):format(app))
+        -- An app that cannot start again must not be taken down everywhere, so the other nodes are skipped.
+        has_failed = err.code ~= "unreachable"
+      else
+        outcome.outcome = "restarted"
+        is_changed = true
       end
-      -- An app that cannot start again must not be taken down everywhere.
-      is_changed, has_failed = is_changed or not err, err and err.code ~= "unreachable"
     end
   end
   if cli.output == "json" then

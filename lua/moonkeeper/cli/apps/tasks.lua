@@ -3,15 +3,21 @@ local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 
-local UNITS = { { "d", 86400000 }, { "h", 3600000 }, { "m", 60000 }, { "s", 1000 } }
+local UNITS = {
+  { suffix = "d", ms = 86400000 },
+  { suffix = "h", ms = 3600000 },
+  { suffix = "m", ms = 60000 },
+  { suffix = "s", ms = 1000 },
+}
 
+-- Uses the largest unit that fits at least twice.
 local function format_duration(ms)
   if type(ms) ~= "number" then
     return "-"
   end
   for _, unit in ipairs(UNITS) do
-    if ms >= 2 * unit[2] then
-      return ms // unit[2] .. unit[1]
+    if ms >= 2 * unit.ms then
+      return (ms // unit.ms) .. unit.suffix
     end
   end
   return ms .. "ms"
@@ -26,7 +32,8 @@ local function add_app(tasks, id, name)
       return err
     end
     for _, task in ipairs(cli.decode(page.tasks)) do
-      task.node, after = id, task.id
+      task.node = id
+      after = task.id
       tasks[#tasks + 1] = task
     end
   until not page.more
@@ -51,7 +58,10 @@ end
 
 local function to_row(task)
   local is_spawned = task.kind == "task" or task.kind == "timer" or task.kind == "helper"
-  local wait = (task.target or "") ~= "" and task.wait .. ": " .. task.target or task.wait
+  local wait = task.wait
+  if task.target and task.target ~= "" then
+    wait = wait .. ": " .. task.target
+  end
   return {
     task.node,
     task.app,
@@ -68,11 +78,13 @@ end
 
 -- Prints each distinct traceback once. Tasks that run only library code are omitted.
 local function print_tracebacks(tasks)
-  local order, names = {}, {}
+  local order = {}
+  local names = {}
   for _, task in ipairs(tasks) do
     if task.location ~= "" then
       if not names[task.traceback] then
-        order[#order + 1], names[task.traceback] = task.traceback, {}
+        order[#order + 1] = task.traceback
+        names[task.traceback] = {}
       end
       table.insert(names[task.traceback], full_id(task))
     end
@@ -94,9 +106,17 @@ local function without_internal(tasks)
 end
 
 return function(args, flags)
-  local name, tasks, exit_code, is_known = args[1], mk.array {}, 0, false
+  local name = args[1]
+  local tasks = mk.array {}
+  local exit_code = 0
+  local is_known = false
   for _, id in ipairs(inspect.members(flags)) do
-    local err = (name and add_app or add_all_apps)(tasks, id, name)
+    local err
+    if name then
+      err = add_app(tasks, id, name)
+    else
+      err = add_all_apps(tasks, id)
+    end
     if err and err.code ~= "not_found" then
       exit_code = inspect.report(id, err)
     end

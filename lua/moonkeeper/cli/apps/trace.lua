@@ -1,5 +1,9 @@
 -- moonkeeper apps trace: merges the recent actions of an app from all nodes. src/script/debug/trace.h defines
 -- the records.
+--
+-- Frequent actions must not hide rare ones, so the limit of --lines applies to each group of similar actions.
+-- The actions of a group have the same site and class. A site is a source line with its callers, node,
+-- version and outcome. A class is the rough form of the subject, which is a key, URL, program or name.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -9,6 +13,8 @@ local write_report = require "moonkeeper.cli.apps.trace_report"
 local LINES = 10
 local CLASSES_MAX = 20 -- per site; any further classes of subjects count as one
 local REPORT_ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
+local REPORT_LIMIT_DIVISOR = 4 -- reduces the limit per group while a report is too large
+local UNLIMITED = 0 -- as a limit per group
 local LIBRARY_PATTERN = "^.*/share/lua/5%.4/"
 local POLL_MS = 500
 local PAGES_MAX = 256 -- per member and poll
@@ -27,6 +33,31 @@ local KINDS = {
 }
 local IS_NORMAL = { ok = true, sent = true, pending = true, canceled = true, ["exit 0"] = true }
 
+---@class trace.Cursor
+---@field epoch integer? Start time of the member's process in microseconds. Nil until its first reply.
+---@field next integer? Position of the next record in that process.
+---@field restarted_us integer? The epoch, if the member has restarted since its first reply.
+---@field is_failing boolean? The latest request failed.
+
+---@class trace.Reader
+---@field app string
+---@field flags table
+---@field members string[]
+---@field since_ms integer
+---@field until_ms integer
+---@field cursors table<string, trace.Cursor> By member ID.
+---@field first_us integer? Time of the earliest action that was read, even if it was not selected.
+---@field notes string[] Remarks about the latest poll, which are printed after its actions.
+---@field exit_code integer
+
+---The actions of one poll.
+---@class trace.Batch
+---@field groups table<string, { action: table, position: integer }[]> `position` is the order of arrival.
+---@field class_counts table<string, integer> By site.
+---@field starts { id: string, time_us: integer }[] Processes that have replied for the first time.
+---@field count integer Number of selected actions, including those beyond the limit.
+---@field limit integer Number of actions to keep in each group.
+
 local function format_time(us)
   return ("%s.%03dZ"):format(os.date("!%Y-%m-%dT%H:%M:%S", us // 1000000), us // 1000 % 1000)
 end
@@ -41,6 +72,22 @@ end
 
 -- ---- selecting -----------------------------------------------------------------------------------
 
+local function is_failure(outcome)
+  local is_good_http_status = outcome:find "^[123]%d%d$"
+  return not IS_NORMAL[outcome] and not is_good_http_status
+end
+
+-- Subjects have the same class if they agree in their first directory, and in whether they contain a digit.
+-- A directory with a digit in its name is ignored.
+local function classify_subject(subject)
+  local directory = subject:match "^[^%d/]*/" or ""
+  if subject:find "%d" then
+    return directory .. "0"
+  end
+  return directory
+end
+
+-- Returns the action in a record of the member `id`, its site and its class.
 local function to_action(id, record)
   local _, site, outcome, subject, time_us, duration_us, count, index = table.unpack(record)
   local version, kind, call, source, callers = table.unpack(site)
@@ -60,25 +107,31 @@ local function to_action(id, record)
     callers = mk.array {},
     outcome = outcome,
     count = count,
-    failed = not IS_NORMAL[outcome] and not outcome:find "^[123]%d%d$",
+    failed = is_failure(outcome),
     version = version > 0 and version or nil,
     index = index > 0 and index or nil,
   }
   for line in callers:gmatch "[^\t]+" do
     table.insert(action.callers, line)
   end
-  -- A busy line must not hide its own unusual subjects.
-  local class = (subject:match "^[^%d/]*/" or "") .. (subject:find "%d" and "0" or "")
+  local class = classify_subject(subject)
   return action, table.concat({ id, version, kind, call, source, callers, outcome }, "\n"), class
 end
 
 local function is_selected(reader, action)
   local flags = reader.flags
-  return (action.time_us + action.duration_us) // 1000 >= reader.since_ms
-    and action.time_us // 1000 <= reader.until_ms
-    and action.kind == (flags.kind or action.kind)
-    and (action.failed or not flags.failed)
-    and action.subject:find(flags.subject or "", 1, true)
+  local start_ms = action.time_us // 1000
+  local end_ms = (action.time_us + action.duration_us) // 1000
+  if end_ms < reader.since_ms or start_ms > reader.until_ms then
+    return false
+  end
+  if flags.kind and action.kind ~= flags.kind then
+    return false
+  end
+  if flags.failed and not action.failed then
+    return false
+  end
+  return action.subject:find(flags.subject or "", 1, true) ~= nil
 end
 
 local function is_earlier(a, b)
@@ -105,7 +158,11 @@ local function add_action(batch, action, site, class)
   local items = batch.groups[key] or {}
   batch.count = batch.count + 1
   items[#items + 1] = { action = action, position = batch.count }
-  batch.groups[key] = #items // 2 < batch.limit and items or keep_latest(items, batch.limit)
+  -- Trimming sorts the group, so it is put off until the group has twice as many actions as it keeps.
+  if #items // 2 >= batch.limit then
+    items = keep_latest(items, batch.limit)
+  end
+  batch.groups[key] = items
 end
 
 -- Adds the selected records to a batch, which keeps the latest `limit` actions of each site and class.
@@ -136,7 +193,8 @@ end
 
 -- Adds a member's new actions to the batch and advances the member's cursor. Returns an error or nil.
 local function read_member(reader, id, cursor, batch)
-  local is_first, discarded_us = not cursor.epoch, nil
+  local is_first = not cursor.epoch
+  local discarded_us
   for number = 1, PAGES_MAX do
     local page, err = inspect.request(id, "app_trace", reader.app, cursor.epoch, cursor.next)
     if err then
@@ -149,7 +207,8 @@ local function read_member(reader, id, cursor, batch)
     if cursor.epoch and page.epoch ~= cursor.epoch then
       cursor.restarted_us = page.epoch
     end
-    cursor.epoch, cursor.next = page.epoch, page.next
+    cursor.epoch = page.epoch
+    cursor.next = page.next
     add_records(reader, batch, id, page.records, cursor.restarted_us or 0)
     if #page.discarded > 0 then
       discarded_us = page.discarded[1][2]
@@ -177,6 +236,24 @@ local function read_member(reader, id, cursor, batch)
   end
 end
 
+-- Notes each node that has started within the displayed period.
+local function note_starts(reader, starts)
+  local period_start_us = reader.first_us or 0
+  if reader.flags.since then
+    period_start_us = reader.since_ms * 1000
+  end
+  for _, start in ipairs(starts) do
+    if start.time_us > period_start_us then
+      note(
+        reader,
+        "%s started at %s; any actions that it had not saved before are missing",
+        start.id,
+        format_time(start.time_us)
+      )
+    end
+  end
+end
+
 -- Returns the new actions of all members. Notes an unreachable member once per outage.
 local function poll(reader, limit)
   local batch = {
@@ -184,7 +261,7 @@ local function poll(reader, limit)
     class_counts = {},
     starts = {},
     count = 0,
-    limit = limit > 0 and limit or math.maxinteger,
+    limit = limit == UNLIMITED and math.maxinteger or limit,
   }
   reader.notes = {}
   for _, id in ipairs(reader.members) do
@@ -199,18 +276,10 @@ local function poll(reader, limit)
       )
       reader.exit_code = cli.EXIT_ERROR
     end
-    reader.cursors[id], cursor.is_failing = cursor, err ~= nil
+    reader.cursors[id] = cursor
+    cursor.is_failing = err ~= nil
   end
-  for _, start in ipairs(batch.starts) do
-    if start.time_us > (reader.flags.since and reader.since_ms * 1000 or reader.first_us or 0) then
-      note(
-        reader,
-        "%s started at %s; any actions that it had not saved before are missing",
-        start.id,
-        format_time(start.time_us)
-      )
-    end
-  end
+  note_starts(reader, batch.starts)
   local actions = sort_batch(batch)
   if #actions < batch.count then
     note(
@@ -218,6 +287,20 @@ local function poll(reader, limit)
       "earlier entries of the same source lines are hidden (%d); use --until or -n 0",
       batch.count - #actions
     )
+  end
+  return actions
+end
+
+-- Like poll(), but starts over with a lower limit until the actions fit into a report.
+local function poll_for_report(reader, limit)
+  local actions = poll(reader, limit)
+  if limit == UNLIMITED then
+    limit = REPORT_ACTIONS_MAX
+  end
+  while #actions > REPORT_ACTIONS_MAX and limit > 1 do
+    limit = math.max(1, limit // REPORT_LIMIT_DIVISOR)
+    reader.cursors = {}
+    actions = poll(reader, limit)
   end
   return actions
 end
@@ -237,8 +320,10 @@ end
 
 -- Returns the texts for what an action did and where.
 local function describe(action)
-  local label = action.call == "" and action.subject
-    or (action.call .. " " .. action.subject):gsub(" $", "")
+  local label = action.subject
+  if action.call ~= "" then
+    label = (action.call .. " " .. action.subject):gsub(" $", "")
+  end
   if action.kind == "error" then
     label = "error in " .. label
   end
@@ -287,10 +372,11 @@ local function run(args, flags)
   if flags.kind and not names.is_one_of(flags.kind, KINDS) then
     cli.invalid_flag(flags, "kind", "one of " .. table.concat(KINDS, ", "))
   end
-  if flags.follow and (flags.report or flags["until"]) then
+  local needs_end = flags.report or flags["until"]
+  if flags.follow and needs_end then
     cli.usage_error "--follow cannot be combined with --report or --until"
   end
-  local limit = cli.integer_flag(flags, "lines") or (flags.report and REPORT_ACTIONS_MAX or LINES)
+  local limit = cli.integer_flag(flags, "lines")
   local reader = {
     app = args[1],
     flags = flags,
@@ -300,23 +386,29 @@ local function run(args, flags)
     until_ms = cli.past_time_flag(flags, "until") or math.maxinteger,
     members = inspect.members(flags),
   }
-  local actions = poll(reader, limit)
-  while flags.report and #actions > REPORT_ACTIONS_MAX and limit ~= 1 do
-    limit, reader.cursors = math.max(1, (limit > 0 and limit or REPORT_ACTIONS_MAX) // 4), {}
-    actions = poll(reader, limit)
+  local actions
+  if flags.report then
+    actions = poll_for_report(reader, limit or REPORT_ACTIONS_MAX)
+  else
+    actions = poll(reader, limit or LINES)
   end
   if #actions == 0 and not flags.follow then
     inspect.check_app(reader.members, reader.app)
     note(reader, "no recorded action matches")
   end
   if flags.report then
-    write_report(reader, actions, describe)
+    write_report(reader, actions, describe, function(text)
+      note(reader, "%s", text)
+    end)
+    note(reader, "wrote %s", flags.report)
+    print_batch(reader, {}) -- only the notes
+  else
+    print_batch(reader, actions)
   end
-  print_batch(reader, flags.report and {} or actions)
   while flags.follow do
     cli.sleep(POLL_MS)
     reader.members = inspect.try_members(flags) or reader.members
-    print_batch(reader, poll(reader, 0))
+    print_batch(reader, poll(reader, UNLIMITED))
   end
   cli.exit(reader.exit_code)
 end

@@ -1,20 +1,23 @@
 -- Writes the page of `apps trace --report`. src/scenario/page/model.js defines its states and items.
+-- The page is a timeline with one lane for each node. Its items are the app's actions and the cluster's
+-- events, and the states show when a node was the leader, a follower or down.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
-local function fetch_events(reader)
+local function fetch_events(add_note)
   local reply, err = cli.request("events", mk.null)
   if reply then
     return cli.decode(reply.events)
   end
-  table.insert(reader.notes, "elections and node failures are missing: " .. err.message)
+  add_note("elections and node failures are missing: " .. err.message)
   return {}
 end
 
 -- Returns the changes of the nodes' states as { time, lane, state, reason, term }. Earlier changes determine
 -- the states at the start of the period.
 local function list_states(events, lanes, start_us)
-  local states, current = mk.array {}, {}
+  local states = mk.array {}
+  local current = {}
   local function set(event, id, state, reason)
     if not lanes[id] then
       return
@@ -48,8 +51,12 @@ local function list_states(events, lanes, start_us)
   return states
 end
 
-return function(reader, actions, describe)
-  local lanes, items, events = {}, mk.array {}, {}
+-- `reader` is a trace.Reader, and add_note(text) adds to its notes. describe(action) returns the texts for
+-- what an action did and where.
+return function(reader, actions, describe, add_note)
+  local lanes = {}
+  local items = mk.array {}
+  local events = {}
   local end_us = math.min(reader.until_ms, cli.now_ms()) * 1000
   local start_us = math.max(actions[1] and actions[1].time_us or end_us, reader.since_ms * 1000)
   for i, id in ipairs(reader.members) do
@@ -69,12 +76,13 @@ return function(reader, actions, describe)
     }
     end_us = math.max(end_us, action.time_us)
   end
-  for _, event in ipairs(fetch_events(reader)) do
+  for _, event in ipairs(fetch_events(add_note)) do
     local time_us = event.time_ms * 1000
     if time_us <= end_us then
       events[#events + 1] = event
     end
-    if time_us >= start_us and time_us <= end_us and (event.app or reader.app) == reader.app then
+    local concerns_app = not event.app or event.app == reader.app
+    if concerns_app and time_us >= start_us and time_us <= end_us then
       items[#items + 1] = {
         node = lanes[event.subject] or lanes[event.nodes[1]],
         start = time_us,
@@ -95,5 +103,4 @@ return function(reader, actions, describe)
       states = list_states(events, lanes, start_us),
     },
   })
-  table.insert(reader.notes, "wrote " .. reader.flags.report)
 end
