@@ -1,7 +1,7 @@
 -- moonkeeper completion: generates shell completion scripts from the declarations of the subcommands.
 local cli = require "moonkeeper.cli"
 
--- Both shells run this code. They complete file names if there are no candidates.
+-- Both shells run this code. They complete file names if there are no candidates. run() fills in each @name@.
 local COMMON = [=[
 # Sets `words_next` to the words that can follow the command $1. Also sets `flags`, and `value_flags` to
 # the flags that take a value. After an operand, the flags of the command remain in effect.
@@ -96,7 +96,8 @@ end
 
 -- Returns the long form of every flag, and all forms of the flags that take a value.
 local function join_flags(flags)
-  local all, with_value = {}, {}
+  local all = {}
+  local with_value = {}
   for i, flag in ipairs(flags) do
     all[i] = "--" .. flag.name
     if flag.value_name then
@@ -139,8 +140,11 @@ end
 
 local function run(args)
   local template = TEMPLATES[args[1]]
-    or cli.usage_error(('unsupported shell "%s": must be bash or zsh'):format(args[1]))
-  local subcommands, summaries = cli.subcommands(), {}
+  if not template then
+    cli.usage_error(('unsupported shell "%s": must be bash or zsh'):format(args[1]))
+  end
+  local subcommands = cli.subcommands()
+  local summaries = {}
   for i, subcommand in ipairs(subcommands) do
     summaries[i] = quote(subcommand.name .. ":" .. subcommand.summary)
   end

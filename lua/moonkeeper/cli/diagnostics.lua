@@ -18,7 +18,10 @@ local function ask(report, node, method)
   if err and err.code == "denied" then
     cli.check(nil, err)
   end
-  local reason = err and err.message or "no address"
+  local reason = "no address"
+  if err then
+    reason = err.message
+  end
   if reason:find "^unknown method" then
     reason = "that node or the contacted one runs an older release"
   end
@@ -33,17 +36,26 @@ local function describe_node(report, node)
       samples[#samples + 1] = line
     end
   end
-  result.metrics, result.status, result.hooks =
-    samples, cli.decode(node.status), ask(report, node, "hooks")
+  result.metrics = samples
+  result.status = cli.decode(node.status)
+  result.hooks = ask(report, node, "hooks")
   return result
+end
+
+local function fetch_events(report, node)
+  if not node.status then
+    return {}
+  end
+  local reply = ask(report, node, "events") or {}
+  return reply.events or {}
 end
 
 -- The histories of the nodes differ during a partition, so the report has their union.
 local function add_events(report, nodes)
-  local is_new, by_id = track_changes(), {}
+  local is_new = track_changes()
+  local by_id = {}
   for _, node in ipairs(nodes) do
-    local reply = node.status and ask(report, node, "events")
-    for _, event in ipairs(reply and reply.events or {}) do
+    for _, event in ipairs(fetch_events(report, node)) do
       if is_new(event) then
         by_id[event.id] = event
       end
@@ -59,7 +71,9 @@ local function add_events(report, nodes)
     return a.id < b.id
   end)
   for _, event in ipairs(report.events) do
-    event.at, event.id, event.merged_ids = format_time(event.time_ms), nil, nil
+    event.at = format_time(event.time_ms)
+    event.id = nil
+    event.merged_ids = nil
     if event.kind == "node_crashed" then
       table.insert(report.crashes, event)
     end
@@ -79,7 +93,10 @@ local function shorten_urls(fields)
         if rest:find "/.*@" then
           host = ""
         end
-        return host ~= rest and ("://%s/(omitted)"):format(host)
+        if host == rest then
+          return nil -- gsub() keeps the URL.
+        end
+        return ("://%s/(omitted)"):format(host)
       end)
     end
   end
@@ -112,7 +129,8 @@ local function format_json(value, indent)
   if type(value) ~= "table" or next(value) == nil then
     return cli.to_json(value)
   end
-  local lines, inner = {}, indent .. "  "
+  local lines = {}
+  local inner = indent .. "  "
   if value[1] ~= nil then
     for i, element in ipairs(value) do
       lines[i] = inner .. cli.to_json(element)

@@ -6,6 +6,13 @@ local track_changes = require "moonkeeper.history.changes"
 local POLL_MS = 500
 local STYLES = { warning = "warn", error = "bad", critical = "bad" }
 
+---@class events.Reader
+---@field since_ms integer
+---@field app string? Value of --app.
+---@field is_new fun(event: table): boolean
+---@field node string? Node that sent the latest reply.
+---@field version any Version of the history in that reply. A reply has no events while it is unchanged.
+
 local function format_time(ms)
   return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
 end
@@ -14,17 +21,19 @@ local function print_event(event)
   if cli.output == "json" then
     return cli.printf("%s", cli.to_json(event))
   end
-  local repeated = event.count > 1
-    and (" (the latest of %d similar events since %s)"):format(
+  local repeated = ""
+  if event.count > 1 then
+    repeated = (" (the latest of %d similar events since %s)"):format(
       event.count,
       format_time(event.first_ms)
     )
+  end
   local line = ("%s  %-8s  %-18s  %s%s"):format(
     format_time(event.time_ms),
     table.concat(event.nodes, ","),
     event.kind,
     cli.escape(event.message),
-    repeated or ""
+    repeated
   )
   if STYLES[event.severity] then
     cli.alert(STYLES[event.severity], "%s", line)
@@ -36,7 +45,8 @@ end
 -- Prints the selected events that are new, have recurred or have a new cause.
 local function print_new(reader, events)
   for _, event in ipairs(events) do
-    local is_selected = event.time_ms >= reader.since_ms and event.app == (reader.app or event.app)
+    local matches_app = not reader.app or event.app == reader.app
+    local is_selected = matches_app and event.time_ms >= reader.since_ms
     if is_selected and reader.is_new(event) then
       print_event(event)
     end
@@ -52,7 +62,8 @@ local function poll(reader)
   if err then
     return err
   end
-  reader.node, reader.version = reply.node, reply.version
+  reader.node = reply.node
+  reader.version = reply.version
   if reply.events then
     print_new(reader, cli.decode(reply.events))
   end

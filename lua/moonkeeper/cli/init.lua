@@ -1,12 +1,14 @@
 -- Library for subcommands written in Lua. It runs in the command-line process, not in a node, and extends
 -- the C primitives of moonkeeper.cli.core. See src/cli/README.md for how to define a subcommand.
 --
--- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h).
+-- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h), which cli.decode()
+-- converts to tables. cli.exit(), cli.fail(), cli.usage_error() and cli.invalid_flag() do not return.
 local core = require "moonkeeper.cli.core"
 local mk = require "moonkeeper"
 
 local GRACE_NOTE_MS = 10000 -- A longer wait is announced.
 local COLORS = { warn = "\27[33m", bad = "\27[31m" }
+local RESET_COLOR = "\27[0m"
 
 local cli = setmetatable({}, { __index = core })
 
@@ -37,7 +39,10 @@ end
 -- Prints a formatted line to stdout in the style "warn" or "bad".
 function cli.alert(style, format, ...)
   local text = core.escape(format:format(...), true)
-  io.stdout:write(cli.color and COLORS[style] .. text .. "\27[0m" or text, "\n")
+  if cli.color then
+    text = COLORS[style] .. text .. RESET_COLOR
+  end
+  io.stdout:write(text, "\n")
 end
 
 -- Prints a line to stderr.
@@ -47,7 +52,8 @@ function cli.note(message)
 end
 
 -- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format
--- consists of the first column.
+-- consists of the first column. `columns` has the titles, separated by "|"; a leading ">" aligns a column to
+-- the right. A cell is a value or { value, style }.
 function cli.print_list(items, columns, to_row)
   if cli.output == "json" then
     return cli.print(items)
@@ -96,8 +102,8 @@ function cli.fetch_grace_ms()
   return grace_ms
 end
 
--- Returns the key of the lock, singleton or run of leader-only work from which this process has inherited
--- the token, or nil.
+-- A lock, a singleton or leader-only work passes its fencing token and its key to programs in the
+-- environment. Returns that key if `token` is the inherited one, and otherwise nil.
 function cli.inherited_fence_key(token)
   if not token or os.getenv "MOONKEEPER_FENCE" ~= tostring(token) then
     return nil
@@ -146,11 +152,27 @@ end
 
 -- Returns the value of an unsigned integer flag, or nil if the flag is absent.
 function cli.integer_flag(flags, name, expected)
-  return flags[name]
-    and (
-      cli.integer(flags[name])
-      or cli.invalid_flag(flags, name, expected or "a non-negative integer")
-    )
+  if not flags[name] then
+    return nil
+  end
+  local number = cli.integer(flags[name])
+  if not number then
+    cli.invalid_flag(flags, name, expected or "a non-negative integer")
+  end
+  return number
+end
+
+-- Returns a duration in ms, or nil. Unlike cli.duration(), it accepts days and requires a unit.
+local function parse_age(text)
+  local has_unit = text:find "%a$"
+  if not has_unit then
+    return nil
+  end
+  local days = text:match "^(%d+)d$"
+  if days then
+    return cli.duration((24 * days) .. "h")
+  end
+  return cli.duration(text)
 end
 
 -- Returns the Unix time in ms of a flag in one of cli.TIME_FORMATS, or nil if the flag is absent.
@@ -159,12 +181,16 @@ function cli.past_time_flag(flags, name)
   if not text then
     return nil
   end
-  if text:find "^%d+%-" then
+  local is_date = text:find "^%d+%-"
+  if is_date then
+    -- Dates are parsed in the time zone of a schedule. Which schedule it is does not matter.
     return cli.schedule("@daily", "UTC"):parse(text)
   end
-  local days = text:match "^(%d+)d$"
-  local age_ms = text:find "%a$" and cli.duration(days and 24 * days .. "h" or text)
-  return age_ms and cli.now_ms() - age_ms or cli.invalid_flag(flags, name, cli.TIME_FORMATS)
+  local age_ms = parse_age(text)
+  if not age_ms then
+    cli.invalid_flag(flags, name, cli.TIME_FORMATS)
+  end
+  return cli.now_ms() - age_ms
 end
 
 -- ---- requests ------------------------------------------------------------------------------------

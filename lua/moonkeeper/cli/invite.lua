@@ -6,7 +6,8 @@ local MINUTE_MS = 60000
 
 local function run(_, flags)
   local hosts = cli.integer(flags.hosts or "1", cli.MEMBERS_MAX) or 0
-  local minutes = (cli.duration(flags["for"] or "24h") or 0) // MINUTE_MS
+  local lifetime_ms = cli.duration(flags["for"] or "24h") or 0
+  local minutes = lifetime_ms // MINUTE_MS
   if hosts == 0 then
     cli.invalid_flag(flags, "hosts", "between 1 and " .. cli.MEMBERS_MAX)
   end

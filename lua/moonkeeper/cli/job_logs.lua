@@ -3,8 +3,10 @@
 local cli = require "moonkeeper.cli"
 
 local POLL_MS = 250
-local BUSY_MS, BUSY_TRIES = 50, 40
+local BUSY_MS = 50
+local BUSY_TRIES = 40
 local TAIL_BYTES_MAX = 4096
+local CUT_MARK = "..." -- precedes a tail that is not the whole output
 
 local logs = {}
 
@@ -28,7 +30,12 @@ local function is_finished(run)
   return run.state ~= "queued" and run.state ~= "running"
 end
 
--- Prints one attempt. `offset` is the next byte to print, and `recent` the end of what has been printed.
+---Prints one attempt.
+---@class job_logs.Printer
+---@field queue cli.Queue
+---@field attempt { attempt: integer, node: string, token: integer? }
+---@field offset integer Offset of the next byte to print.
+---@field recent string End of what has been printed, for comparison with the replicated tail.
 local Printer = {}
 Printer.__index = Printer
 
@@ -47,7 +54,8 @@ function Printer:write(data)
     cli.write_data(data)
   end
   io.stdout:flush()
-  self.offset, self.recent = self.offset + #data, (self.recent .. data):sub(-TAIL_BYTES_MAX)
+  self.offset = self.offset + #data
+  self.recent = (self.recent .. data):sub(-TAIL_BYTES_MAX)
 end
 
 -- Prints what the node has now. Returns an error on failure.
@@ -74,7 +82,8 @@ function Printer:fetch(run)
       if reply.offset > self.offset then
         self:note("%d bytes were not kept", reply.offset - self.offset)
       end
-      self.offset, tries = reply.offset, 0
+      self.offset = reply.offset
+      tries = 0
       if reply.data == "" then
         return nil
       end
@@ -104,7 +113,7 @@ function Printer:find_tail(run)
     return nil
   end
   if run.is_output_cut then
-    return tail:sub(4), false
+    return tail:sub(#CUT_MARK + 1), false
   end
   return tail, true
 end
@@ -149,57 +158,76 @@ function Printer:print(run, refresh)
     if err and not last_err then
       self:note("%s; retrying", self:describe(err))
     end
-    run, last_err = refresh(), err
+    run = refresh()
+    last_err = err
   end
   return run, self:finish(run)
 end
 
---- Implements the subcommand for an mk.Run of a moonkeeper.cli.queue.
+-- Returns the state of a run after a short delay. A run can outlast an outage of the cluster, so the request
+-- is repeated until it has a definite result.
+local function poll_run(queue, run)
+  while true do
+    cli.sleep(POLL_MS)
+    local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
+    if latest or err.code == "not_found" or err.code == "denied" then
+      return queue:check(latest, err)
+    end
+  end
+end
+
+-- Like find_attempt(), but exits if there is no such attempt.
+local function require_attempt(run, number)
+  local attempt = find_attempt(run, number)
+  if attempt then
+    return attempt
+  end
+  cli.fail(
+    "not_found",
+    ("no record of attempt %d of %s, which is %s after %s"):format(
+      number,
+      run.id,
+      run.state,
+      cli.plural(run.attempt, "attempt")
+    )
+  )
+end
+
+--- Implements the subcommand for an mk.Run of a moonkeeper.cli.queue. It prints one attempt. With --follow
+--- and without --attempt, it continues with each later attempt until the run has finished.
 function logs.show(queue, run, flags)
   local number = cli.integer_flag(flags, "attempt", "the number of an attempt")
     or math.max(1, run.attempt)
-  local refresh = flags.follow
-    and function()
-      while true do -- A run can outlast an outage of the cluster.
-        cli.sleep(POLL_MS)
-        local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
-        if latest or err.code == "not_found" or err.code == "denied" then
-          return queue:check(latest, err)
-        end
-      end
-    end
-  local follows_run, printer = refresh and not flags.attempt, nil
+  local follows_run = flags.follow and not flags.attempt
+  local printer -- nil until the first attempt is printed
   repeat
-    while refresh and run.attempt < number and not is_finished(run) do
-      run = refresh()
+    while flags.follow and run.attempt < number and not is_finished(run) do
+      run = poll_run(queue, run)
     end
-    local attempt = find_attempt(run, number)
     if printer and run.attempt < number then
-      return
+      return -- The run has finished without another attempt.
     end
     if run.attempt == 0 and not flags.attempt then
       return cli.note(("%s is %s and has no output"):format(run.id, run.state))
-    elseif not attempt then
-      cli.fail(
-        "not_found",
-        ("no record of attempt %d of %s, which is %s after %s"):format(
-          number,
-          run.id,
-          run.state,
-          cli.plural(run.attempt, "attempt")
-        )
-      )
     end
+    local attempt = require_attempt(run, number)
     if printer then
       printer:note("attempt %d on %s", number, attempt.node)
     end
     printer = setmetatable({ queue = queue, attempt = attempt, offset = 0, recent = "" }, Printer)
+    local refresh
+    if flags.follow then
+      refresh = function()
+        return poll_run(queue, run)
+      end
+    end
     local err
     run, err = printer:print(run, refresh)
     if err and not follows_run then
       cli.fail(err.code, printer:describe(err))
     end
-    -- A claim that was returned without a start leaves its number to the next one.
+    -- A node can claim a run and return it without starting it. The next attempt then has the same number,
+    -- so the number advances only if the run still records the attempt that was printed.
     local recorded = find_attempt(run, number)
     if recorded and recorded.token == attempt.token then
       if err then

@@ -20,7 +20,8 @@ local function read_record(key, flags)
   if not revision then
     return cli.call_machine("query", "kv", "get", { key = key }, { read = flags.read })
   end
-  return cli.read_range({ key = key, revision = revision }, flags.read)[1].items[1] or {}
+  local pages = cli.read_range({ key = key, revision = revision }, flags.read)
+  return pages[1].items[1] or {}
 end
 
 local function get(args, flags)
@@ -56,6 +57,7 @@ local function prepare_change(key, flags)
   return { key = key }, { fence = token, fence_key = cli.inherited_fence_key(token) }
 end
 
+-- Returns true if the key has this value and no lease, so that setting it would change neither.
 local function has_value(key, value)
   local record = cli.query("kv", "get", { key = key })
   if not record.version or (record.lease or 0) ~= 0 then
@@ -76,14 +78,18 @@ local function read_value(argument, is_json)
   if message then
     cli.usage_error("VALUE: " .. message)
   end
-  return value == nil and mk.null or value
+  if value == nil then
+    return mk.null
+  end
+  return value
 end
 
 local function set(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
   change.value = read_value(args[2], flags.json)
-  -- An equal value is still written, because a write also checks the fence and notifies the watchers.
+  -- Only the JSON output shows `changed`, so the other formats need no read. An equal value is still written,
+  -- because a write also checks the fence and notifies the watchers.
   local changed = cli.output ~= "json" or not has_value(change.key, change.value)
   local result = cli.decode(cli.call_machine("propose", "kv", "set", change, options))
   result.changed = changed
@@ -129,7 +135,8 @@ end
 -- Deletes the keys in batches. If a batch fails, the number of keys deleted so far is still
 -- printed.
 local function delete_prefix(prefix)
-  local args, deleted = { prefix = prefix, limit = DELETE_BATCH_KEYS }, 0
+  local args = { prefix = prefix, limit = DELETE_BATCH_KEYS }
+  local deleted = 0
   local batch, err
   repeat
     batch, err = cli.request_machine("propose", "kv", "delete_range", args)
@@ -198,9 +205,11 @@ end
 
 -- Encodes each record separately, because a listing can exceed the size limit for a single value.
 local function print_json(request, flags)
-  local records, last = {}, nil
+  local records = {}
+  local last
   local page = each_record(request, flags, function(item)
-    records[#records + 1], last = cli.to_json(item), item.key
+    records[#records + 1] = cli.to_json(item)
+    last = item.key
   end)
   io.write(
     '{"index":',
@@ -257,7 +266,8 @@ end
 
 -- Returns a list of { key, value }. A key with a lease is omitted, because it would outlive its owner.
 local function read_former_items(prefix, flags)
-  local revision, items = cli.integer_flag(flags, "revision", "a log index"), {}
+  local revision = cli.integer_flag(flags, "revision", "a log index")
+  local items = {}
   if (revision == nil) == (flags.backup == nil) then
     cli.usage_error "expected either --revision or --backup"
   end
@@ -287,7 +297,9 @@ local function create(item)
 end
 
 local function restore(args, flags)
-  local prefix, exists, restored = args[1], {}, 0
+  local prefix = args[1]
+  local exists = {}
+  local restored = 0
   if not flags.force then
     check_prefix("restore", prefix)
   end
@@ -319,18 +331,22 @@ local function print_changes(changes)
   end
   for i, change in ipairs(all) do
     local is_last = i == #all or all[i + 1].index ~= change.index
-    cli.printf('%s,"last":%s}', cli.to_json(change):sub(1, -2), is_last)
+    local without_closing_brace = cli.to_json(change):sub(1, -2)
+    cli.printf('%s,"last":%s}', without_closing_brace, is_last)
   end
 end
 
 local function watch(args, flags)
   local from = cli.integer_flag(flags, "from-index", "a log index")
-    or cli.call("barrier", cli.timeout_ms()) + 1
+  if not from then
+    from = cli.call("barrier", cli.timeout_ms()) + 1
+  end
   if from == 0 then
     cli.invalid_flag(flags, "from-index", "a log index")
   end
   while true do
-    local reply = cli.call("changes", args[1] or "", from, cli.timeout_ms() // 2 + 1)
+    local wait_ms = cli.timeout_ms() // 2 + 1 -- An idle node must reply before the request times out.
+    local reply = cli.call("changes", args[1] or "", from, wait_ms)
     if (reply.compacted or 0) > 0 then
       cli.fail(
         "not_found",

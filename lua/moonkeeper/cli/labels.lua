@@ -3,12 +3,16 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
-local LABELS_MAX, LABEL_BYTES_MAX = 256, 128
+local LABELS_MAX = 256
+local LABEL_BYTES_MAX = 128
 
 -- Ignores anything in a record that is not a label, so that a change repairs the record.
 local function labels_of(record)
   local labels = mk.array {}
-  for _, label in ipairs(record and type(record.labels) == "table" and record.labels or {}) do
+  if not record or type(record.labels) ~= "table" then
+    return labels
+  end
+  for _, label in ipairs(record.labels) do
     if type(label) == "string" then
       labels[#labels + 1] = label
     end
@@ -23,7 +27,8 @@ local function print_nodes(nodes)
 end
 
 local function list(_, flags)
-  local records, nodes = control.list("node", flags.read), mk.array {}
+  local records = control.list("node", flags.read)
+  local nodes = mk.array {}
   for _, member in ipairs(cli.call "members") do
     if not member.invited then
       nodes[#nodes + 1] = { id = member.id, labels = labels_of(records[member.id .. "/labels"]) }
@@ -49,12 +54,17 @@ end
 
 -- Returns the sorted labels that result from adding or removing `names`.
 local function apply(current, names, is_added)
-  local set, labels = {}, mk.array {}
+  local set = {}
+  local labels = mk.array {}
   for _, label in ipairs(current) do
     set[label] = true
   end
   for _, label in ipairs(names) do
-    set[label] = is_added or nil
+    if is_added then
+      set[label] = true
+    else
+      set[label] = nil
+    end
   end
   for label in pairs(set) do
     labels[#labels + 1] = label
@@ -66,26 +76,34 @@ local function apply(current, names, is_added)
   return labels
 end
 
-local function change(args, is_added)
-  local id, names = args[1], table.move(args, 2, #args, 1, {})
-  for _, label in ipairs(names) do
-    check_label(label)
-  end
-  local action = (is_added and "added the labels %s to %s" or "removed the labels %s from %s"):format(
-    table.concat(names, ", "),
-    id
-  )
-  local labels, changed
-  repeat -- Another operator may change the labels at the same time.
+-- Adds or removes labels in the node's control record. Returns its labels, and whether they have changed.
+local function update_record(id, names, is_added)
+  local format = is_added and "added the labels %s to %s" or "removed the labels %s from %s"
+  local action = format:format(table.concat(names, ", "), id)
+  while true do -- Another operator may change the labels at the same time.
     local record, version = control.get("node", id .. "/labels")
-    -- A former member may have left its record behind.
+    -- A former member may have left its record behind, and it must be possible to remove those labels.
     if is_added or not record then
       control.require_member("label", id)
     end
-    labels = apply(labels_of(record), names, is_added)
-    changed = cli.to_json(labels) ~= cli.to_json(record and record.labels or mk.array {})
-  until not changed
-    or control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0)
+    local labels = apply(labels_of(record), names, is_added)
+    local stored = record and record.labels
+    if cli.to_json(labels) == cli.to_json(stored or mk.array {}) then
+      return labels, false
+    end
+    if control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0) then
+      return labels, true
+    end
+  end
+end
+
+local function change(args, is_added)
+  local id = args[1]
+  local names = table.move(args, 2, #args, 1, {})
+  for _, label in ipairs(names) do
+    check_label(label)
+  end
+  local labels, changed = update_record(id, names, is_added)
   if cli.output == "json" then
     return cli.print { id = id, labels = labels, changed = changed }
   end

@@ -15,7 +15,10 @@ local function await_end_of(state, name)
   local has_waited = false
   while true do
     local status, err = cli.request_machine("query", name, "mk.status")
-    if err and err.code == "not_found" or cli.check(status, err).state ~= state then
+    if err and err.code == "not_found" then
+      return
+    end
+    if cli.check(status, err).state ~= state then
       return
     end
     if type(status.error) == "string" then

@@ -78,6 +78,7 @@ end
 
 -- ---- contents ------------------------------------------------------------------------------------
 
+-- A page is a list of formatted blocks, with its format in the field `format`.
 local Page = {}
 Page.__index = Page
 
@@ -95,7 +96,8 @@ end
 
 -- Adds a description. As in --help, indented lines keep their layout and other lines form paragraphs.
 function Page:add_description(text)
-  local blocks, block = {}, nil
+  local blocks = {}
+  local block
   for line in text:gmatch "[^\n]*" do
     local kind = line:find "^ " and "verbatim" or "paragraph"
     if line == "" then
@@ -155,7 +157,8 @@ function Page:add_command(level, name, command)
 end
 
 function Page:add_commands()
-  local subcommands, group = cli.subcommands(), nil
+  local subcommands = cli.subcommands()
+  local group
   self:add("heading", 1, "Global flags")
   self:add("paragraph", INTRODUCTION)
   self:add_list(subcommands[1].global_flags, describe_flag)
@@ -199,7 +202,9 @@ end
 
 local function run(args)
   local write = writers[args[1]]
-    or cli.usage_error(('unsupported format "%s": must be roff or markdown'):format(args[1]))
+  if not write then
+    cli.usage_error(('unsupported format "%s": must be roff or markdown'):format(args[1]))
+  end
   write()
 end
 

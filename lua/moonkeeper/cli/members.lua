@@ -22,10 +22,14 @@ end
 
 local function print_members(members)
   cli.print_list(members, "ID|PEER ADDRESS|CLIENT ADDRESS|VOTES", function(member)
+    local client = member.client
+    if client == "" then
+      client = { member.invited and "-" or "unknown", "dim" }
+    end
     return {
       member.id,
       member.peer ~= "" and member.peer or { "-", "dim" },
-      member.client ~= "" and member.client or { member.invited and "-" or "unknown", "dim" },
+      client,
       vote_cell(member),
     }
   end)
@@ -35,6 +39,7 @@ local function list()
   print_members(cli.call "members")
 end
 
+-- Returns an empty table if there is no such member.
 local function find_member(members, id)
   for _, member in ipairs(members) do
     if member.id == id then
@@ -84,7 +89,8 @@ end
 
 -- Returns the number of voters and the number of learners. Open invitations count as neither.
 local function count_roles(members)
-  local voters, learners = 0, 0
+  local voters = 0
+  local learners = 0
   for _, member in ipairs(members) do
     if member.voter then
       voters = voters + 1
@@ -95,11 +101,18 @@ local function count_roles(members)
   return voters, learners
 end
 
+-- Returns true if the cluster has a witness, and `id` is its only server, that is, a voter that runs work.
 -- The reads are local and may fail, so that they never keep an operator from repairing a cluster.
 local function is_last_server(id)
-  local records, servers, has_witness = control.try_list("node", "local") or {}, {}, false
-  for _, member in ipairs(next(records) and cli.request "members" or {}) do
-    if (records[member.id .. "/witness"] or {}).state then
+  local records = control.try_list("node", "local")
+  if not records or not next(records) then
+    return false
+  end
+  local servers = {}
+  local has_witness = false
+  for _, member in ipairs(cli.request "members" or {}) do
+    local witness = records[member.id .. "/witness"]
+    if witness and witness.state then
       has_witness = true
     elseif member.voter then
       servers[#servers + 1] = member.id
@@ -136,13 +149,11 @@ local function remove(id)
   report(members)
   local voters, learners = count_roles(members)
   if voters == 2 then
-    cli.note(
-      "Only two voters remain, so the cluster cannot tolerate a failure. "
-        .. (
-          learners > 0 and "Check with moonkeeper members that a learner is promoted."
-          or "To add a third: moonkeeper invite"
-        )
-    )
+    local advice = "To add a third: moonkeeper invite"
+    if learners > 0 then
+      advice = "Check with moonkeeper members that a learner is promoted."
+    end
+    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. advice)
   end
 end
 

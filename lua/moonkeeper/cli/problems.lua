@@ -31,7 +31,7 @@ end
 local function shape_of(problem)
   local name = (problem.subject or ""):match "[^/]*$"
   local cause = problem.cause:gsub("[%w_.-]+", function(word)
-    return word == name and "*"
+    return word == name and "*" or word
   end)
   return ("%s %s %s"):format(problem.code, problem.severity, (cause:gsub("%d+", "0")))
 end
@@ -50,7 +50,8 @@ end
 -- Prints each problem with its remedy. Identical problems of different nodes are merged, and a long series of
 -- similar problems is summarized.
 function problems.print(statuses)
-  local series, by_shape = {}, {}
+  local series = {}
+  local by_shape = {}
   for _, entry in ipairs(merge_nodes(statuses)) do
     local shape = shape_of(entry.problem)
     if not by_shape[shape] then
@@ -60,7 +61,10 @@ function problems.print(statuses)
     table.insert(by_shape[shape], entry)
   end
   for _, similar in ipairs(series) do
-    local shown = #similar > SIMILAR_SHOWN + 1 and SIMILAR_SHOWN or #similar
+    local shown = #similar
+    if shown > SIMILAR_SHOWN + 1 then -- A summary stands for at least two problems.
+      shown = SIMILAR_SHOWN
+    end
     for i = 1, shown do
       print_problem(similar[i])
     end

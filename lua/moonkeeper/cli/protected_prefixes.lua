@@ -1,4 +1,4 @@
--- Returns the prefixes of mk.kv.protect, which only an administrator can read.
+-- Returns the prefixes of mk.kv.protect. Only an administrator can read them; others get an empty list.
 local cli = require "moonkeeper.cli"
 
 return function()
@@ -7,6 +7,7 @@ return function()
   if err and err.code == "denied" then
     return {}
   end
+  -- An entry is { keys, value }. If nothing is protected, the dump starts with a later entry.
   local entry = cli.check(page, err).entries[1]
   if not entry or entry[1][1] ~= "protected" then
     return {}

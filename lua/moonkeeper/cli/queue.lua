@@ -1,11 +1,15 @@
--- What `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status` need from the mk.jobs state machine.
+-- The client of the mk.jobs state machine for `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status`.
+-- A queue belongs to one deployment of such a script. A kind is a cron job or a type of task, and a run is
+-- one slot of the job or one task.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
-local MACHINE, RETRY_MS = "mk.jobs", 250
+local MACHINE = "mk.jobs"
+local RETRY_MS = 250
 local NOTE_MS = 2000 -- A longer wait is explained.
-local FOR_OWNERS = { run = true, runs = true, cancel = true }
+local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
+local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
 
 local arguments = require "moonkeeper.job.arguments" {
   encode = cli.to_msgpack,
@@ -13,6 +17,12 @@ local arguments = require "moonkeeper.job.arguments" {
   to_json = cli.to_json,
 }
 
+---@class cli.Queue
+---@field script string "cron" or "tasks".
+---@field name string
+---@field read string? Value of --read.
+---@field deadline_ms integer? End of an explicit --timeout.
+---@field owner string? The user's name, once a request for the runs of all users has been denied.
 local Queue = {}
 Queue.__index = Queue
 
@@ -29,7 +39,8 @@ end
 --- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
 --- denied, it is limited to the user's own runs, for which the permission `submit` suffices.
 function Queue:request(method, name, args, options)
-  args.queue, args.owner = self.name, FOR_OWNERS[name] and self.owner
+  args.queue = self.name
+  args.owner = FOR_OWNERS[name] and self.owner or nil
   arguments.pack(args)
   local result, err = cli.request_machine(method, MACHINE, name, args, options)
   if err and err.code == "denied" and FOR_OWNERS[name] and not self.owner then
@@ -42,29 +53,30 @@ function Queue:request(method, name, args, options)
     return nil, err
   end
   result = cli.decode(result)
-  for _, run in ipairs(name == "run" and { result } or result.runs or {}) do
-    arguments.unpack(run)
+  if name == "run" then
+    arguments.unpack(result)
+  else
+    for _, run in ipairs(result.runs or {}) do
+      arguments.unpack(run)
+    end
   end
   return result
 end
 
 local function is_missing(err)
-  return err ~= nil and (err.reason == "unknown_machine" or err.reason == "unknown_queue")
+  if not err then
+    return false
+  end
+  return err.reason == "unknown_machine" or err.reason == "unknown_queue"
 end
 
 --- Returns the result, or explains the error and exits.
 function Queue:check(result, err)
   if is_missing(err) then
-    cli.fail(
-      "not_found",
-      ('no app has defined the queue "%s"'):format(self.name),
-      (
-        (
-          "moonkeeper apps deploy NAME bundled:NAME --config FILE, "
-          .. "or run moonkeeper dev -c conf/NAME.lua"
-        ):gsub("NAME", self.script)
-      )
-    )
+    local template = "moonkeeper apps deploy NAME bundled:NAME --config FILE, "
+      .. "or run moonkeeper dev -c conf/NAME.lua"
+    local hint = template:gsub("NAME", self.script)
+    cli.fail("not_found", ('no app has defined the queue "%s"'):format(self.name), hint)
   end
   return cli.check(result, err)
 end
@@ -75,19 +87,22 @@ end
 
 --- Sends an operator's command. One that selects many runs is repeated, and `count` is their total.
 function Queue:command(name, args)
-  local count, reply = 0
+  local count = 0
+  local reply
   args.user = control.identify_user()
   repeat
     local result, err = self:request("propose", name, args)
     local is_absent = err and err.code == "not_found" and not is_missing(err)
     if is_absent and name == "purge" and args.id then
-      reply = {}
+      reply = {} -- Purging a run that does not exist succeeds without a change.
     else
       reply = self:check(result, err)
     end
-    count, args.after = count + (reply.count or 0), reply.next
+    count = count + (reply.count or 0)
+    args.after = reply.next
   until not reply.next
-  reply.count, reply.notices = count, nil
+  reply.count = count
+  reply.notices = nil
   if reply.changed == nil then
     reply.changed = count > 0
   end
@@ -96,13 +111,17 @@ end
 
 --- Waits until the canceled runs among { id } or { kind } have stopped. Exits if the run `id` succeeds first.
 function Queue:await_cancellation(selection)
+  -- Returns true or nil, as control.wait() requires.
   local function has_stopped()
     if selection.id then
       local run = cli.check_deletion(self:request("query", "run", { id = selection.id })) or {}
       if run.state == "done" then
         cli.fail("conflict", ("cannot cancel %s: it has finished successfully"):format(run.id))
       end
-      return run.state ~= "running" or nil
+      if run.state == "running" then
+        return nil
+      end
+      return true
     end
     for _, run in ipairs(self:list("runs", { kind = selection.kind, state = "running" })) do
       if run.cancel then
@@ -141,7 +160,8 @@ end
 
 --- Returns { name, kind, oldest_ms } for each kind, sorted by name.
 function Queue:list_kinds()
-  local by_name, rows = {}, {}
+  local by_name = {}
+  local rows = {}
   -- A kind that changes during the listing appears again.
   for _, row in ipairs(self:list("kinds", {})) do
     by_name[row.name] = row
@@ -157,7 +177,7 @@ end
 
 -- Returns why a run has not finished. A submitter may not read the record of the kind.
 local function explain(self, id)
-  local run, err = self:request("query", "run", { id = id }, { timeout_ms = NOTE_MS // 2 })
+  local run, err = self:request("query", "run", { id = id }, { timeout_ms = EXPLAIN_TIMEOUT_MS })
   if not run then
     return "the cluster does not respond: " .. err.message
   end
@@ -171,7 +191,8 @@ local function explain(self, id)
     return (run.attempt > 0 and "its retry" or "it")
       .. os.date("! is due at %Y-%m-%dT%H:%M:%SZ", run.due_ms // 1000)
   end
-  local kind = (self:request("query", "kind", { kind = run.kind }, { read = "local" }) or {}).kind
+  local reply = self:request("query", "kind", { kind = run.kind }, { read = "local" })
+  local kind = reply and reply.kind
   if not kind then
     return "it is queued"
   end
@@ -193,13 +214,15 @@ end
 --- Waits until a run has finished, through any outage of the cluster, and returns it. Reports on stderr what
 --- it is waiting for. Exits if an explicit --timeout has passed since the queue was opened.
 function Queue:wait(id)
-  local deadline_ms, reported = self.deadline_ms or math.huge, nil
+  local deadline_ms = self.deadline_ms or math.huge
+  local reported
   while true do
     local start_ms = cli.now_ms()
     local left_ms = math.max(1, deadline_ms - start_ms)
     if self.deadline_ms then
       cli.set_timeout_ms(math.max(left_ms, RETRY_MS))
     end
+    -- This is a blocking query. Its result has no `id` until the run has finished.
     local run, err = self:request(
       "query",
       "run",
@@ -209,12 +232,13 @@ function Queue:wait(id)
     if run and run.id then
       return run
     end
-    if err and (err.code == "not_found" or err.code == "denied") then
+    local code = err and err.code
+    if code == "not_found" or code == "denied" then
       self:check(nil, err)
     end
     local is_late = cli.now_ms() >= deadline_ms
     if is_late then
-      cli.set_timeout_ms(NOTE_MS // 2)
+      cli.set_timeout_ms(EXPLAIN_TIMEOUT_MS)
     end
     local reason = reported
     if err and err.code ~= "timeout" then
@@ -229,7 +253,7 @@ function Queue:wait(id)
       cli.note(("waiting for %s: %s"):format(id, reason))
     end
     reported = reason
-    if not err or err.code ~= "timeout" then
+    if code ~= "timeout" then
       cli.sleep(RETRY_MS)
     end
   end
@@ -237,7 +261,8 @@ end
 
 --- Returns the rows of the query "summary". The read is local, so that it works without a quorum.
 function Queue.summarize()
-  local rows, after = mk.array {}, nil
+  local rows = mk.array {}
+  local after
   repeat
     local page = cli.request_machine(
       "query",
@@ -246,7 +271,10 @@ function Queue.summarize()
       { after = after },
       { read = "local" }
     )
-    page = page and cli.decode(page) or { kinds = {} }
+    if not page then
+      break
+    end
+    page = cli.decode(page)
     table.move(page.kinds, 1, #page.kinds, #rows + 1, rows)
     after = page.next
   until not after

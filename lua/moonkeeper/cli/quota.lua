@@ -21,7 +21,11 @@ local UNITS = {
 -- Returns the size in bytes, or nil if the text is not a size.
 local function parse_size(text)
   local digits, unit = text:upper():match "^(%d+%.?%d*) ?(%a*)$"
-  return UNITS[unit] and math.tointeger((tonumber(digits) + 0.0) * UNITS[unit] // 1)
+  if not UNITS[unit] then
+    return nil
+  end
+  local bytes = (tonumber(digits) + 0.0) * UNITS[unit] -- A float cannot wrap around.
+  return math.tointeger(bytes // 1)
 end
 
 local function format_size(bytes)
@@ -42,7 +46,9 @@ end
 local function report(former_bytes)
   local status = cli.call "status"
   local quota = cli.decode(status.state.quota)
-  quota.changed = former_bytes and former_bytes ~= quota.limit_bytes
+  if former_bytes then
+    quota.changed = former_bytes ~= quota.limit_bytes
+  end
   print_quota(quota)
   for _, problem in ipairs(status.problems) do
     if problem.code == "quota_low" or problem.code == "memory_low" then

@@ -17,6 +17,7 @@ end
 
 -- Returns the status once the scrub and any repair have ended. The node reports a repair that does not
 -- succeed as an error, so this needs no timeout.
+-- `scrubs` is the number of completed scrubs to wait for, and `previous` is an earlier status.
 local function await_result(scrubs, previous)
   while true do
     local status = fetch_status()
@@ -47,15 +48,17 @@ local function run()
   -- A node whose scripts do not answer must still verify its log.
   local app_files, err = cli.request("app_scrub", cli.timeout_ms())
   local after = await_result(cli.call "scrub", before)
-  local repair = after.disk.repairs > before.disk.repairs
-    and find_problem(after, "storage_repaired")
   if err then
     cli.fail(
       err.code,
       "the log is intact, but the scrub of the apps' files failed: " .. err.message
     )
   end
-  local repairs = { repair and repair.cause or nil }
+  local repairs = {}
+  local repair = find_problem(after, "storage_repaired")
+  if repair and after.disk.repairs > before.disk.repairs then
+    table.insert(repairs, repair.cause)
+  end
   for _, path in ipairs(cli.decode(app_files.repaired)) do
     repairs[#repairs + 1] = "repaired a damaged file: files/" .. path
   end

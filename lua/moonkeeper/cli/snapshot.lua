@@ -31,8 +31,10 @@ function actions.status()
   if cli.output ~= "table" then
     return print_value(snapshot)
   end
-  local summary = snapshot.index == 0 and node.id .. " has no snapshot yet"
-    or ("%s: %s, %.1f s old"):format(node.id, describe(snapshot), snapshot.age_ms / 1000)
+  local summary = node.id .. " has no snapshot yet"
+  if snapshot.index ~= 0 then
+    summary = ("%s: %s, %.1f s old"):format(node.id, describe(snapshot), snapshot.age_ms / 1000)
+  end
   cli.printf(
     "%s; the log begins at %d and ends at %d",
     summary,
@@ -60,9 +62,11 @@ end
 
 local function run(args)
   local action = actions[args[1]]
-    or cli.usage_error(
+  if not action then
+    cli.usage_error(
       ('unknown snapshot subcommand "%s"; expected save, status or resync'):format(args[1])
     )
+  end
   action()
 end
 

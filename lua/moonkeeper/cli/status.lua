@@ -1,5 +1,7 @@
 -- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
--- the leader.
+-- the leader. The sections that follow show the cluster's work, the states that operators have set, and the
+-- health problems. Nothing here needs a quorum. `cluster` is a survey.Cluster, and `kinds` lists the cron
+-- jobs and task kinds (Queue.summarize).
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local inventory = require "moonkeeper.cli.apps.inventory"
@@ -12,7 +14,8 @@ local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
 
 local LAG_WARNING_ENTRIES = 1000
-local SETTLE_ATTEMPTS, SETTLE_DELAY_MS = 10, 100
+local SETTLE_ATTEMPTS = 10
+local SETTLE_DELAY_MS = 100
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
@@ -92,14 +95,22 @@ local function to_row(node, leader)
     local address = node.client ~= "" and node.client or { "unknown", "dim" }
     return { node.id, { "unreachable", "bad" }, NONE, NONE, NONE, NONE, NONE, NONE, address }
   end
-  local peer = leader and find_peer(leader, node.id) or {}
+  local peer = leader and find_peer(leader, node.id)
+  local lag = NONE
+  local round_trip = NONE
+  if peer and peer.lag then
+    lag = { peer.lag, peer.lag > LAG_WARNING_ENTRIES and "warn" or "plain" }
+  end
+  if peer and peer.rtt_us then
+    round_trip = ("%.2f ms"):format(peer.rtt_us / 1000)
+  end
   return {
     node.id,
     { status.role, ROLE_STYLES[status.role] or "warn" },
     status.term,
     status.commit_index,
-    peer.lag and { peer.lag, peer.lag > LAG_WARNING_ENTRIES and "warn" or "plain" } or NONE,
-    peer.rtt_us and ("%.2f ms"):format(peer.rtt_us / 1000) or NONE,
+    lag,
+    round_trip,
     status == leader and status.lease_remaining_ms .. " ms" or NONE,
     format_uptime(status.uptime_ms),
     node.client,
@@ -115,18 +126,25 @@ local function print_singletons(statuses)
   singletons.print_list(entries)
 end
 
--- An administrator may paste this command into a shell, and its author may have only "operate".
+-- Returns the command that lifts the state of a record, or nil unless it is a known command with plain
+-- operands. An administrator may paste it into a shell, but its author may have only the permission
+-- "operate".
 local function get_undo(record)
   local command = tostring(record.undo):gsub(" %-%-prefix [%w_./:@-]+$", "")
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
-  return UNDO_COMMANDS[verb] and record.undo
+  if not UNDO_COMMANDS[verb] then
+    return nil
+  end
+  return record.undo
 end
 
 -- Returns the pause of a cron job or task kind in the form of a control record.
 local function describe_pause(kind)
-  local script, noun = "tasks", "task kind "
+  local script = "tasks"
+  local noun = "task kind "
   if kind.is_serial then
-    script, noun = "cron", "cron job "
+    script = "cron"
+    noun = "cron job "
   end
   local record = {
     state = "paused",
@@ -145,7 +163,9 @@ end
 local function list_task_kinds(kinds)
   local list = mk.array {}
   for _, kind in ipairs(kinds) do
-    list[#list + 1] = not kind.is_serial and kind or nil
+    if not kind.is_serial then -- The serial kinds are the cron jobs.
+      list[#list + 1] = kind
+    end
   end
   return list
 end
@@ -173,19 +193,29 @@ local function print_task_kinds(kinds)
   )
 end
 
+-- Returns true if a kind has waiting work that no reachable node executes.
+local function is_unattended(kind, is_reachable)
+  if not kind.workers or kind.pause then
+    return false
+  end
+  for _, node in ipairs(kind.workers) do
+    if is_reachable[node] then
+      return false
+    end
+  end
+  return true
+end
+
 -- The problems of a queue are reported by its app, which cannot report its own absence.
 local function print_unattended_queues(cluster, kinds)
-  local is_reachable, previous = {}, nil
+  local is_reachable = {}
+  local reported_queue -- The kinds of a queue are adjacent.
   for _, status in ipairs(cluster.statuses) do
     is_reachable[status.id] = true
   end
   for _, kind in ipairs(kinds) do
-    local is_unattended = kind.workers and not kind.pause
-    for _, node in ipairs(kind.workers or {}) do
-      is_unattended = is_unattended and not is_reachable[node]
-    end
-    if is_unattended and kind.queue ~= previous then
-      previous = kind.queue
+    if is_unattended(kind, is_reachable) and kind.queue ~= reported_queue then
+      reported_queue = kind.queue
       cli.alert(
         "warn",
         'the queue "%s" has waiting work, but no reachable node runs it',
@@ -199,9 +229,12 @@ end
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
 -- a quorum. The list is empty for a user who may not read the records.
 local function list_operator_states(kinds)
-  local states, records = mk.array {}, control.try_list(nil, "local") or {}
+  local states = mk.array {}
+  local records = control.try_list(nil, "local") or {}
   for i, kind in ipairs(kinds) do
-    records[i] = kind.pause and describe_pause(kind)
+    if kind.pause then
+      records[i] = describe_pause(kind) -- An integer key cannot collide with the name of a record.
+    end
   end
   for name, record in pairs(records) do
     if record.state then
@@ -285,12 +318,14 @@ end
 local printers = {}
 
 function printers.table(cluster)
-  local contacted, rows = cluster.contacted, {}
+  local contacted = cluster.contacted
+  local rows = {}
   for i, node in ipairs(cluster.nodes) do
     rows[i] = to_row(node, cluster.leader)
   end
   cli.table("NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS", rows)
-  local backlogs = (cluster.leader or contacted).subscriptions
+  local source = cluster.leader or contacted
+  local backlogs = source.subscriptions
   if #backlogs > 0 then
     io.write "\n"
     subscriptions.print_list(backlogs)
@@ -315,7 +350,8 @@ function printers.table(cluster)
 end
 
 function printers.json(cluster)
-  local nodes, kinds = {}, Queue.summarize()
+  local nodes = {}
+  local kinds = Queue.summarize()
   for i, node in ipairs(cluster.nodes) do
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
   end

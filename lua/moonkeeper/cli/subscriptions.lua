@@ -29,7 +29,8 @@ local function list()
 end
 
 local function delete(args)
-  local name, changed = args[1], false
+  local name = args[1]
+  local changed = false
   repeat
     local reply =
       cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))

@@ -8,7 +8,10 @@ local function join_field(members, field)
       values[#values + 1] = member[field]
     end
   end
-  return values[1] and table.concat(values, ",")
+  if #values == 0 then
+    return nil
+  end
+  return table.concat(values, ",")
 end
 
 -- Returns the comma-separated client addresses and key hashes of the members. An empty list yields nil.
@@ -19,7 +22,14 @@ end
 -- Builds a token from a secret and the member list returned by the `members` method.
 function token.format(secret, members)
   local addresses, keys = token.nodes(members)
-  return secret .. (addresses and "@" .. addresses or "") .. (keys and "#" .. keys or "")
+  local text = secret
+  if addresses then
+    text = text .. "@" .. addresses
+  end
+  if keys then
+    text = text .. "#" .. keys
+  end
+  return text
 end
 
 return token

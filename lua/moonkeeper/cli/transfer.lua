@@ -4,7 +4,8 @@ local cli = require "moonkeeper.cli"
 local function run(args)
   local timeout_ms = cli.timeout_ms()
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
-  local former = (cli.request "status" or {}).leader -- unknown without the permission "observe"
+  local status = cli.request "status" -- This fails without the permission "observe".
+  local former = status and status.leader
   local leader = cli.call("transfer", args[1], timeout_ms)
   if cli.output == "simple" then
     return cli.print(leader)

@@ -6,16 +6,19 @@ local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 local token = require "moonkeeper.cli.token"
 
-local MACHINE, PERMISSIONS_MAX = "mk.users", 64
+local MACHINE = "mk.users"
+local PERMISSIONS_MAX = 64
 local BUNDLED_MACHINES =
   { kv = true, ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.quota"] = true, ["mk.users"] = true }
 local LEASES_MAX = 999999999
-local CERTIFICATE_DAYS_MAX, DAY_S = 36500, 24 * 3600
+local CERTIFICATE_DAYS_MAX = 36500
+local DAY_S = 24 * 3600
 
 -- Returns a new user token and adds the token's hash and login key to the command arguments.
 local function issue_token(args)
   local secret, hash, login_key = cli.new_user_secret()
-  args.hash, args.login_key = hash, login_key
+  args.hash = hash
+  args.login_key = login_key
   return token.format(secret, cli.call "members")
 end
 
@@ -34,15 +37,18 @@ end
 local function permission_flags()
   local flags = {}
   for i, permission in ipairs(cli.permissions()) do
-    flags[i] =
-      { permission.name, permission.argument ~= "" and permission.argument, permission.help }
-    flags[i].is_repeatable = true
+    local value_name = permission.argument
+    if value_name == "" then
+      value_name = false -- The flag takes no value.
+    end
+    flags[i] = { permission.name, value_name, permission.help, is_repeatable = true }
   end
   return flags
 end
 
 local function fetch_users()
-  local users, after = mk.array {}, nil
+  local users = mk.array {}
+  local after
   repeat
     local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
     if err and err.code == "not_found" then
@@ -97,8 +103,10 @@ local function explain_useless_grant(word, scope, permissions)
       return ("keys that begin with %s are reserved for bundled scripts or locks. "):format(prefix)
         .. "Choose another name, or see moonkeeper help permissions"
     end
-  elseif (word == "command" or word == "query") and BUNDLED_MACHINES[scope] then
-    return "that state machine has its own permissions; see moonkeeper help permissions"
+  elseif word == "command" or word == "query" then
+    if BUNDLED_MACHINES[scope] then
+      return "that state machine has its own permissions; see moonkeeper help permissions"
+    end
   elseif word == "route" and not scope:find "^/" then
     return "a path must begin with a slash"
   end
@@ -111,7 +119,11 @@ local function read_user(action, name, flags)
     if flag.name == "submit" and not flag.value:find "[^/]$" then
       cli.usage_error "--submit needs KIND or QUEUE/KIND; repeat the flag for each kind"
     end
-    permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
+    if flag.value and flag.value ~= "" then
+      permissions[i] = flag.name .. " " .. flag.value
+    else
+      permissions[i] = flag.name
+    end
   end
   if #permissions == 0 then
     cli.usage_error(
@@ -160,13 +172,14 @@ end
 
 local function update(args, flags)
   local user = read_user("update", args[1], flags)
-  local old, new = sort_permissions(require_user(user.name)), sort_permissions(user)
+  local old = sort_permissions(require_user(user.name))
+  local new = sort_permissions(user)
   local result =
     { name = user.name, permissions = new, changed = cli.to_json(old) ~= cli.to_json(new) }
   if not result.changed then
     return cli.confirm_quietly(result, "%s already has these permissions", user.name)
   end
-  load_machine() -- Version 1 lacks the command.
+  load_machine() -- The cluster may still run version 1 of the state machine, which lacks "update".
   cli.propose(MACHINE, "update", user)
   cli.confirm_quietly(
     result,
@@ -203,8 +216,10 @@ local function remove(args)
 end
 
 local function refresh()
-  local members, secret = cli.call "members", cli.own_secret()
-  local text, addresses, keys = secret and token.format(secret, members), token.nodes(members)
+  local members = cli.call "members"
+  local secret = cli.own_secret()
+  local text = secret and token.format(secret, members)
+  local addresses, keys = token.nodes(members)
   if cli.output == "json" then
     return cli.print { token = text, endpoints = addresses, keys = keys }
   end
@@ -230,7 +245,9 @@ local function certificate_expiration_ms(flags)
 end
 
 local function certificate(args, flags)
-  local name, directory, expires_ms = args[1], args[2], certificate_expiration_ms(flags)
+  local name = args[1]
+  local directory = args[2]
+  local expires_ms = certificate_expiration_ms(flags)
   local hint = (
     "--token-file with the token that moonkeeper users add %s printed; if it is lost, run "
     .. "moonkeeper users rotate %s"
@@ -280,7 +297,9 @@ local function limit(args, flags)
   local request = { name = args[1] }
   if flags.leases then
     request.limit = cli.integer(flags.leases, LEASES_MAX)
-      or cli.invalid_flag(flags, "leases", "an integer between 0 and " .. LEASES_MAX)
+    if not request.limit then
+      cli.invalid_flag(flags, "leases", "an integer between 0 and " .. LEASES_MAX)
+    end
   end
   require_user(request.name)
   local result = cli.query("kv", "lease_limit", { name = request.name })

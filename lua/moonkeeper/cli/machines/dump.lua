@@ -20,12 +20,17 @@ end
 
 -- Adds an entry of the form described in src/machine/st_tree.h.
 local function add_entry(root, entry)
-  local keys, json, is_expanded = entry[1], cli.to_json(entry[2]), entry[3]
+  local keys = entry[1]
+  local json = cli.to_json(entry[2])
+  local is_expanded = entry[3]
   local parent = root
   for i = 1, #keys - 1 do
     local child = parent.elements[keys[i]]
-    -- A table is missing only if a command created it between two pages.
-    parent = type(child) == "table" and child or put(parent, keys[i], new_table())
+    if type(child) ~= "table" then
+      -- A table is missing only if a command created it between two pages.
+      child = put(parent, keys[i], new_table())
+    end
+    parent = child
   end
   put(parent, keys[#keys], is_expanded and new_table(json) or json)
 end
@@ -46,7 +51,8 @@ local function write_json(element, indent)
   if #element.keys == 0 then
     return io.write(element.empty)
   end
-  local has_keys, inner = not is_list(element.keys), indent .. "  "
+  local has_keys = not is_list(element.keys)
+  local inner = indent .. "  "
   io.write(has_keys and "{" or "[")
   for i, key in ipairs(element.keys) do
     io.write(i > 1 and ",\n" or "\n", inner)
@@ -58,9 +64,13 @@ local function write_json(element, indent)
   io.write("\n", indent, has_keys and "}" or "]")
 end
 
--- Returns the data and whether it is consistent. Without --force, stops as soon as it is not.
+-- Returns the data and whether it is consistent, which means that all pages have the same index. Without
+-- --force, stops as soon as it is not.
 local function read_pages(name, flags)
-  local root, is_consistent, from, index = new_table(), true, nil, nil
+  local root = new_table()
+  local is_consistent = true
+  local from
+  local index
   repeat
     local page = cli.call_machine("query", name, "mk.dump", { from = from }, { read = flags.read })
     index = index or page.index
