@@ -2,9 +2,16 @@
 local mk = require "moonkeeper"
 local dns = require "dns"
 
+local RETRY_BASE_MS = 100
+local RETRY_MAX_MS = 10000
+
+-- Returns the four bytes of an address, or nil if the text is not one.
 local function parse_ipv4(text)
   local ok, bytes = pcall(string.char, text:match "^(%d+)%.(%d+)%.(%d+)%.(%d+)$")
-  return ok and bytes
+  if not ok then
+    return nil
+  end
+  return bytes
 end
 
 local config = mk.config.declare {
@@ -17,7 +24,10 @@ local config = mk.config.declare {
     type = "string",
     required = true,
     check = function(text)
-      return not mk.base64.decode(text) and "must be in base64" or nil
+      if not mk.base64.decode(text) then
+        return "must be in base64"
+      end
+      return nil
     end,
   },
   addresses = {
@@ -26,7 +36,10 @@ local config = mk.config.declare {
     values = {
       type = "string", -- by node ID
       check = function(text)
-        return not parse_ipv4(text) and "must be an IPv4 address" or nil
+        if not parse_ipv4(text) then
+          return "must be an IPv4 address"
+        end
+        return nil
       end,
     },
   },
@@ -46,26 +59,22 @@ local function announce(token)
 
   local unchanged = { TOKEN_NAME, dns.TXT, dns.NONE } -- The record must not exist.
   if answers[1] and answers[1].type == dns.TXT then
-    local stored = tonumber(answers[1].data:sub(2))
+    local stored = tonumber(answers[1].data:sub(2)) -- The first byte is the length of the text.
     if not stored or stored > token then
       error(TOKEN_NAME .. " has a newer or invalid token", 0)
     end
     unchanged = { TOKEN_NAME, dns.TXT, dns.IN, 0, answers[1].data }
   end
-  local no_alias = { config.name, dns.CNAME, dns.NONE } -- The server would silently ignore the address.
-  code = dns.ask(
-    config.server,
-    KEY,
-    dns.UPDATE,
-    { config.zone, dns.SOA },
-    { unchanged, no_alias },
-    {
-      { config.name, dns.A, dns.ANY }, -- The class ANY deletes.
-      { config.name, dns.A, dns.IN, config.ttl_s, parse_ipv4(address) },
-      { TOKEN_NAME, dns.TXT, dns.ANY },
-      { TOKEN_NAME, dns.TXT, dns.IN, 0, string.pack("s1", tostring(token)) },
-    }
-  )
+  -- If the name were an alias, the server would silently ignore the address.
+  local no_alias = { config.name, dns.CNAME, dns.NONE }
+  local prerequisites = { unchanged, no_alias }
+  local updates = {
+    { config.name, dns.A, dns.ANY }, -- The class ANY deletes.
+    { config.name, dns.A, dns.IN, config.ttl_s, parse_ipv4(address) },
+    { TOKEN_NAME, dns.TXT, dns.ANY },
+    { TOKEN_NAME, dns.TXT, dns.IN, 0, string.pack("s1", tostring(token)) },
+  }
+  code = dns.ask(config.server, KEY, dns.UPDATE, { config.zone, dns.SOA }, prerequisites, updates)
   if code ~= "NOERROR" then
     error("the update failed with " .. code, 0)
   end
@@ -84,6 +93,6 @@ mk.while_leader("announce", function(lead)
       cause = ("cannot update %s: %s"):format(config.name, err),
       remedy = "check the DNS server and the settings of the app",
     })
-    mk.task.sleep(math.min(100 * 2 ^ attempt, 10000))
+    mk.task.sleep(math.min(RETRY_BASE_MS * 2 ^ attempt, RETRY_MAX_MS))
   end
 end)

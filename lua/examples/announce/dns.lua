@@ -3,18 +3,27 @@
 local mk = require "moonkeeper"
 
 local dns = {
+  -- record types
   A = 1,
   CNAME = 5,
   SOA = 6,
   TXT = 16,
+  -- classes
   IN = 1,
   NONE = 254,
   ANY = 255,
+  -- operations, as flags of the header
   QUERY = 0,
   UPDATE = 5 << 11,
 }
 
-local TSIG, FUDGE_S = 250, 300
+local TSIG = 250 -- the record type of a signature
+local FUDGE_S = 300 -- the difference between the clocks that a signature allows
+local TIMEOUT_MS = 2000
+local HEADER_BYTES = 12
+local TYPE_AND_CLASS_BYTES = 4
+local POINTER_MARK = 0xC0
+local CODE_MASK = 0x0F
 local CODES = {
   [0] = "NOERROR",
   "FORMERR",
@@ -42,6 +51,7 @@ local function encode_record(name, type, class, ttl, data)
 end
 
 -- Returns a message with one question, which is { name, type }, and two sections of records.
+-- In an update, these are the prerequisites and the changes. In a response, the first has the answers.
 function dns.encode(id, flags, question, first, second)
   local parts = {
     string.pack(">I2I2I2I2I2I2", id, flags, 1, #first, #second, 0),
@@ -62,7 +72,7 @@ local function skip_name(message, at)
     if length == 0 then
       return at + 1
     end
-    if length >= 0xC0 then
+    if length >= POINTER_MARK then
       return at + 2 -- a compression pointer
     end
     at = at + 1 + length
@@ -75,14 +85,15 @@ function dns.decode(message)
   local id, flags, questions, first, second, additional, at =
     string.unpack(">I2I2I2I2I2I2", message)
   for _ = 1, questions do
-    at = skip_name(message, at) + 4
+    at = skip_name(message, at) + TYPE_AND_CLASS_BYTES
   end
   local function read_section(count)
     local records = {}
     for i = 1, count do
       local type, class, _, data, after =
         string.unpack(">I2I2I4s2", message, skip_name(message, at))
-      records[i], at = { at = at, type = type, class = class, data = data }, after
+      records[i] = { at = at, type = type, class = class, data = data }
+      at = after
     end
     return records
   end
@@ -111,8 +122,11 @@ local function compute_mac(key, message, time_s, fudge_s, request_mac)
   )
 end
 
+-- The number of additional records is in the last two bytes of the header.
 local function set_additional_count(message, count)
-  return message:sub(1, 10) .. string.pack(">I2", count) .. message:sub(13)
+  return message:sub(1, HEADER_BYTES - 2)
+    .. string.pack(">I2", count)
+    .. message:sub(HEADER_BYTES + 1)
 end
 
 -- Returns the message with a signature, and the signature. `key` is { name, secret }.
@@ -143,14 +157,14 @@ end
 function dns.ask(server, key, ...)
   local id = string.unpack("I2", mk.crypto.random_bytes(2))
   local request, mac = dns.sign(key, dns.encode(id, ...))
-  local socket <close> = assert(mk.net.connect(server, { timeout_ms = 2000 }))
+  local socket <close> = assert(mk.net.connect(server, { timeout_ms = TIMEOUT_MS }))
   assert(socket:send(string.pack(">s2", request)))
   local size = string.unpack(">I2", (assert(socket:receive(2))))
   local response = dns.verify(key, assert(socket:receive(size)), mac)
   if not response then
     error("the response is not signed; check the zone, the key and the clocks", 0)
   end
-  return CODES[response.flags & 15] or "an unknown code", response.first
+  return CODES[response.flags & CODE_MASK] or "an unknown code", response.first
 end
 
 return dns

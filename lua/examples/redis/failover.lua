@@ -1,5 +1,8 @@
 -- Keeps one Redis server the primary, makes the others its replicas, and gives it a virtual IP address.
 -- Every node manages the server on its own host. See README.md.
+--
+-- The holder of a singleton promotes its server, and stores its fencing token in Redis as the epoch of the
+-- data. Once an epoch has reached a replica, no server with an older epoch may be promoted.
 local mk = require "moonkeeper"
 local new_client = require "redis"
 
@@ -11,6 +14,11 @@ local config = mk.config.declare {
   ttl_ms = { type = "integer", min = 4000, default = mk.lease.scale(5000) },
 }
 
+local TIMEOUT_MS = 1000 -- for a Redis command or a program
+local REPLICA_WAIT_MS = 1000
+local BLOCK_MS = 2000
+local REFUSED_RETRY_MS = 200
+
 local PRIMARY = "redis/primary" -- the host of the primary, for as long as there is one
 local SAFE_EPOCH = "redis/epoch" -- the latest epoch that has reached a replica
 local EPOCH = "moonkeeper:epoch" -- in Redis: the fencing token of the primary that the data comes from
@@ -20,7 +28,8 @@ local REMOVE_ADDRESS = { "ip", "address", "flush", "dev", config.interface, "to"
 local ANNOUNCE =
   { "sh", "-c", '"$MOONKEEPER_PROGRAM" announce "$@"', "announce", ip, config.interface }
 
--- A replica of port 0 rejects writes and keeps its data. A server that is down or loading is one as well.
+-- Makes the server a replica of port 0, so that it rejects writes and keeps its data. A server that is down
+-- or loading counts as demoted, because it starts as such a replica.
 local DEMOTE = {
   "sh",
   "-c",
@@ -32,11 +41,11 @@ local DEMOTE = {
 }
 
 local function connect(timeout_ms)
-  return new_client(config.port, config.password, timeout_ms or 1000)
+  return new_client(config.port, config.password, timeout_ms or TIMEOUT_MS)
 end
 
 local function run(argv)
-  local result, err = mk.exec.run(argv, { timeout_ms = 1000 })
+  local result, err = mk.exec.run(argv, { timeout_ms = TIMEOUT_MS })
   if result and result.code == 0 then
     return true
   end
@@ -72,8 +81,6 @@ local function promote(redis, held)
   end
   if ok then
     redis:call("SET", EPOCH, held.token) -- If Redis refuses writes, supervise() tries again.
-  end
-  if ok then
     ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease })
   end
   if ok then
@@ -94,14 +101,17 @@ local function supervise(redis, held)
       return "Redis has become a replica"
     end
     local is_stored = redis:call("SET", EPOCH, held.token) -- FLUSHALL may have deleted it.
-    if is_stored and read(SAFE_EPOCH) ~= held.token and (redis:call("WAIT", 1, 1000) or 0) > 0 then
-      mk.kv.set(SAFE_EPOCH, held.token, { fence = held })
+    if is_stored and read(SAFE_EPOCH) ~= held.token then
+      local replica_count = redis:call("WAIT", 1, REPLICA_WAIT_MS) or 0
+      if replica_count > 0 then
+        mk.kv.set(SAFE_EPOCH, held.token, { fence = held })
+      end
     end
-    -- This command blocks for two seconds, but fails at once if the server exits or is demoted.
+    -- This command blocks for BLOCK_MS, but fails at once if the server exits or is demoted.
     local _, err, is_refused =
-      redis:call("XREAD", "BLOCK", 2000, "STREAMS", "moonkeeper:unused", "$")
+      redis:call("XREAD", "BLOCK", BLOCK_MS, "STREAMS", "moonkeeper:unused", "$")
     if is_refused then
-      mk.task.sleep(200)
+      mk.task.sleep(REFUSED_RETRY_MS)
     elseif err then
       return err
     end
@@ -112,37 +122,49 @@ local function lead(held, singleton)
   -- The cleanup runs in reverse order, so clients lose the address before the server is demoted.
   mk.exec.defer(DEMOTE, { env = { REDISCLI_AUTH = config.password }, timeout_ms = 300 })
   mk.exec.defer(REMOVE_ADDRESS, { timeout_ms = 200 })
-  local redis = connect(2000 + config.ttl_ms)
+  local redis = connect(BLOCK_MS + config.ttl_ms)
   local ok, err = promote(redis, held)
-  singleton:fail(ok and supervise(redis, held) or tostring(err))
+  if ok then
+    err = supervise(redis, held)
+  end
+  singleton:fail(tostring(err))
 end
 
 local singleton
-local checker, is_clean = connect(), false
+local checker = connect()
+local is_clean = false
 
+-- Returns a true value if this host's server may become or remain the primary, and otherwise also the reason.
 local function check()
-  local info, err
   if not is_clean then
-    is_clean, err = run(REMOVE_ADDRESS) -- It may be left over from a killed guardian.
+    local ok, err = run(REMOVE_ADDRESS) -- The address may be left over from a killed guardian.
+    if not ok then
+      return nil, err
+    end
+    is_clean = true
   end
-  if is_clean then
-    info, err = checker:replication()
-  end
+  local info, err = checker:replication()
   if not info or singleton:held() then
     return info, err
   end
   -- The link is also down during a failover, but then the primary's lease ends first.
   local down_s = tonumber(info.master_link_down_since_seconds or 0)
-  if (down_s < 0 or down_s * 1000 > 2 * config.ttl_ms) and read(PRIMARY) then
+  local has_never_connected = down_s < 0
+  local is_link_broken = has_never_connected or down_s * 1000 > 2 * config.ttl_ms
+  if is_link_broken and read(PRIMARY) then
     return false, "Redis does not replicate from the primary"
   end
   return has_current_data(checker, read(SAFE_EPOCH))
 end
 
--- A former primary can have the highest offset, but its writes since the failover are void.
+-- Ranks a server by its epoch, then by whether it has any keys, and then by its replication offset. The epoch
+-- comes first because a former primary can have the highest offset, but its writes since the failover are
+-- void.
 local function rank()
   local redis = connect() -- Calls of this function can overlap.
-  local epoch, keys, info = redis:call("GET", EPOCH), redis:call "DBSIZE", redis:replication()
+  local epoch = redis:call("GET", EPOCH)
+  local keys = redis:call "DBSIZE"
+  local info = redis:replication()
   if epoch == nil or not keys or not info then
     return nil
   end
@@ -163,7 +185,9 @@ singleton = mk.singleton("redis", lead, {
 local follower = connect()
 
 local function follow_primary()
-  local host, port, info = read(PRIMARY), config.port, follower:replication()
+  local host = read(PRIMARY)
+  local port = config.port
+  local info = follower:replication()
   if not info or singleton:held() then
     return
   end
@@ -171,7 +195,10 @@ local function follow_primary()
     if info.role ~= "master" then
       return
     end
-    host, port = "127.0.0.1", 0 -- A promotion has arrived after its lease, or the cleanup did not run.
+    -- The server is a primary although this node does not hold the singleton: a promotion has arrived after
+    -- the end of its lease, or the cleanup did not run. Demote it, as DEMOTE does.
+    host = "127.0.0.1"
+    port = 0
   end
   if info.master_host ~= host or tonumber(info.master_port) ~= port then
     follower:call("REPLICAOF", host, port) -- If this fails, the link stays down, and check() reports it.

@@ -4,13 +4,15 @@ local mk = require "moonkeeper"
 local Client = {}
 Client.__index = Client
 
--- Returns a string, an integer or false for a null reply. The commands that we send return no other arrays.
+-- Returns a string, an integer or false for a null reply. On failure, returns nil, an error and whether Redis
+-- has refused the command. Arrays are not supported, because our commands return only the null array.
 local function read_reply(socket)
   local line, err = socket:receive()
   if not line then
     return nil, err
   end
-  local kind, rest = line:sub(1, 1), line:sub(2)
+  local kind = line:sub(1, 1)
+  local rest = line:sub(2)
   if kind == "+" then
     return rest
   end
@@ -24,8 +26,11 @@ local function read_reply(socket)
     return nil, "Redis replied " .. line, kind == "-"
   end
   local data
-  data, err = socket:receive(tonumber(rest) + 2)
-  return data and data:sub(1, -3), err
+  data, err = socket:receive(tonumber(rest) + #"\r\n")
+  if not data then
+    return nil, err
+  end
+  return data:sub(1, tonumber(rest))
 end
 
 local function exchange(socket, ...)

@@ -10,8 +10,10 @@ local config = mk.config.declare {
   retry_ms = { type = "integer", min = 1, default = 10000 },
 }
 
+local PROGRAM_TIMEOUT_MS = 6 * 3600000
+
 local function run(...)
-  return mk.exec.run({ ... }, { timeout_ms = 6 * 3600000, check = true }).stdout
+  return mk.exec.run({ ... }, { timeout_ms = PROGRAM_TIMEOUT_MS, check = true }).stdout
 end
 
 local function file_of(job)

@@ -1,6 +1,6 @@
 -- Runs jobs that consist of steps, and resumes them at the unfinished step after a failover.
 --
--- A job is a key NAME/active/ID. Its value is the job's progress: { step, attempt, due_ms, error, results }.
+-- A job is a key NAME/active/ID. Its value is the job's Progress.
 -- A value that is not a table starts a new job. A job that fails moves to NAME/failed/ID, and the last one
 -- that has finished is kept in NAME/last.
 local mk = require "moonkeeper"
@@ -12,8 +12,20 @@ local mk = require "moonkeeper"
 ---@field retry_ms integer? Delay after the first failure, which then doubles. Default: 10000.
 ---@field delay_ms integer? Delay before the first attempt. Default: 0.
 
-local RETRY_MS, RETRY_MAX_MS, ATTEMPTS = 10000, 3600000, 5
-local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 16384, 400
+---@class Progress
+---@field step string Name of the unfinished step.
+---@field attempt integer Number of attempts of that step that have started.
+---@field due_ms integer Cluster time of the next attempt.
+---@field error string? Outcome of the latest attempt.
+---@field results table Results of the finished steps, by name.
+
+local RETRY_MS = 10000
+local RETRY_MAX_MS = 3600000
+local ATTEMPTS = 5
+local KV_RETRY_MS = 1000
+local SLEEP_MAX_MS = 10000 -- A waiting job reads its progress again after this time.
+local RESULT_BYTES_MAX = 16384
+local ERROR_BYTES_MAX = 400
 
 local attempts_running = 0
 
@@ -59,7 +71,7 @@ local function save(job, version, progress, key)
       job.key,
       { severity = "warning", cause = ("cannot save %s: %s"):format(job.key, err) }
     )
-    mk.task.sleep(1000)
+    mk.task.sleep(KV_RETRY_MS)
   end
 end
 
@@ -78,6 +90,19 @@ local function attempt(step, context)
   return result
 end
 
+-- Records a failed attempt, and the time of the next one.
+local function save_failure(job, version, progress, step, message)
+  mk.log.warn("step failed", { job = job.key, step = step.name, err = message })
+  if #message > ERROR_BYTES_MAX then
+    message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)"
+  end
+  local first_delay_ms = step.retry_ms or RETRY_MS
+  local delay_ms = math.min(first_delay_ms * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
+  progress.error = message
+  progress.due_ms = mk.time.cluster_time_ms() + math.floor(delay_ms)
+  save(job, version, progress)
+end
+
 -- Makes one transition: starts the job, waits, gives up, or makes an attempt.
 local function advance(job, progress, version)
   if type(progress) ~= "table" then
@@ -92,11 +117,12 @@ local function advance(job, progress, version)
   end
   local wait_ms = progress.due_ms - mk.time.cluster_time_ms()
   if wait_ms > 0 then
-    return mk.task.sleep(math.min(wait_ms, 10000))
+    return mk.task.sleep(math.min(wait_ms, SLEEP_MAX_MS))
   end
 
   -- The attempt is recorded first, so that a step that crashes its host is not repeated forever.
-  progress.attempt, progress.error = progress.attempt + 1, "still running, or interrupted"
+  progress.attempt = progress.attempt + 1
+  progress.error = "still running, or interrupted"
   version = save(job, version, progress)
   if not version then
     return
@@ -104,15 +130,7 @@ local function advance(job, progress, version)
   local ok, result =
     mk.task.try(attempt, step, { id = job.id, results = progress.results, token = job.held.token })
   if not ok then
-    mk.log.warn("step failed", { job = job.key, step = step.name, err = tostring(result) })
-    local delay_ms =
-      math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
-    local message = tostring(result)
-    if #message > ERROR_BYTES_MAX then
-      message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)"
-    end
-    progress.error, progress.due_ms = message, mk.time.cluster_time_ms() + math.floor(delay_ms)
-    save(job, version, progress)
+    save_failure(job, version, progress, step, tostring(result))
     -- The host may be at fault, so let another one try unless that would interrupt a step of another job.
     if progress.attempt > 1 and attempts_running == 0 then
       job.held:release()
@@ -133,7 +151,7 @@ local function run_job(job)
     if record then
       advance(job, progress, record.version)
     elseif err then
-      mk.task.sleep(1000)
+      mk.task.sleep(KV_RETRY_MS)
     else
       return
     end
@@ -141,14 +159,18 @@ local function run_job(job)
 end
 
 local function report_failures(name)
-  local problems, failed = {}, mk.kv.list(name .. "/failed/", { read = "local", limit = 100 })
-  for _, item in ipairs(failed or {}) do
+  local failed = mk.kv.list(name .. "/failed/", { read = "local", limit = 100 })
+  if not failed then
+    return nil
+  end
+  local problems = {}
+  for _, item in ipairs(failed) do
     problems[item.key] = {
       remedy = "submit the job again if necessary, and delete " .. item.key,
       cause = ("%s: step %s failed: %s"):format(item.key, item.value.step, item.value.error),
     }
   end
-  return failed and problems
+  return problems
 end
 
 ---Runs the jobs of this name concurrently, on one node. Call it from the main chunk.
@@ -163,11 +185,12 @@ return function(name, steps)
     local running = {}
     for event in mk.kv.watch(prefix, { initial = true }) do
       local task = running[event.key]
+      local is_running = task and not task:is_done()
       if event.type == "delete" and task then
         task:cancel "the job has ended"
         task:join() -- A job with the same ID must not overlap with this one.
         running[event.key] = nil
-      elseif event.type == "set" and (not task or task:is_done()) then
+      elseif event.type == "set" and not is_running then
         running[event.key] = mk.task.spawn(run_job, {
           name = name,
           steps = steps,
