@@ -13,6 +13,7 @@ local FILES = {
   digests = [[md5 openssl.digest openssl.hmac openssl.kdf openssl.rand openssl.x509 resty.md5 resty.sha1
     resty.sha224 resty.sha256 resty.sha384 resty.sha512 resty.random resty.string resty.openssl.ssl]],
 }
+-- Patterns for the names of C modules. A Lua file that requires one of them cannot work in moonkeeper.
 local C_MODULES = { "ffi[\"']", "_openssl", "ssl%.core", "md5%.core" }
 
 local file_by_module = {}
@@ -35,7 +36,10 @@ end
 --- version takes precedence unless it wraps a C library, as LuaRocks may have installed it as a dependency.
 function compat.find(module, source)
   local file = file_by_module[module]
-  if not file or source and not is_c_wrapper(source) then
+  if not file then
+    return nil
+  end
+  if source and not is_c_wrapper(source) then
     return nil
   end
   return function()

@@ -2,11 +2,19 @@
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.crypto"
 
-local certificate, Certificate = {}, {}
+local PEM_LINE_BYTES = 64
+
+local certificate = {}
+
+---@class compat.Certificate
+---@field der string
+---@field algorithm string? Name of the signature algorithm. It is known only for the certificate of a peer.
+local Certificate = {}
 Certificate.__index = Certificate
 
 function Certificate:pem()
-  local lines = core.base64.encode(self.der):gsub(("."):rep(64), "%0\n"):gsub("\n$", "")
+  local full_line = ("."):rep(PEM_LINE_BYTES)
+  local lines = core.base64.encode(self.der):gsub(full_line, "%0\n"):gsub("\n$", "")
   return "-----BEGIN CERTIFICATE-----\n" .. lines .. "\n-----END CERTIFICATE-----\n"
 end
 
@@ -14,7 +22,8 @@ function Certificate:getsignaturename()
   return self.algorithm
 end
 
-Certificate.to_PEM, Certificate.get_signature_name = Certificate.pem, Certificate.getsignaturename
+Certificate.to_PEM = Certificate.pem
+Certificate.get_signature_name = Certificate.getsignaturename
 
 -- Like OpenSSL, accepts the name of a signature algorithm, such as "RSA-SHA256". The format "s" is binary.
 function Certificate:digest(algorithm, format)
@@ -26,10 +35,11 @@ end
 --- Accepts PEM or DER.
 function certificate.new(text)
   local encoded = text:match "BEGIN CERTIFICATE%-+([^-]*)"
-  return setmetatable(
-    { der = encoded and assert(core.base64.decode(encoded)) or text },
-    Certificate
-  )
+  local der = text
+  if encoded then
+    der = assert(core.base64.decode(encoded))
+  end
+  return setmetatable({ der = der }, Certificate)
 end
 
 --- Returns the certificate of the server of an mk.net socket, or nil.

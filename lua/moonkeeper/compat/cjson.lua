@@ -4,17 +4,21 @@ local json = require "moonkeeper.json"
 local unsupported = require("moonkeeper.compat").unsupported
 
 local DEPTH_MAX = 100 -- This detects cycles. mk.json has a lower limit.
-local SPARSE_RATIO, SPARSE_SAFE = 2, 10
+-- An array that is longer than SPARSE_SAFE may have at most SPARSE_RATIO positions for each of its values.
+local SPARSE_RATIO = 2
+local SPARSE_SAFE = 10
 local ARRAY = getmetatable(core.array())
 
 -- Returns the greatest key if all keys are positive integers, and otherwise nil.
 local function measure_array(t)
-  local size, count = 0, 0
+  local size = 0
+  local count = 0
   for key in pairs(t) do
     if math.type(key) ~= "integer" or key < 1 then
       return nil
     end
-    size, count = math.max(size, key), count + 1
+    size = math.max(size, key)
+    count = count + 1
   end
   if size > SPARSE_SAFE and size > count * SPARSE_RATIO then
     core.usage_error "cannot encode an excessively sparse array"
@@ -23,6 +27,7 @@ local function measure_array(t)
 end
 
 -- Unlike mk.json, cjson writes 1.0 as 1, fills the holes of an array, and accepts numbers as keys.
+-- is_empty_object selects whether an empty table becomes {} or [], unless it is marked as an array.
 local function normalize(value, is_empty_object, depth)
   if value == nil then
     return core.null
@@ -36,16 +41,21 @@ local function normalize(value, is_empty_object, depth)
   if depth > DEPTH_MAX then
     core.usage_error "cannot encode a table with excessive nesting"
   end
-  local copy, size = {}, measure_array(value)
-  if size and (size > 0 or getmetatable(value) == ARRAY or not is_empty_object) then
+  local copy = {}
+  local size = measure_array(value)
+  local is_array = size ~= nil
+  if size == 0 and is_empty_object then
+    is_array = getmetatable(value) == ARRAY
+  end
+  if is_array then
     for i = 1, size do
       copy[i] = normalize(value[i], is_empty_object, depth + 1)
     end
     return core.array(copy)
   end
   for key, item in pairs(value) do
-    copy[type(key) == "number" and tostring(key) or key] =
-      normalize(item, is_empty_object, depth + 1)
+    local name = type(key) == "number" and tostring(key) or key
+    copy[name] = normalize(item, is_empty_object, depth + 1)
   end
   return copy
 end
@@ -58,6 +68,11 @@ local function decode(text)
   return value
 end
 
+local function keep_raising(fn)
+  return fn
+end
+
+-- The functions of cjson.safe return nil and a message instead of raising an error.
 local function make_safe(fn)
   return function(argument)
     local ok, result = pcall(fn, argument)
@@ -71,6 +86,7 @@ local function make_safe(fn)
   end
 end
 
+-- Returns an instance of the module with its own settings. `wrap` is keep_raising or make_safe.
 local function new(wrap)
   local is_empty_object = true
   return unsupported(
@@ -99,6 +115,4 @@ local function new(wrap)
   )
 end
 
-return { cjson = new(function(fn)
-  return fn
-end), ["cjson.safe"] = new(make_safe) }
+return { cjson = new(keep_raising), ["cjson.safe"] = new(make_safe) }

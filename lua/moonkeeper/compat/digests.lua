@@ -3,6 +3,7 @@ local core = require "moonkeeper.core"
 local certificate = require "moonkeeper.compat.certificate"
 local crypto = require "moonkeeper.crypto"
 
+-- A digest collects its input, and hashes all of it in `final`. With a key, it computes an HMAC.
 local Digest = {}
 Digest.__index = Digest
 

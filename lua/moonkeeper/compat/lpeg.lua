@@ -1,16 +1,34 @@
 -- LPeg 1.0 in Lua. A match can take exponential time, and the C library could not be preempted during it.
 --
--- A pattern is { run, size }, where `size` is the length of its matches if that is fixed. run(m, i, last,
--- rules) matches at position i of m.subject, within the grammar `rules`. It returns the position after the
--- match and the last capture, or nil.
+-- A match has two phases. First, the patterns call each other and build a chain of captures. Captures are
+-- immutable, so backtracking has nothing to undo. If the match succeeds, the captures are then evaluated to
+-- values. The names of the functions and operators are those of LPeg's manual.
 --
--- A capture is { evaluate, from, to, previous, inner, name }. `previous` is the last capture that ended
--- before this one began, and the nested captures are the chain from `inner` back to `previous`. Captures are
--- immutable, so backtracking has nothing to undo. After the match, evaluate(m, capture, out) appends the
--- capture's values to the list `out`, which has its length in the field n.
+-- These parameters occur throughout:
+--   m      The match: m.subject is the text, and m[1], m[2], ... are the extra arguments of lpeg.match.
+--   i      The position in the text.
+--   last   The last capture so far, or nil.
+--   rules  The `run` functions of the enclosing grammar, by name.
+--   out    A list of values. It can contain nil, so its length is in the field n.
 local core = require "moonkeeper.core"
 
-local byte, sub, unpack, raise = string.byte, string.sub, table.unpack, core.usage_error
+---@class lpeg.Pattern
+---@field run fun(m: table, i: integer, last: lpeg.Capture?, rules: table): integer?, lpeg.Capture? Returns
+---  the position after the match and the new last capture, or nil if the pattern does not match.
+---@field size integer? The length of its matches, if that is fixed.
+
+---@class lpeg.Capture
+---@field evaluate fun(m: table, capture: lpeg.Capture, out: table) Appends the capture's values to `out`.
+---@field from integer Position of its first byte.
+---@field to integer Position after its last byte.
+---@field previous lpeg.Capture? The last capture that ended before this one began.
+---@field inner lpeg.Capture? The nested captures are the chain from this one back to `previous`, exclusive.
+---@field name any The name of a named group.
+
+local byte = string.byte
+local sub = string.sub
+local unpack = table.unpack
+local raise = core.usage_error
 
 local lpeg = require("moonkeeper.compat").unsupported("lpeg.", "pcode ptree utfR")
 local Pattern = { __name = "lpeg-pattern", __index = lpeg }
@@ -22,24 +40,32 @@ end
 function lpeg.type(value)
   return getmetatable(value) == Pattern and "pattern" or nil
 end
+
 function lpeg.version()
   return "1.0.2"
 end
+
 function lpeg.setmaxstack() end -- Only the app's memory and Lua's stack limit the backtracking.
 
 -- ---- patterns ------------------------------------------------------------------------------------
 
 local function new_grammar(definition)
-  local rules, first = {}, type(definition[1]) == "string" and definition[1] or 1
+  local rules = {}
+  -- The first element is either the initial rule or its name.
+  local first = type(definition[1]) == "string" and definition[1] or 1
   for name, rule in pairs(definition) do
     rules[name] = lpeg.P(rule).run
   end
-  local start = rules[first] or raise "grammar has no initial rule"
+  local start = rules[first]
+  if not start then
+    raise "grammar has no initial rule"
+  end
   return new(function(m, i, last)
     return start(m, i, last, rules)
   end)
 end
 
+-- Converts any value to a pattern.
 local function P(value)
   local kind = type(value)
   if lpeg.type(value) then
@@ -75,6 +101,7 @@ local function P(value)
 end
 lpeg.P = P
 
+-- Matches one character of a set.
 function lpeg.S(characters)
   local set = {}
   for i = 1, #characters do
@@ -98,6 +125,7 @@ local function expand_range(range)
   return table.concat(characters)
 end
 
+-- Matches one character in any of the ranges, such as "az".
 function lpeg.R(...)
   local ranges = { ... }
   for i, range in ipairs(ranges) do
@@ -121,24 +149,32 @@ function lpeg.locale(classes)
     upper = "%u",
     xdigit = "%x",
   } do
-    classes[name] = lpeg.S((expand_range "\0\127":gsub("[^" .. class .. "]", "")))
+    local ascii = expand_range "\0\127"
+    local members = ascii:gsub("[^" .. class .. "]", "")
+    classes[name] = lpeg.S(members)
   end
   return classes
 end
 
+-- Matches a rule of the enclosing grammar.
 function lpeg.V(name)
   return new(function(m, i, last, rules)
-    return (rules[name] or raise(("rule '%s' undefined in given grammar"):format(name)))(
-      m,
-      i,
-      last,
-      rules
-    )
+    local rule = rules[name]
+    if not rule then
+      raise(("rule '%s' undefined in given grammar"):format(name))
+    end
+    return rule(m, i, last, rules)
   end)
 end
 
+-- Matches if the pattern matches just before the position. Consumes nothing.
 function lpeg.B(pattern)
-  local run, size = P(pattern).run, P(pattern).size or raise "pattern may not have fixed length"
+  pattern = P(pattern)
+  local run = pattern.run
+  local size = pattern.size
+  if not size then
+    raise "pattern may not have fixed length"
+  end
   return new(function(m, i, last, rules)
     if i > size and run(m, i - size, last, rules) then
       return i, last
@@ -146,9 +182,12 @@ function lpeg.B(pattern)
   end, 0)
 end
 
+-- a * b matches a and then b.
 function Pattern.__mul(a, b)
-  a, b = P(a), P(b)
-  local first, second = a.run, b.run
+  a = P(a)
+  b = P(b)
+  local first = a.run
+  local second = b.run
   return new(function(m, i, last, rules)
     i, last = first(m, i, last, rules)
     if i then
@@ -157,9 +196,12 @@ function Pattern.__mul(a, b)
   end, a.size and b.size and a.size + b.size)
 end
 
+-- a + b matches a or, if that fails, b.
 function Pattern.__add(a, b)
-  a, b = P(a), P(b)
-  local first, second = a.run, b.run
+  a = P(a)
+  b = P(b)
+  local first = a.run
+  local second = b.run
   return new(function(m, i, last, rules)
     local to, inner = first(m, i, last, rules)
     if to then
@@ -169,6 +211,7 @@ function Pattern.__add(a, b)
   end, a.size == b.size and a.size or nil)
 end
 
+-- -pattern matches if the pattern does not. Consumes nothing.
 function Pattern.__unm(pattern)
   local run = pattern.run
   return new(function(m, i, last, rules)
@@ -178,25 +221,34 @@ function Pattern.__unm(pattern)
   end, 0)
 end
 
+-- #pattern matches if the pattern does. Consumes nothing.
 function Pattern.__len(pattern)
   return -(-pattern)
 end
+
+-- a - b matches a unless b matches.
 function Pattern.__sub(a, b)
   return -P(b) * a
 end
 
+-- pattern ^ n matches at least n repetitions or, if n is negative, at most -n.
 function Pattern.__pow(pattern, n)
-  local run, limit = pattern.run, n < 0 and -n or math.maxinteger
+  local run = pattern.run
+  local limit = n < 0 and -n or math.maxinteger
   return new(function(m, i, last, rules)
     for count = 0, limit - 1 do
       local to, inner = run(m, i, last, rules)
       if not to then
-        return count >= n and i or nil, last
+        if count >= n then
+          return i, last
+        end
+        return nil, last
       end
       if to == i and n >= 0 then
         raise "loop body may accept empty string"
       end
-      i, last = to, inner
+      i = to
+      last = inner
     end
     return i, last
   end)
@@ -218,15 +270,18 @@ end
 local function expand(list)
   return unpack(list, 1, list.n)
 end
+
 local function get_text(m, capture)
   return sub(m.subject, capture.from, capture.to - 1)
 end
 
 -- Iterates over the directly nested captures, from left to right.
 local function children(capture)
-  local stack, child = {}, capture.inner
+  local stack = {}
+  local child = capture.inner
   while child ~= capture.previous do
-    stack[#stack + 1], child = child, child.previous
+    stack[#stack + 1] = child
+    child = child.previous
   end
   return function()
     return table.remove(stack)
@@ -249,7 +304,10 @@ end
 -- Returns the values of the nested captures, or the matched text if there are none.
 local function get_nested(m, capture)
   local out = append_nested(m, capture, { n = 0 })
-  return out.n > 0 and out or append(out, get_text(m, capture))
+  if out.n == 0 then
+    append(out, get_text(m, capture))
+  end
+  return out
 end
 
 -- Returns the first value of a capture for use in a string, or nil if there are no values.
@@ -265,7 +323,12 @@ end
 function lpeg.match(pattern, subject, init, ...)
   local m = { subject = subject .. "", ... }
   init = init or 1
-  local from = init > 0 and math.min(init, #m.subject + 1) or math.max(#m.subject + init + 1, 1)
+  local from
+  if init > 0 then
+    from = math.min(init, #m.subject + 1)
+  else
+    from = math.max(#m.subject + init + 1, 1) -- The position counts from the end.
+  end
   local to, last = P(pattern).run(m, from, nil, {})
   if not to then
     return nil
@@ -301,28 +364,37 @@ local function evaluate_simple(m, capture, out)
   append_nested(m, capture, append(out, get_text(m, capture)))
 end
 
+-- Captures the matched text, followed by the nested values.
 function lpeg.C(pattern)
   return new_capture(pattern, evaluate_simple)
 end
+
+-- Captures the position.
 function lpeg.Cp()
   return capture_results(true, function(_, capture)
     return capture.from
   end)
 end
+
+-- Captures an extra argument of lpeg.match.
 function lpeg.Carg(n)
   return capture_results(true, function(m)
     return m[n]
   end)
 end
 
+-- Captures constants.
 function lpeg.Cc(...)
   local values = table.pack(...)
-  return values.n == 0 and P(true)
-    or capture_results(true, function()
-      return expand(values)
-    end)
+  if values.n == 0 then
+    return P(true)
+  end
+  return capture_results(true, function()
+    return expand(values)
+  end)
 end
 
+-- Groups the nested values. A named group yields them only to lpeg.Cb and lpeg.Ct.
 function lpeg.Cg(pattern, name)
   if name ~= nil then
     return new_capture(pattern, function() end, name)
@@ -332,18 +404,24 @@ function lpeg.Cg(pattern, name)
   end)
 end
 
+-- Captures the values of the last group with that name.
 function lpeg.Cb(name)
   return capture_results(true, function(m, group)
     repeat
-      group = group.previous or raise(("back reference '%s' not found"):format(name))
+      group = group.previous
+      if not group then
+        raise(("back reference '%s' not found"):format(name))
+      end
     until group.name == name
     return expand(get_nested(m, group))
   end)
 end
 
+-- Captures a table with the nested values, in which each named group becomes a field.
 function lpeg.Ct(pattern)
   return capture_results(pattern, function(m, capture)
-    local result, values = {}, { n = 0 }
+    local result = {}
+    local values = { n = 0 }
     for child in children(capture) do
       if child.name ~= nil then
         result[child.name] = get_nested(m, child)[1]
@@ -354,23 +432,31 @@ function lpeg.Ct(pattern)
   end)
 end
 
+-- Captures the matched text, in which each nested capture is replaced with its value.
 function lpeg.Cs(pattern)
   return capture_results(pattern, function(m, capture)
-    local parts, from = {}, capture.from
+    local parts = {}
+    local from = capture.from
     for child in children(capture) do
       local text = get_replacement(m, child)
       if text then
-        parts[#parts + 1], from = sub(m.subject, from, child.from - 1) .. text, child.to
+        parts[#parts + 1] = sub(m.subject, from, child.from - 1) .. text
+        from = child.to
       end
     end
     return table.concat(parts) .. sub(m.subject, from, capture.to - 1)
   end)
 end
 
+-- Captures the result of folding the nested captures from left to right.
 function lpeg.Cf(pattern, fold)
   return capture_results(pattern, function(m, capture)
     local next_child = children(capture)
-    local result = get_values(m, next_child() or raise "no initial value for fold capture")[1]
+    local first = next_child()
+    if not first then
+      raise "no initial value for fold capture"
+    end
+    local result = get_values(m, first)[1]
     for child in next_child do
       result = fold(result, expand(get_values(m, child)))
     end
@@ -378,6 +464,8 @@ function lpeg.Cf(pattern, fold)
   end)
 end
 
+-- Calls decide(subject, position, values...) during the match. Its first result is false or nil to fail, true
+-- to continue, or the position at which to continue. Its other results are captured.
 function lpeg.Cmt(pattern, decide)
   local run = new_capture(pattern).run
   return new(function(m, i, last, rules)
@@ -416,6 +504,7 @@ local function list_numbered(capture, list)
   return list
 end
 
+-- By the type of the operand, a function that returns the values of the capture `pattern / operand`.
 local DIVISIONS = {}
 
 DIVISIONS["function"] = function(m, capture, fn)
@@ -447,17 +536,27 @@ function DIVISIONS.string(m, capture, template)
       if not tonumber(digit) then
         return digit
       end
-      local child = numbered[tonumber(digit)] or raise(("invalid capture index (%s)"):format(digit))
+      local child = numbered[tonumber(digit)]
+      if not child then
+        raise(("invalid capture index (%s)"):format(digit))
+      end
       if child == capture or child.evaluate == evaluate_simple then
         return get_text(m, child)
       end
-      return get_replacement(m, child) or raise("no values in capture index " .. digit)
+      local replacement = get_replacement(m, child)
+      if not replacement then
+        raise("no values in capture index " .. digit)
+      end
+      return replacement
     end)
   )
 end
 
 function Pattern.__div(pattern, operand)
-  local divide = DIVISIONS[type(operand)] or raise "invalid replacement value"
+  local divide = DIVISIONS[type(operand)]
+  if not divide then
+    raise "invalid replacement value"
+  end
   return capture_results(pattern, function(m, capture)
     return divide(m, capture, operand)
   end)

@@ -1,15 +1,28 @@
--- The client side of LuaSocket and LuaSec.
+-- The client side of LuaSocket and LuaSec, on top of mk.net. The functions have the arguments, results and
+-- error strings of the originals, because libraries depend on them.
 local core = require "moonkeeper.core"
 local certificate = require "moonkeeper.compat.certificate"
 local sockets = require "moonkeeper.compat.sockets"
 local unsupported = require("moonkeeper.compat").unsupported
 
--- Event loops poll with tiny timeouts. Only a receive can continue after a timeout, so other calls get more.
-local POLL_MS_MAX, POLL_WAIT_MS = 10, 10000
+-- A library with an event loop polls its socket with a tiny timeout. Only a receive can continue after a
+-- timeout, so the other calls replace a timeout of up to POLL_MS_MAX with POLL_WAIT_MS.
+local POLL_MS_MAX = 10
+local POLL_WAIT_MS = 10000
+-- Base64 encodes each block of 3 bytes as 4 characters.
+local PLAIN_BLOCK_BYTES = 3
+local ENCODED_BLOCK_BYTES = 4
 
+-- A missing or negative timeout is unlimited.
 local function settimeout(self, seconds)
-  local ms = seconds and tonumber(seconds) >= 0 and seconds * 1000 or nil
-  local other_ms = ms and ms <= POLL_MS_MAX and POLL_WAIT_MS or ms
+  local ms
+  if seconds and tonumber(seconds) >= 0 then
+    ms = seconds * 1000
+  end
+  local other_ms = ms
+  if ms and ms <= POLL_MS_MAX then
+    other_ms = POLL_WAIT_MS
+  end
   self.timeouts_ms = { connect = other_ms, send = other_ms, receive = ms }
   return 1
 end
@@ -38,19 +51,21 @@ function Tcp:send(data, from, to)
   return skipped + size
 end
 
--- The prefix counts toward a number of bytes.
+-- The result begins with `prefix`. If the pattern is a number of bytes, that number includes the prefix.
 function Tcp:receive(pattern, prefix)
-  prefix, pattern = prefix or "", pattern or "*l"
+  prefix = prefix or ""
+  pattern = pattern or "*l"
   if self.tls and not self.is_secure then
     return nil, "closed", prefix
   end
   local size = tonumber(pattern)
-  local data, err, partial = sockets.call(
-    self,
-    "receive",
-    "receive",
-    size and math.max(0, size - #prefix) or pattern:sub(1, 2)
-  )
+  local wanted
+  if size then
+    wanted = math.max(0, size - #prefix)
+  else
+    wanted = pattern:sub(1, 2) -- For example, "*line" means "*l".
+  end
+  local data, err, partial = sockets.call(self, "receive", "receive", wanted)
   if not data then
     return nil, err, prefix .. partial
   end
@@ -98,16 +113,21 @@ local socket = unsupported("socket.", "bind select", {
 function socket.connect(host, port)
   return sockets.connect(new_tcp(), host, port)
 end
+
 function socket.gettime()
   return core.wall_ms() / 1000
 end
+
 function socket.sleep(seconds)
   core.sleep(math.max(0, seconds * 1000))
 end
+
 function socket.skip(count, ...)
   return select(count + 1, ...)
 end
 
+-- LuaSocket's exceptions: a `try` function raises the error of a call that has returned nil and an error, and
+-- socket.protect turns it into those results again. This metatable distinguishes it from other errors.
 local Failure = {}
 
 function socket.newtry(finalize)
@@ -156,14 +176,16 @@ function ssl.newcontext(params)
   return params
 end
 
+-- Returns the same socket, which refuses to send and receive until `dohandshake` has succeeded.
 function ssl.wrap(tcp, params)
   local _, err = ssl.newcontext(params)
   if err then
     return nil, err
   end
-  local modes = type(params.verify) == "table" and table.concat(params.verify)
-    or params.verify
-    or "none"
+  local modes = params.verify or "none"
+  if type(modes) == "table" then
+    modes = table.concat(modes)
+  end
   local verify = modes ~= "none"
   tcp.is_secure = false
   tcp.tls = {
@@ -178,6 +200,7 @@ end
 function Tcp:sni(name)
   self.tls.server_name = name
 end
+
 function Tcp:getpeercertificate()
   return certificate.of_peer(self.socket)
 end
@@ -208,8 +231,10 @@ function url.parse(text, defaults)
   for name, value in pairs(defaults or {}) do
     parts[name] = value
   end
+  -- Moves the part that matches the pattern, if any, from `text` to `parts`.
   local function take(name, pattern)
-    parts[name], text = text:match(pattern) or parts[name], text:gsub(pattern, "", 1)
+    parts[name] = text:match(pattern) or parts[name]
+    text = text:gsub(pattern, "", 1)
   end
   take("fragment", "#(.*)")
   take("scheme", "^(%w[%w+.-]*):")
@@ -233,23 +258,28 @@ end
 -- and also returns the remainder.
 local function new_filter(convert, block_size, ignored)
   return function(data, more)
-    if not data or data == "" and not more then
+    if not data then
+      return nil
+    end
+    if data == "" and not more then
       return nil
     end
     data = data .. (more or "")
     if ignored then
       data = data:gsub(ignored, "")
     end
-    local size = more and #data - #data % block_size or #data
+    local size = #data
+    if more then
+      size = size - size % block_size
+    end
     return convert(data:sub(1, size)), more and data:sub(size + 1)
   end
 end
 
-local mime = unsupported(
-  "mime.",
-  "decode dot encode eol normalize qp qpwrp stuff unqp wrap wrp",
-  { b64 = new_filter(core.base64.encode, 3), unb64 = new_filter(core.base64.decode, 4, "[^%w+/=]") }
-)
+local mime = unsupported("mime.", "decode dot encode eol normalize qp qpwrp stuff unqp wrap wrp", {
+  b64 = new_filter(core.base64.encode, PLAIN_BLOCK_BYTES),
+  unb64 = new_filter(core.base64.decode, ENCODED_BLOCK_BYTES, "[^%w+/=]"),
+})
 
 return {
   socket = socket,

@@ -9,6 +9,7 @@ local TIMEOUT_MS = 60000
 
 -- ---- sockets -------------------------------------------------------------------------------------
 
+-- A timeout that is nil or 0 selects the default.
 local function settimeouts(self, ...)
   for i, kind in ipairs { "connect", "send", "receive" } do
     local ms = tonumber(select(i, ...) or 0)
@@ -25,10 +26,13 @@ local _, new_udp = sockets.class("udp", settimeout, TIMEOUT_MS)
 unsupported("tcp:", "bind setclientcert", Tcp)
 Tcp.settimeouts = settimeouts
 
--- Some clients call this method whenever it exists.
+-- Some clients call this method whenever it exists, so it fails only if they pass a certificate.
 local reject_certificate = Tcp.setclientcert
 function Tcp.setclientcert(_, certificate)
-  return not certificate or reject_certificate()
+  if certificate then
+    reject_certificate()
+  end
+  return true
 end
 
 -- There is no pool, because a connection must not outlive the task or the lease that it belongs to.
@@ -101,6 +105,7 @@ local SQL_ESCAPES = {
   ['"'] = '\\"',
 }
 
+-- Converts nil and numbers. Unlike tostring, raises an error for a value such as a table.
 local function to_text(value)
   return (value or "") .. ""
 end
@@ -114,37 +119,48 @@ end
 function ngx.socket.connect(host, port)
   return sockets.connect(new_tcp(), host, port)
 end
+
 function ngx.now()
   return core.wall_ms() / 1000
 end
+
 function ngx.time()
   return core.wall_ms() // 1000
 end
+
 function ngx.update_time() end -- The time is not cached.
 function ngx.sleep(seconds)
   core.sleep(seconds * 1000)
 end
+
 function ngx.md5_bin(data)
   return crypto.hash("md5", to_text(data))
 end
+
 function ngx.md5(data)
   return core.hex.encode(ngx.md5_bin(data))
 end
+
 function ngx.sha1_bin(data)
   return crypto.hash("sha1", to_text(data))
 end
+
 function ngx.hmac_sha1(key, data)
   return crypto.hmac("sha1", key, data)
 end
+
 function ngx.decode_base64(text)
   return (core.base64.decode(text))
 end
+
 function ngx.escape_uri(text)
   return url.encode(to_text(text))
 end
+
 function ngx.unescape_uri(text)
   return (to_text(text):gsub("%+", " "):gsub("%%(%x%x)", core.hex.decode))
 end
+
 function ngx.quote_sql_str(text)
   return "'" .. string.gsub(text, "[%c\\'\"]", SQL_ESCAPES) .. "'"
 end
@@ -164,14 +180,22 @@ end
 
 -- ---- LuaJIT --------------------------------------------------------------------------------------
 
--- `bit` accepts any number, and returns signed 32-bit integers.
+local WORD_MASK <const> = 0xffffffff
+local SIGN_BIT <const> = 0x80000000
+local SHIFT_MASK <const> = 31
+local WORD_HEX_DIGITS <const> = 8
+
+-- `bit` accepts any number, which it rounds and reduces to 32 bits, and returns signed 32-bit integers.
 local function unsigned(x)
-  return (math.tointeger(x) or math.floor(x % 2 ^ 32 + 0.5)) & 0xffffffff
-end
-local function signed(x)
-  return (unsigned(x) ~ 0x80000000) - 0x80000000
+  local integer = math.tointeger(x) or math.floor(x % 2 ^ 32 + 0.5)
+  return integer & WORD_MASK
 end
 
+local function signed(x)
+  return (unsigned(x) ~ SIGN_BIT) - SIGN_BIT
+end
+
+-- Extends an operation on two numbers to any number of arguments.
 local function variadic(operation)
   local function fold(a, ...)
     if select("#", ...) == 0 then
@@ -198,30 +222,37 @@ local bit = {
 function bit.bnot(x)
   return ~signed(x)
 end
+
 function bit.lshift(x, n)
-  return signed(unsigned(x) << (n & 31))
+  return signed(unsigned(x) << (n & SHIFT_MASK))
 end
+
 function bit.rshift(x, n)
-  return signed(unsigned(x) >> (n & 31))
+  return signed(unsigned(x) >> (n & SHIFT_MASK))
 end
+
 function bit.arshift(x, n)
-  return signed(signed(x) >> (n & 31))
+  return signed(signed(x) >> (n & SHIFT_MASK))
 end
+
 function bit.rol(x, n)
   return bit.lshift(x, n) | bit.rshift(x, -n)
 end
+
 function bit.ror(x, n)
   return bit.rol(x, -n)
 end
+
 function bit.bswap(x)
   return ((">i4"):unpack(("<i4"):pack(signed(x))))
 end
 
+-- Returns the last digits of x. A negative number of digits selects uppercase.
 function bit.tohex(x, digits)
-  digits = digits or 8
-  return (digits < 0 and "%08X" or "%08x")
-    :format(unsigned(x))
-    :sub(math.max(1, 9 - math.abs(digits)))
+  digits = digits or WORD_HEX_DIGITS
+  local template = digits < 0 and "%08X" or "%08x"
+  local text = template:format(unsigned(x))
+  return text:sub(math.max(1, WORD_HEX_DIGITS + 1 - math.abs(digits)))
 end
 
 local function count_keys(t)

@@ -1,18 +1,27 @@
--- The parts that the sockets of LuaSocket and OpenResty have in common. An object is { socket, timeouts_ms },
--- where `socket` belongs to mk.net, and the keys of `timeouts_ms` are "connect", "send" and "receive".
+-- The parts that the sockets of LuaSocket and OpenResty have in common. Each of these sockets wraps one of
+-- mk.net, which has a single timeout, so every call first selects the timeout for its kind of operation.
 local net = require "moonkeeper.net"
 
-local FOREVER_MS, MAX_BYTES = (1 << 31) - 1, 16 << 20
--- Clients compare errors with these strings. The keys end the messages of mk.net.
+local FOREVER_MS = (1 << 31) - 1
+local MAX_BYTES = 16 << 20
+-- Clients compare errors with these strings. Each key is the last part of a message of mk.net.
 local ERRORS = {
   ["connection refused"] = "connection refused",
   ["connection reset by peer"] = "closed",
   ["broken pipe"] = "closed",
 }
 
+---@class compat.Socket
+---@field socket table The socket of mk.net.
+---@field timeouts_ms table<"connect"|"send"|"receive", number?>
+---@field host string?
+---@field port number?
+---@field tls table? The options of the handshake, after ssl.wrap of LuaSec.
+---@field is_secure boolean? Whether that handshake has succeeded.
+
 local sockets = {}
 
---- Converts the results of a method of mk.net.
+--- Converts the results of a method of mk.net: true becomes 1, and an error becomes a string.
 function sockets.convert(result, err, partial)
   if result then
     return result == true and 1 or result
@@ -23,7 +32,8 @@ function sockets.convert(result, err, partial)
   if err.reason == "closed" then
     return nil, "closed", partial
   end
-  return nil, ERRORS[err.message:lower():match ": ([^:]*)$"] or err.message, partial
+  local cause = err.message:lower():match ": ([^:]*)$"
+  return nil, ERRORS[cause] or err.message, partial
 end
 
 --- Selects the timeout for the next call. A missing timeout is unlimited.
@@ -61,10 +71,13 @@ function sockets.class(protocol, settimeout, default_ms)
   end
   Socket.__close = Socket.close
 
-  -- OpenResty accepts the options of its pool after the port, or in place of it.
-  Socket[protocol == "tcp" and "connect" or "setpeername"] = function(self, host, port)
+  local connect_method = protocol == "tcp" and "connect" or "setpeername"
+  -- OpenResty accepts the options of its pool after the port, or in place of it. They are ignored.
+  Socket[connect_method] = function(self, host, port)
     -- Clients keep their socket and reconnect it. A new connection starts without TLS.
-    self.host, self.port, self.tls = host, tonumber(port or ""), nil
+    self.port = tonumber(port or "")
+    self.host = host
+    self.tls = nil
     sockets.use_timeout(self, "connect")
     local connected, err = self.socket:connect(host, self.port)
     if connected or err.code ~= "canceled" then
@@ -74,13 +87,14 @@ function sockets.class(protocol, settimeout, default_ms)
     return sockets.call(self, "connect", "connect", host, self.port)
   end
 
-  return Socket,
-    function()
-      return setmetatable({
-        socket = open(),
-        timeouts_ms = { connect = default_ms, send = default_ms, receive = default_ms },
-      }, Socket)
-    end
+  local function new_socket()
+    return setmetatable({
+      socket = open(),
+      timeouts_ms = { connect = default_ms, send = default_ms, receive = default_ms },
+    }, Socket)
+  end
+
+  return Socket, new_socket
 end
 
 --- Connects a new socket and returns it.
