@@ -1,15 +1,22 @@
 -- Evaluates one input of `moonkeeper apps console` in an app, and returns { output, values } or
 -- { output, error }. This chunk runs anew for each input; see src/script/debug/console.h.
+--
+-- A name in the input refers to a helper of the console, or else to a global variable of the app, or else to
+-- one of its local variables. An assignment can change only a global variable.
 local inspector, source = ...
 
 local format = require "moonkeeper.console.format"
 local Heap = require "moonkeeper.console.heap"
 local mk = require "moonkeeper"
 
-local OUTPUT_BYTES_MAX, ERROR_BYTES_MAX = 96 << 10, 4 << 10
+local OUTPUT_BYTES_MAX = 96 << 10
+local ERROR_BYTES_MAX = 4 << 10
+local DEFAULT_LARGEST_COUNT = 10
 
 local heap = Heap.scan(inspector)
-local lines, room_bytes, is_finished = {}, OUTPUT_BYTES_MAX, false
+local lines = {} -- the output
+local room_bytes = OUTPUT_BYTES_MAX -- negative once the output has been cut off
+local is_finished = false
 local created = {} -- names of the global variables that the input has created
 
 local function add_line(text)
@@ -19,7 +26,8 @@ local function add_line(text)
   if #text >= room_bytes then
     text = text:sub(1, room_bytes) .. "\n(further output was omitted)"
   end
-  lines[#lines + 1], room_bytes = text .. "\n", room_bytes - #text - 1
+  lines[#lines + 1] = text .. "\n"
+  room_bytes = room_bytes - #text - 1
 end
 
 -- ---- the environment -----------------------------------------------------------------------------
@@ -48,7 +56,7 @@ end
 
 function helpers.largest(count)
   local rows = { { "ENTRIES", "TABLE", "USED AT" } }
-  for i, found in ipairs(heap:list_largest(count or 10)) do
+  for i, found in ipairs(heap:list_largest(count or DEFAULT_LARGEST_COUNT)) do
     rows[i + 1] = { tostring(found.count), found.path, table.concat(found.uses, " ") }
   end
   add_table(rows)
@@ -113,15 +121,8 @@ end
 
 -- ---- evaluation ----------------------------------------------------------------------------------
 
-local function evaluate()
-  -- A runaway loop may have filled the app's memory through a new variable. This also runs after a kill.
-  local _ <close> = setmetatable({}, {
-    __close = function()
-      for name in inspector.next, created do
-        rawset(_G, name, nil)
-      end
-    end,
-  })
+-- Compiles the input as an expression or, if it is none, as statements.
+local function compile_input()
   local environment = setmetatable({}, Environment)
   local chunk, message = load("return " .. source, "=console", "t", environment)
   if not chunk then
@@ -130,29 +131,48 @@ local function evaluate()
   if not chunk then
     error(message, 0)
   end
-  local results, values = table.pack(chunk()), mk.array {}
-  created = {}
+  return chunk
+end
+
+-- Adds the results to the output. Returns them as a list that can be serialized.
+local function show_results(results)
+  local values = mk.array {}
   for i = 1, results.n do
     local text, is_data = format.value(results[i], inspector)
     add_line(text)
     if room_bytes < 0 then
       break
     end
-    if is_data then
-      values[i] = results[i]
-    else
+    if not is_data then
       values[i] = text
-    end
-    if values[i] == nil then
+    elseif results[i] == nil then
       values[i] = mk.null
+    else
+      values[i] = results[i]
     end
   end
   return values
 end
 
+local function evaluate()
+  -- If the input fails or is killed, its new global variables are removed, because a runaway loop may have
+  -- filled the app's memory through one of them.
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      for name in inspector.next, created do
+        rawset(_G, name, nil)
+      end
+    end,
+  })
+  local chunk = compile_input()
+  local results = table.pack(chunk())
+  created = {} -- The input has succeeded, so its variables stay.
+  return show_results(results)
+end
+
 local ok, result = pcall(evaluate)
 is_finished = true
-mk.task.checkpoint() -- Raises a cancellation again.
+mk.task.checkpoint() -- If pcall has caught the cancellation of this task, this raises it again.
 if ok then
   return { output = table.concat(lines), values = result }
 end

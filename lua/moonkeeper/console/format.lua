@@ -1,8 +1,21 @@
 -- Formats values for the console, in Lua syntax. Whatever exceeds a limit is replaced with "...".
 local core = require "moonkeeper.core"
 
-local DEPTH_MAX, ENTRIES_MAX, STRING_BYTES_MAX, BYTES_MAX = 6, 200, 8 << 10, 32 << 10
-local LINE_BYTES, SUMMARY_BYTES = 72, 40
+local DEPTH_MAX = 6
+local ENTRIES_MAX = 200
+local STRING_BYTES_MAX = 8 << 10
+local BYTES_MAX = 32 << 10
+local LINE_BYTES = 72
+local SUMMARY_BYTES = 40
+local NAME_BYTES_MAX = 63
+local INDENT = "  "
+local PUNCTUATION_BYTES = 8 -- an estimate for each value
+
+---@class format.State The progress of one call of format.value.
+---@field inspector table
+---@field room_bytes integer What remains of BYTES_MAX.
+---@field is_open table<table, true> The tables that enclose the current value.
+---@field is_complete boolean False once anything has been omitted.
 
 local format = {}
 
@@ -27,20 +40,22 @@ function format.summary(value)
 end
 
 function format.is_name(key)
-  return type(key) == "string" and #key < 64 and key:find "^[%a_][%w_]*$" ~= nil
+  return type(key) == "string" and #key <= NAME_BYTES_MAX and key:find "^[%a_][%w_]*$" ~= nil
 end
 
 local function precedes(a, b)
   if type(a) ~= type(b) then
     return type(a) < type(b)
   end
-  return (type(a) == "string" or type(a) == "number") and a < b
+  local is_ordered = type(a) == "string" or type(a) == "number"
+  return is_ordered and a < b
 end
 
 local format_value
 
 local function format_entries(state, value, depth)
-  local keys, entries = {}, {}
+  local keys = {}
+  local entries = {}
   for key in state.inspector.next, value do
     keys[#keys + 1] = key
     if #keys > ENTRIES_MAX then
@@ -50,13 +65,17 @@ local function format_entries(state, value, depth)
   table.sort(keys, precedes)
   for i, key in ipairs(keys) do
     if i > ENTRIES_MAX or state.room_bytes < 0 then
-      entries[i], state.is_complete = "...", false
+      entries[i] = "..."
+      state.is_complete = false
       break
     end
     local prefix = ""
+    local is_list_item = key == i and keys[1] == 1
     if format.is_name(key) then
-      prefix, state.room_bytes = key .. " = ", state.room_bytes - #key
-    elseif key ~= i or keys[1] ~= 1 then
+      prefix = key .. " = "
+      state.room_bytes = state.room_bytes - #key
+    elseif not is_list_item then
+      -- At DEPTH_MAX, a key that is a table is abbreviated.
       prefix = ("[%s] = "):format(format_value(state, key, DEPTH_MAX))
     end
     entries[i] = prefix .. format_value(state, rawget(value, key), depth + 1)
@@ -75,7 +94,8 @@ local function format_table(state, value, depth)
   if #entries == 0 then
     return "{}"
   end
-  local line, indent = table.concat(entries, ", "), ("  "):rep(depth)
+  local line = table.concat(entries, ", ")
+  local indent = INDENT:rep(depth)
   if #line <= LINE_BYTES then
     return "{ " .. line .. " }"
   end
@@ -85,7 +105,7 @@ end
 function format_value(state, value, depth)
   local metatable = state.inspector.getmetatable(value)
   local text
-  state.room_bytes = state.room_bytes - 2 * depth - 8
+  state.room_bytes = state.room_bytes - #INDENT * depth - PUNCTUATION_BYTES
   if type(value) == "string" then
     text = quote(value, STRING_BYTES_MAX)
     if #value > STRING_BYTES_MAX then
@@ -93,8 +113,11 @@ function format_value(state, value, depth)
     end
   elseif type(value) == "function" then
     local info = state.inspector.getinfo(value, "S")
-    text = info.what == "C" and "<function>"
-      or ("<function %s:%d>"):format(info.short_src, info.linedefined)
+    if info.what == "C" then
+      text = "<function>"
+    else
+      text = ("<function %s:%d>"):format(info.short_src, info.linedefined)
+    end
   elseif type(value) == "table" and not (metatable and rawget(metatable, "__tostring")) then
     return format_table(state, value, depth)
   else
@@ -113,12 +136,17 @@ end
 function format.value(value, inspector)
   local state = { inspector = inspector, room_bytes = BYTES_MAX, is_open = {}, is_complete = true }
   local text = format_value(state, value, 0)
-  return text, state.is_complete and (pcall(core.msgpack.encode, value))
+  if not state.is_complete then
+    return text, false
+  end
+  local can_serialize = pcall(core.msgpack.encode, value)
+  return text, can_serialize
 end
 
 --- Aligns rows of strings.
 function format.columns(rows)
-  local widths, lines = {}, {}
+  local widths = {}
+  local lines = {}
   for _, row in ipairs(rows) do
     for i, cell in ipairs(row) do
       widths[i] = math.max(widths[i] or 0, #cell)

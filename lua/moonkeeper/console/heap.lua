@@ -5,18 +5,42 @@ local core = require "moonkeeper.core"
 local format = require "moonkeeper.console.format"
 local names = require "moonkeeper.names"
 
-local OBJECTS_MAX, CHILDREN_MAX, FRAMES_MAX, USES_MAX = 30000, 500, 50, 6
+local OBJECTS_MAX = 30000 -- objects that the search for variables visits
+-- That search stops adding tables earlier, to leave room for functions and tasks, which have the variables.
+local DATA_OBJECTS_MAX = OBJECTS_MAX // 2
+local TABLES_MAX = OBJECTS_MAX // 4 -- candidates for the largest table
+local CHILDREN_MAX = 500 -- entries that are followed in each table
+local FRAMES_MAX = 50 -- stack frames that are examined in each task
+local USES_MAX = 6 -- source lines that are shown for each table
+local PATH_KEYS_MAX = 8 -- keys that are shown in the path of a table
+-- The amounts of work between two opportunities to yield.
+local VISITED_PER_SLICE = 64
 local COUNTED_PER_SLICE = 50000
 
 local function is_app_code(info)
   return info.what ~= "C" and info.source ~= "=console" and not info.source:find "^@moonkeeper/"
 end
 
--- Fields:
---   variables   by name, a list of { name, file, place, fn, index } for upvalues, or of
---               { name, file, place, value } for variables that exist only on the stack of a task
---   hidden      the variables of third-party libraries, whose names would make the app's ambiguous
---   is_partial  true if a limit has kept a search from visiting some object
+---@class heap.Variable An upvalue, or a variable on the stack of a task.
+---@field name string
+---@field file string
+---@field place string "FILE:LINE"
+---@field fn function? For an upvalue, a function that has it.
+---@field index integer? Its position among the upvalues of that function.
+---@field value any For a variable on a stack, its value during the search.
+
+---@class heap.Table
+---@field value table
+---@field key any Its key in `parent`, or else the name of its variable or module.
+---@field parent heap.Table?
+---@field file string? File of the local variable through which the table was found.
+---@field count integer? Number of entries.
+
+---@class heap.Heap
+---@field inspector table
+---@field variables table<string, heap.Variable[]> By name.
+---@field hidden heap.Variable[] Those of third-party libraries, whose names would make the app's ambiguous.
+---@field is_partial boolean? True if a limit has kept a search from visiting some object.
 local Heap = {}
 Heap.__index = Heap
 
@@ -38,7 +62,8 @@ function Heap:add_variable(variable, info, line)
   if variable.name == "_ENV" or not format.is_name(variable.name) then
     return
   end
-  variable.file, variable.place = info.source:sub(2), ("%s:%d"):format(info.short_src, line)
+  variable.file = info.source:sub(2)
+  variable.place = ("%s:%d"):format(info.short_src, line)
   if info.source:find "lua_modules/" then
     return table.insert(self.hidden, variable)
   end
@@ -69,8 +94,8 @@ end
 EXPAND["function"] = function(self, fn, follow, seen)
   local info = self.inspector.getinfo(fn, "Su")
   for index = 1, info.nups do
-    local id, name, value =
-      self.inspector.upvalueid(fn, index), self.inspector.getupvalue(fn, index)
+    local id = self.inspector.upvalueid(fn, index)
+    local name, value = self.inspector.getupvalue(fn, index)
     if is_app_code(info) and not seen[id] then
       seen[id] = true
       self:add_variable({ name = name, fn = fn, index = index }, info, info.linedefined)
@@ -102,22 +127,24 @@ end
 ---@param inspector table See src/script/debug/console.h.
 function Heap.scan(inspector)
   local self = setmetatable({ inspector = inspector, variables = {}, hidden = {} }, Heap)
-  local queue, seen = {}, {}
+  local queue = {}
+  local seen = {}
   local function follow(value)
     if not EXPAND[type(value)] or seen[value] or inspector.getmetatable(value) == Heap then
       return
     end
-    -- Data must leave room for the functions and tasks, which have the variables.
-    if #queue >= (type(value) == "table" and OBJECTS_MAX // 2 or OBJECTS_MAX) then
+    local limit = type(value) == "table" and DATA_OBJECTS_MAX or OBJECTS_MAX
+    if #queue >= limit then
       self.is_partial = true
     else
-      seen[value], queue[#queue + 1] = true, value
+      seen[value] = true
+      queue[#queue + 1] = value
     end
   end
   follow(inspector.getregistry())
   for i, object in ipairs(queue) do
     EXPAND[type(object)](self, object, follow, seen)
-    if i % 64 == 0 then
+    if i % VISITED_PER_SLICE == 0 then
       core.checkpoint()
     end
   end
@@ -128,7 +155,8 @@ function Heap:read(variable)
   if not variable.fn then
     return variable.value
   end
-  return (select(2, self.inspector.getupvalue(variable.fn, variable.index)))
+  local _, value = self.inspector.getupvalue(variable.fn, variable.index)
+  return value
 end
 
 function Heap:write(variable, value)
@@ -141,7 +169,8 @@ end
 -- Returns the variables with a name at a place, which is nil, a file or FILE:LINE. An upvalue also appears on
 -- the stack for as long as the function that declares it is running, so upvalues take precedence.
 function Heap:match(name, place)
-  local upvalues, others = {}, {}
+  local upvalues = {}
+  local others = {}
   for _, variable in ipairs(self.variables[name] or {}) do
     if not place or place == variable.place or place == variable.place:match "^(.*):" then
       table.insert(variable.fn and upvalues or others, variable)
@@ -153,7 +182,10 @@ end
 --- Returns a variable, or raises an error. Unless `must_be_unique`, variables with equal values count as one.
 function Heap:select_variable(name, place, must_be_unique)
   local matches = self:match(name, place)
-  local first = matches[1] or error(("there is no local variable %s; see locals()"):format(name), 0)
+  local first = matches[1]
+  if not first then
+    error(("there is no local variable %s; see locals()"):format(name), 0)
+  end
   for i = 2, #matches do
     if must_be_unique or not rawequal(self:read(first), self:read(matches[i])) then
       error(
@@ -195,26 +227,33 @@ function Heap:count_entries(t)
   return count
 end
 
--- Returns { value, key, parent, file } for the tables that the app can reach, nearest first.
+-- Returns the set of the tables of Lua's and moonkeeper's own libraries.
+local function find_library_tables()
+  local found = { [_G] = true, [package] = true, [io] = true }
+  for name, module in pairs(package.loaded) do
+    if name:find "^moonkeeper" or rawequal(rawget(_G, name), module) then
+      found[module] = true
+    end
+  end
+  return found
+end
+
+--- Returns the tables that the app can reach, nearest first.
+---@return heap.Table[]
 function Heap:list_tables()
-  local list, seen = {}, { [_G] = true }
+  local list = {}
+  local seen = find_library_tables()
   local function add(value, key, parent, file)
     if type(value) ~= "table" or seen[value] then
       return
     end
-    if #list < OBJECTS_MAX // 4 then
-      seen[value], list[#list + 1] =
-        true, { value = value, key = key, parent = parent, file = file }
+    if #list < TABLES_MAX then
+      seen[value] = true
+      list[#list + 1] = { value = value, key = key, parent = parent, file = file }
     else
       self.is_partial = true
     end
   end
-  for name, module in pairs(package.loaded) do
-    if name:find "^moonkeeper" or rawequal(rawget(_G, name), module) then
-      seen[module] = true
-    end
-  end
-  seen[package], seen[io] = true, true
   local function add_variables(variables)
     for _, variable in ipairs(variables) do
       add(self:read(variable), variable.name, nil, variable.file)
@@ -229,6 +268,7 @@ function Heap:list_tables()
       add(value, tostring(name))
     end)
   end
+  -- The list grows during this loop, which makes the search breadth-first.
   for _, entry in ipairs(list) do
     local before = #list
     local has_more = self:sample(entry.value, function(key, value)
@@ -246,36 +286,53 @@ local function format_path(entry, depth)
   if not entry.parent then
     return entry.key
   end
-  local prefix = depth < 8 and format_path(entry.parent, depth + 1) or "(...)"
+  local prefix = "(...)"
+  if depth < PATH_KEYS_MAX then
+    prefix = format_path(entry.parent, depth + 1)
+  end
   if format.is_name(entry.key) then
     return prefix .. "." .. entry.key
   end
   return ("%s[%s]"):format(prefix, format.summary(entry.key))
 end
 
+local function has_word(line, word)
+  return line:find(word, 1, true) and line:find("%f[%w_]" .. word .. "%f[^%w_]")
+end
+
+-- Adds the lines of a file that mention the name. One "..." stands for all lines beyond USES_MAX.
 local function add_uses(uses, path, text, name)
   local number = 0
   for line in text:gmatch "[^\n]*" do
     number = number + 1
-    if
-      #uses <= USES_MAX
-      and line:find(name, 1, true)
-      and line:find("%f[%w_]" .. name .. "%f[^%w_]")
-    then
-      uses[#uses + 1] = #uses < USES_MAX and ("%s:%d"):format(path, number) or "..."
+    if #uses < USES_MAX and has_word(line, name) then
+      table.insert(uses, ("%s:%d"):format(path, number))
+    elseif #uses == USES_MAX and has_word(line, name) then
+      table.insert(uses, "...")
     end
   end
   core.checkpoint()
+end
+
+-- A local variable is visible only in its own file. Other names are also looked for in the rest of the app,
+-- except in third-party libraries.
+local function may_use(path, entry)
+  if path == entry.file then
+    return true
+  end
+  local is_local = entry.file and not entry.parent
+  return not is_local and not path:find "lua_modules/"
 end
 
 -- Returns the source lines that mention the table or, if its key is data, the nearest enclosing table.
 local function find_uses(entry, files)
   local uses = {}
   while entry and not uses[1] do
-    for _, path in ipairs(format.is_name(entry.key) and names.sorted_keys(files) or {}) do
-      local is_local = entry.file and not entry.parent
-      if path == entry.file or not is_local and not path:find "lua_modules/" then
-        add_uses(uses, path, files[path], entry.key)
+    if format.is_name(entry.key) then
+      for _, path in ipairs(names.sorted_keys(files)) do
+        if may_use(path, entry) then
+          add_uses(uses, path, files[path], entry.key)
+        end
       end
     end
     entry = entry.parent
@@ -285,7 +342,9 @@ end
 
 --- Returns { count, path, uses } for the tables with the most entries. `uses` lists source lines.
 function Heap:list_largest(limit)
-  local tables, largest, files = self:list_tables(), {}, self.inspector.list_files()
+  local tables = self:list_tables()
+  local largest = {}
+  local files = self.inspector.list_files()
   for _, entry in ipairs(tables) do
     entry.count = self:count_entries(entry.value)
   end
