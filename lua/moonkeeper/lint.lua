@@ -7,6 +7,9 @@
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
 -- requests whose outcome is ignored.
+--
+-- lint/walker.lua reads each file and calls the rules below, which determine what is known about the value of
+-- each expression. A position, `at`, is a byte offset in the file.
 local main, list_files, is_strict, warn = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
@@ -44,7 +47,8 @@ local CALLBACKS = {
 
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
---   { path, part }         the module or one of its tables, such as "mk.kv"
+--   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that table;
+--                          `is_require` marks the direct result of require "moonkeeper"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
@@ -52,6 +56,8 @@ local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk
 local ignored -- for the current walk, the path of each call whose outcome is ignored, by position
+---@type lint.Assignments Those that the previous walk of the file has found. Empty during the first walk.
+local assigned
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
@@ -94,16 +100,21 @@ local function index_object(class, name, at)
   )
 end
 
-local function check_options(path, keys, known, assigned)
+-- `accepted` is the option's entry in the signature, and `word` is its value if that is a literal string.
+local function is_suspect_option(accepted, word)
+  if not accepted then
+    return true
+  end
+  local takes_words = type(accepted) == "table"
+  return takes_words and word and names.nearest(word, accepted)
+end
+
+local function check_options(path, keys, known)
   local undocumented = UNDOCUMENTED[path] or {}
   for _, key in ipairs(keys) do
-    local words, word = known[key.name], key.value.string
-    local is_misspelled_word = type(words) == "table" and word and names.nearest(word, words)
-    if
-      (not words or is_misspelled_word)
-      and not undocumented[key.name]
-      and not assigned[key.name]
-    then
+    local word = key.value.string
+    local is_exempt = undocumented[key.name] or assigned.fields[key.name]
+    if is_suspect_option(known[key.name], word) and not is_exempt then
       local message = names.option_error({ [key.name] = word or true }, known)
       if message then
         report(key.at, path .. ": " .. message)
@@ -117,15 +128,17 @@ local function is_protected_call(callee)
 end
 
 local function find_signature(callee)
-  return signatures and signatures[callee.path] or {}
+  if not is_strict then
+    return {}
+  end
+  return signatures[callee.path] or {}
 end
 
 ---@type lint.Rules
 local rules = {}
-local assigned -- result of the previous walk of the file, or nil
 
 function rules.global(name)
-  if BUILTINS[name] and not (assigned and assigned.variables[name]) then
+  if BUILTINS[name] and not assigned.variables[name] then
     return { builtin = name }
   end
 end
@@ -149,7 +162,7 @@ local function lacks_check(options)
       return false
     end
   end
-  return not (assigned and assigned.fields.check)
+  return not assigned.fields.check
 end
 
 function rules.bind(value)
@@ -159,7 +172,12 @@ function rules.bind(value)
   if is_strict or is_protected_call(value) then
     return value
   end
-  return value.is_require and { path = value.path, part = value.part } or {}
+  -- A node follows only the variable that receives the module. That variable loses the mark is_require, so
+  -- an alias of it is unknown.
+  if value.is_require then
+    return { path = value.path, part = value.part }
+  end
+  return {}
 end
 
 function rules.index(value, name, at, is_method)
@@ -169,7 +187,8 @@ function rules.index(value, name, at, is_method)
   if value.class and is_method then
     return index_object(value.class, name, at)
   end
-  if value.part and not is_method and (is_strict or not value.is_require) then
+  local is_covered = is_strict or not value.is_require
+  if value.part and not is_method and is_covered then
     return index_module(value, name, at)
   end
 end
@@ -179,6 +198,31 @@ function rules.open_call(callee)
     protected_calls = protected_calls + 1
   end
   return find_signature(callee).callbacks
+end
+
+local function check_arguments(callee, signature, arguments)
+  local event = arguments[signature.event]
+  if event and event.string then
+    local message = core.event_name_error(event.string)
+    if message then
+      report(event.at, message)
+    end
+  end
+  for position, known in pairs(signature.options or {}) do
+    local options = arguments[position]
+    if options and options.keys then
+      check_options(callee.path, options.keys, known)
+    end
+  end
+end
+
+local function discard_callback_results(callee, arguments)
+  local callback = arguments[CALLBACKS[callee.path]]
+  if callback and callback.returns then
+    for _, value in ipairs(callback.returns) do
+      rules.discard(value)
+    end
+  end
 end
 
 function rules.close_call(callee, arguments, at)
@@ -192,21 +236,8 @@ function rules.close_call(callee, arguments, at)
     return { path = "mk", part = require "moonkeeper", is_require = true }
   end
   local signature = find_signature(callee)
-  local event = arguments[signature.event]
-  local message = event and event.string and core.event_name_error(event.string)
-  if message then
-    report(event.at, message)
-  end
-  for position, known in pairs(signature.options or {}) do
-    local keys = arguments[position] and arguments[position].keys
-    if keys then
-      check_options(callee.path, keys, known, assigned and assigned.fields or {})
-    end
-  end
-  local callback = arguments[CALLBACKS[callee.path]] or {}
-  for _, value in ipairs(callback.returns or {}) do
-    rules.discard(value)
-  end
+  check_arguments(callee, signature, arguments)
+  discard_callback_results(callee, arguments)
   local options_position = CHECKABLE[callee.path]
   if is_strict and options_position and lacks_check(arguments[options_position]) then
     return { at = at, unchecked = callee.path }
@@ -215,18 +246,22 @@ function rules.close_call(callee, arguments, at)
 end
 
 local function find_line(text, at)
-  return select(2, text:sub(1, at):gsub("\n", "")) + 1
+  local _, newlines = text:sub(1, at):gsub("\n", "")
+  return newlines + 1
 end
 
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
-  mistakes, ignored, assigned = {}, {}, nil
+  mistakes = {}
+  ignored = {}
+  assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
   assigned = walk(text, rules)
   if #mistakes == 0 and not next(ignored) then
     return
   end
   -- The first walk could not know about later assignments, which can make a suspect name valid.
-  mistakes, ignored = {}, {}
+  mistakes = {}
+  ignored = {}
   walk(text, rules, assigned)
   table.sort(mistakes, function(a, b)
     return a.at < b.at
@@ -245,7 +280,8 @@ end
 local is_checked = {} -- by path
 
 local function check_new_files()
-  local files, paths = list_files(), {}
+  local files = list_files()
+  local paths = {}
   for path, text in pairs(files) do
     if not is_checked[path] and text:find "require%s*%(?%s*[\"']moonkeeper[\"']" then
       paths[#paths + 1] = path

@@ -21,14 +21,25 @@ local LONG_OPERATORS = {
 -- Returns the position after the long bracket that opens at `at`, or nil if none does.
 local function skip_long_bracket(text, at)
   local level = text:match("^%[(=*)%[", at)
-  return level and select(2, text:find("]" .. level .. "]", at, true)) + 1
+  if not level then
+    return nil
+  end
+  local _, last = text:find("]" .. level .. "]", at, true)
+  return last + 1
+end
+
+local function skip_comment(text, at)
+  local past = skip_long_bracket(text, at + #"--")
+  if past then
+    return past
+  end
+  return text:find("[\r\n]", at) or #text + 1
 end
 
 local function skip_space_and_comments(text, at)
   at = text:match("^%s*()", at)
   while text:find("^%-%-", at) do
-    at =
-      text:match("^%s*()", skip_long_bracket(text, at + 2) or text:find("[\r\n]", at) or #text + 1)
+    at = text:match("^%s*()", skip_comment(text, at))
   end
   return at
 end
@@ -37,7 +48,7 @@ local function skip_quoted(text, at, quote)
   local stop = "[\\" .. quote .. "]"
   at = text:find(stop, at + 1)
   while text:sub(at, at) ~= quote do
-    at = text:find(stop, at + 2)
+    at = text:find(stop, at + 2) -- Skips a backslash and the character that it escapes.
   end
   return at + 1
 end
@@ -70,7 +81,10 @@ return function(text, at)
   if first == '"' or first == "'" then
     local past = skip_quoted(text, at, first)
     local value = text:sub(at + 1, past - 2)
-    return "string", at, past, not value:find("\\", 1, true) and value or nil
+    if value:find("\\", 1, true) then
+      value = nil
+    end
+    return "string", at, past, value
   end
   local past = first == "[" and skip_long_bracket(text, at)
   if past then

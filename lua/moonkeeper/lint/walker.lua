@@ -1,9 +1,14 @@
 -- Walks the syntax of a Lua file (Lua 5.4 manual, section 9) and follows values through variables. The text
 -- must already be known to compile. No tree is built, so large files need little memory.
 --
--- A value is a table that holds what is known about an expression. The walker creates literals,
--- { at, string } and { at, keys = { { name, at, value }... } }, functions, { returns = { value... } } with
--- the first value of each return statement, and UNKNOWN. The rules create all others.
+-- A value is a table that holds what is known about an expression. The walker creates these values, and
+-- the rules create all others:
+--   { at, string }  a string literal, where `at` is its byte offset in the text
+--   { at, keys }    a table constructor, with { name, at, value } for each key that is a constant string
+--   { returns }     a function, with the first value of each of its return statements
+--   UNKNOWN         anything else
+--
+-- A method that is named after a part of the grammar consumes that part.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.lint.lexer"
 
@@ -14,6 +19,10 @@ local read_token = require "moonkeeper.lint.lexer"
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
 ---@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
+
+---@class lint.Assignments The targets of the assignments in a file.
+---@field variables table<integer|string, true> Locals by the position of their declaration, globals by name.
+---@field fields table<string, true> By name, regardless of the table.
 
 local UNKNOWN = {}
 
@@ -31,6 +40,17 @@ local CONSTANTS = set_of "nil true false number ..."
 local ARGUMENTS = set_of "( { string"
 local BLOCK_ENDS = set_of "end else elseif until eof"
 
+---@class lint.Walker
+---@field text string
+---@field rules lint.Rules
+---@field kind string Kind of the current token; see lexer.lua.
+---@field at integer Its position.
+---@field past integer The position after it.
+---@field value string? Its value.
+---@field scope table The innermost scope, { variables, outer }, with { at, value } for each variable's name.
+---@field current_function table The value of the innermost function.
+---@field assigned lint.Assignments Those that an earlier walk has found.
+---@field found lint.Assignments Those that this walk has found.
 local Walker = {}
 Walker.__index = Walker
 
@@ -38,12 +58,14 @@ Walker.__index = Walker
 
 -- Consumes the current token and returns its value and position.
 function Walker:take()
-  local value, at = self.value, self.at
+  local value = self.value
+  local at = self.at
   core.reset_budget()
   self.kind, self.at, self.past, self.value = read_token(self.text, self.past)
   return value, at
 end
 
+-- Consumes the current token if it is of that kind.
 function Walker:accept(kind)
   if self.kind ~= kind then
     return false
@@ -62,8 +84,11 @@ end
 
 -- A variable that is assigned anywhere has no known value, even before the assignment.
 function Walker:declare(name, at, value)
-  local is_known = value and not self.assigned.variables[at]
-  self.scope.variables[name] = { at = at, value = is_known and self.rules.bind(value) or UNKNOWN }
+  local variable = { at = at, value = UNKNOWN }
+  if value and not self.assigned.variables[at] then
+    variable.value = self.rules.bind(value)
+  end
+  self.scope.variables[name] = variable
 end
 
 function Walker:find_local(name)
@@ -77,13 +102,14 @@ end
 -- Expressions -------------------------------------------------------------------------------------
 
 function Walker:function_body(parameters, is_method)
-  local outer, result = self.current_function, { returns = {} }
+  local outer = self.current_function
+  local result = { returns = {} }
   self.current_function = result
   self:open_scope()
   if is_method then
     self:declare("self", self.at)
   end
-  self:take()
+  self:take() -- (
   local position = 1
   while not self:accept ")" do
     local name, at = self:take()
@@ -94,7 +120,7 @@ function Walker:function_body(parameters, is_method)
     position = position + 1
   end
   self:block()
-  self:take()
+  self:take() -- end
   self:close_scope()
   self.current_function = outer
   return result
@@ -102,13 +128,13 @@ end
 
 function Walker:table_constructor()
   local result = { at = self.at, keys = {} }
-  self:take()
+  self:take() -- {
   while not self:accept "}" do
     local name, at
     if self:accept "[" then
       at = self.at
       name = self:expression().string
-      self:take()
+      self:take() -- ]
     elseif self.kind == "name" and read_token(self.text, self.past) == "=" then
       name, at = self:take()
     end
@@ -134,12 +160,13 @@ end
 
 function Walker:call(callee)
   local at = self.at
-  local callbacks, arguments = self.rules.open_call(callee), {}
+  local callbacks = self.rules.open_call(callee)
+  local arguments = {}
   if self:accept "(" then
     if self.kind ~= ")" then
       arguments = self:expression_list(callbacks)
     end
-    self:take()
+    self:take() -- )
   else
     arguments[1] = self:operand()
   end
@@ -147,29 +174,38 @@ function Walker:call(callee)
 end
 
 -- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
--- expression as the target of an assignment.
+-- expression as the target of an assignment: { variable } or { field }, with a key of lint.Assignments.
 function Walker:suffixed_expression()
   local value, target
   if self:accept "(" then
     value = self:expression()
-    self:take()
+    self:take() -- )
   else
     local name = self:take()
     local variable = self:find_local(name)
-    value = variable and variable.value or self.rules.global(name) or UNKNOWN
-    target = { variable = variable and variable.at or name }
+    if variable then
+      value = variable.value
+      target = { variable = variable.at }
+    else
+      value = self.rules.global(name) or UNKNOWN
+      target = { variable = name }
+    end
   end
   while true do
     if self.kind == "." or self.kind == ":" then
       local is_method = self.kind == ":"
       self:take()
       local name, at = self:take()
-      value = not self.assigned.fields[name] and self.rules.index(value, name, at, is_method)
-        or UNKNOWN
+      if self.assigned.fields[name] then
+        value = UNKNOWN
+      else
+        value = self.rules.index(value, name, at, is_method) or UNKNOWN
+      end
       target = { field = name }
     elseif self:accept "[" then
-      value, target = UNKNOWN, { field = self:expression().string }
-      self:take()
+      value = UNKNOWN
+      target = { field = self:expression().string }
+      self:take() -- ]
     elseif ARGUMENTS[self.kind] then
       value = self:call(value)
     else
@@ -200,13 +236,15 @@ function Walker:expression(parameters)
   local has_operator = false
   while true do
     while UNARY[self.kind] do
-      has_operator = self:accept(self.kind)
+      self:take()
+      has_operator = true
     end
     local value = self:operand(parameters)
     if not BINARY[self.kind] then
       return has_operator and UNKNOWN or value
     end
-    has_operator = self:accept(self.kind)
+    self:take()
+    has_operator = true
   end
 end
 
@@ -245,14 +283,17 @@ end
 function Walker:declaration()
   local variables = {}
   repeat
-    variables[#variables + 1] = { self:take() }
-    if self:accept "<" then -- <const> or <close>
-      self:take()
-      self:take()
+    local name, at = self:take()
+    table.insert(variables, { name = name, at = at })
+    if self:accept "<" then
+      self:take() -- const or close
+      self:take() -- >
     end
   until not self:accept ","
-  local has_values = self:accept "=" or self:accept "in"
-  return variables, has_values and self:expression_list() or {}
+  if self:accept "=" or self:accept "in" then
+    return variables, self:expression_list()
+  end
+  return variables, {}
 end
 
 -- Each function is called after its first token has been consumed.
@@ -263,8 +304,8 @@ statements["break"] = function() end
 statements["goto"] = Walker.take
 
 statements["::"] = function(self)
-  self:take()
-  self:take()
+  self:take() -- the label
+  self:take() -- ::
 end
 
 statements["return"] = function(self)
@@ -278,17 +319,18 @@ end
 
 statements["do"] = function(self)
   self:scoped_block()
-  self:take()
+  self:take() -- end
 end
 
+-- The body is read as a `do` statement.
 statements["while"] = function(self)
   self:expression()
-end -- The body is read as a `do` statement.
+end
 
 statements["repeat"] = function(self)
   self:open_scope()
   self:block()
-  self:take()
+  self:take() -- until
   self:expression()
   self:close_scope()
 end
@@ -296,31 +338,32 @@ end
 statements["if"] = function(self)
   repeat
     self:expression()
-    self:take()
+    self:take() -- then
     self:scoped_block()
   until not self:accept "elseif"
   if self:accept "else" then
     self:scoped_block()
   end
-  self:take()
+  self:take() -- end
 end
 
 statements["for"] = function(self)
   local variables = self:declaration()
-  self:take()
+  self:take() -- do
   self:open_scope()
   for _, variable in ipairs(variables) do
-    self:declare(variable[1], variable[2])
+    self:declare(variable.name, variable.at)
   end
   self:block()
   self:close_scope()
-  self:take()
+  self:take() -- end
 end
 
 statements["function"] = function(self)
   local name = self:take()
   local variable = self:find_local(name)
-  local target, is_method = { variable = variable and variable.at or name }, false
+  local target = { variable = variable and variable.at or name }
+  local is_method = false
   while self.kind ~= "(" do
     is_method = self.kind == ":"
     self:take()
@@ -338,7 +381,7 @@ statements["local"] = function(self)
   end
   local variables, values = self:declaration()
   for i, variable in ipairs(variables) do
-    self:declare(variable[1], variable[2], values[i])
+    self:declare(variable.name, variable.at, values[i])
   end
 end
 
@@ -354,10 +397,11 @@ function Walker:block()
   end
 end
 
--- Walks `text` and returns the targets of its assignments: { variables, fields }. Local variables are
--- identified by the position of their declaration, and fields by name. Pass the result of one walk as
--- `assigned` to the next, so that those targets are treated as unknown.
+-- Walks `text` and returns the targets of its assignments. Pass the result of one walk as `assigned` to the
+-- next, so that those targets are treated as unknown.
 ---@param rules lint.Rules
+---@param assigned lint.Assignments?
+---@return lint.Assignments
 return function(text, rules, assigned)
   -- Like the compiler, skip a byte order mark and a "#!" line.
   local start = text:match "^\239\187\191()" or 1
@@ -369,7 +413,7 @@ return function(text, rules, assigned)
     assigned = assigned or { variables = {}, fields = {} },
     found = { variables = {}, fields = {} },
   }, Walker)
-  self:take()
+  self:take() -- Reads the first token.
   self:scoped_block()
   return self.found
 end
