@@ -1,8 +1,13 @@
 -- Calls the function `check` of a schema rule while the values of references are unknown or replaced.
 --
--- A user's function can do anything, so its objection counts only if it has read no unknown value, and is
--- published only if it is a text from the source. The functions of bundled scripts depend on their
--- arguments alone, and never compare a value that can be a reference with a constant.
+-- A reference is a setting that each node reads from a file or from its environment, often a secret. Where
+-- its real value is not available, it is called unchecked, and a problem that depends on it must not count.
+-- A function that reports a problem is therefore called again with the unchecked values hidden, and the
+-- problem counts only if it stays the same.
+--
+-- A user's function can do anything, so it may not even read a hidden value, and its problem is published
+-- only if that text occurs in the source. The functions of bundled scripts may see that a value is present.
+-- They depend on their arguments alone, and never compare a value that can be a reference with a constant.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.error_text"
@@ -23,7 +28,8 @@ end
 ---@param errors config.Errors
 ---@return config_check.Group[]
 local function group_unchecked(errors)
-  local groups, by_parent = {}, {}
+  local groups = {}
+  local by_parent = {}
   for _, reference in pairs(errors.unchecked) do
     local keys = reference.keys
     local parent = errors.values
@@ -102,7 +108,7 @@ function config_check.find_problem(rule, value, path, errors)
   if not problem then
     return nil
   end
-  local user_files = core.user_files()
+  local user_files = core.user_files() -- nil for a bundled script
   -- The function may have kept a secret from an earlier call, or may have read one with mk.config.get.
   if errors.is_public and user_files and not occurs_in(user_files, problem) then
     return nil

@@ -33,7 +33,7 @@ local function read(path)
 end
 
 ---@param evaluation settings_file.Evaluation
-local function run(evaluation, path, environment)
+local function run_file(evaluation, path, environment)
   local running = evaluation.running
   for i, other in ipairs(running) do
     if other == path then
@@ -72,6 +72,7 @@ local function resolve(base, name)
       table.insert(parts, part)
     end
   end
+  -- Any remaining ".." is at the start, so a second one leads above the parent directory.
   local is_outside = name:find "^/" or parts[2] == ".."
   if is_outside or not name:find "^[^\0]+%.lua$" then
     raise(
@@ -107,7 +108,7 @@ local function build_environment(evaluation, base)
 
   function environment.dofile(name)
     local file = resolve(base, tostring(name))
-    return run(
+    return run_file(
       evaluation,
       evaluation.directory .. file,
       build_environment(evaluation, directory_of(file))
@@ -127,7 +128,7 @@ local function build_environment(evaluation, base)
     end
     local file = resolve(base, name:gsub("%.", "/") .. ".lua")
     if evaluation.modules[file] == nil then
-      local result = run(evaluation, evaluation.directory .. file, environment)
+      local result = run_file(evaluation, evaluation.directory .. file, environment)
       if result == nil then
         result = true
       end
@@ -151,7 +152,7 @@ return function(path, paths)
     paths = paths,
     running = {},
   }
-  local settings = run(evaluation, path, build_environment(evaluation, ""))
+  local settings = run_file(evaluation, path, build_environment(evaluation, ""))
   if type(settings) ~= "table" then
     raise("the returned value must be a table, not a %s", type(settings))
   end

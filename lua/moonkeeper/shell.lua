@@ -22,8 +22,10 @@ local function wait_for_exit(process)
   for _, logged in pairs(process.logged) do
     logged:wait()
   end
-  if status.code then
-    return status.code == 0 or nil, "exit", status.code
+  if status.code == 0 then
+    return true, "exit", status.code
+  elseif status.code then
+    return nil, "exit", status.code
   end
   return nil, "signal", tonumber(status.signal) or core.signal_number(status.signal)
 end
@@ -41,6 +43,14 @@ end
 
 -- Files ---------------------------------------------------------------------------------------------
 
+---@class shell.File The result of io.popen.
+---@field process table? Nil once the file is closed.
+---@field command string
+---@field mode "r"|"w"
+---@field buffer string The last chunk of the program's output.
+---@field position integer Index of the first unread byte in `buffer`.
+---@field offset integer Number of bytes that have been fetched from the program.
+---@field at_eof boolean
 local File = {}
 File.__index = File
 File.__name = "file"
@@ -49,22 +59,18 @@ function File:__tostring()
   return ("file (%s)"):format(self.process and self.command or "closed")
 end
 
-local function check(f, mode)
+-- Raises an error at the caller of a method unless the file is open, and in `mode` if that is given.
+local function check_open(f, mode)
   if not f.process then
     error("attempt to use a closed file", 3)
   end
   if mode and f.mode ~= mode then
-    error(
-      ("cannot %s: the pipe was opened in mode '%s'"):format(
-        mode == "r" and "read" or "write",
-        f.mode
-      ),
-      3
-    )
+    local operation = mode == "r" and "read" or "write"
+    error(("cannot %s: the pipe was opened in mode '%s'"):format(operation, f.mode), 3)
   end
 end
 
--- Refills the buffer if necessary. Returns false at end of file. Unread data starts at f.buffer[f.position].
+-- Refills the buffer if necessary. Returns false at end of file.
 local function has_more(f)
   while f.position > #f.buffer and not f.at_eof do
     local data, err = retry_while_busy(core.process_read, f.process.handle, "stdout", f.offset)
@@ -72,7 +78,9 @@ local function has_more(f)
       error(err, 0)
     end
     f.at_eof = not data
-    f.buffer, f.position, f.offset = data or "", 1, f.offset + #(data or "")
+    f.buffer = data or ""
+    f.position = 1
+    f.offset = f.offset + #f.buffer
   end
   return f.position <= #f.buffer
 end
@@ -99,7 +107,8 @@ local function read_count(f, count)
   local chunks = {}
   while count > 0 and has_more(f) do
     local chunk = consume(f, f.position + count - 1)
-    chunks[#chunks + 1], count = chunk, count - #chunk
+    chunks[#chunks + 1] = chunk
+    count = count - #chunk
   end
   return table.concat(chunks)
 end
@@ -115,7 +124,10 @@ local function read_line(f, keep_newline)
     chunks[#chunks + 1] = consume(f, stop)
   until stop or not has_more(f)
   local line = table.concat(chunks)
-  return stop and not keep_newline and line:sub(1, -2) or line
+  if stop and not keep_newline then
+    return line:sub(1, -2)
+  end
+  return line
 end
 
 -- Like standard Lua files, consumes the longest possible prefix of a numeral even if it is invalid.
@@ -128,7 +140,7 @@ local function read_number(f)
     text = text .. consume(f, f.position)
     return true
   end
-  local function digits(set)
+  local function accept_digits(set)
     local count = 0
     while accept(set) do
       count = count + 1
@@ -139,16 +151,20 @@ local function read_number(f)
     f.position = f.position + 1
   end
   accept "[-+]"
-  local zero = accept "0"
-  local hex = zero and accept "[xX]"
-  local digit = hex and "%x" or "%d"
-  local count = (zero and not hex and 1 or 0) + digits(digit)
-  if accept "%." then
-    count = count + digits(digit)
+  local has_leading_zero = accept "0"
+  local is_hex = has_leading_zero and accept "[xX]"
+  local digit = is_hex and "%x" or "%d"
+  local exponent = is_hex and "[pP]" or "[eE]"
+  local count = accept_digits(digit)
+  if has_leading_zero and not is_hex then
+    count = count + 1
   end
-  if count > 0 and accept(hex and "[pP]" or "[eE]") then
+  if accept "%." then
+    count = count + accept_digits(digit)
+  end
+  if count > 0 and accept(exponent) then
     accept "[-+]"
-    digits "%d"
+    accept_digits "%d"
   end
   return tonumber(text)
 end
@@ -171,10 +187,13 @@ local function parse_formats(formats, level)
   for i = 1, formats.n do
     local count = type(formats[i]) == "number" and math.tointeger(formats[i])
     local name = type(formats[i]) == "string" and formats[i]:match "^%*?(.)"
-    if not count and not readers[name] then
+    if count then
+      list[i] = { read = read_count, count = count }
+    elseif readers[name] then
+      list[i] = { read = readers[name] }
+    else
       error(("bad argument #%d to 'read' (invalid format)"):format(i), level + 1)
     end
-    list[i] = { read = readers[name] or read_count, count = readers[name] == nil and count or nil }
   end
   return list
 end
@@ -192,21 +211,21 @@ local function read(f, list)
 end
 
 function File:read(...)
-  check(self, "r")
+  check_open(self, "r")
   return read(self, parse_formats(table.pack(...), 2))
 end
 
 function File:lines(...)
-  check(self, "r")
+  check_open(self, "r")
   local list = parse_formats(table.pack(...), 2)
   return function()
-    check(self, "r")
+    check_open(self, "r")
     return read(self, list)
   end
 end
 
 function File:write(...)
-  check(self, "w")
+  check_open(self, "w")
   local chunks = table.pack(...)
   for i = 1, chunks.n do
     if type(chunks[i]) ~= "string" and type(chunks[i]) ~= "number" then
@@ -225,7 +244,7 @@ function File:write(...)
 end
 
 function File:flush() -- Writes are unbuffered.
-  check(self)
+  check_open(self)
   return self
 end
 
@@ -242,7 +261,7 @@ local function close(f)
 end
 
 function File:close()
-  check(self)
+  check_open(self)
   return wait_for_exit(close(self))
 end
 
