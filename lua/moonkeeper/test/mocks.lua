@@ -6,23 +6,57 @@ local names = require "moonkeeper.names"
 
 local mocks = {}
 
-local handlers = {}
+---@class test.Mock
+---@field kind "program"|"http"|"socket"|"file"
+---@field faults string[]? The only faults that c:explore may aim at the mock.
+---@field is_endless boolean? Whether the program runs until it is stopped.
+---@field server servers.Server? The TCP server at the mock's address.
 
--- Returns the entry of a mock in c.mocks, which is { kind, faults?, is_endless?, server? }. `faults` limits
--- what c:explore does to the mock, and outlasts a redefinition without that option.
-function mocks.declare(c, name, kind, faults)
+local handlers = {} -- { cluster, fn, is_inline } by ID
+
+local function check_faults(name, faults)
   local known = {}
-  for _, fault in ipairs(faults and names.sorted_keys(KINDS) or {}) do
+  for _, fault in ipairs(names.sorted_keys(KINDS)) do
     if KINDS[fault].can_hit then
       table.insert(known, fault)
     end
   end
-  for _, fault in pairs(faults or {}) do
+  for _, fault in pairs(faults) do
     check.one_of(name, "fault of a mock", tostring(fault), known)
   end
+end
+
+--- Adds a mock to c.mocks. If the test redefines a mock without the option `faults`, the earlier list stays.
+---@return test.Mock
+function mocks.declare(c, name, kind, faults)
   local mock = c.mocks[name] or { kind = kind }
-  c.mocks[name], mock.faults = mock, faults or mock.faults
+  if faults then
+    check_faults(name, faults)
+    mock.faults = faults
+  end
+  c.mocks[name] = mock
   return mock
+end
+
+--- Declares an HTTP server, to which the test can refer by either form of its URL.
+function mocks.declare_http(c, url, normalized_url, faults)
+  c.mock_names[url] = normalized_url
+  mocks.declare(c, normalized_url, "http", faults)
+end
+
+--- Declares the address of a TCP server, a UDP server or both.
+function mocks.declare_socket(c, address, tcp_server, faults)
+  local mock = mocks.declare(c, address, "socket", faults)
+  mock.server = tcp_server
+end
+
+function mocks.set_endless(c, name, is_endless)
+  c.mocks[name].is_endless = is_endless
+end
+
+function mocks.is_program(c, name)
+  local mock = c.mocks[name]
+  return mock ~= nil and mock.kind == "program"
 end
 
 -- Registers fn(node, input, number) and returns the ID by which the test driver refers to the function.

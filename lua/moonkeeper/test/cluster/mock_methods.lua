@@ -1,0 +1,136 @@
+-- The cluster methods that define mock programs and HTTP servers, and list the calls that they received.
+--
+-- The behavior of a mock is either a table of options, which the driver follows by itself, or a function of
+-- the test. For a function, the driver passes each call to a handler (mocks.lua), which sends it the result.
+local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
+local driver = require "moonkeeper.test.cluster.driver"
+local expect = require "moonkeeper.test.expect"
+local mocks = require "moonkeeper.test.mocks"
+
+local try = driver.try
+
+local mock_methods = {}
+
+-- Returns a mock's options for the driver, a handler ID if `behavior` is a function, and the option `faults`.
+local function prepare_mock(c, method, behavior, opts, handle)
+  local given = {}
+  local has_handler = type(behavior) == "function"
+  if has_handler then
+    opts = check.options(method .. " with a function", opts)
+  elseif opts ~= nil then
+    expect.usage_error(method .. ": a third argument is valid only after a function")
+  else
+    opts = check.options(method, behavior)
+  end
+  for name, value in pairs(opts or {}) do
+    given[name] = value
+  end
+  given.faults = nil
+  local handler
+  if has_handler then
+    handler = mocks.register(c, handle)
+  end
+  return given, handler, opts and opts.faults
+end
+
+-- Returns the third argument of a program's function.
+local function describe_process(c, number)
+  local function fetch()
+    return try("cluster_programs", c.number, number)[1]
+  end
+  local function read_stdin()
+    local start_ms = core.now_ms()
+    local run = fetch()
+    while not run.stdin_closed do
+      driver.poll_delay(c, start_ms)
+      run = fetch()
+    end
+    return run.stdin
+  end
+  return { env = fetch().env, read_stdin = read_stdin }
+end
+
+-- Defines a simulated program for mk.exec.
+function mock_methods.program(c, name, behavior, opts)
+  local function handle(node, argv, number)
+    local process = describe_process(c, number)
+    local result = check.options("program result", (behavior(node, argv, process))) or {}
+    local run_ms = result.run_ms or 0
+    if run_ms == math.huge then
+      run_ms = nil -- Without a duration, the driver runs the program until it is stopped.
+      mocks.set_endless(c, name, true)
+    end
+    try("cluster_program_result", c.number, number, {
+      code = result.code,
+      stdout = result.stdout,
+      stderr = result.stderr,
+      run_ms = run_ms,
+    })
+  end
+  local given, handler, faults = prepare_mock(c, "program", behavior, opts, handle)
+  if given.run_ms == math.huge then
+    given.run_ms = nil
+  end
+  try("cluster_program", c.number, name, given, handler)
+  local mock = mocks.declare(c, name, "program", faults)
+  local is_endless = not handler and not given.run_ms
+  -- A definition for one node leaves the earlier definition in effect on the others.
+  local is_endless_elsewhere = given.node and mock.is_endless
+  mocks.set_endless(c, name, is_endless_elsewhere or is_endless)
+end
+
+-- Lets simulated programs run under an account, as enabling its runner does on a real host.
+function mock_methods.allow_user(c, name, opts)
+  opts = check.options("allow_user", opts) or {}
+  try("cluster_allow_user", c.number, name, opts.allowed ~= false, { node = opts.node })
+end
+
+-- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
+function mock_methods.programs(c, name)
+  return (try("cluster_programs", c.number, name and tostring(name) or nil))
+end
+
+-- Defines a mock HTTP server for a URL prefix.
+function mock_methods.http_server(c, url, behavior, opts)
+  local count = 0
+  local function handle(node, request, number)
+    request.headers = driver.index_headers(request.headers)
+    request.path = request.url:match "^%a+://[^/]*([^?]*)"
+    local response = check.options("http_server result", (behavior(node, request))) or {}
+    local status = response.status
+    count = count + 1
+    if type(status) == "table" then
+      status = status[math.min(count, #status)]
+    end
+    try(
+      "cluster_http_response",
+      c.number,
+      number,
+      { status = status, body = response.body, headers = response.headers }
+    )
+  end
+  local given, handler, faults = prepare_mock(c, "http_server", behavior, opts, handle)
+  if type(given.status) == "table" then
+    given.status = core.array(given.status)
+  end
+  if given.blocked_nodes then
+    given.blocked_nodes = core.array(given.blocked_nodes)
+  end
+  local normalized_url = try("cluster_http_server", c.number, url, given, handler)
+  mocks.declare_http(c, url, normalized_url, faults)
+end
+
+-- Returns the requests received by mock servers, optionally filtered by URL.
+function mock_methods.http_requests(c, url)
+  local requests = {}
+  for _, request in ipairs(try("cluster_http_requests", c.number)) do
+    if not url or request.url == url then
+      request.headers = driver.index_headers(request.headers)
+      requests[#requests + 1] = request
+    end
+  end
+  return requests
+end
+
+return mock_methods
