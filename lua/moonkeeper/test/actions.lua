@@ -1,10 +1,26 @@
 -- Delivers the points of script actions (src/sim/script_actions.h) to the test, and describes them.
 --
+-- An action passes up to three points: "before" its request leaves the node, when it takes "effect", and
+-- "after" the script has received the result.
+--
 -- Simulated time stands still until every task of the test waits. A task that a listener wakes can therefore
 -- inject a fault at the exact point.
 local core = require "moonkeeper.core"
 local mocks = require "moonkeeper.test.mocks"
 local task = require "moonkeeper.task"
+
+local HTTP_ERROR_MIN = 400
+
+---@class test.Action: t.Action One point of an action.
+---@field number integer Identifies the action in its cluster.
+---@field callers string The source lines on the stack outside `at`, separated by tabs.
+---@field entry string The library file that the script has called, such as "lock.lua", or "".
+---@field is_library boolean Whether one of the library's own tasks makes the call.
+---@field is_blocking boolean Whether the call is a blocking query.
+---@field is_stream boolean Whether the call uses a stream socket, which can be reset.
+---@field timeout_ms integer Time after which a lost call fails, or 0 if the call cannot be lost.
+---@field ttl_ms integer TTL that the call requests for a lease, or 0.
+---@field has_fault boolean? Whether a fault has hit the call.
 
 local actions = {}
 
@@ -23,7 +39,8 @@ function actions.list_lines(action)
   if stacks[stack] then
     return stacks[stack]
   end
-  local lines, is_seen = {}, {}
+  local lines = {}
+  local is_seen = {}
   for line in stack:gmatch "[^\t]+" do
     if not is_seen[get_file(line)] then
       table.insert(lines, line)
@@ -32,6 +49,29 @@ function actions.list_lines(action)
   end
   stacks[stack] = lines
   return lines
+end
+
+local function complete_first_point(action, node, number)
+  action.node = node.id
+  action.number = number
+  if action.mock == "" then
+    action.mock = nil
+  end
+  local lines = actions.list_lines(action)
+  if #lines > 1 then
+    action.from = lines[#lines]
+  end
+end
+
+-- After the first point, the driver reports only { point, error, status }. The other fields are inherited.
+local function complete_later_point(action, metatable)
+  if action.error == "" then
+    action.error = nil
+  end
+  if action.status == 0 then
+    action.status = nil
+  end
+  setmetatable(action, metatable)
 end
 
 -- Begins to record a cluster's actions. An action that began earlier has no points.
@@ -43,21 +83,10 @@ function actions.observe(c)
   local pending = {} -- by number, metatables that give the later points the fields of the first
   local handler = mocks.register_inline(c, function(node, action, number)
     if action.kind then
-      action.node, action.number = node.id, number
-      if action.mock == "" then
-        action.mock = nil
-      end
-      local lines = actions.list_lines(action)
-      action.from = lines[2] and lines[#lines]
+      complete_first_point(action, node, number)
       pending[number] = { __index = action }
     elseif pending[number] then
-      if action.error == "" then
-        action.error = nil
-      end
-      if action.status == 0 then
-        action.status = nil
-      end
-      setmetatable(action, pending[number])
+      complete_later_point(action, pending[number])
     else
       return
     end
@@ -87,6 +116,12 @@ function actions.listen(c, listener)
   })
 end
 
+--- Makes the simulator apply a call_fault_kind (src/sim/script_actions.h) to an action at the point "before".
+function actions.set_fault(c, action, effect, delay_ms, status)
+  action.has_fault = true
+  core.notify("cluster_fault_call", c.number, action.number, effect, delay_ms, status)
+end
+
 -- ---- waiting for an action -----------------------------------------------------------------------
 
 -- A file name also matches a path that ends with it, and a file without a line matches all of its lines.
@@ -111,14 +146,29 @@ local function matches(filter, action)
   if action.kind == "file" and action.app == "(manager)" and not filter.subject then
     return false
   end
-  return action.point == (filter.point or "after")
-    and (not filter.call or action.call == filter.call)
-    and (not filter.kind or action.kind == filter.kind)
-    and (not filter.at or is_at(action.at, filter.at))
-    and (not filter.from or is_from(action, filter.from))
-    and (not filter.subject or action.subject:find(filter.subject) ~= nil)
+  if action.point ~= (filter.point or "after") then
+    return false
+  end
+  if filter.call and action.call ~= filter.call then
+    return false
+  end
+  if filter.kind and action.kind ~= filter.kind then
+    return false
+  end
+  if filter.at and not is_at(action.at, filter.at) then
+    return false
+  end
+  if filter.from and not is_from(action, filter.from) then
+    return false
+  end
+  return not filter.subject or action.subject:find(filter.subject) ~= nil
 end
 
+---@class actions.Trigger
+---@field count integer Number of points that have matched.
+---@field action test.Action? The match that has set `reached`.
+---@field reached table An event that is set while a match awaits a call of `wait`.
+---@field subscription table The result of actions.listen.
 local Trigger = {}
 Trigger.__index = Trigger
 
@@ -173,12 +223,18 @@ function actions.is_internal(action)
   if action.kind == "file" then
     return action.subject:find "^%.mk%-"
   end
-  return COORDINATION_KINDS[action.kind] and (action.is_library or action.entry:find "^lock[./]")
+  if not COORDINATION_KINDS[action.kind] then
+    return false
+  end
+  return action.is_library or action.entry:find "^lock[./]"
 end
 
 --- Returns a phrase such as "POST http://bank.example/pay" or "kv set order/1".
 function actions.describe(action)
-  local text = action.subject ~= "" and action.call .. " " .. action.subject or action.call
+  local text = action.call
+  if action.subject ~= "" then
+    text = text .. " " .. action.subject
+  end
   if action.kind == "program" then
     return "`" .. text .. "`"
   end
@@ -195,10 +251,16 @@ end
 --- Returns a text such as "timeout" or "status 503" if the action has ended without success.
 function actions.describe_failure(action)
   local status = action.status
-  if not status or action.kind == "http" and status < 400 then
+  if not status then
     return action.error
   end
-  return status < 0 and "signal " .. -status or "status " .. status
+  if action.kind == "http" and status < HTTP_ERROR_MIN then
+    return action.error
+  end
+  if status < 0 then
+    return "signal " .. -status
+  end
+  return "status " .. status
 end
 
 local CALL_POINTS = {
@@ -220,16 +282,22 @@ local POINTS = {
 --- Returns a phrase such as "after POST http://bank.example/pay returned".
 function actions.describe_point(action)
   local is_lease = action.kind == "acquire" or action.kind == "release"
-  local text = (POINTS[action.kind] or CALL_POINTS)[action.point]:format(
-    is_lease and action.subject or actions.describe(action)
-  )
+  local subject = is_lease and action.subject or actions.describe(action)
+  local phrases = POINTS[action.kind] or CALL_POINTS
+  local text = phrases[action.point]:format(subject)
   local failure = actions.describe_failure(action)
-  return failure and ("%s `%s`"):format(text, failure) or text
+  if failure then
+    return ("%s `%s`"):format(text, failure)
+  end
+  return text
 end
 
 --- Returns " (db.lua:40 from pay.lua:8)", or an empty string for an action without a location.
 function actions.describe_location(action)
-  return action.at ~= "" and " (" .. table.concat(actions.list_lines(action), " from ") .. ")" or ""
+  if action.at == "" then
+    return ""
+  end
+  return " (" .. table.concat(actions.list_lines(action), " from ") .. ")"
 end
 
 return actions

@@ -1,4 +1,5 @@
--- The cluster methods that deploy apps. They send the same commands as `moonkeeper apps`.
+-- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`. This
+-- module also prepares the options of local apps, which a node loads from its own configuration.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.apps.bundle"
 local check = require "moonkeeper.test.check"
@@ -7,7 +8,9 @@ local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
 local app_settings = require "moonkeeper.test.settings"
 
-local MACHINE, POLL_MS, ROLLOUT_FAILOVERS = "mk.apps", 50, 4
+local MACHINE = "mk.apps"
+local POLL_MS = 50
+local ROLLOUT_FAILOVERS = 4 -- time limit of a rollout, in multiples of c.failover_ms
 local IS_TRANSIENT = {
   not_leader = true,
   outcome_unknown = true,
@@ -16,7 +19,16 @@ local IS_TRANSIENT = {
   unreachable = true,
 }
 
-local apps, fs = {}, {}
+---@class test.Deployment What a fault needs to deploy an app again.
+---@field origin string The source, as the test has named it.
+---@field bundle table The files and settings.
+---@field trial_ms number?
+---@field is_busy boolean? Whether a fault is deploying the app.
+
+local apps = {}
+
+-- The bundle.FileSystem of a test, which reads the sources through the driver.
+local fs = {}
 
 function fs.read(path)
   local text, err = core.request("read_source", path)
@@ -56,6 +68,7 @@ local function locate_script(script)
   end
   local located = copy(script)
   located.script = locate(script.script)
+  -- If the script was found next to the test file, its modules are also looked for there.
   if located.script ~= script.script and type(script.lua_path) == "string" then
     local directory = located.script:sub(1, -#script.script - 1)
     located.lua_path = script.lua_path:gsub("[^;]+", function(template)
@@ -173,11 +186,8 @@ local function is_explored(entry)
   return entry.is_explored
 end
 
-function apps.deploy(c, name, origin, opts)
-  if type(name) ~= "string" or type(origin) ~= "string" then
-    expect.usage_error "deploy(name, source, opts): name and source must be strings"
-  end
-  opts = check.options("deploy", opts) or {}
+-- Returns a test.Deployment and the arguments of its command, or raises a usage error.
+local function prepare_deployment(name, origin, opts)
   local config = app_settings.from_option(opts.config) or {}
   if type(config) ~= "table" then
     expect.usage_error "deploy: config must be a table or the name of a settings file"
@@ -191,6 +201,30 @@ function apps.deploy(c, name, origin, opts)
   if not ok then
     expect.usage_error("deploy: " .. tostring(args))
   end
+  return deployment, args
+end
+
+-- A fault of c:explore can make a correct version fail its trial. Like an operator, the test then tries again
+-- when the faults have ended.
+local function roll_out_despite_faults(c, args, opts)
+  while true do
+    local start_ms = core.now_ms()
+    local version, err = roll_out(c, args, opts)
+    if version or not fault_log.was_active(c, start_ms, is_explored) then
+      return version, err
+    end
+    repeat
+      core.sleep(POLL_MS)
+    until not fault_log.was_active(c, core.now_ms(), is_explored)
+  end
+end
+
+function apps.deploy(c, name, origin, opts)
+  if type(name) ~= "string" or type(origin) ~= "string" then
+    expect.usage_error "deploy(name, source, opts): name and source must be strings"
+  end
+  opts = check.options("deploy", opts) or {}
+  local deployment, args = prepare_deployment(name, origin, opts)
   -- A fault must not deploy the previous version over this one.
   local previous = c.deployed[name]
   c.deployed[name] = nil
@@ -200,18 +234,9 @@ function apps.deploy(c, name, origin, opts)
   if c.mode == "real" then
     c:wait_leader() -- This lets a new cluster settle.
   end
-  -- A fault can make a correct version fail its trial. Like an operator, the test then tries again.
-  while true do
-    local start_ms = core.now_ms()
-    local version, err = roll_out(c, args, opts)
-    if version or not fault_log.was_active(c, start_ms, is_explored) then
-      c.deployed[name] = version and deployment or previous
-      return version, err
-    end
-    repeat
-      core.sleep(POLL_MS)
-    until not fault_log.was_active(c, core.now_ms(), is_explored)
-  end
+  local version, err = roll_out_despite_faults(c, args, opts)
+  c.deployed[name] = version and deployment or previous
+  return version, err
 end
 
 function apps.rollback(c, name, version)
@@ -226,6 +251,19 @@ end
 
 -- ---- faults --------------------------------------------------------------------------------------
 
+local function wait_redeployment(c, name, deployment)
+  local function has_ended()
+    core.sleep(POLL_MS)
+    local list = c:query(MACHINE, "list")
+    if not list then
+      return false
+    end
+    return not list[name] or not list[name].rollout
+  end
+  local timeout_ms = ROLLOUT_FAILOVERS * c.failover_ms + (deployment.trial_ms or 0)
+  run_until_with_quorum(c, has_ended, timeout_ms, "the rollout of " .. name .. " did not end")
+end
+
 -- Deploys a new version of each deployed app after change(bundle, name), and waits until the rollouts have
 -- ended. Other faults can make them fail, as they could for an operator.
 local function deploy_again(c, change)
@@ -235,16 +273,7 @@ local function deploy_again(c, change)
       deployment.is_busy = true
       change(deployment.bundle, name)
       commit(c, build_args(name, deployment))
-      run_until_with_quorum(
-        c,
-        function()
-          core.sleep(POLL_MS)
-          local list = c:query(MACHINE, "list")
-          return list and not (list[name] and list[name].rollout)
-        end,
-        ROLLOUT_FAILOVERS * c.failover_ms + (deployment.trial_ms or 0),
-        "the rollout of " .. name .. " did not end"
-      )
+      wait_redeployment(c, name, deployment)
       deployment.is_busy = false
     end
   end
@@ -259,13 +288,19 @@ function apps.redeploy(c, node)
   end)
 end
 
+-- Returns the name that a node gives to an unnamed app, such as "pay" for "apps/pay.lua".
+local function derive_app_name(script)
+  local file = script:match "[^/:]*$"
+  local stem = file:gsub("(.)%.[^.]*$", "%1")
+  return (stem:gsub("[^%w_.-]", "_"))
+end
+
 -- Returns a node's local apps in the table form of the option `scripts`, with their names and settings.
 local function list_local_apps(node)
   local list = {}
   for i, script in ipairs(node.apps.scripts or {}) do
     local app = type(script) == "table" and copy(script) or { script = script }
-    app.name = app.name
-      or app.script:match "[^/:]*$":gsub("(.)%.[^.]*$", "%1"):gsub("[^%w_.-]", "_")
+    app.name = app.name or derive_app_name(app.script)
     app.config = app.config or node.apps.config or {}
     list[i] = app
   end

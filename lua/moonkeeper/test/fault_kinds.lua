@@ -1,19 +1,25 @@
 -- Declares the faults of c:inject and c:explore. faults.lua causes them. The planner also loads this module,
 -- in a plain Lua state, so it must not require any other.
 --
--- A fault affects either a node, and has a `layer`, or one call, and has a `call`:
---   verb        What happened, for reports. leader_verb replaces it if the node was the leader.
---   layer       Two faults of one layer never affect a node at the same time.
---   call        The name of a call_fault_kind (src/sim/script_actions.h).
---   can_hit     For a fault of a dependency, function(action, mock) returns whether it is possible. `mock` is
---               nil for a call to moonkeeper itself.
---   options     The set of the optional fields of t.Fault that only some faults accept.
---   weights     How often the planner aims the fault at each point, or at a mock that may be `idle`.
---   hits_all    Whether the fault affects all nodes at once, so that it has no target.
---   times_out   Whether the call fails only when its timeout has passed.
---   is_outage   Whether the minimizer may try a crash instead, which is easier to understand.
---   is_unsafe   Whether the fault violates the documented assumptions, so that it must be requested by name.
-local PERIOD, DELAY = { for_ms = true, heal_at = true }, { for_ms = true }
+-- A fault affects either a node, and has a `layer`, or one call, and has a `call`.
+
+---@class test.FaultKind
+---@field verb string What happened, for reports.
+---@field leader_verb string? Replaces `verb` if the node was the leader.
+---@field layer string? Two faults of one layer never affect a node at the same time.
+---@field call string? The name of a call_fault_kind (src/sim/script_actions.h).
+---@field can_hit (fun(action: test.Action?, mock: test.Mock?): any)? For a fault of a dependency, returns
+---  whether it is possible. `mock` is nil for a call to moonkeeper itself.
+---@field options table<string, true>? The optional fields of t.Fault that this kind accepts.
+---@field weights table<string, number> How often the planner aims the fault at each point of an action. The
+---  weight `idle` is for aiming it at a mock regardless of any call.
+---@field hits_all boolean? Whether the fault affects all nodes at once, so that it has no target.
+---@field times_out boolean? Whether the call fails only when its timeout has passed.
+---@field is_outage boolean? Whether the minimizer may try a crash instead, which is easier to understand.
+---@field is_unsafe boolean? Whether it violates the documented assumptions, and must be requested by name.
+
+local PERIOD = { for_ms = true, heal_at = true }
+local DELAY = { for_ms = true }
 local RARE = { before = 1, effect = 1, after = 1 }
 
 local function has_timeout(action)
@@ -27,7 +33,10 @@ local function is_kind(kind)
 end
 
 local function is_request(action)
-  return action.kind == "http" or action.call == "send" and action.mock
+  if action.kind == "http" then
+    return true
+  end
+  return action.call == "send" and action.mock
 end
 
 -- A program that runs until it is stopped looks the same whether it hangs or not.
@@ -186,7 +195,10 @@ return {
     call = "refuse",
     weights = { before = 3 },
     can_hit = function(action)
-      return action.kind == "http" or action.is_stream and action.call ~= "send"
+      if action.kind == "http" then
+        return true
+      end
+      return action.is_stream and action.call ~= "send"
     end,
   },
   http_error = {

@@ -1,19 +1,36 @@
 -- Describes the aimed faults of a test, the actions around them and the last actions, for the failure report.
 --
+-- The actions around the beginning or the end of a fault go to the list `shown`, where they stay. All others
+-- pass through the short list `recent`, which ends the report. Other modules also ask this log which faults
+-- were active at some time.
+--
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
 
 -- The numbers of actions that are shown before and after a fault begins or is healed, and at the end.
-local ACTIONS_BEFORE, ACTIONS_AFTER, ACTIONS_LAST = 3, 6, 8
+local ACTIONS_BEFORE = 3
+local ACTIONS_AFTER = 6
+local ACTIONS_LAST = 8
 local NOTES_MAX = 8
 local GAP = "     ..."
 
 local fault_log = {}
 
---- The faults so far, in order: { fault, kind, node, action?, time_ms, was_leader, is_explored, healed_ms?,
---- heal_action?, ended_ms? }. A fault has ended when its healing is complete.
+---@class fault_log.Entry
+---@field fault t.Fault
+---@field kind test.FaultKind
+---@field node test.Node
+---@field action test.Action? The action that triggered the fault.
+---@field time_ms number Time at which the fault began.
+---@field was_leader boolean Whether the node was the leader at that time.
+---@field is_explored boolean Whether the fault belongs to a schedule of c:explore.
+---@field healed_ms number? Time at which the healing began.
+---@field heal_action test.Action? The action that triggered the healing.
+---@field ended_ms number? Time at which the healing was complete.
+
+---@type fault_log.Entry[] The faults so far, in order.
 fault_log.entries = {}
 
 local followed = {} -- set of clusters
@@ -35,13 +52,15 @@ local function format_line(time_ms, text)
 end
 
 local function describe_moment(action, entry, delay_ms)
-  local is_obvious = action.node == entry.node.id and not entry.kind.hits_all
-  return ("%s%s%s%s"):format(
-    delay_ms and format_ms(delay_ms) .. " " or "",
-    actions.describe_point(action):gsub("^before", delay_ms and "after the call, before" or "%0"),
-    is_obvious and "" or " on n" .. action.node,
-    actions.describe_location(action)
-  )
+  local text = actions.describe_point(action)
+  if delay_ms then
+    text = format_ms(delay_ms) .. " " .. text:gsub("^before", "after the call, before")
+  end
+  local is_node_obvious = action.node == entry.node.id and not entry.kind.hits_all
+  if not is_node_obvious then
+    text = text .. " on n" .. action.node
+  end
+  return text .. actions.describe_location(action)
 end
 
 local function describe_victim(entry)
@@ -49,7 +68,9 @@ local function describe_victim(entry)
 end
 
 local function describe_fault(entry)
-  local fault, kind, action = entry.fault, entry.kind, entry.action
+  local fault = entry.fault
+  local kind = entry.kind
+  local action = entry.action
   if kind.call then
     return ("%s %s %s%s%s"):format(
       entry.node,
@@ -59,24 +80,27 @@ local function describe_fault(entry)
       fault.for_ms and ", delay " .. format_ms(fault.for_ms) or ""
     )
   end
-  local parts =
-    { describe_victim(entry) .. " " .. (entry.was_leader and kind.leader_verb or kind.verb) }
+  local verb = kind.verb
+  if entry.was_leader and kind.leader_verb then
+    verb = kind.leader_verb
+  end
+  local text = describe_victim(entry) .. " " .. verb
   if kind.layer == "mock" then
-    parts[1] = parts[1] .. " " .. (fault.mock or action.mock)
+    text = text .. " " .. (fault.mock or action.mock)
   end
   if fault.by_ms then
-    parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms))
+    text = text .. " by " .. format_ms(fault.by_ms)
   end
   if action then
-    parts[1] = parts[1] .. " " .. describe_moment(action, entry, fault.delay_ms)
+    text = text .. " " .. describe_moment(action, entry, fault.delay_ms)
   end
   if entry.healed_ms then
-    table.insert(parts, "for " .. format_ms(entry.healed_ms - entry.time_ms))
+    text = text .. ", for " .. format_ms(entry.healed_ms - entry.time_ms)
   end
   if entry.heal_action then
-    table.insert(parts, "until " .. describe_moment(entry.heal_action, entry))
+    text = text .. ", until " .. describe_moment(entry.heal_action, entry)
   end
-  return table.concat(parts, ", ")
+  return text
 end
 
 local function describe_action(action)
@@ -89,16 +113,18 @@ local function describe_action(action)
   )
 end
 
-local fault_text, shown_text = "", "" -- shown_text is nil if `shown` has changed
+local fault_text = "" -- the formatted entries
+local shown_text = "" -- the formatted lines of `shown`, or nil if they have changed
 
 local function format_lines(items)
   local lines = {}
   for i, item in ipairs(items) do
-    local is_text = type(item) == "string"
-    if not (is_text or item.text) then
-      item.text = format_line(item.time_ms, describe_action(item))
+    if type(item) == "string" then
+      lines[i] = item .. "\n"
+    else
+      item.text = item.text or format_line(item.time_ms, describe_action(item))
+      lines[i] = item.text .. "\n"
     end
-    lines[i] = (is_text and item or item.text) .. "\n"
   end
   return table.concat(lines)
 end
@@ -113,26 +139,31 @@ local function publish()
   core.notify("scenario_faults", fault_text, shown_text .. gap_text .. format_lines(recent))
 end
 
+-- Adds a line that stays in the report, together with the actions just before and after it.
 local function show_event(text)
   if has_gap or #recent > ACTIONS_BEFORE then
     table.insert(shown, GAP)
   end
   table.move(recent, math.max(1, #recent - ACTIONS_BEFORE + 1), #recent, #shown + 1, shown)
   table.insert(shown, format_line(core.now_ms(), text))
-  recent, has_gap, remaining = {}, false, ACTIONS_AFTER
+  recent = {}
+  has_gap = false
+  remaining = ACTIONS_AFTER
   local lines = {}
   for i, entry in ipairs(fault_log.entries) do
     lines[i] = format_line(entry.time_ms, describe_fault(entry))
   end
-  fault_text, shown_text = format_lines(lines), nil
+  fault_text = format_lines(lines)
+  shown_text = nil
   publish()
 end
 
 local function add_line(action, failure)
-  -- The error must not appear in the fault's action.
+  -- An entry may refer to the same action, and must not show the error, so the line is a separate table.
   local line = setmetatable({ error = failure }, { __index = action })
   if remaining > 0 then
-    remaining, shown_text = remaining - 1, nil
+    remaining = remaining - 1
+    shown_text = nil
     table.insert(shown, line)
   else
     table.insert(recent, line)
@@ -148,7 +179,8 @@ local function update_line(line, list, field, value)
   if rawget(line, field) == value then
     return
   end
-  line[field], line.text = value, nil
+  line[field] = value
+  line.text = nil
   if list == shown then
     shown_text = nil
   end
@@ -206,7 +238,7 @@ function fault_log.follow(c)
 end
 
 --- Records the beginning of a fault and returns its entry.
-function fault_log.add(fault, node, action)
+function fault_log.add(fault, node, action, is_explored)
   local entry = {
     fault = fault,
     kind = KINDS[fault.fault],
@@ -214,6 +246,7 @@ function fault_log.add(fault, node, action)
     action = action,
     time_ms = core.now_ms(),
     was_leader = node == node.cluster:leader(),
+    is_explored = is_explored,
   }
   table.insert(fault_log.entries, entry)
   show_event(("%s ! %s"):format(describe_victim(entry), fault.fault))
@@ -221,30 +254,44 @@ function fault_log.add(fault, node, action)
 end
 
 --- Records that a fault is about to be healed, optionally because of an action.
-function fault_log.set_end(entry, action)
-  entry.healed_ms, entry.heal_action = core.now_ms(), action
+function fault_log.begin_healing(entry, action)
+  entry.healed_ms = core.now_ms()
+  entry.heal_action = action
   show_event(("%s ! end of %s"):format(describe_victim(entry), entry.fault.fault))
 end
 
---- Returns true if a fault in the cluster has been active at some time since since_ms or, for math.huge,
---- is active now.
----@param accepts (fun(entry: table): any)? Selects the faults to consider.
+--- Records that a fault has no further effect.
+function fault_log.finish(entry)
+  entry.ended_ms = core.now_ms()
+end
+
+--- Returns true if a fault in the cluster has been active at some time since since_ms.
+---@param accepts (fun(entry: fault_log.Entry): any)? Selects the faults to consider.
 function fault_log.was_active(c, since_ms, accepts)
   for _, entry in ipairs(fault_log.entries) do
-    local is_recent = entry.node.cluster == c and (entry.ended_ms or math.huge) >= since_ms
-    if is_recent and (not accepts or accepts(entry)) then
-      return true
+    local ended_ms = entry.ended_ms or math.huge
+    if entry.node.cluster == c and ended_ms >= since_ms then
+      if not accepts or accepts(entry) then
+        return true
+      end
     end
   end
   return false
 end
 
+--- Like was_active, for the faults that have not ended.
+function fault_log.is_active(c, accepts)
+  return fault_log.was_active(c, math.huge, accepts)
+end
+
 --- Returns the times at which a fault in the cluster last began and last ended, or 0.
 function fault_log.get_latest_times(c)
-  local began_ms, ended_ms = 0, 0
+  local began_ms = 0
+  local ended_ms = 0
   for _, entry in ipairs(fault_log.entries) do
     if entry.node.cluster == c then
-      began_ms, ended_ms = entry.time_ms, math.max(ended_ms, entry.ended_ms or 0)
+      began_ms = entry.time_ms
+      ended_ms = math.max(ended_ms, entry.ended_ms or 0)
     end
   end
   return began_ms, ended_ms

@@ -1,4 +1,4 @@
--- Causes the faults that fault_kinds.lua declares.
+-- Causes and heals the faults that fault_kinds.lua declares. inject.lua decides when and where they occur.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local core = require "moonkeeper.core"
@@ -8,6 +8,9 @@ local maintenance = require "moonkeeper.test.maintenance"
 local names = require "moonkeeper.names"
 
 local STOPPED_CLOCK_PPM = -999999
+local HTTP_ERROR_MIN = 400
+local EXIT_CODE_MAX = 255
+local SLOW_REPLY_PERCENT = 95 -- the default delay of a slow reply, relative to the timeout of the call
 local DEFAULT_STATUS = { http = 503, program = 1 }
 -- A failure takes this long, so that a loop that retries without a pause remains cheap to simulate.
 local FAILURE_MS = 100
@@ -15,7 +18,8 @@ local FAILURE_MS = 100
 local faults = { DEFAULT_FOR_MS = 1000 }
 
 --- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.
-faults.NAMES, faults.DEFAULT_NAMES = names.sorted_keys(KINDS), {}
+faults.NAMES = names.sorted_keys(KINDS)
+faults.DEFAULT_NAMES = {}
 for _, name in ipairs(faults.NAMES) do
   if not KINDS[name].is_unsafe then
     table.insert(faults.DEFAULT_NAMES, name)
@@ -24,7 +28,10 @@ end
 
 --- Returns true unless the option `faults` of the mock, which may be nil, excludes the fault.
 function faults.is_allowed(name, mock)
-  return not (mock and mock.faults) or names.is_one_of(name, mock.faults)
+  if not mock or not mock.faults then
+    return true
+  end
+  return names.is_one_of(name, mock.faults)
 end
 
 --- Returns the nodes that a fault affects if it is aimed at `node`.
@@ -34,30 +41,30 @@ end
 
 -- ---- calls ---------------------------------------------------------------------------------------
 
+local function is_error_status(action, status)
+  if action.kind == "http" then
+    return status >= HTTP_ERROR_MIN
+  elseif action.kind == "program" then
+    return status <= EXIT_CODE_MAX
+  end
+  return true
+end
+
 local function alter_call(c, action, effect, delay_ms, status)
-  if
-    status and (action.kind == "http" and status < 400 or action.kind == "program" and status > 255)
-  then
+  if status and not is_error_status(action, status) then
     expect.raise(
       ("inject: %d is not an error status of %s"):format(status, actions.describe(action))
     )
   end
-  action.has_fault = true
-  core.notify(
-    "cluster_fault_call",
-    c.number,
-    action.number,
-    effect,
-    delay_ms,
-    status or DEFAULT_STATUS[action.kind] or 0
-  )
+  actions.set_fault(c, action, effect, delay_ms, status or DEFAULT_STATUS[action.kind] or 0)
 end
 
 --- Applies a fault to an action at the point "before". Returns the time in ms for which it lasts.
 function faults.hit_call(c, fault, action)
-  local kind, delay_ms = KINDS[fault.fault], FAILURE_MS
+  local kind = KINDS[fault.fault]
+  local delay_ms = FAILURE_MS
   if kind.call == "slow" and action.timeout_ms > 0 then
-    delay_ms = fault.for_ms or action.timeout_ms * 19 // 20
+    delay_ms = fault.for_ms or action.timeout_ms * SLOW_REPLY_PERCENT // 100
   elseif kind.options and kind.options.for_ms then
     delay_ms = fault.for_ms or faults.DEFAULT_FOR_MS
   end
@@ -150,7 +157,11 @@ end
 
 -- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
 function hit_node.transfer(c, node)
-  c:transfer(c:leader() ~= node and node.id or nil)
+  if c:leader() == node then
+    c:transfer()
+  else
+    c:transfer(node.id)
+  end
 end
 
 function hit_node.redeploy(c, node)
@@ -164,6 +175,7 @@ end
 function hit_node.drain(c, node, _, hold)
   maintenance.force_drain(c, node, true)
   hold "drained"
+  -- If the test has drained the node in the meantime, that drain must stay in effect.
   if not node.is_drained then
     maintenance.force_drain(c, node, false)
   end
@@ -176,22 +188,27 @@ end
 -- ---- broken hosts --------------------------------------------------------------------------------
 
 local function break_call(c, fault, action, remaining_ms)
-  local is_server = action.kind == "http" or action.is_stream
-  if action.kind == "program" and fault.fault == "host_hang" then
+  local is_hang = fault.fault == "host_hang"
+  local is_datagram = action.kind == "socket" and not action.is_stream
+  local is_http_without_status = action.kind == "http" and not fault.status
+  if is_hang and action.kind == "program" then
     alter_call(c, action, "error", remaining_ms)
-  elseif fault.fault == "host_hang" or action.kind == "socket" and not action.is_stream then
+  elseif is_hang or is_datagram then
     alter_call(c, action, "lose_request", 0)
-  elseif action.is_stream or is_server and not fault.status then
+  elseif action.is_stream or is_http_without_status then
     alter_call(c, action, "refuse", FAILURE_MS)
   else
     alter_call(c, action, "error", FAILURE_MS, fault.status)
   end
 end
 
-function hit_node.host_error(c, node, fault, hold, trigger)
-  local name, until_ms =
-    fault.mock or trigger.mock, core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
-  local victims, is_hang = faults.list_victims(c, node, fault), fault.fault == "host_hang"
+-- Makes each call of the victims to one mock fail or hang. A failing mock also ends its running programs and
+-- its open connections.
+local function break_mock(c, node, fault, hold, trigger)
+  local name = fault.mock or trigger.mock
+  local until_ms = core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
+  local victims = faults.list_victims(c, node, fault)
+  local is_hang = fault.fault == "host_hang"
   local function on_action(action)
     local is_hit = action.mock == name and names.is_one_of(c.members[action.node], victims)
     if is_hit and action.point == "before" then
@@ -217,6 +234,8 @@ function hit_node.host_error(c, node, fault, hold, trigger)
   end
 end
 
-hit_node.host_hang, hit_node.dependency_down = hit_node.host_error, hit_node.host_error
+hit_node.host_error = break_mock
+hit_node.host_hang = break_mock
+hit_node.dependency_down = break_mock
 
 return faults

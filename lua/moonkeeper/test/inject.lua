@@ -1,7 +1,11 @@
 -- c:inject and c:wait_action: faults that are aimed at the actions of scripts.
 --
--- An injection is armed until its action occurs, then active until the fault is healed, and then finished.
--- Disarming finishes an armed injection without a fault.
+-- A fault is aimed if it has a filter that selects an action. Otherwise it is due at once, or after delay_ms.
+-- An injection has these states:
+--
+--   armed     It waits for its action. Disarming it leads directly to "finished".
+--   active    The fault is in effect.
+--   finished  The fault is healed, or will never occur.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
@@ -13,7 +17,8 @@ local KINDS = require "moonkeeper.test.fault_kinds"
 local names = require "moonkeeper.names"
 local script_errors = require "moonkeeper.test.script_errors"
 
-local WAIT_FAILOVERS = 2
+local WAIT_FAILOVERS = 2 -- the default time limit of a wait, in multiples of c.failover_ms
+local STATUS_MAX = 599
 
 local inject = {}
 
@@ -52,6 +57,10 @@ local function is_aimed(filter)
   return (filter.at or filter.from or filter.call or filter.subject or filter.kind) ~= nil
 end
 
+local function is_positive_integer(value)
+  return math.type(value) == "integer" and value >= 1
+end
+
 local function find_filter_error(filter, fields)
   if type(filter) ~= "table" then
     return "expected a table, got " .. type(filter)
@@ -60,10 +69,11 @@ local function find_filter_error(filter, fields)
   if err then
     return err
   end
-  if filter.nth and (math.type(filter.nth) ~= "integer" or filter.nth < 1) then
+  if filter.nth and not is_positive_integer(filter.nth) then
     return "nth must be a positive integer"
   end
-  if (filter.nth or filter.point) and not is_aimed(filter) then
+  local needs_action = filter.nth or filter.point
+  if needs_action and not is_aimed(filter) then
     return "nth and point require at, call, subject or kind"
   end
 end
@@ -72,6 +82,49 @@ local function is_target(c, target)
   return target == nil
     or c.members[target]
     or names.is_one_of(target, { "actor", "leader", "other" })
+end
+
+local function find_target_error(c, fault, kind)
+  if not is_target(c, fault.target) then
+    return 'target must be "actor", "leader", "other" or a node number'
+  end
+  if kind.hits_all and fault.target then
+    return fault.fault .. " affects all nodes, and accepts no target"
+  end
+  if not kind.call then
+    return nil
+  end
+  if not is_aimed(fault) or fault.point or fault.target or fault.delay_ms then
+    return fault.fault
+      .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
+  end
+end
+
+local function find_option_error(c, fault, kind)
+  local accepted = kind.options or {}
+  for _, name in ipairs(names.sorted_keys(OPTIONAL_FIELDS)) do
+    if fault[name] and not accepted[name] then
+      return fault.fault .. " accepts no " .. name
+    end
+  end
+  local needs_mock = kind.layer == "mock" and not is_aimed(fault)
+  local uses_mock = fault.mock or needs_mock
+  if uses_mock and not c.mocks[fault.mock] then
+    return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
+  end
+  if fault.mock == "mk.fs" and not kind.can_hit(nil, c.mocks[fault.mock]) then
+    return fault.fault .. " does not apply to mk.fs"
+  end
+  local is_valid_status = is_positive_integer(fault.status) and fault.status <= STATUS_MAX
+  if fault.status and not is_valid_status then
+    return "status must be an exit code or an HTTP status"
+  end
+  if fault.fault == "clock_step" and math.type(fault.by_ms) ~= "integer" then
+    return "clock_step requires by_ms, an integer"
+  end
+  if fault.heal_at then
+    return find_filter_error(fault.heal_at, FILTER_FIELDS)
+  end
 end
 
 local function find_fault_error(c, fault)
@@ -83,38 +136,7 @@ local function find_fault_error(c, fault)
   if not kind then
     return "fault is missing; " .. names.suggest(nil, faults.NAMES)
   end
-  if not is_target(c, fault.target) then
-    return 'target must be "actor", "leader", "other" or a node number'
-  end
-  if kind.hits_all and fault.target then
-    return fault.fault .. " affects all nodes, and accepts no target"
-  end
-  if kind.call and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
-    return fault.fault
-      .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
-  end
-  for _, name in ipairs(names.sorted_keys(OPTIONAL_FIELDS)) do
-    if fault[name] and not (kind.options or {})[name] then
-      return fault.fault .. " accepts no " .. name
-    end
-  end
-  local needs_mock = kind.layer == "mock" and not is_aimed(fault)
-  if (fault.mock or needs_mock) and not c.mocks[fault.mock] then
-    return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
-  end
-  if fault.mock == "mk.fs" and not kind.can_hit(nil, c.mocks[fault.mock]) then
-    return fault.fault .. " does not apply to mk.fs"
-  end
-  if
-    fault.status
-    and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600)
-  then
-    return "status must be an exit code or an HTTP status"
-  end
-  if fault.fault == "clock_step" and math.type(fault.by_ms) ~= "integer" then
-    return "clock_step requires by_ms, an integer"
-  end
-  return fault.heal_at and find_filter_error(fault.heal_at, FILTER_FIELDS)
+  return find_target_error(c, fault, kind) or find_option_error(c, fault, kind)
 end
 
 local function require_simulation(c, method)
@@ -125,6 +147,13 @@ end
 
 -- ---- injections ----------------------------------------------------------------------------------
 
+---@class test.Injection
+---@field cluster test.Cluster
+---@field fault t.Fault
+---@field schedule explore.Candidate? The schedule of c:explore that the fault belongs to.
+---@field state "armed"|"active"|"finished"
+---@field task table The task that causes and heals the fault.
+---@field entry fault_log.Entry? Present once the fault has begun.
 local Injection = { __name = "injection" }
 Injection.__index = Injection
 
@@ -154,15 +183,16 @@ end
 local function activate(self, node, action)
   self.state = "active"
   script_errors.on_fault(self.cluster)
-  self.entry = fault_log.add(self.fault, node, action)
-  self.entry.is_explored = self.schedule ~= nil
+  self.entry = fault_log.add(self.fault, node, action, self.schedule ~= nil)
 end
 
 -- The limits of a mock apply only to c:explore, so that a test can still aim any fault at it.
 local function can_hit_dependency(self, kind, action)
   local mock = self.cluster.mocks[self.fault.mock or action.mock]
-  return kind.can_hit(action, mock)
-    and (not self.schedule or faults.is_allowed(self.fault.fault, mock))
+  if not kind.can_hit(action, mock) then
+    return false
+  end
+  return not self.schedule or faults.is_allowed(self.fault.fault, mock)
 end
 
 -- Returns false if the fault does not apply to the call, or if the call already has one.
@@ -176,35 +206,59 @@ local function try_hit_call(self, kind, action)
   return true
 end
 
-local function hold(self, healer, label)
-  local c, for_ms = self.cluster, self.fault.for_ms or faults.DEFAULT_FOR_MS
-  local function mark(is_start)
-    for _, node in ipairs(label and faults.list_victims(c, self.entry.node, self.fault) or {}) do
-      core.notify("cluster_mark", c.number, node.id, label, is_start, core.now_ms())
-    end
+-- Marks the start or the end of the fault on the report page, if the fault has a label.
+local function mark_victims(self, label, is_start)
+  if not label then
+    return
   end
-  mark(true)
+  local c = self.cluster
+  for _, node in ipairs(faults.list_victims(c, self.entry.node, self.fault)) do
+    core.notify("cluster_mark", c.number, node.id, label, is_start, core.now_ms())
+  end
+end
+
+-- Waits until the fault is to be healed: after for_ms, or earlier if `healer`, the trigger of heal_at, fires.
+local function hold(self, healer, label)
+  local for_ms = self.fault.for_ms or faults.DEFAULT_FOR_MS
+  mark_victims(self, label, true)
+  local heal_action
   if healer then
-    fault_log.set_end(self.entry, healer:wait(for_ms))
+    heal_action = healer:wait(for_ms)
   else
     core.sleep(for_ms)
-    fault_log.set_end(self.entry)
   end
-  mark(false)
+  fault_log.begin_healing(self.entry, heal_action)
+  mark_victims(self, label, false)
+end
+
+-- Returns the target unless it is down. A fault that hits all nodes needs one only for its entry in the log.
+local function choose_node(c, fault, action)
+  if KINDS[fault.fault].hits_all then
+    return c.members[action and action.node or 1]
+  end
+  local node = find_target(c, fault, action)
+  if node and node:alive() then
+    return node
+  end
+  return nil
 end
 
 -- Returns false if the target does not exist, is down, or already has a fault of this layer.
 local function try_hit_node(self, kind, action, healer)
-  local c, fault = self.cluster, self.fault
+  local c = self.cluster
+  local fault = self.fault
   if kind.can_hit and not can_hit_dependency(self, kind, action) then
     return false
   end
-  local node = kind.hits_all and c.members[action and action.node or 1]
-    or find_target(c, fault, action)
-  if not (node and (kind.hits_all or node:alive()) and faults.can_hit_node(node, fault)) then
+  local node = choose_node(c, fault, action)
+  if not node or not faults.can_hit_node(node, fault) then
     return false
   end
-  local mock, keys = kind.can_hit and (fault.mock or action.mock), {}
+  local mock
+  if kind.can_hit then
+    mock = fault.mock or action.mock
+  end
+  local keys = {}
   for i, victim in ipairs(faults.list_victims(c, node, fault)) do
     keys[i] = ("%d/%d/%s/%s"):format(c.number, victim.id, kind.layer, mock)
     if busy[keys[i]] then
@@ -225,7 +279,8 @@ local function try_hit_node(self, kind, action, healer)
 end
 
 local function cause_fault(self, trigger, healer)
-  local fault, kind = self.fault, KINDS[self.fault.fault]
+  local fault = self.fault
+  local kind = KINDS[fault.fault]
   local has_hit
   repeat -- If the fault is impossible at its action, it is tried at the next one.
     local action = trigger and trigger:wait()
@@ -243,16 +298,17 @@ local function cause_fault(self, trigger, healer)
   until has_hit or not trigger
 end
 
-local function run(self, trigger, healer)
+local function run_injection(self, trigger, healer)
   local _ <close> = trigger
   local _ <close> = healer
   local ok, err = pcall(cause_fault, self, trigger, healer)
   if self.state == "finished" then
-    return -- It was disarmed, and a traceback would be costly.
+    -- Disarming has canceled this task. Raising that error again would produce a costly traceback.
+    return
   end
   self.state = "finished"
   if self.entry then
-    self.entry.ended_ms = core.now_ms()
+    fault_log.finish(self.entry)
   end
   if not ok and not self.cluster.closed then
     error(err, 0)
@@ -262,7 +318,8 @@ end
 --- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any. The fault then occurs
 --- only if schedule:take() returns true when it is due.
 function inject.arm(c, fault, schedule)
-  local usage, err = schedule and "--schedule" or "inject", find_fault_error(c, fault)
+  local usage = schedule and "--schedule" or "inject"
+  local err = find_fault_error(c, fault)
   if err then
     expect.usage_error(usage .. ": " .. err)
   end
@@ -276,12 +333,14 @@ function inject.arm(c, fault, schedule)
   local self =
     setmetatable({ cluster = c, fault = fault, schedule = schedule, state = "armed" }, Injection)
   -- The triggers begin to count now, and not when the task first runs.
-  self.task = core.spawn_in_scope(
-    run,
-    self,
-    is_aimed(fault) and actions.trigger(c, filter) or nil,
-    fault.heal_at and actions.trigger(c, fault.heal_at)
-  )
+  local trigger, healer
+  if is_aimed(fault) then
+    trigger = actions.trigger(c, filter)
+  end
+  if fault.heal_at then
+    healer = actions.trigger(c, fault.heal_at)
+  end
+  self.task = core.spawn_in_scope(run_injection, self, trigger, healer)
   return self
 end
 

@@ -5,7 +5,9 @@ local core = require "moonkeeper.core"
 local drain = require "moonkeeper.job.drain"
 local expect = require "moonkeeper.test.expect"
 
-local POLL_MS, DRAIN_FAILOVERS = 100, 2
+local POLL_MS = 100
+local NODES_PER_POLL = 6 -- A check of a drain asks every node, so it is less frequent in a large cluster.
+local DRAIN_FAILOVERS = 2 -- the default time limit of a drain, in multiples of c.failover_ms
 
 local maintenance = {}
 
@@ -13,7 +15,7 @@ local function name_of(c, id)
   return "n" .. c:node(id).id
 end
 
-local function set(c, kind, name, record, opts)
+local function write_control(c, kind, name, record, opts)
   record.user = "the test"
   return c:propose(
     "kv",
@@ -27,14 +29,15 @@ function maintenance.set_labels(c, id, labels)
   if type(labels) ~= "table" then
     expect.usage_error "set_labels(id, labels): labels must be a list"
   end
-  return set(c, "node", name_of(c, id) .. "/labels", { labels = labels })
+  return write_control(c, "node", name_of(c, id) .. "/labels", { labels = labels })
 end
 
 function maintenance.undrain(c, id)
   c:node(id).is_drained = false
-  return set(c, "node", name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
+  return write_control(c, "node", name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
 end
 
+-- Returns the reasons why the drain of a node is not complete, and whether it has failed.
 local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
@@ -45,7 +48,8 @@ local function find_obstacles(c, name, check)
   if not apps and err.code ~= "not_found" then
     return { "the deployed apps cannot be read" }
   end
-  local cluster, drained = { nodes = {}, draining = {}, apps = apps or {} }, nil
+  local cluster = { nodes = {}, draining = {}, apps = apps or {} }
+  local drained
   for i, member in ipairs(status.members) do
     local record = c:query("kv", "get", { key = controls.key("node", member.id .. "/drain") })
     if not record then
@@ -67,23 +71,27 @@ local function find_obstacles(c, name, check)
   return check:find_obstacles(cluster, drained, core.now_ms())
 end
 
+-- A drain has two steps. Each writes a control record, and then waits until no obstacle remains. The first
+-- record starts the drain, and the second one marks it as complete.
 function maintenance.drain(c, id, timeout_ms)
-  local name, until_ms =
-    name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_FAILOVERS * c.failover_ms)
+  local name = name_of(c, id)
+  local until_ms = core.now_ms() + (timeout_ms or DRAIN_FAILOVERS * c.failover_ms)
   c:node(id).is_drained = true
   local current = c:query("kv", "get", { key = controls.key("node", name .. "/drain") }) or {}
-  local written, err = set(c, "node", name .. "/drain", drain.first_record(name, current.value))
+  local written, err =
+    write_control(c, "node", name .. "/drain", drain.first_record(name, current.value))
   if not written then
     return nil, err
   end
-  local check, completion = drain.new_check(written.version), nil
+  local check = drain.new_check(written.version)
+  local completion
   while true do
     local reasons, has_failed = find_obstacles(c, name, check)
     if #reasons == 0 then
       if completion then
         return true
       end
-      completion, err = set(c, "node", name .. "/drain", drain.completion(name))
+      completion, err = write_control(c, "node", name .. "/drain", drain.completion(name))
       if not completion then
         return nil, err
       end
@@ -96,7 +104,7 @@ function maintenance.drain(c, id, timeout_ms)
     if core.now_ms() >= until_ms then
       return nil, core.error("timeout", table.concat(reasons, "; "))
     end
-    core.sleep(POLL_MS * math.max(1, c.n // 6)) -- Each check asks every node.
+    core.sleep(POLL_MS * math.max(1, c.n // NODES_PER_POLL))
   end
 end
 
@@ -107,15 +115,19 @@ function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
   -- The ID keeps an attempt that has timed out from taking effect after the opposite command.
   local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
-  while not set(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do
+  while not write_control(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do
     core.sleep(POLL_MS)
   end
 end
 
 --- Returns the status entries of the singletons that a node holds.
 function maintenance.list_singletons(node)
-  local held, status = {}, node:is_running() and node:status()
-  for _, app in ipairs(status and status.apps or {}) do
+  local held = {}
+  local status = node:is_running() and node:status()
+  if not status then
+    return held
+  end
+  for _, app in ipairs(status.apps or {}) do
     for _, singleton in ipairs(app.singletons) do
       if singleton.holder == status.id then
         table.insert(held, singleton)
@@ -128,7 +140,7 @@ end
 --- Requests a move of each singleton that a node holds. Other faults can make this fail.
 function maintenance.move_singletons(c, node)
   for _, singleton in ipairs(maintenance.list_singletons(node)) do
-    set(c, "singleton", singleton.name, { token = singleton.token })
+    write_control(c, "singleton", singleton.name, { token = singleton.token })
   end
 end
 
