@@ -1,8 +1,13 @@
 -- c:explore: the part of an exploration that runs inside a test.
 --
--- The runner first runs a test without a schedule. c:explore then only waits, and tells the runner to start a
--- search (explore/search.lua). The search runs the test again with many schedules. In each of those runs,
--- c:explore injects the faults of the schedule and reports what the scripts did.
+-- A schedule is a list of faults, and an interval is the time that one call of c:explore covers.
+--
+-- `moonkeeper test` first runs a test without a schedule. c:explore then only waits, and requests a search
+-- (explore/search.lua). The search runs the test again with many schedules. In each of those runs, c:explore
+-- injects the faults of the schedule and reports what the scripts did.
+--
+-- Runs with the same seed are identical until their first fault. One process, the trunk, can therefore arm
+-- several schedules, and branch off a process for each when its first fault is due (src/scenario/branches.h).
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local cases = require "moonkeeper.test.cases"
@@ -19,17 +24,49 @@ local new_survey = require "moonkeeper.test.explore.survey"
 local schedules = require "moonkeeper.test.explore.schedule"
 local script_errors = require "moonkeeper.test.script_errors"
 
-local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 480, 4
-local FAULT_FAILOVERS = 2 -- the least limit on the length of a fault
+local DEFAULT_RUNS = 480
+local DEFAULT_MAX_FAULTS = 4
+-- A fault may last at least these multiples of c.failover_ms and of the limit of each monitor.
+local FAULT_FAILOVERS = 2
+local FAULT_MONITOR_LIMITS = 3
 local REACTION_MS = 1000
-local SETTLE_ELECTIONS, SETTLE_POLL_MS = 20, 10
+local TIME_LIMIT_FACTOR = 3 -- applies to the time for faults to end, and for the cluster to settle
+local SETTLE_ELECTIONS = 20
+local SETTLE_POLL_MS = 10
 
 local explore = {}
 
--- The schedules that this process may inject, as { index, text, injections, take }, or nil in the first run.
--- There are several in a trunk (src/scenario/branches.h). `injections` is indexed by position.
+---@class explore.Candidate A schedule that this process may inject.
+---@field index integer Identifies the schedule to the driver.
+---@field text string
+---@field injections table<integer, test.Injection> By the position of the fault in the schedule.
+---@field take fun(self: explore.Candidate): boolean
+
+---@class explore.Hit A fault that has occurred.
+---@field position integer Position of the fault in its schedule.
+---@field node integer
+---@field time_ms number
+---@field healed_ms number?
+
+---@class explore.Interval The report for the search. The optional fields are added when the interval ends.
+---@field start_ms number
+---@field for_ms integer
+---@field nodes integer Number of nodes.
+---@field election_ms integer
+---@field fault_limit_ms integer The longest time that a fault may last.
+---@field faults string[] The kinds of faults to try.
+---@field runs integer Number of schedules to try.
+---@field max_faults integer The greatest length of a schedule.
+---@field hits explore.Hit[]?
+---@field sites survey.Site[]?
+---@field mocks table[]? See Survey:complete.
+---@field limits_ms integer[]? The TTLs and timeouts that the scripts have used.
+---@field has_singletons boolean?
+
+---@type explore.Candidate[]? Nil in the first run. Only a trunk has more than one.
 local candidates
-local intervals = core.array {} -- the report for the search; see explore/planner.lua
+---@type explore.Interval[]
+local intervals = core.array {}
 local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
 local function check_options(opts)
@@ -41,7 +78,8 @@ local function check_options(opts)
     expect.usage_error "explore: for_ms must be a finite duration of at least 1 ms"
   end
   for _, name in ipairs { "runs", "max_faults" } do
-    if opts[name] and (math.type(opts[name]) ~= "integer" or opts[name] < 1) then
+    local is_positive_integer = math.type(opts[name]) == "integer" and opts[name] >= 1
+    if opts[name] and not is_positive_integer then
       expect.usage_error(("explore: %s must be a positive integer"):format(name))
     end
   end
@@ -71,7 +109,7 @@ local function new_interval(c, opts)
   -- A fault can violate the limit of a monitor only by outlasting it.
   local fault_limit_ms = math.max(FAULT_FAILOVERS * c.failover_ms, opts.for_ms)
   for _, watcher in ipairs(c.monitors) do
-    fault_limit_ms = math.max(fault_limit_ms, 3 * watcher.limit_ms)
+    fault_limit_ms = math.max(fault_limit_ms, FAULT_MONITOR_LIMITS * watcher.limit_ms)
   end
   return {
     start_ms = core.now_ms(),
@@ -114,6 +152,10 @@ for i, text in ipairs(core.config().schedules or {}) do
   candidates[i] = { index = i - 1, text = text, injections = {}, take = take }
 end
 
+local function is_in_current_interval(fault)
+  return (fault.interval or 1) == #intervals
+end
+
 -- Arms the faults of a schedule that belong to the current interval.
 local function arm_faults(c, candidate)
   local schedule, err = schedules.parse(candidate.text)
@@ -121,7 +163,7 @@ local function arm_faults(c, candidate)
     expect.usage_error(err)
   end
   for position, fault in ipairs(schedule) do
-    if (fault.interval or 1) == #intervals then
+    if is_in_current_interval(fault) then
       candidate.injections[position] = inject.arm(c, fault, candidate)
     end
   end
@@ -131,7 +173,7 @@ local function describe_hits(injections)
   local hits = core.array {}
   for position, injection in pairs(injections) do
     local entry = injection.entry
-    if entry and (injection.fault.interval or 1) == #intervals then
+    if entry and is_in_current_interval(injection.fault) then
       table.insert(hits, {
         position = position,
         node = entry.node.id,
@@ -174,13 +216,18 @@ local function run_with_faults(c, interval)
   script_errors.wait_for_recovery(c)
 end
 
+local function is_behind(node, index)
+  local last_applied = node:last_applied()
+  return last_applied and last_applied < index
+end
+
 -- Waits for a leader, and lets the other nodes catch up so that local reads reflect the interval.
 local function settle(c, timeout_ms)
   local index = c:wait_leader(timeout_ms):commit_index()
   -- The test itself may have cut a node off, so reaching this deadline is not a failure.
   local until_ms = core.now_ms() + SETTLE_ELECTIONS * c.election_ms
   for id = 1, c.n do
-    while (c:node(id):last_applied() or index) < index and core.now_ms() < until_ms do
+    while is_behind(c:node(id), index) and core.now_ms() < until_ms do
       core.sleep(SETTLE_POLL_MS)
     end
   end
@@ -204,7 +251,8 @@ function explore.explore(c, opts)
   send_report()
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
   local settle_ms = c.failover_ms + SETTLE_ELECTIONS * c.election_ms
-  core.notify("scenario_extend", interval.for_ms + 3 * interval.fault_limit_ms + 3 * settle_ms)
+  local margin_ms = TIME_LIMIT_FACTOR * (interval.fault_limit_ms + settle_ms)
+  core.notify("scenario_extend", interval.for_ms + margin_ms)
   if candidates then
     run_with_faults(c, interval)
   else
@@ -216,6 +264,11 @@ function explore.explore(c, opts)
   settle(c, settle_ms)
 end
 
+-- Returns true if the user has passed --schedule. In a run without any schedule, is_search is nil.
+local function is_replay()
+  return core.config().is_search == false
+end
+
 --- Adds the findings to the report of a test. Fails a replay that passed without one of its faults, because
 --- that would look like a corrected bug.
 function explore.amend(report)
@@ -223,7 +276,7 @@ function explore.amend(report)
   if #intervals > 0 and report.notes ~= "" then
     send_report()
   end
-  if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then
+  if report.outcome ~= "passed" or #intervals == 0 or not is_replay() then
     return report
   end
   local injected = candidates[1].injections

@@ -4,6 +4,7 @@
 -- is_cut_short } (monitor.lua). A search adds `run`, a description of the schedule, to each outage.
 local findings = {}
 
+-- Returns the position of the item whose field has the value, or else the position for a new item.
 local function find_position(list, field, value)
   for position, item in ipairs(list) do
     if item[field] == value then
@@ -22,12 +23,13 @@ function findings.merge(sum, found, run)
   for _, outage in ipairs(found.outages) do
     local position = find_position(sum.outages, "name", outage.name)
     if not sum.outages[position] or sum.outages[position].length_ms < outage.length_ms then
-      sum.outages[position], outage.run = outage, run
+      sum.outages[position] = outage
+      outage.run = run
     end
   end
 end
 
---- Returns complete lines.
+--- Returns one line for each finding. Each line ends with a newline.
 function findings.describe(found)
   local lines = {}
   for _, outage in ipairs(found.outages) do

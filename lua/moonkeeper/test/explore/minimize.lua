@@ -2,22 +2,38 @@
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
-local BATCH_RUNS, RUNS_MAX = 8, 160
+local BATCH_RUNS = 8
+local RUNS_MAX = 160
+
+-- The amounts by which add_renumbered lowers `nth`. The first one leads to the first occurrence.
+local NTH_REDUCTIONS = { math.maxinteger, 1, 2 }
+
+local function copy_list(list)
+  return table.move(list, 1, #list, 1, {})
+end
 
 -- Adds a list of faults. Without an earlier fault, the same action can have a lower number, so this also
 -- adds variants with lower numbers for the faults from position `first` on.
 local function add_renumbered(candidates, faults, first)
   table.insert(candidates, faults)
-  for _, by in ipairs { math.maxinteger, 1, 2 } do
-    local variant = table.move(faults, 1, #faults, 1, {})
+  for _, reduction in ipairs(NTH_REDUCTIONS) do
+    local variant = copy_list(faults)
     for i = first, #faults do
-      local nth = (faults[i].nth or 1) - by
-      variant[i] = schedule.change(faults[i], { nth = nth > 1 and nth })
+      local nth = (faults[i].nth or 1) - reduction
+      if nth <= 1 then
+        nth = false -- This removes the field, whose default is 1.
+      end
+      variant[i] = schedule.change(faults[i], { nth = nth })
     end
     table.insert(candidates, variant)
   end
 end
 
+local function round_up_to_seconds(ms)
+  return (ms + 999) // 1000 * 1000
+end
+
+-- Returns arguments for schedule.change, in which false removes a field and nil leaves it as it is.
 local function list_simplifications(fault)
   return {
     { heal_at = false },
@@ -27,24 +43,29 @@ local function list_simplifications(fault)
     { nth = false },
     { point = fault.point == "effect" and "after" or nil },
     { for_ms = false },
-    { for_ms = fault.for_ms and (fault.for_ms + 999) // 1000 * 1000 },
+    { for_ms = fault.for_ms and round_up_to_seconds(fault.for_ms) },
   }
 end
 
--- Returns the schedules that are simpler than the given one, with the shortest first.
+-- Returns the schedules that are simpler than the given one, with the shortest first: each fault alone, all
+-- faults but one, and all faults with one of them simplified.
 local function list_candidates(faults)
   local candidates = {}
-  for i = #faults > 1 and #faults or 0, 1, -1 do
-    add_renumbered(candidates, { faults[i] }, 1)
+  if #faults > 1 then
+    for i = #faults, 1, -1 do
+      add_renumbered(candidates, { faults[i] }, 1)
+    end
   end
-  for i = #faults > 2 and #faults or 0, 1, -1 do
-    local others = table.move(faults, 1, #faults, 1, {})
-    table.remove(others, i)
-    add_renumbered(candidates, others, i)
+  if #faults > 2 then
+    for i = #faults, 1, -1 do
+      local others = copy_list(faults)
+      table.remove(others, i)
+      add_renumbered(candidates, others, i)
+    end
   end
   for i, fault in ipairs(faults) do
     for _, changes in ipairs(list_simplifications(fault)) do
-      local variant = table.move(faults, 1, #faults, 1, {})
+      local variant = copy_list(faults)
       variant[i] = schedule.change(fault, changes)
       table.insert(candidates, variant)
     end
@@ -52,15 +73,33 @@ local function list_candidates(faults)
   return candidates
 end
 
+-- Returns the first run of a batch that has the failure. A later one that has it too may be the next step of
+-- the minimization, so its schedule is removed from the set `tried`.
+local function find_first_failure(batch, tried, has_same_failure)
+  local first
+  for _, run in ipairs(batch) do
+    if has_same_failure(run) then
+      if first then
+        tried[schedule.format(run.faults)] = nil
+      else
+        first = run
+      end
+    end
+  end
+  return first
+end
+
 --- Returns the simplest failing run that was found.
 ---@param failed table A run with `seed` and `faults`.
 ---@param execute fun(runs: table[]) Executes runs, and adds the results to them.
 ---@param has_same_failure fun(run: table): boolean
 return function(failed, execute, has_same_failure)
-  local tried, count = { [schedule.format(failed.faults)] = true }, 0
+  local tried = { [schedule.format(failed.faults)] = true }
+  local count = 0
 
   local function find_simpler()
-    local candidates, position = list_candidates(failed.faults), 1
+    local candidates = list_candidates(failed.faults)
+    local position = 1
     while candidates[position] and count < RUNS_MAX do
       local batch = {}
       while candidates[position] and #batch < BATCH_RUNS do
@@ -69,26 +108,23 @@ return function(failed, execute, has_same_failure)
         if not tried[text] then
           table.insert(batch, { seed = failed.seed, faults = faults })
         end
-        tried[text], position = true, position + 1
+        tried[text] = true
+        position = position + 1
       end
       execute(batch)
       count = count + #batch
-      for i, run in ipairs(batch) do
-        if has_same_failure(run) then
-          -- A later schedule of this batch may be the next step, and must then be tried again.
-          for later = i + 1, #batch do
-            if has_same_failure(batch[later]) then
-              tried[schedule.format(batch[later].faults)] = nil
-            end
-          end
-          return run
-        end
+      local simpler = find_first_failure(batch, tried, has_same_failure)
+      if simpler then
+        return simpler
       end
     end
   end
 
-  for simpler in find_simpler do
+  while true do
+    local simpler = find_simpler()
+    if not simpler then
+      return failed
+    end
     failed = simpler
   end
-  return failed
 end

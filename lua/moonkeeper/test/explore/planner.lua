@@ -7,8 +7,8 @@
 -- The simulation is deterministic, so a schedule that repeats the first faults of an earlier run also repeats
 -- its actions up to the next fault. That lets the planner aim at recovery code that only a fault can reach.
 --
--- A run is { seed, faults, intervals }, where `intervals` is the report of c:explore. This module runs
--- outside the simulator, where the order of pairs() varies, so it must iterate only over lists.
+-- A run is one execution of the test (search.lua). This module runs outside the simulator, where the order of
+-- pairs() varies, so it must iterate only over lists.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
@@ -29,31 +29,77 @@ local KIND_WEIGHTS = {
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
 -- has probably never been tested.
-local RECOVERY_WEIGHT, ERROR_HANDLING_WEIGHT = 0.4, 1.5
+local RECOVERY_WEIGHT = 0.4
+local ERROR_HANDLING_WEIGHT = 1.5
 
--- Successive tries of a move take these targets in turn.
+-- Successive tries of a move cycle through these targets and statuses.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
 local HTTP_STATUSES = { 503, 429, 500, 502, 504 }
-local DELAY_CHANCE, DELAY_MAX_MS = 0.2, 5000
+local DELAY_MAX_MS = 5000
 local SOURCES_MAX = 16 -- runs that are remembered for each site
+local TIME_OCCURRENCES = 4 -- random times of an interval at which faults are aimed
+local PLAN_ATTEMPTS_MAX = 100 -- moves that are tried in order to find one new schedule
 
+-- The probabilities of the random choices.
+local DELAY_CHANCE = 0.2
+local RANDOM_TARGET_CHANCE = 0.2
+local STATUS_CHANCE = 0.6
+local FIRST_SOURCE_CHANCE = 0.6
+local FIRST_OCCURRENCE_CHANCE = 0.4
+local EARLIER_OCCURRENCE_CHANCE = 0.6
+
+-- The lengths of faults. A length above or below a limit is the limit times a factor, to which a random part
+-- of FACTOR_SPREAD is added.
+local ABOVE_LIMIT_FACTOR = 1.1
+local BELOW_LIMIT_FACTOR = 0.4
+local FACTOR_SPREAD = 0.4
+local FAILOVER_ELECTIONS = 3
+local MEDIUM_FAULT_FAILOVERS = 4
+local SHORT_FAULT_MIN_MS = 10
+local ALMOST_TIMEOUT_PERCENT = 95
+local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
+
+---@class planner.Site What all runs have shown about one site.
+---@field interval integer Number of its interval.
+---@field survey survey.Site Its description by the first run that reached it.
+---@field sources planner.Source[] A sample of the runs that reached it.
+---@field sources_seen integer Number of all such runs.
+---@field moves planner.Move[]
+
+---@class planner.Source The occurrences of a site in one run.
+---@field run search.Run
+---@field site planner.Site
+---@field occurrences survey.Occurrence[]
+
+---@class planner.Move
+---@field site planner.Site
+---@field fault string The name of a kind of fault, or "heal".
+---@field weight number
+---@field tries integer
+---@field rank number The move with the lowest rank is taken next.
+---@field first_length integer? Offset in the result of list_lengths at which its tries begin.
+
+---@class planner.Planner
+---@field moves planner.Move[]
+---@field sites table<string, planner.Site> By the number of the interval and the key of the survey.
+---@field limits_ms integer[] The TTLs and timeouts of the scripts, sorted.
+---@field has_limit table<integer, true> The same values as a set.
+---@field planned table<string, true> The seeds and texts of all schedules so far.
 local Planner = {}
 Planner.__index = Planner
 
 local function new()
-  return setmetatable({
-    moves = {}, -- { site, fault, weight, tries, rank }
-    sites = {}, -- by interval and key: { interval, survey, sources, moves }
-    limits_ms = {}, -- sorted TTLs and timeouts
-    has_limit = {},
-    planned = {}, -- set of the texts of all schedules so far
-  }, Planner)
+  return setmetatable(
+    { moves = {}, sites = {}, limits_ms = {}, has_limit = {}, planned = {} },
+    Planner
+  )
 end
 
 local function pick(list)
   return list[math.random(#list)]
 end
 
+-- Returns a random integer between min and max, for which each order of magnitude is equally likely.
 local function log_uniform(min, max)
   return math.floor(min * (math.max(min, max) / min) ^ math.random())
 end
@@ -64,8 +110,13 @@ local function set_rank(move)
   move.rank = (move.tries + math.random()) / move.weight
 end
 
+local function get_kind(name)
+  return KINDS[name] or HEAL
+end
+
 local function is_possible(name, survey, interval)
-  local kind = KINDS[name] or HEAL
+  local kind = get_kind(name)
+  -- This is the fault that moves singletons.
   if name == "move" then
     return interval.has_singletons
   end
@@ -75,22 +126,33 @@ local function is_possible(name, survey, interval)
   return not kind.can_hit or survey.possible[name]
 end
 
-local function add_moves(self, site, interval)
+local function weigh_site(self, site)
   local survey = site.survey
   local weight = KIND_WEIGHTS[survey.kind] * ROLE_WEIGHTS[survey.role]
-  if survey.is_recovery then
-    local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
-    local is_usual = ordinary and #ordinary.sources[1].run.faults == 0
-    weight = weight
-      * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
+  if not survey.is_recovery then
+    return weight
   end
-  local point = survey.filter.mock and "idle" or survey.filter.point or "after"
+  local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
+  local occurs_without_faults = ordinary and #ordinary.sources[1].run.faults == 0
+  if survey.role == "script" and not occurs_without_faults then
+    return weight * ERROR_HANDLING_WEIGHT
+  end
+  return weight * RECOVERY_WEIGHT
+end
+
+local function add_moves(self, site, interval)
+  local survey = site.survey
+  local weight = weigh_site(self, site)
+  local point = survey.filter.point or "after"
+  if survey.filter.mock then
+    point = "idle"
+  end
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
   if survey.is_recovery then
     table.insert(names, "heal")
   end
   for _, name in ipairs(names) do
-    local fault_weight = (KINDS[name] or HEAL).weights[point]
+    local fault_weight = get_kind(name).weights[point]
     if fault_weight and is_possible(name, survey, interval) then
       local move = { site = site, fault = name, weight = weight * fault_weight, tries = 0 }
       set_rank(move)
@@ -124,7 +186,7 @@ end
 -- Some bugs do not depend on any action, so faults can also be aimed at a time.
 local function survey_time(interval)
   local occurrences = {}
-  for i = 1, 4 do
+  for i = 1, TIME_OCCURRENCES do
     local delay_ms = math.random(0, math.max(0, interval.for_ms - 1))
     occurrences[i] = { delay_ms = delay_ms, time_ms = interval.start_ms + delay_ms }
   end
@@ -143,15 +205,18 @@ end
 -- start of the interval, so that the other faults of a schedule find the host already broken.
 local function survey_mock(interval, mock)
   local survey = survey_time(interval)
-  survey.key, survey.filter = "mock " .. mock.name, { mock = mock.name }
-  survey.kind, survey.possible = mock.kind, mock.possible
+  survey.key = "mock " .. mock.name
+  survey.filter = { mock = mock.name }
+  survey.kind = mock.kind
+  survey.possible = mock.possible
   survey.occurrences[1] = { time_ms = interval.start_ms }
   return survey
 end
 
 --- Makes the actions of a run that passed available as targets.
 function Planner:learn(run)
-  run.sources, run.hits = {}, {}
+  run.sources = {}
+  run.hits = {}
   for number, interval in ipairs(run.intervals) do
     for _, hit in ipairs(interval.hits or {}) do
       table.insert(run.hits, hit)
@@ -183,60 +248,104 @@ end
 
 -- ---- choosing one fault --------------------------------------------------------------------------
 
--- Returns the lengths that successive tries of a move take in turn. A bug usually needs a fault that outlasts
--- one limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths
--- below a limit find the bugs that need the node to keep its lease.
+local function stop_short_of(timeout_ms)
+  return timeout_ms * ALMOST_TIMEOUT_PERCENT // 100
+end
+
+local function scale_randomly(limit_ms, factor)
+  return math.floor(limit_ms * (factor + FACTOR_SPREAD * math.random()))
+end
+
+-- Returns the lengths that the tries of a move cycle through. A bug usually needs a fault that outlasts one
+-- limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths below
+-- a limit find the bugs that need the node to keep its lease.
 local function list_lengths(self, move, interval)
-  local survey, failover_ms, lengths = move.site.survey, 3 * interval.election_ms, {}
+  local survey = move.site.survey
+  local failover_ms = FAILOVER_ELECTIONS * interval.election_ms
+  local lengths = {}
   if survey.filter.point == "before" and survey.kind == "http" then
-    table.insert(lengths, survey.timeout_ms * 19 // 20) -- A request is not sent after its timeout.
+    table.insert(lengths, stop_short_of(survey.timeout_ms)) -- A request is not sent after its timeout.
   end
   for _, limit_ms in ipairs(self.limits_ms) do
-    table.insert(lengths, math.floor(limit_ms * (1.1 + 0.4 * math.random())) + failover_ms)
+    table.insert(lengths, scale_randomly(limit_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
   end
   for _, limit_ms in ipairs(self.limits_ms) do
-    table.insert(lengths, math.floor(limit_ms * (0.4 + 0.4 * math.random())))
+    table.insert(lengths, scale_randomly(limit_ms, BELOW_LIMIT_FACTOR))
   end
-  table.insert(lengths, log_uniform(failover_ms, 4 * failover_ms))
-  table.insert(lengths, log_uniform(10, failover_ms))
+  table.insert(lengths, log_uniform(failover_ms, MEDIUM_FAULT_FAILOVERS * failover_ms))
+  table.insert(lengths, log_uniform(SHORT_FAULT_MIN_MS, failover_ms))
   table.insert(lengths, log_uniform(failover_ms, interval.fault_limit_ms))
   table.insert(lengths, math.random(interval.fault_limit_ms))
   return lengths
 end
 
+-- Returns max_ms for every second try of a move, and a random length for the others.
+local function favor_longest(move, min_ms, max_ms)
+  if move.tries % 2 == 0 then
+    return max_ms
+  end
+  return log_uniform(min_ms, max_ms)
+end
+
 local function choose_length(self, move, interval)
-  local limit_ms, timeout_ms = interval.fault_limit_ms, move.site.survey.timeout_ms
-  local takes_longest = move.tries % 2 == 0
-  if KINDS[move.fault].layer == "mock" then -- It must outlast the retries and backoff of the script.
-    return takes_longest and limit_ms or log_uniform(3 * interval.election_ms, limit_ms)
+  local limit_ms = interval.fault_limit_ms
+  local timeout_ms = move.site.survey.timeout_ms
+  if KINDS[move.fault].layer == "mock" then
+    -- The failure of a mock must outlast the retries and backoff of the script.
+    return favor_longest(move, FAILOVER_ELECTIONS * interval.election_ms, limit_ms)
   elseif move.fault == "slow_reply" and timeout_ms > 0 then
-    limit_ms = math.min(limit_ms, timeout_ms * 19 // 20)
-    return takes_longest and limit_ms or log_uniform(limit_ms // 30 + 1, limit_ms)
+    limit_ms = math.min(limit_ms, stop_short_of(timeout_ms))
+    return favor_longest(move, limit_ms // SLOW_REPLY_RATIO + 1, limit_ms)
   end
   local lengths = list_lengths(self, move, interval)
   -- Only a pause depends on the order of the list. Other moves get fewer tries, so they start anywhere.
-  move.first_length = move.first_length or (move.fault == "pause" and 0 or math.random(#lengths))
+  if move.fault == "pause" then
+    move.first_length = 0
+  elseif not move.first_length then
+    move.first_length = math.random(#lengths)
+  end
   return math.min(lengths[(move.first_length + move.tries) % #lengths + 1], limit_ms)
 end
 
 local function make_filter(site, occurrence)
-  return schedule.change(
-    site.survey.filter,
-    { nth = occurrence.nth ~= 1 and occurrence.nth, delay_ms = occurrence.delay_ms }
-  )
+  local changes = { nth = occurrence.nth, delay_ms = occurrence.delay_ms }
+  if changes.nth == 1 then
+    changes.nth = false -- The text of a schedule omits the default.
+  end
+  return schedule.change(site.survey.filter, changes)
+end
+
+-- Chooses the node that a fault hits, and whether it does so only some time after the action.
+local function aim_at_node(fault, move)
+  local target = TARGETS[move.tries % #TARGETS + 1]
+  if move.tries == 0 and math.random() < RANDOM_TARGET_CHANCE then
+    target = pick(TARGETS)
+  end
+  if target ~= "actor" then
+    fault.target = target
+  end
+  local may_delay = fault.point and fault.point ~= "before" and move.tries > 0
+  if may_delay and math.random() < DELAY_CHANCE then
+    fault.delay_ms = log_uniform(1, DELAY_MAX_MS)
+  end
 end
 
 local function make_fault(self, move, occurrence, interval)
   local fault = make_filter(move.site, occurrence)
-  fault.fault, fault.interval = move.fault, move.site.interval > 1 and move.site.interval or nil
+  fault.fault = move.fault
+  if move.site.interval > 1 then
+    fault.interval = move.site.interval
+  end
   local kind = KINDS[move.fault]
   local options = kind.options or {}
   if options.for_ms then
     fault.for_ms = choose_length(self, move, interval)
   end
-  -- Without a status, a broken server refuses connections.
-  if options.status and move.site.survey.kind == "http" and (kind.call or math.random() < 0.6) then
-    fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
+  if options.status and move.site.survey.kind == "http" then
+    -- Without a status, a broken server refuses connections.
+    if kind.call or math.random() < STATUS_CHANCE then
+      fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
+    end
   end
   if kind.hits_all then
     return fault
@@ -247,21 +356,7 @@ local function make_fault(self, move, occurrence, interval)
     fault.point = nil
     return fault
   end
-  local target = TARGETS[move.tries % #TARGETS + 1]
-  if move.tries == 0 and math.random() < 0.2 then
-    target = pick(TARGETS)
-  end
-  if target ~= "actor" then
-    fault.target = target
-  end
-  if
-    fault.point
-    and fault.point ~= "before"
-    and move.tries > 0
-    and math.random() < DELAY_CHANCE
-  then
-    fault.delay_ms = log_uniform(1, DELAY_MAX_MS)
-  end
+  aim_at_node(fault, move)
   if move.fault == "clock_step" then
     fault.by_ms = fault.for_ms * pick { -1, 1 }
     fault.for_ms = log_uniform(interval.election_ms, interval.fault_limit_ms)
@@ -278,10 +373,12 @@ end
 
 -- Returns the faults of a run that began before a time, and their hits.
 local function list_earlier_faults(run, time_ms)
-  local faults, hits = {}, {}
+  local faults = {}
+  local hits = {}
   for i, hit in ipairs(run.hits) do
     if hit.time_ms <= time_ms then
-      faults[i], hits[i] = run.faults[hit.position], hit
+      faults[i] = run.faults[hit.position]
+      hits[i] = hit
     end
   end
   return faults, hits
@@ -290,13 +387,10 @@ end
 -- Makes a fault that is active on another node end at the occurrence. Returns false if there is none.
 local function heal_at(faults, hits, site, occurrence)
   for i, hit in ipairs(hits) do
-    if
-      hit.healed_ms
-      and hit.healed_ms > occurrence.time_ms
-      and hit.node ~= occurrence.node
-      and (faults[i].interval or 1) == site.interval
-      and KINDS[faults[i].fault].options.heal_at
-    then
+    local is_active = hit.healed_ms and hit.healed_ms > occurrence.time_ms
+    local is_elsewhere = hit.node ~= occurrence.node
+    local is_in_interval = (faults[i].interval or 1) == site.interval
+    if is_active and is_elsewhere and is_in_interval and KINDS[faults[i].fault].options.heal_at then
       faults[i] = schedule.change(faults[i], { heal_at = make_filter(site, occurrence) })
       return true
     end
@@ -304,43 +398,75 @@ local function heal_at(faults, hits, site, occurrence)
   return false
 end
 
--- Adds faults after time_ms. Their occurrences are those of the source run, so they are only approximate.
-local function add_later_faults(self, faults, run, time_ms, count)
-  while #faults < count do
-    local best, later
-    for _, source in ipairs(run.sources) do
-      local last = source.occurrences[#source.occurrences]
-      for _, move in ipairs(last.time_ms > time_ms and source.site.moves or {}) do
-        if move.fault ~= "heal" and (not best or move.rank < best.rank) then
-          best, later = move, source
+local function outranks(move, best)
+  return not best or move.rank < best.rank
+end
+
+-- Returns the best move whose site occurs in the run after time_ms, and its source, or nil.
+local function find_later_move(run, time_ms)
+  local best, best_source
+  for _, source in ipairs(run.sources) do
+    local last = source.occurrences[#source.occurrences]
+    if last.time_ms > time_ms then
+      for _, move in ipairs(source.site.moves) do
+        if move.fault ~= "heal" and outranks(move, best) then
+          best = move
+          best_source = source
         end
       end
     end
-    if not best then
+  end
+  return best, best_source
+end
+
+-- Returns an occurrence after time_ms. Early ones are more likely, as they leave room for further faults.
+local function choose_later_occurrence(source, time_ms)
+  local occurrence
+  for i = #source.occurrences, 1, -1 do
+    local candidate = source.occurrences[i]
+    if candidate.time_ms <= time_ms then
+      break
+    end
+    if not occurrence or math.random() < EARLIER_OCCURRENCE_CHANCE then
+      occurrence = candidate
+    end
+  end
+  return occurrence
+end
+
+-- Adds faults after time_ms. Their occurrences are those of the source run, so they are only approximate.
+local function add_later_faults(self, faults, run, time_ms, count)
+  while #faults < count do
+    local move, source = find_later_move(run, time_ms)
+    if not move then
       return
     end
-    local occurrence
-    for i = #later.occurrences, 1, -1 do -- Early occurrences leave room for further faults.
-      local candidate = later.occurrences[i]
-      if candidate.time_ms <= time_ms then
-        break
-      end
-      if not occurrence or math.random() < 0.6 then
-        occurrence = candidate
-      end
-    end
-    table.insert(faults, make_fault(self, best, occurrence, run.intervals[best.site.interval]))
-    count_try(best)
+    local occurrence = choose_later_occurrence(source, time_ms)
+    table.insert(faults, make_fault(self, move, occurrence, run.intervals[move.site.interval]))
+    count_try(move)
     time_ms = occurrence.time_ms
   end
+end
+
+local function choose_source(site)
+  if math.random() < FIRST_SOURCE_CHANCE and not site.survey.is_recovery then
+    return site.sources[1]
+  end
+  return pick(site.sources)
+end
+
+local function choose_occurrence(source)
+  if math.random() < FIRST_OCCURRENCE_CHANCE then
+    return source.occurrences[1]
+  end
+  return pick(source.occurrences)
 end
 
 -- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none.
 local function plan_move(self, move)
   local site = move.site
-  local source = math.random() < 0.6 and not site.survey.is_recovery and site.sources[1]
-    or pick(site.sources)
-  local occurrence = math.random() < 0.4 and source.occurrences[1] or pick(source.occurrences)
+  local source = choose_source(site)
+  local occurrence = choose_occurrence(source)
   local interval = source.run.intervals[site.interval]
   local faults, hits = list_earlier_faults(source.run, occurrence.time_ms)
   if move.fault == "heal" then
@@ -358,10 +484,10 @@ end
 
 --- Returns a new schedule as { seed, faults }, or nil if no further one can be found.
 function Planner:next()
-  for _ = 1, 100 do
+  for _ = 1, PLAN_ATTEMPTS_MAX do
     local best
     for _, move in ipairs(self.moves) do
-      if not best or move.rank < best.rank then
+      if outranks(move, best) then
         best = move
       end
     end

@@ -1,5 +1,5 @@
--- Searches for the fault schedules that make a test fail. This module runs in the runner's own process, in a
--- plain Lua state (src/scenario/search.c).
+-- Searches for the fault schedules that make a test fail. This module runs in the main process of
+-- `moonkeeper test`, in a plain Lua state (src/scenario/search.c).
 --
 -- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
 -- ones. The outcome therefore does not depend on the number of parallel jobs.
@@ -13,6 +13,38 @@ local FAILURES_MAX = 8 -- distinct failures that are minimized and reported
 local ATTEMPTS_MAX = 4 -- runs that are minimized for each failure
 local LINES_SHOWN = 8
 
+---@class search.Run One execution of the test. Search:execute adds the results.
+---@field seed integer
+---@field faults t.Fault[] The schedule.
+---@field intervals explore.Interval[]?
+---@field findings table? See findings.lua.
+---@field failure {where: string, message: string, faults: string}?
+---@field sources planner.Source[]? Added by the planner if the test has passed.
+---@field hits explore.Hit[]? Likewise. The hits of all intervals, in the order of time.
+
+---@class search.Driver The interface of src/scenario/search.c.
+---@field first_seed integer
+---@field seeds integer
+---@field scale integer Multiplies the number of runs.
+---@field runs_max integer? Limits that number.
+---@field report table The report of a run without faults.
+---@field execute fun(requests: table[], shares_prefix: boolean): table[] Returns { has_failed, where,
+---  message, faults, report } for each { seed, schedule }, or nil for one that was interrupted.
+---@field progress fun(text: string)
+
+---@class search.Search
+---@field driver search.Driver
+---@field planner planner.Planner
+---@field runs_count integer Number of planned schedules that have been executed.
+---@field faults_count integer Number of faults that have occurred in them.
+---@field failed_runs integer
+---@field groups table<string, search.Run[]> The failed runs, by the result of identify().
+---@field group_list search.Run[][] The same groups, in the order of their discovery.
+---@field lines string[] The lines of scripts that have made calls.
+---@field is_line_seen table<string, true> The same lines as a set.
+---@field is_line_hit table<string, true> The lines at which a fault has occurred.
+---@field findings table
+---@field is_interrupted boolean?
 local Search = {}
 Search.__index = Search
 
@@ -24,12 +56,14 @@ function Search:execute(runs)
     requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) }
   end
   local shares_prefix = #runs > 1 and #runs[1].faults > 0
-  local results, finished = self.runner.execute(requests, shares_prefix), {}
+  local results = self.driver.execute(requests, shares_prefix)
+  local finished = {}
   for i, run in ipairs(runs) do
     local result = results[i]
     if result then
       local report = result.report or { intervals = {} }
-      run.intervals, run.findings = report.intervals, report.findings
+      run.intervals = report.intervals
+      run.findings = report.findings
       if result.has_failed then
         run.failure = { where = result.where, message = result.message, faults = result.faults }
       end
@@ -45,17 +79,21 @@ end
 
 -- Returns the first line of a failure without the nodes, times and values that differ between runs.
 local function identify(failure)
-  local text = failure.message:match "^[^\n]*":gsub("(:?)%d[%d.]*(:?)", function(before, after)
-    if before ~= ":" or after ~= ":" then
-      return before .. "0" .. after -- Line numbers are kept.
+  local first_line = failure.message:match "^[^\n]*"
+  local text = first_line:gsub("(:?)%d[%d.]*(:?)", function(before, after)
+    local is_line_number = before == ":" and after == ":"
+    if not is_line_number then
+      return before .. "0" .. after
     end
   end)
   return failure.where .. " " .. text
 end
 
--- Returns the faults that occurred. If the run ended inside an interval, that is not known.
+-- Returns the faults that occurred. An interval that has not ended reports no hits, so all of its faults are
+-- assumed to have occurred.
 local function list_hit_faults(run)
-  local is_hit, faults = {}, {}
+  local is_hit = {}
+  local faults = {}
   for _, interval in ipairs(run.intervals) do
     for _, hit in ipairs(interval.hits or {}) do
       is_hit[hit.position] = true
@@ -63,7 +101,8 @@ local function list_hit_faults(run)
   end
   for position, fault in ipairs(run.faults) do
     local interval = run.intervals[fault.interval or 1]
-    if is_hit[position] or not (interval and interval.hits) then
+    local has_ended = interval and interval.hits
+    if is_hit[position] or not has_ended then
       table.insert(faults, fault)
     end
   end
@@ -86,7 +125,10 @@ function Search:add_failure(run)
 end
 
 local function describe_line(filter)
-  return filter.from and filter.at .. " from " .. filter.from or filter.at
+  if filter.from then
+    return filter.at .. " from " .. filter.from
+  end
+  return filter.at
 end
 
 local function describe_cause(fault)
@@ -143,15 +185,19 @@ function Search:minimize_group(runs)
     end
     return a.number < b.number
   end)
-  local identity, minimal_runs, attempts = identify(runs[1].failure), {}, 0
+  local identity = identify(runs[1].failure)
+  local minimal_runs = {}
+  local attempts = 0
+  local function execute(batch)
+    self:execute(batch)
+  end
+  local function has_same_failure(other)
+    return other.failure ~= nil and identify(other.failure) == identity
+  end
   for _, run in ipairs(runs) do
     if attempts < ATTEMPTS_MAX and not find_explanation(run, minimal_runs) then
       attempts = attempts + 1
-      local minimal = minimize(run, function(batch)
-        self:execute(batch)
-      end, function(other)
-        return other.failure ~= nil and identify(other.failure) == identity
-      end)
+      local minimal = minimize(run, execute, has_same_failure)
       if not find_explanation(minimal, minimal_runs) then
         insert_by_complexity(minimal_runs, minimal)
       end
@@ -162,16 +208,18 @@ end
 
 -- Returns the shortest run of each distinct failure, shortest first. Its field `others` lists further runs.
 function Search:minimize_failures()
-  local failures, by_check = {}, {}
+  local failures = {}
+  local by_check = {}
   for i = 1, math.min(#self.group_list, FAILURES_MAX) do
-    self.runner.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
+    self.driver.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
     local runs = self:minimize_group(self.group_list[i])
     local run = table.remove(runs, 1)
     -- The messages of one assertion can differ in a name although they have the same cause.
     local check = run.failure.where ~= "" and run.failure.where or identify(run.failure)
     by_check[check] = by_check[check] or {}
     if not find_explanation(run, by_check[check]) then
-      run.others, run.schedule = runs, schedule.format(run.faults)
+      run.others = runs
+      run.schedule = schedule.format(run.faults)
       table.insert(by_check[check], run)
       insert_by_complexity(failures, run)
     end
@@ -232,6 +280,20 @@ local function describe_run(seed, faults)
   return ("seed %d and %s"):format(seed, #faults > 0 and schedule.format(faults) or "no faults")
 end
 
+function Search:describe_outcome()
+  local outcome = "none failed (this is a sample, not a proof)"
+  if self.failed_runs > 0 then
+    outcome = ("%d failed"):format(self.failed_runs)
+  elseif self.faults_count == 0 then
+    outcome = "nothing was tested, because none of the faults was possible"
+  end
+  return ("explored %s with %s: %s"):format(
+    count_of(self.runs_count, "schedule"),
+    count_of(self.faults_count, "fault"),
+    outcome
+  )
+end
+
 function Search:summarize(failures)
   if self.is_interrupted then
     return ("interrupted after %s: %d failed%s\n"):format(
@@ -249,20 +311,7 @@ function Search:summarize(failures)
       )
     end
   end
-  local outcome = "none failed (this is a sample, not a proof)"
-  if self.failed_runs > 0 then
-    outcome = ("%d failed"):format(self.failed_runs)
-  elseif self.faults_count == 0 then
-    outcome = "nothing was tested, because none of the faults was possible"
-  end
-  table.insert(
-    lines,
-    ("explored %s with %s: %s"):format(
-      count_of(self.runs_count, "schedule"),
-      count_of(self.faults_count, "fault"),
-      outcome
-    )
-  )
+  table.insert(lines, self:describe_outcome())
   table.insert(lines, self:describe_lines())
   if #self.group_list > FAILURES_MAX then
     table.insert(
@@ -297,16 +346,22 @@ function Search:run_batch(runs)
   return #runs
 end
 
+-- Returns the number of schedules that the search may try.
+local function compute_budget(driver)
+  local budget = 0
+  for _, interval in ipairs(driver.report.intervals) do
+    budget = math.max(budget, interval.runs * driver.scale)
+  end
+  return math.min(budget, driver.runs_max or budget)
+end
+
 --- Explores a test whose runs without faults have passed.
----@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `runs_max`,
---- an optional limit on that number; `report` from one run;
---- `execute(requests, shares_prefix)`, which returns { has_failed, where, message, faults,
---- report } for each { seed, schedule }, or nil for one that was interrupted; and `progress(text)`.
+---@param driver search.Driver
 ---@return string summary
 ---@return table[] failures { seed, schedule, failure }
-return function(runner)
+return function(driver)
   local self = setmetatable({
-    runner = runner,
+    driver = driver,
     planner = new_planner(),
     runs_count = 0,
     faults_count = 0,
@@ -318,22 +373,18 @@ return function(runner)
     is_line_hit = {},
     findings = { tolerated = {}, outages = {} },
   }, Search)
-  math.randomseed(runner.first_seed)
-  local budget = 0
-  for _, interval in ipairs(runner.report.intervals) do
-    budget = math.max(budget, interval.runs * runner.scale)
-  end
-  budget = math.min(budget, runner.runs_max or budget)
+  math.randomseed(driver.first_seed)
+  local budget = compute_budget(driver)
 
   -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
   local roots = {}
-  for i = 1, math.min(runner.seeds, budget // BATCH_RUNS + 1) do
-    roots[i] = { seed = runner.first_seed + i - 1, faults = {} }
+  for i = 1, math.min(driver.seeds, budget // BATCH_RUNS + 1) do
+    roots[i] = { seed = driver.first_seed + i - 1, faults = {} }
   end
   self:run_batch(roots)
 
   while self.runs_count < budget and not self.is_interrupted do
-    runner.progress(
+    driver.progress(
       ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
     )
     local batch = {}

@@ -1,11 +1,8 @@
 -- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
 --
--- A site is a point of the calls that one stack of source lines makes:
---   { key, filter, kind, timeout_ms, possible, role, is_recovery, ordinary_key, occurrences }
--- `filter` selects it for c:inject, and `role` is "script", "library" or "background". The first occurrence
--- after each fault belongs to a separate site with is_recovery, because it can find the state that the fault
--- left behind. ordinary_key is then the key of the other site. An occurrence is { nth, time_ms, node }.
--- `possible` is the set of the faults of dependencies that can hit the call.
+-- A site is one point (actions.lua) of the calls that one stack of source lines makes, and an occurrence is
+-- one such call. The first occurrence after each fault belongs to a separate recovery site, because it can
+-- find the state that the fault left behind.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
@@ -16,6 +13,33 @@ local names = require "moonkeeper.names"
 
 local OCCURRENCES_MAX = 8 -- per site
 
+---@class survey.Occurrence
+---@field time_ms number
+---@field node integer?
+---@field nth integer? Its number among the points that the filter of the site matches.
+---@field delay_ms integer? Replaces `node` and `nth` if the planner aims at a time instead of an action.
+
+---@class survey.Site
+---@field key string
+---@field filter t.ActionFilter Selects the site for c:inject.
+---@field kind t.ActionKind
+---@field timeout_ms integer
+---@field role "script"|"library"|"background"
+---@field is_recovery boolean
+---@field ordinary_key string For a recovery site, the key of the site with the other occurrences.
+---@field possible table<string, true> The faults of dependencies that can hit the call.
+---@field occurrences survey.Occurrence[] A sample.
+---@field count integer Number of all occurrences.
+---@field stride integer Distance between the occurrences in the sample.
+
+---@class survey.Survey
+---@field cluster test.Cluster
+---@field sites survey.Site[]
+---@field by_key table<string, survey.Site>
+---@field examples table<survey.Site, test.Action> The first action of each site.
+---@field counts table<string, integer> Number of points that each filter has matched.
+---@field faults_seen table<string, integer> Number of faults at the last occurrence of each site.
+---@field limits_ms table<integer, true> The TTLs and timeouts in use.
 local Survey = {}
 Survey.__index = Survey
 
@@ -24,10 +48,10 @@ local function new(c)
     cluster = c,
     sites = core.array {},
     by_key = {},
-    examples = {}, -- the first action of each site
-    counts = {}, -- number of points that each filter has matched
-    faults_seen = {}, -- number of faults at the last occurrence of each site
-    limits_ms = {}, -- set of the TTLs and timeouts in use
+    examples = {},
+    counts = {},
+    faults_seen = {},
+    limits_ms = {},
   }, Survey)
 end
 
@@ -35,7 +59,8 @@ local function get_role(action)
   if actions.is_background(action) then
     return "background"
   end
-  if action.is_library and (action.kind == "read" or action.kind == "write") then
+  local is_command = action.kind == "read" or action.kind == "write"
+  if action.is_library and is_command then
     return "library"
   end
   return "script"
@@ -44,7 +69,9 @@ end
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, from = action.from, call = action.call, point = action.point }
   if action.at == "" then
-    filter.at, filter.subject = nil, action.subject -- leadership
+    -- A change of the leadership has no source line.
+    filter.at = nil
+    filter.subject = action.subject
   end
   local site = {
     key = key,
@@ -58,7 +85,8 @@ local function add_site(self, key, ordinary_key, action)
     count = 0,
     stride = 1,
   }
-  self.by_key[key], self.examples[site] = site, action
+  self.by_key[key] = site
+  self.examples[site] = action
   table.insert(self.sites, site)
   return site
 end
@@ -71,7 +99,8 @@ local function add_occurrence(site, occurrence)
   end
   table.insert(site.occurrences, occurrence)
   if #site.occurrences > OCCURRENCES_MAX then
-    for i = #site.occurrences // 2 * 2, 2, -2 do
+    local last_even = #site.occurrences // 2 * 2
+    for i = last_even, 2, -2 do
       table.remove(site.occurrences, i)
     end
     site.stride = site.stride * 2
@@ -104,10 +133,8 @@ function Survey:add(action)
   local is_recovery = #fault_log.entries > (self.faults_seen[key] or 0)
   self.faults_seen[key] = #fault_log.entries
   local site_key = is_recovery and key .. " recovery" or key
-  add_occurrence(
-    self.by_key[site_key] or add_site(self, site_key, key, action),
-    { nth = nth, time_ms = action.time_ms, node = action.node }
-  )
+  local site = self.by_key[site_key] or add_site(self, site_key, key, action)
+  add_occurrence(site, { nth = nth, time_ms = action.time_ms, node = action.node })
 
   if action.ttl_ms > 0 then
     self.limits_ms[action.ttl_ms] = true
@@ -123,21 +150,38 @@ local function find_possible(action, mock)
   local possible = {}
   for _, name in ipairs(faults.NAMES) do
     local kind = KINDS[name]
-    if kind.can_hit and (action or kind.layer) and kind.can_hit(action, mock) then
-      possible[name] = faults.is_allowed(name, mock) or nil
+    local is_considered = action or kind.layer
+    local can_hit = is_considered and kind.can_hit and kind.can_hit(action, mock)
+    if can_hit and faults.is_allowed(name, mock) then
+      possible[name] = true
     end
   end
   return possible
+end
+
+local function has_singletons(c)
+  for _, node in ipairs(c:nodes()) do
+    if #maintenance.list_singletons(node) > 0 then
+      return true
+    end
+  end
+  return false
 end
 
 --- Adds `sites`, `limits_ms`, `has_singletons` and `mocks`, a list of { name, kind, possible }, to an
 --- interval that has ended. Only then is it known which programs run until they are stopped.
 function Survey:complete(interval)
   local c = self.cluster
-  interval.sites, interval.mocks, interval.limits_ms = self.sites, core.array {}, core.array {}
+  interval.sites = self.sites
+  interval.mocks = core.array {}
+  interval.limits_ms = core.array {}
   for _, site in ipairs(self.sites) do
     local action = self.examples[site]
-    site.possible = action.point == "before" and find_possible(action, c.mocks[action.mock]) or {}
+    if action.point == "before" then
+      site.possible = find_possible(action, c.mocks[action.mock])
+    else
+      site.possible = {}
+    end
   end
   for _, name in ipairs(names.sorted_keys(c.mocks)) do
     local mock = c.mocks[name]
@@ -151,9 +195,7 @@ function Survey:complete(interval)
   for limit_ms in pairs(self.limits_ms) do
     table.insert(interval.limits_ms, limit_ms)
   end
-  for _, node in ipairs(c:nodes()) do
-    interval.has_singletons = interval.has_singletons or #maintenance.list_singletons(node) > 0
-  end
+  interval.has_singletons = has_singletons(c)
 end
 
 return new
