@@ -23,11 +23,11 @@ function Hosts:kill_unit(id, unit)
 end
 
 function Hosts:set_broken(id, is_broken)
-  self.systemd.is_broken[self.c:node(id).id] = is_broken
+  self.systemd:set_host_broken(self.c:node(id).id, is_broken)
 end
 
 function Hosts:set_link(id, is_up)
-  self.network.link_down[self.c:node(id).id] = not is_up
+  self.network:set_links_up(self.c:node(id).id, is_up)
 end
 
 return Hosts

@@ -1,6 +1,7 @@
 -- c:tcp_server and c:udp_server: the far end of the simulated sockets (src/sim/sim_sockets.h).
 --
--- The faults that tests aim at sockets are applied here. An event that a fault has hit names it.
+-- The faults that tests aim at sockets are applied here. The simulator sends a message for each
+-- operation of a script on a socket, and names in it the fault that has hit the operation, if any.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
@@ -11,7 +12,21 @@ local task = require "moonkeeper.task"
 
 local servers = {}
 
-local LATENCY_MS, CHUNK_BYTES, DATAGRAM_BYTES_MAX = 1, 64 << 10, 65507
+local LATENCY_MS = 1
+local CHUNK_BYTES = 64 << 10
+local DATAGRAM_BYTES_MAX = 65507
+
+---@class servers.Message
+---@field event "connect"|"tls"|"data"|"shutdown"|"close"|"reset"
+---@field data string The address for "connect", the server name for "tls", or the bytes for "data".
+---@field is_datagram boolean
+---@field fault string? The name of a call_fault_kind (src/sim/script_actions.h).
+---@field delay_ms number? The delay of that fault.
+
+---@class servers.Network The servers of one cluster.
+---@field tcp table<string, servers.Server> By address.
+---@field udp table<string, servers.Server> By address.
+---@field connections table<string, servers.Connection> By "NODE/NUMBER".
 
 local function closed_error()
   return core.error("unreachable", "the socket is closed by the script")
@@ -19,9 +34,23 @@ end
 
 -- ---- connections ---------------------------------------------------------------------------------
 
--- A connection is the server's end of a socket. `ending` is the error that follows the unread chunks.
--- is_deaf and is_mute mean that the network drops everything to and from the server. Replies are held back
--- until slow_until_ms, and `held` lists the events that are stuck behind a late one.
+---@class servers.Connection The server's end of a socket.
+---@field node test.Node
+---@field number integer Identifies the socket on its node.
+---@field address string
+---@field server servers.Server? Nil if the test has no server at the address.
+---@field server_name string? The name that the script has requested for TLS.
+---@field chunks string[] Data from the script that the reader has not fetched.
+---@field ending table? The error that follows the last chunk.
+---@field changed table An event that is set when `chunks` or `ending` changes.
+---@field reader table
+---@field has_returned boolean? Whether the server's function has returned.
+---@field is_gone boolean? Whether the connection was reset or refused.
+---@field is_deaf boolean? Whether the network drops everything to the server.
+---@field is_mute boolean? Whether the network drops everything from the server.
+---@field cuts_reply boolean? Whether the connection is reset after half of the next reply.
+---@field slow_until_ms number Time until which replies are held back.
+---@field held servers.Message[]? A late message, and those that are stuck behind it.
 local Connection = { __name = "connection" }
 Connection.__index = Connection
 
@@ -52,6 +81,7 @@ local function end_input(self, err)
   self.changed:set()
 end
 
+-- Supplies the reader. Returns a chunk, or nil, an error and whether the stream has ended normally.
 local function fetch(self)
   self.changed:wait_until(function()
     return self.chunks[1] or self.ending
@@ -87,10 +117,8 @@ function Connection:send(data)
   wait_for_network(self)
   local size = self.cuts_reply and #data // 2 or #data
   for from = 1, size, CHUNK_BYTES do
-    if
-      self.is_gone
-      or not deliver(self, "data", data:sub(from, math.min(size, from + CHUNK_BYTES - 1)))
-    then
+    local chunk = data:sub(from, math.min(size, from + CHUNK_BYTES - 1))
+    if self.is_gone or not deliver(self, "data", chunk) then
       return nil, closed_error()
     end
   end
@@ -168,12 +196,24 @@ local function on_datagram(self, message)
   end
 end
 
--- TCP delivers in order, so everything that follows a lost segment is stuck behind it.
+-- These faults affect the rest of the connection. TCP delivers in order, so everything that follows a lost
+-- segment is stuck behind it.
+local function apply_lasting_fault(self, fault)
+  if fault == "lose_request" then
+    self.is_deaf = true
+  end
+  if self.is_deaf or fault == "lose_reply" then
+    self.is_mute = true
+  end
+  if fault == "partial" then
+    self.cuts_reply = true
+  end
+end
+
 local function on_stream_event(self, message)
-  self.is_deaf = self.is_deaf or message.fault == "lose_request"
-  self.is_mute = self.is_mute or self.is_deaf or message.fault == "lose_reply"
-  self.cuts_reply = self.cuts_reply or message.fault == "partial"
-  if message.event == "reset" or self.is_deaf and message.event == "close" then
+  apply_lasting_fault(self, message.fault)
+  local is_abandoned = self.is_deaf and message.event == "close"
+  if message.event == "reset" or is_abandoned then
     self.is_gone = true
     return end_input(self, core.error("unreachable", "the connection was reset"))
   end
@@ -253,6 +293,13 @@ end
 
 -- ---- servers -------------------------------------------------------------------------------------
 
+---@class servers.Server
+---@field network servers.Network
+---@field protocol "tcp"|"udp"
+---@field handle function The test's function, which receives each connection or datagram.
+---@field latency_ms number|integer[] A duration, or the bounds of a random one.
+---@field blocked_nodes integer[]
+---@field is_stopped boolean?
 local Server = { __name = "server" }
 Server.__index = Server
 
@@ -267,12 +314,11 @@ function Server:reset_connections(node)
   end
   for _, key in ipairs(names.sorted_keys(self.network.connections)) do
     local connection = self.network.connections[key]
-    if
-      connection
-      and connection.server == self
-      and connection.node == (node or connection.node)
-    then
-      connection:reset()
+    -- A reset yields, so a script may have closed this connection in the meantime.
+    if connection and connection.server == self then
+      if not node or connection.node == node then
+        connection:reset()
+      end
     end
   end
 end
@@ -308,7 +354,8 @@ local function check_latency(method, latency_ms)
   if type(latency_ms) ~= "table" then
     return check.ms(method, "latency_ms", latency_ms)
   end
-  local min_ms, max_ms = math.tointeger(latency_ms[1]), math.tointeger(latency_ms[2])
+  local min_ms = math.tointeger(latency_ms[1])
+  local max_ms = math.tointeger(latency_ms[2])
   if not (min_ms and max_ms and 0 <= min_ms and min_ms <= max_ms) then
     expect.usage_error(method .. ": latency_ms must be a duration or {min, max} in whole ms")
   end
@@ -332,7 +379,7 @@ local function define(c, protocol, address, handle, opts)
     blocked_nodes = opts.blocked_nodes or {},
   }, Server)
   server.network[protocol][address] = server
-  mocks.declare(c, address, "socket", opts.faults).server = server.network.tcp[address]
+  mocks.declare_socket(c, address, server.network.tcp[address], opts.faults)
   return server
 end
 

@@ -1,48 +1,81 @@
 -- A model of `ip` and the kernel, for bundled:vip and bundled:service. It records the periods in which each
 -- node has each address. A period ends when the address is removed or its lifetime expires.
+
+---@class hosts.Period
+---@field node integer
+---@field address string An address or, for the model of systemd, a unit.
+---@field from_ms number
+---@field until_ms number math.huge if the address is permanent.
+---@field stops_ms number? For a unit, the time at which it ends unless it is killed earlier.
+
+---@class hosts.Network A test may change the last three fields.
+---@field c test.Cluster
+---@field periods hosts.Period[] In the order of their beginnings.
+---@field announced table<string, {node: integer, at_ms: number}> The last announcement of each address.
+---@field failing table<integer, string> By node, a pattern for the commands that fail.
+---@field link_down table<integer, string|boolean> By node, the interface that is down, or true for all.
+---@field late_ms number Time by which an address outlasts its lifetime.
 local Network = {}
 Network.__index = Network
 
--- Returns the current assignment of an address to a node as { node, address, from_ms, until_ms }, or nil.
+--- Returns the current period of an address on a node, or on any node if `node` is nil.
+---@return hosts.Period?
 function Network:find(address, node)
   for _, period in ipairs(self.periods) do
-    if
-      period.address == address
-      and period.node == (node or period.node)
-      and self.c:now_ms() < period.until_ms
-    then
+    local is_on_node = not node or period.node == node
+    if period.address == address and is_on_node and self.c:now_ms() < period.until_ms then
       return period
     end
   end
 end
 
+-- Adds an address to a node, or renews its lifetime.
 function Network:assign(node, address, lifetime_ms)
   local period = self:find(address, node)
-    or { node = node, address = address, from_ms = self.c:now_ms() }
-  if not period.until_ms then
+  if not period then
+    period = { node = node, address = address, from_ms = self.c:now_ms() }
     table.insert(self.periods, period)
   end
   period.until_ms = self.c:now_ms() + lifetime_ms
 end
 
+function Network:set_links_up(node, is_up)
+  self.link_down[node] = not is_up
+end
+
+local function is_dynamic(period)
+  return period.until_ms < math.huge
+end
+
+-- Returns the output of `ip address show`.
+local function show_address(period)
+  if not period then
+    return ""
+  end
+  local flags = is_dynamic(period) and " dynamic " or ""
+  return ("2: eth0 inet %s/16%s"):format(period.address, flags)
+end
+
 function Network:run_ip(node, argv)
-  local command, result = table.concat(argv, " "), { run_ms = { 1, 3 } }
+  local command = table.concat(argv, " ")
+  local result = { run_ms = { 1, 3 } }
   local address = command:match " to (%S+)" or command:match "replace (%S+)/"
   local period = address and self:find(address, node)
   if self.failing[node] and command:find(self.failing[node]) then
-    result.code, result.stderr = 2, "RTNETLINK answers: Operation not permitted\n"
+    result.code = 2
+    result.stderr = "RTNETLINK answers: Operation not permitted\n"
   elseif command:find "link show" then
     local is_down = self.link_down[node] == true or self.link_down[node] == argv[#argv]
     result.stdout = is_down and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
   elseif command:find "address show" then
-    local flags = period and period.until_ms < math.huge and " dynamic " or ""
-    result.stdout = period and ("2: eth0 inet %s/16%s"):format(address, flags) or ""
+    result.stdout = show_address(period)
   elseif command:find "address flush" and period then
-    if argv[#argv] ~= "dynamic" or period.until_ms < math.huge then
+    if argv[#argv] ~= "dynamic" or is_dynamic(period) then
       period.until_ms = self.c:now_ms()
     end
   elseif command:find "address replace" then
-    self:assign(node, address, 1000 * (command:match "valid_lft (%d+)" or math.huge) + self.late_ms)
+    local lifetime_s = command:match "valid_lft (%d+)" or math.huge
+    self:assign(node, address, 1000 * lifetime_s + self.late_ms)
   end
   return result
 end
@@ -51,16 +84,19 @@ end
 function Network:list_holders(address)
   local holders = {}
   for _, node in ipairs(self.c:nodes()) do
-    holders[#holders + 1] = self:find(address, node.id) and node.id
+    if self:find(address, node.id) then
+      table.insert(holders, node.id)
+    end
   end
   return holders
 end
 
 function Network:run_announce(node, argv)
-  self.announced[argv[4]] = { node = node, at_ms = self.c:now_ms() }
+  local address = argv[4]
+  self.announced[address] = { node = node, at_ms = self.c:now_ms() }
 end
 
--- Adds the model to a cluster. In `link_down`, a node maps to the name of an interface, or to true for all.
+-- Adds the model to a cluster.
 function Network.attach(c)
   local net = setmetatable(
     { c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },

@@ -2,7 +2,17 @@
 -- service.systemd, whose effects this model assumes.
 --
 -- The periods in which a unit runs are recorded like those of an address, so they have the same checks.
+--
+-- A lease unit kills its units when its watchdog timer expires, unless a marker file has detached them from
+-- it. A unit with a guard can start only while a lease unit that lists it is running.
 local WATCHDOG_LATE_MS = 250
+local DEFAULT_STOP_MS = 5
+local STOP_POLL_MS = 500
+local SLOW_INSPECTION_MS = 1200
+-- Positions in the command `sh -c SCRIPT NAME ARGUMENT...`.
+local ARGV_SCRIPT = 3
+local ARGV_NAME = 4
+local ARGV_ARGUMENTS = 5
 local EXIT_NOT_ACTIVE = 3
 
 -- The commands of systemctl that act on a unit. One with a result `if_inactive` never starts the unit.
@@ -16,16 +26,41 @@ local JOBS = {
   ["try-reload-or-restart"] = { if_inactive = {} },
 }
 
+---@class hosts.LeaseUnit
+---@field name string
+---@field pid integer
+---@field units string[]
+---@field until_ms number Time at which its watchdog timer expires.
+
+---@class hosts.Systemd Systemd.attach lists further fields, which a test may change.
+---@field c test.Cluster
+---@field net hosts.Network
+---@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name.
+---@field detached table<string, true> The lease units that have a marker file, by the same key.
+---@field guards table<integer, table<string, true>> The guarded units of each node.
+---@field last_pid integer
+---@field log string[] Lines such as "n1 starts web.service".
 local Systemd = {}
 Systemd.__index = Systemd
 
--- Returns the lease unit of that name on the node as { pid, until_ms, units }, if it is running.
+-- Returns the lease unit of that name on the node, if it is running.
 function Systemd:find_lease(node, name)
   local lease = self.leases[node .. name]
-  return lease and self.c:now_ms() < lease.until_ms and lease or nil
+  if lease and self.c:now_ms() < lease.until_ms then
+    return lease
+  end
+  return nil
 end
 
--- Starts a unit as an administrator would. `period.stops_ms` is the time at which it ends by itself.
+function Systemd:runs_lease(node, lease)
+  return self:find_lease(node, lease.name) == lease
+end
+
+function Systemd:set_host_broken(node, is_broken)
+  self.is_broken[node] = is_broken
+end
+
+-- Starts a unit as an administrator would.
 function Systemd:start_unit(node, unit)
   if self.net:find(unit, node) then
     return
@@ -63,6 +98,14 @@ function Systemd:set_deadline(node, lease, until_ms)
   end
 end
 
+function Systemd:end_lease(node, name)
+  local lease = self:find_lease(node, name)
+  if lease then
+    self:set_deadline(node, lease, self.c:now_ms())
+  end
+end
+
+-- Returns the output of `systemctl show`.
 function Systemd:describe(node, unit)
   local lease = self:find_lease(node, unit)
   local is_running = lease or self.net:find(unit, node)
@@ -92,9 +135,11 @@ end
 
 function Systemd:may_start(node, unit)
   for _, lease in pairs(self.leases) do
-    for _, permitted in ipairs(self:find_lease(node, lease.name) == lease and lease.units or {}) do
-      if permitted == unit then
-        return true
+    if self:runs_lease(node, lease) then
+      for _, permitted in ipairs(lease.units) do
+        if permitted == unit then
+          return true
+        end
       end
     end
   end
@@ -118,8 +163,9 @@ function Systemd:run_job(node, job, unit)
     return {}
   end
   self:start_unit(node, unit)
+  -- The unit has started without a deadline, and now gets that of its lease unit.
   for _, lease in pairs(self.leases) do
-    if self:find_lease(node, lease.name) == lease then
+    if self:runs_lease(node, lease) then
       self:set_deadline(node, lease, lease.until_ms)
     end
   end
@@ -137,7 +183,7 @@ function Systemd:run_systemctl(node, argv)
   if argv[#argv] == "ServiceWatchdogs" then
     return {
       stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
-      run_ms = self.slow_node == node and 1200 or 1,
+      run_ms = self.slow_node == node and SLOW_INSPECTION_MS or 1,
     }
   elseif verb == "show" then
     local paragraphs = {}
@@ -146,7 +192,8 @@ function Systemd:run_systemctl(node, argv)
     end
     return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
   elseif verb == "is-active" then
-    local lines, code = {}, EXIT_NOT_ACTIVE
+    local lines = {}
+    local code = EXIT_NOT_ACTIVE
     for i, name in ipairs(units) do
       lines[i] = self:describe(node, name):match "ActiveState=(%l+\n)"
       if lines[i] == "active\n" then
@@ -163,7 +210,8 @@ function Systemd:run_systemctl(node, argv)
 end
 
 function Systemd:run_systemd_run(node, argv)
-  local command, units = table.concat(argv, "\n"), {}
+  local command = table.concat(argv, "\n")
+  local units = {}
   local name = command:match "%-%-unit=(%S+)"
   if self:find_lease(node, name) then
     return { code = 1, stderr = "the unit already exists" }
@@ -171,13 +219,12 @@ function Systemd:run_systemd_run(node, argv)
   for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do
     units[#units + 1] = unit
   end
-  self.last_pid, self.detached[node .. name] = self.last_pid + 1, nil
-  self.leases[node .. name] = { name = name, pid = self.last_pid, units = units }
-  self:set_deadline(
-    node,
-    self.leases[node .. name],
-    self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS
-  )
+  self.last_pid = self.last_pid + 1
+  self.detached[node .. name] = nil
+  local lease = { name = name, pid = self.last_pid, units = units }
+  self.leases[node .. name] = lease
+  local watchdog_ms = command:match "WatchdogSec=(%d+)ms"
+  self:set_deadline(node, lease, self.c:now_ms() + watchdog_ms + WATCHDOG_LATE_MS)
 end
 
 function Systemd:set_marker(node, path, is_set)
@@ -190,10 +237,7 @@ function Systemd:set_marker(node, path, is_set)
 end
 
 function Systemd:run_detach_script(node, argv)
-  local lease = self:find_lease(node, argv[4])
-  if lease then
-    self:set_deadline(node, lease, self.c:now_ms())
-  end
+  self:end_lease(node, argv[ARGV_NAME])
 end
 
 function Systemd:run_systemd_notify(node, argv)
@@ -201,53 +245,57 @@ function Systemd:run_systemd_notify(node, argv)
     self.c:run_for(self.notify_ms)
   end
   for _, lease in pairs(self.leases) do
-    if self:find_lease(node, lease.name) == lease and argv[2] == "--pid=" .. lease.pid then
-      self:set_deadline(
-        node,
-        lease,
-        self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS
-      )
+    if self:runs_lease(node, lease) and argv[2] == "--pid=" .. lease.pid then
+      local watchdog_us = argv[3]:match "%d+"
+      self:set_deadline(node, lease, self.c:now_ms() + watchdog_us / 1000 + WATCHDOG_LATE_MS)
     end
   end
 end
 
 -- Like a real stop job, the stop of a unit continues if the script is killed.
 function Systemd:run_stop_script(node, argv)
-  if self.detached[node .. argv[4]] and argv[3]:find "unmanaged" then
+  local lease_name = argv[ARGV_NAME]
+  if self.detached[node .. lease_name] and argv[ARGV_SCRIPT]:find "unmanaged" then
     return
   end
   if self.cannot_stop == node then
     return { code = 1, stderr = "Job failed" }
   end
-  for i = 5, #argv do
-    if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
-      local period = self.net:find(argv[i], node)
+  for i = ARGV_ARGUMENTS, #argv do
+    local unit = argv[i]
+    if self:stop_unit(node, unit, self.stop_ms[unit] or DEFAULT_STOP_MS) then
+      local period = self.net:find(unit, node)
       while period and self.c:now_ms() < period.until_ms do
-        self.c:run_for(math.max(1, math.min(500, period.until_ms - self.c:now_ms())))
+        self.c:run_for(math.max(1, math.min(STOP_POLL_MS, period.until_ms - self.c:now_ms())))
       end
     end
   end
-  local lease = self:find_lease(node, argv[4])
-  if lease then
-    self:set_deadline(node, lease, self.c:now_ms())
-  end
+  self:end_lease(node, lease_name)
 end
 
--- Maintains self.guards, the set of guarded units by node. All apps share it.
+-- Maintains self.guards, which all apps share. The arguments are pairs of a unit and its guard. An empty
+-- guard leaves the unit as it is. All other units lose their guards, unless the first unit is "*".
 function Systemd:run_guard_script(node, argv)
   if self.read_only == node then
     return { code = 1, stderr = "Read-only file system" }
   end
-  local guarded = argv[5] == "*" and self.guards[node] or {}
-  for i = 5, #argv, 2 do
-    guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]]
+  local previous = self.guards[node]
+  local keeps_others = argv[ARGV_ARGUMENTS] == "*"
+  local guarded = keeps_others and previous or {}
+  for i = ARGV_ARGUMENTS, #argv, 2 do
+    local unit = argv[i]
+    if argv[i + 1] == "" then
+      guarded[unit] = previous[unit]
+    else
+      guarded[unit] = true
+    end
   end
   self.guards[node] = guarded
 end
 
 -- Recognizes the scripts of bundled:service. Any other one succeeds without an effect.
 function Systemd:run_shell(node, argv)
-  local script = argv[3] or ""
+  local script = argv[ARGV_SCRIPT] or ""
   if script:find 'MOONKEEPER_PROGRAM" announce' then
     return self.net:run_announce(node, argv)
   elseif script:find "^# Update the guards" then
@@ -293,7 +341,8 @@ function Systemd.attach(c, net)
     show_ms = 5,
   }, Systemd)
   for id = 1, c.hosts do
-    self.guards[id], self.properties[id] = {}, {}
+    self.guards[id] = {}
+    self.properties[id] = {}
   end
   c:allow_user "root"
   c:program("systemctl", function(node, argv)
