@@ -4,12 +4,37 @@ local expect = require "moonkeeper.test.expect"
 local MODES = { "sim", "real" }
 local TIMEOUT_MS = 60000
 
-local cases = { list = {} }
+---@class cases.Group A describe block, or the whole file.
+---@field outer cases.Group?
+---@field prefix string The start of the names of its tests.
+---@field mode t.Mode? The mode that t.requires has selected.
+---@field before_each function[]
+---@field after_each function[]
 
--- The innermost describe block, or the file. `prefix` starts the names of its tests, and `mode` is set by
--- t.requires.
-local group = { prefix = "", before_each = {}, after_each = {} }
+---@class cases.Case
+---@field name string
+---@field line integer?
+---@field modes t.Mode[]
+---@field seeds integer
+---@field timeout_ms integer
+---@field fn function? Absent if the test is pending.
+---@field group cases.Group
+
+local cases = {}
+
+---@type cases.Case[]
+cases.list = {}
+
+local group = { prefix = "", before_each = {}, after_each = {} } -- the innermost open group
+local is_collecting = false -- whether the test file is loading
 local running -- mode of the current test
+
+-- Runs the main chunk of a test file, which adds its tests to cases.list.
+function cases.collect(chunk)
+  is_collecting = true
+  chunk()
+  is_collecting = false
+end
 
 -- Returns the mode of the current test, or nil outside a test.
 function cases.mode()
@@ -37,6 +62,10 @@ local function checked_modes(modes)
   return modes
 end
 
+local function is_positive_integer(value)
+  return math.type(value) == "integer" and value >= 1
+end
+
 local function check_options(opts)
   for key, value in pairs(opts) do
     if key ~= "modes" and key ~= "seeds" and key ~= "timeout_ms" then
@@ -44,7 +73,7 @@ local function check_options(opts)
         ("t.it: unknown option %s; expected modes, seeds or timeout_ms"):format(tostring(key)),
         3
       )
-    elseif key ~= "modes" and (math.type(value) ~= "integer" or value < 1) then
+    elseif key ~= "modes" and not is_positive_integer(value) then
       error(("t.it: %s must be a positive integer"):format(key), 3)
     end
   end
@@ -79,11 +108,12 @@ for _, name in ipairs { "before_each", "after_each" } do
 end
 
 function cases.it(name, fn, opts)
-  if type(name) ~= "string" or fn ~= nil and type(fn) ~= "function" then
+  local is_valid_body = fn == nil or type(fn) == "function"
+  if type(name) ~= "string" or not is_valid_body then
     error("t.it(name, fn, opts): expected a name and a function", 2)
   elseif running then
     error("t.it: tests cannot be nested", 2)
-  elseif not cases.collecting then
+  elseif not is_collecting then
     error("run tests with `moonkeeper test FILE`", 2)
   end
   opts = opts or {}
@@ -92,9 +122,10 @@ function cases.it(name, fn, opts)
   if group.mode then
     modes = { group.mode }
   end
+  local location = expect.location() or ""
   cases.list[#cases.list + 1] = {
     name = group.prefix .. name,
-    line = tonumber((expect.location() or ""):match ":(%d+)$"),
+    line = tonumber(location:match ":(%d+)$"),
     modes = modes,
     seeds = opts.seeds or 1,
     timeout_ms = opts.timeout_ms or TIMEOUT_MS,
@@ -142,24 +173,36 @@ local function call(fn)
   return report
 end
 
--- Calls body() between the hooks of a group and of those around it. Returns the first failure or skip.
+-- Calls body() between the hooks of one group. After a failure or a skip, only its after_each hooks run.
+-- Returns the report of the first failure or else of the last skip, or nil.
+local function call_between_hooks(block, body)
+  local report
+  for _, hook in ipairs(block.before_each) do
+    report = call(hook)
+    if report then
+      break
+    end
+  end
+  if not report then
+    report = body()
+  end
+  for _, hook in ipairs(block.after_each) do
+    local has_failed = report and report.outcome == "failed"
+    local later = call(hook)
+    if later and not has_failed then
+      report = later
+    end
+  end
+  return report
+end
+
+-- Calls body() between the hooks of a group and of those around it.
 local function call_within(block, body)
   if not block then
     return body()
   end
   return call_within(block.outer, function()
-    local report
-    for _, hook in ipairs(block.before_each) do
-      report = report or call(hook)
-    end
-    report = report or body()
-    for _, hook in ipairs(block.after_each) do
-      local later = call(hook)
-      if later and not (report and report.outcome == "failed") then
-        report = later
-      end
-    end
-    return report
+    return call_between_hooks(block, body)
   end)
 end
 
@@ -170,9 +213,10 @@ function cases.run(case, mode, seed)
   end
   running = mode
   math.randomseed(seed)
-  return call_within(case.group, function()
+  local report = call_within(case.group, function()
     return call(case.fn)
-  end) or { outcome = "passed" }
+  end)
+  return report or { outcome = "passed" }
 end
 
 return cases

@@ -9,6 +9,7 @@ local check = {}
 
 local usage_error = expect.usage_error
 
+-- By method, the type of each option. `true` accepts any type.
 local OPTIONS = {
   crash = { host = "boolean", auto_restart = "boolean" },
   stop = { wait = "boolean" },
@@ -158,6 +159,7 @@ function check.mode(mode, running)
   )
 end
 
+-- Rejects NaN, which is the only value that differs from itself.
 local function is_number(value)
   return type(value) == "number" and value == value
 end

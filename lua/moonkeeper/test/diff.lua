@@ -5,6 +5,24 @@ local diff = {}
 
 local SHOWN_MAX = 200 -- characters per value
 local DIFFERENCES_MAX = 8
+local DEPTH_MAX = 3 -- nested tables that are shown
+
+local function is_nan(value)
+  return value ~= value
+end
+
+-- Unlike ==, treats NaN as equal to itself.
+local function is_same(a, b)
+  if a == b then
+    return true
+  end
+  return is_nan(a) and is_nan(b)
+end
+
+local function has_tostring(value)
+  local metatable = getmetatable(value)
+  return metatable and metatable.__tostring
+end
 
 local function key_text(key)
   if type(key) == "string" and key:match "^[%a_][%w_]*$" then
@@ -19,7 +37,8 @@ local function sorted_keys(t)
     keys[#keys + 1] = key
   end
   table.sort(keys, function(a, b)
-    if type(a) == type(b) and (type(a) == "number" or type(a) == "string") then
+    local is_ordered = type(a) == "number" or type(a) == "string"
+    if is_ordered and type(a) == type(b) then
       return a < b
     end
     return type(a) < type(b)
@@ -28,14 +47,17 @@ local function sorted_keys(t)
 end
 
 local function show_table(t, depth)
-  if depth > 3 then
+  if depth > DEPTH_MAX then
     return "{...}"
   end
-  local parts, size = {}, 0
+  local parts = {}
+  local size = 0
   for _, key in ipairs(sorted_keys(t)) do
-    local value = diff.show(t[key], depth + 1)
-    local part = math.type(key) == "integer" and key == #parts + 1 and value
-      or key_text(key):gsub("^%.", "") .. " = " .. value
+    local part = diff.show(t[key], depth + 1)
+    local is_list_item = math.type(key) == "integer" and key == #parts + 1
+    if not is_list_item then
+      part = key_text(key):gsub("^%.", "") .. " = " .. part
+    end
     parts[#parts + 1] = part
     size = size + #part
     if size > SHOWN_MAX then
@@ -43,22 +65,29 @@ local function show_table(t, depth)
       break
     end
   end
-  return #parts == 0 and "{}" or "{ " .. table.concat(parts, ", ") .. " }"
+  if #parts == 0 then
+    return "{}"
+  end
+  return "{ " .. table.concat(parts, ", ") .. " }"
 end
 
 -- Formats a value in Lua syntax.
 function diff.show(value, depth)
   if type(value) == "string" then
     local text = ("%q"):format(value):gsub("\\\n", "\\n")
-    return #text <= SHOWN_MAX and text or text:sub(1, SHOWN_MAX) .. '"... (' .. #value .. " bytes)"
+    if #text <= SHOWN_MAX then
+      return text
+    end
+    return text:sub(1, SHOWN_MAX) .. '"... (' .. #value .. " bytes)"
   elseif value == core.null then
     return "mk.null"
-  elseif type(value) == "table" and not (getmetatable(value) or {}).__tostring then
+  elseif type(value) == "table" and not has_tostring(value) then
     return show_table(value, depth or 1)
   end
   return tostring(value)
 end
 
+-- `found` lists the first differences, and has the number of all differences in its field `count`.
 local function add(found, path, actual, expected)
   found.count = found.count + 1
   if found.count <= DIFFERENCES_MAX then
@@ -66,8 +95,10 @@ local function add(found, path, actual, expected)
   end
 end
 
+-- Adds the differences between two values to `found`. `seen` has the pairs of tables that have been visited,
+-- so that a cycle ends the recursion.
 local function walk(found, path, actual, expected, seen)
-  if actual == expected or (actual ~= actual and expected ~= expected) then
+  if is_same(actual, expected) then
     return
   end
   if type(actual) ~= "table" or type(expected) ~= "table" then
@@ -95,16 +126,19 @@ end
 
 -- Describes the first differing line of two multiline strings.
 local function compare_lines(actual, expected)
-  local number, a_lines, e_lines = 1, actual .. "\n", expected .. "\n"
-  local a_next, e_next = a_lines:gmatch "(.-)\n", e_lines:gmatch "(.-)\n"
-  local a, e = a_next(), e_next()
-  while a == e do
-    number, a, e = number + 1, a_next(), e_next()
-  end
+  local next_actual = (actual .. "\n"):gmatch "(.-)\n"
+  local next_expected = (expected .. "\n"):gmatch "(.-)\n"
+  local number = 0
+  local actual_line, expected_line
+  repeat
+    number = number + 1
+    actual_line = next_actual()
+    expected_line = next_expected()
+  until actual_line ~= expected_line
   return ("line %d differs\n  got:      %s\n  expected: %s"):format(
     number,
-    a and diff.show(a) or "(nothing)",
-    e and diff.show(e) or "(nothing)"
+    actual_line and diff.show(actual_line) or "(nothing)",
+    expected_line and diff.show(expected_line) or "(nothing)"
   )
 end
 
@@ -120,14 +154,12 @@ function diff.compare(actual, expected)
       found[#found + 1] = ("and %d more"):format(found.count - #found)
     end
     return "the tables differ\n  " .. table.concat(found, "\n  ")
-  elseif actual == expected or (actual ~= actual and expected ~= expected) then
+  elseif is_same(actual, expected) then
     return nil
-  elseif
-    type(actual) == "string"
-    and type(expected) == "string"
-    and (actual:find "\n" or expected:find "\n")
-  then
-    return compare_lines(actual, expected)
+  elseif type(actual) == "string" and type(expected) == "string" then
+    if actual:find "\n" or expected:find "\n" then
+      return compare_lines(actual, expected)
+    end
   end
   return ("got %s, expected %s"):format(diff.show(actual), diff.show(expected))
 end

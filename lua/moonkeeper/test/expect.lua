@@ -1,20 +1,32 @@
--- Test assertions and failure reports.
+-- Test assertions and failure reports. A failure names the line of the test, and never one of the framework.
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
 
+-- For error() under pcall in expect.location, this stack level is the caller of expect.location.
+local CALLER_LEVEL = 3
+local LEVEL_MAX = 100
+
 local expect = {}
+
+local function add_prefix(prefix, message)
+  if not prefix then
+    return message
+  end
+  return prefix .. ": " .. message
+end
 
 -- A failed assertion, with its message and source location.
 local Failure = {
   __name = "test failure",
   __tostring = function(failure)
-    return (failure.where and failure.where .. ": " or "") .. failure.message
+    return add_prefix(failure.where, failure.message)
   end,
 }
 
 -- Returns "FILE:LINE" for the innermost stack frame outside the moonkeeper library.
 function expect.location()
-  for level = 3, 100 do
+  for level = CALLER_LEVEL, LEVEL_MAX do
+    -- error() puts the location of the frame at that level before the empty message.
     local _, text = pcall(error, "", level)
     local where = text:match "^(.+:%d+): $"
     if where and not where:match "^moonkeeper/" then
@@ -26,7 +38,7 @@ end
 -- Raises an error for incorrect use of the test API, attributed to the calling test.
 function expect.usage_error(message)
   local where = expect.location()
-  error(where and where .. ": " .. message or message, 0)
+  error(add_prefix(where, message), 0)
 end
 
 function expect.failure(message)
@@ -39,7 +51,7 @@ end
 
 -- Raises an assertion failure, prefixed with the caller's optional message.
 local function fail(detail, message)
-  error(expect.failure(message and message .. ": " .. detail or detail), 0)
+  error(expect.failure(add_prefix(message, detail)), 0)
 end
 expect.raise = fail
 
@@ -62,13 +74,14 @@ function expect.ne(actual, unexpected, message)
   end
 end
 
-local function incomparable(a, b)
-  return type(a) ~= type(b) or (type(a) ~= "number" and type(a) ~= "string")
+local function can_compare(a, b)
+  local is_ordered = type(a) == "number" or type(a) == "string"
+  return is_ordered and type(a) == type(b)
 end
 
 local function ordering(relation, predicate)
   return function(actual, bound, message)
-    if incomparable(actual, bound) then
+    if not can_compare(actual, bound) then
       fail(("%s cannot be compared with %s"):format(show(actual), show(bound)), message)
     elseif not predicate(actual, bound) then
       fail(("%s is not %s %s"):format(show(actual), relation, show(bound)), message)
@@ -93,7 +106,10 @@ end)
 -- local v = t.ok(c:propose(...))
 function expect.ok(value, err, ...)
   if not value or value == core.null then
-    fail(err == nil and "expected a true value, got " .. show(value) or tostring(err))
+    if err ~= nil then
+      fail(tostring(err))
+    end
+    fail("expected a true value, got " .. show(value))
   end
   return value, err, ...
 end
@@ -147,7 +163,8 @@ end
 function expect.describe(err, trace)
   local report = { trace = trace }
   if expect.is_failure(err) then
-    report.message, report.where = err.message, err.where
+    report.message = err.message
+    report.where = err.where
   else
     local killed = type(err) == "table" and err.code == "canceled"
     local text = killed and err.message or tostring(err)

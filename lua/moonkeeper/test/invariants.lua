@@ -3,8 +3,10 @@
 local check = require "moonkeeper.test.check"
 local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
+local mocks = require "moonkeeper.test.mocks"
 
 local ITEMS_SHOWN = 5
+local HTTP_ERROR_MIN = 400
 
 local invariants = {}
 
@@ -13,11 +15,16 @@ local function seconds(ms)
   return ("%.6f s"):format(ms / 1000)
 end
 
--- An effect is a program run or an HTTP request. Each kind has the same functions.
-local runs, requests = { noun = "run", verb = "started" }, { noun = "request", verb = "received" }
+-- An effect is a program run or an HTTP request. Each kind has these functions:
+--   list(c, method, opts)  Returns the effects that the options select, and a name for them.
+--   identify(effect)       Returns a text that is the same for repetitions of the effect.
+--   describe(effect)       Returns a line for the failure report.
+local runs = { noun = "run", verb = "started" }
+local requests = { noun = "request", verb = "received" }
 
 function runs.list(c, method, opts)
-  local wanted, names = {}, opts.program
+  local wanted = {}
+  local names = opts.program
   if type(names) ~= "table" then
     names = { names }
   end
@@ -25,7 +32,7 @@ function runs.list(c, method, opts)
     expect.usage_error(method .. ": the list of programs is empty")
   end
   for _, name in ipairs(names) do
-    if (c.mocks[name] or {}).kind ~= "program" then
+    if not mocks.is_program(c, name) then
       expect.usage_error(
         ("%s: unknown program %s; define it with c:program"):format(method, diff.show(name))
       )
@@ -69,8 +76,10 @@ end
 
 local function has_server(c, url)
   for prefix, mock in pairs(c.mocks) do
-    if mock.kind == "http" and (has_prefix(url, prefix) or has_prefix(prefix, url)) then
-      return true
+    if mock.kind == "http" then
+      if has_prefix(url, prefix) or has_prefix(prefix, url) then
+        return true
+      end
     end
   end
   return false
@@ -85,8 +94,8 @@ function requests.list(c, method, opts)
   end
   local found = {}
   for _, request in ipairs(c:http_requests()) do
-    local is_rejected = not request.served or request.status and request.status >= 400
-    if has_prefix(request.url, opts.url) and not is_rejected then
+    local is_rejected = request.status and request.status >= HTTP_ERROR_MIN
+    if has_prefix(request.url, opts.url) and request.served and not is_rejected then
       found[#found + 1] = request
     end
   end
@@ -178,7 +187,8 @@ local function fail(headline, details)
 end
 
 function invariants.no_overlap(c, opts)
-  local selection, previous = select_effects(c, "check_no_overlap", opts), {}
+  local selection = select_effects(c, "check_no_overlap", opts)
+  local previous = {}
   for _, run in ipairs(selection.effects) do
     local key = key_of(selection, opts.key or same_key, run)
     -- The earlier runs do not overlap, so the previous one is the last to end.
@@ -195,7 +205,9 @@ function invariants.no_overlap(c, opts)
 end
 
 function invariants.at_most_once(c, opts)
-  local selection, by_key, repeated = select_effects(c, "check_at_most_once", opts), {}, nil
+  local selection = select_effects(c, "check_at_most_once", opts)
+  local by_key = {}
+  local repeated
   local kind = selection.kind
   for _, effect in ipairs(selection.effects) do
     local key = key_of(selection, opts.key or kind.identify, effect)
@@ -221,7 +233,9 @@ function invariants.at_most_once(c, opts)
 end
 
 function invariants.at_least_once(c, opts)
-  local selection, seen, missing = select_effects(c, "check_at_least_once", opts), {}, {}
+  local selection = select_effects(c, "check_at_least_once", opts)
+  local seen = {}
+  local missing = {}
   if not opts.key or not opts.keys or #opts.keys == 0 then
     expect.usage_error "check_at_least_once: specify a key function and a nonempty list of keys"
   end
@@ -234,7 +248,8 @@ function invariants.at_least_once(c, opts)
     end
   end
   if #missing > 0 then
-    local kind, last = selection.kind, selection.effects[#selection.effects]
+    local kind = selection.kind
+    local last = selection.effects[#selection.effects]
     local context = ("there was no %s"):format(kind.noun)
     if last then
       context = ("the last %s had the key %s: %s"):format(
@@ -266,19 +281,24 @@ local function environment_token(run)
 end
 
 -- Each lock and singleton has its own sequence of tokens, and all of its holders' keys are in one directory.
--- So are the keys of all runs of leader-only work.
+-- So are the keys of all tenures of leader-only work.
 local function environment_key(run)
-  return (run.env.MOONKEEPER_FENCE_KEY or ""):match "^(.*)/" or ""
+  local fence_key = run.env.MOONKEEPER_FENCE_KEY or ""
+  return fence_key:match "^(.*)/" or ""
 end
 
 function invariants.token_order(c, opts)
-  local selection, newest = select_effects(c, "check_token_order", opts), {}
-  local kind, token_of, key = selection.kind, opts.token, opts.key or same_key
+  local selection = select_effects(c, "check_token_order", opts)
+  local newest = {}
+  local kind = selection.kind
+  local token_of = opts.token
+  local key = opts.key or same_key
   if not token_of then
     if kind == requests then
       expect.usage_error "check_token_order: url requires a token function"
     end
-    token_of, key = environment_token, opts.key or environment_key
+    token_of = environment_token
+    key = opts.key or environment_key
   end
   for _, effect in ipairs(selection.effects) do
     local token = tonumber((token_of(effect)))

@@ -14,9 +14,7 @@ local function load_file()
   if not chunk then
     error(load_err, 0)
   end
-  cases.collecting = true
-  chunk()
-  cases.collecting = false
+  cases.collect(chunk)
   local list = core.array {}
   for i, case in ipairs(cases.list) do
     list[i] = {
@@ -50,7 +48,8 @@ local function run_case(case)
     end
   end)
   local _, err = child:join()
-  if core.failed(child) and not (report and report.outcome == "failed" and report.where) then
+  local has_located_failure = report and report.outcome == "failed" and report.where
+  if core.failed(child) and not has_located_failure then
     report = expect.describe(err)
     report.outcome = "failed"
   end

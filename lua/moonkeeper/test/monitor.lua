@@ -4,17 +4,29 @@
 -- A task samples the work. An outage begins with the first sample that finds it down, and ends once it has
 -- worked for stable_ms. Each limit starts again with every new fault, because a long enough series of faults
 -- would exceed any limit.
+--
+--   State       down_ms  up_ms
+--   up          nil      set
+--   down        set      nil
+--   recovering  set      set    The work is up, but not yet for stable_ms.
+--
+-- Periodic work reports a count instead of a boolean. It is up only in a sample in which the count has
+-- changed, and one such sample ends the outage.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
+local mocks = require "moonkeeper.test.mocks"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
 
 local DEFAULTS = { poll_ms = 100, stable_ms = 1000 }
-local CLEAR_FAILOVERS = 2
-local STATUS_POLL_MS, SAMPLE_MIN_MS = 1000, 1000
+local CLEAR_FAILOVERS = 2 -- the default of clear_ms, in multiples of c.failover_ms
+local STATUS_POLL_MS = 1000
+local SAMPLE_MIN_MS = 1000 -- the shortest timeout of a sample
+local SHOWN_OUTAGE_DIVISOR = 10 -- see show_outage
+local OPTION_MAX_MS = 100000000
 
 local monitor = {}
 
@@ -22,14 +34,23 @@ local monitor = {}
 --- done the work but none did.
 monitor.outages = core.array {}
 
--- Fields:
---   down_ms       Start of the current outage, or nil.
---   up_ms         Since when all samples have found the work up, or nil.
---   count         The last number that `working` has returned, if any.
---   recovered_ms  End of the last outage.
---   excused_ms    The last time at which no healthy eligible node had a quorum.
---   degraded_ms   The last time at which a member was down or cut off, which `status` reports by itself.
---   checked_ms    The last time at which the status was read.
+---@class test.Monitor It also has the durations of t.MonitorOptions.
+---@field cluster test.Cluster
+---@field name string
+---@field where string? The line of the test that has started the monitor.
+---@field working fun(): boolean|number|nil
+---@field is_eligible fun(node: test.Node): boolean
+---@field limit_ms number The greater of max_outage_ms and max_unreported_ms.
+---@field longest table The monitor's entry in monitor.outages.
+---@field down_ms number? Start of the current outage.
+---@field up_ms number? Time since which all samples have found the work up.
+---@field count number? The last number that `working` has returned.
+---@field recovered_ms number End of the last outage.
+---@field excused_ms number The last time at which no healthy eligible node had a quorum.
+---@field degraded_ms number The last time at which a member was down or cut off, which `status` reports.
+---@field checked_ms number The last time at which the status was read.
+---@field is_shown boolean Whether the report shows the current outage.
+---@field is_stopped boolean?
 local Monitor = { __name = "monitor" }
 Monitor.__index = Monitor
 
@@ -39,7 +60,8 @@ end
 
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
-  failure.where, self.longest.is_cut_short = self.where, self.up_ms == nil
+  failure.where = self.where
+  self.longest.is_cut_short = self.up_ms == nil
   error(failure, 0)
 end
 
@@ -47,7 +69,10 @@ end
 
 -- Returns the running members that are connected to a majority of the voters, and whether those are all.
 local function list_quorate_nodes(c)
-  local running, voters, members, quorate = {}, 0, 0, {}
+  local running = {}
+  local voters = 0
+  local members = 0
+  local quorate = {}
   for _, node in ipairs(c.members) do
     if node.is_voter then
       voters = voters + 1
@@ -76,8 +101,9 @@ end
 -- The failure of a single call does not make a node unhealthy.
 function Monitor:find_healthy_node(nodes)
   for _, node in ipairs(nodes) do
-    local has_fault = fault_log.was_active(self.cluster, math.huge, function(entry)
-      return (entry.node == node or entry.kind.hits_all) and entry.kind.layer
+    local has_fault = fault_log.is_active(self.cluster, function(entry)
+      local is_victim = entry.node == node or entry.kind.hits_all
+      return is_victim and entry.kind.layer
     end)
     if not has_fault and not node.is_drained and self.is_eligible(node) then
       return node
@@ -107,20 +133,20 @@ end
 
 -- Returns a function that tells whether the program is running on a node where it is not broken.
 local function watch_program(c, name)
-  local count, running = 0, {}
+  -- The driver numbers the programs from 0, in the order in which they have started.
+  local next_number = 0
+  local running = {} -- the numbers of the program's instances that are not known to have ended
   local function fetch(number)
     return assert(core.request("cluster_programs", c.number, number))[1]
   end
   return function()
-    for run in
-      function()
-        return fetch(count)
+    local started = fetch(next_number)
+    while started do
+      if started.name == name then
+        table.insert(running, next_number)
       end
-    do
-      if run.name == name then
-        table.insert(running, count)
-      end
-      count = count + 1
+      next_number = next_number + 1
+      started = fetch(next_number)
     end
     for i = #running, 1, -1 do
       local run = fetch(running[i])
@@ -142,10 +168,20 @@ function Monitor:show_outage(is_start, time_ms)
   end
   self.is_shown = is_start
   core.notify("cluster_mark", self.cluster.number, 0, self.name .. " is down", is_start, time_ms)
-  fault_log.add_note(
-    is_start and ("%s has been down since %.3f s"):format(self.name, time_ms / 1000)
-      or ("%s works again after %s"):format(self.name, seconds(time_ms - self.down_ms))
-  )
+  if is_start then
+    fault_log.add_note(("%s has been down since %.3f s"):format(self.name, time_ms / 1000))
+  else
+    local length = seconds(time_ms - self.down_ms)
+    fault_log.add_note(("%s works again after %s"):format(self.name, length))
+  end
+end
+
+-- Interprets a result of `working`. The first count shows no progress, because it has no predecessor.
+local function shows_progress(value, previous_count)
+  if type(value) == "number" then
+    return value ~= (previous_count or value)
+  end
+  return value and value ~= core.null
 end
 
 -- A function that blocks must not suspend the limits, so the work counts as down after a timeout.
@@ -155,20 +191,23 @@ function Monitor:sample()
   if type(value) == "string" then
     self:fail("monitor: working must return a boolean or a number, got %q", value)
   end
-  local now_ms, is_count = core.now_ms(), type(value) == "number"
-  local is_up = value and value ~= core.null and not (is_count and value == (self.count or value))
+  local now_ms = core.now_ms()
+  local is_count = type(value) == "number"
+  local is_up = shows_progress(value, self.count)
   if is_count then
     self.count = value
   end
   if not is_up then
-    self.down_ms, self.up_ms = self.down_ms or start_ms, nil
-    if now_ms - self.down_ms >= self.limit_ms / 10 then
+    self.down_ms = self.down_ms or start_ms
+    self.up_ms = nil
+    if now_ms - self.down_ms >= self.limit_ms / SHOWN_OUTAGE_DIVISOR then
       self:show_outage(true, self.down_ms)
     end
     return
   end
   self.up_ms = self.up_ms or now_ms
-  if self.down_ms and (is_count or now_ms - self.up_ms >= self.stable_ms) then
+  local is_stable = is_count or now_ms - self.up_ms >= self.stable_ms
+  if self.down_ms and is_stable then
     self:show_outage(false, self.up_ms)
     -- Periodic work is idle most of the time, which must not postpone the check for stale problems.
     if not is_count or now_ms - self.down_ms > self.limit_ms then
@@ -180,14 +219,17 @@ end
 
 -- ---- invariants ----------------------------------------------------------------------------------
 
+-- Called while the work is down. Enforces max_outage_ms.
 function Monitor:check_progress(nodes)
-  local now_ms, node = core.now_ms(), self:find_healthy_node(nodes)
+  local now_ms = core.now_ms()
+  local node = self:find_healthy_node(nodes)
   if not node then
     self.excused_ms = now_ms
   end
   local since_ms = math.max(self.down_ms, self.excused_ms)
   self.longest.length_ms = math.max(self.longest.length_ms, now_ms - since_ms)
-  since_ms = math.max(since_ms, (fault_log.get_latest_times(self.cluster)))
+  local fault_began_ms = fault_log.get_latest_times(self.cluster)
+  since_ms = math.max(since_ms, fault_began_ms)
   if self.max_outage_ms and now_ms - since_ms > self.max_outage_ms then
     self:fail(
       "%s was down for more than %s, although %s was healthy and had a quorum\n"
@@ -200,13 +242,27 @@ function Monitor:check_progress(nodes)
   end
 end
 
+-- Returns true if a fault has begun since the given time, or if a member is down or cut off.
+local function is_disturbed_since(c, time_ms)
+  local fault_began_ms = fault_log.get_latest_times(c)
+  if fault_began_ms >= time_ms then
+    return true
+  end
+  local _, is_complete = list_quorate_nodes(c)
+  return not is_complete
+end
+
+-- The status must fail when the work has been down for max_unreported_ms, and must pass when the work has
+-- been up for clear_ms. Both periods count only from the last change in the cluster's health.
 function Monitor:check_status(nodes)
-  local c, now_ms = self.cluster, core.now_ms()
-  local steady_ms = math.max(self.degraded_ms, fault_log.get_latest_times(c))
+  local c = self.cluster
+  local now_ms = core.now_ms()
+  local fault_began_ms, fault_ended_ms = fault_log.get_latest_times(c)
+  local steady_ms = math.max(self.degraded_ms, fault_began_ms, fault_ended_ms)
   local must_fail = not self.up_ms
     and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
   local must_pass = not self.down_ms
-    and not fault_log.was_active(c, math.huge)
+    and not fault_log.is_active(c)
     and now_ms - math.max(steady_ms, self.recovered_ms) > self.clear_ms
   if not (must_fail or must_pass) or now_ms - self.checked_ms < STATUS_POLL_MS then
     return
@@ -214,7 +270,7 @@ function Monitor:check_status(nodes)
   self.checked_ms = now_ms
   local problem = find_status_error(c, nodes)
   -- A fault or a step of the test may have intervened while the status was read.
-  if fault_log.get_latest_times(c) >= now_ms or not select(2, list_quorate_nodes(c)) then
+  if is_disturbed_since(c, now_ms) then
     return
   end
   if must_fail and not problem and not self:has_resumed() then
@@ -273,8 +329,17 @@ end
 
 -- ---- the test's interface ------------------------------------------------------------------------
 
---- Waits until the work is up and the status is clear, or until the limits for both have passed. The task of
---- the monitor fails the test in the meantime unless the cluster has an excuse.
+-- Without max_unreported_ms, the monitor ignores the status.
+local function is_status_clear(self)
+  if not self.max_unreported_ms then
+    return true
+  end
+  local nodes = list_quorate_nodes(self.cluster)
+  return not find_status_error(self.cluster, nodes)
+end
+
+--- Waits until the work is up and the status is clear, or until the limits for both have passed. Meanwhile,
+--- the task of the monitor continues to enforce those limits.
 function Monitor:settle()
   local c = self.cluster
   local wait_ms = 2 * (self.limit_ms + self.stable_ms + self.poll_ms + STATUS_POLL_MS)
@@ -282,18 +347,22 @@ function Monitor:settle()
     wait_ms = wait_ms + self.clear_ms
   end
   core.notify("scenario_extend", wait_ms + self.poll_ms)
-  local until_ms, has_worked = core.now_ms() + wait_ms, false
+  local until_ms = core.now_ms() + wait_ms
+  local has_worked = false
   while not self.is_stopped and core.now_ms() < until_ms do
     core.sleep(self.poll_ms)
-    has_worked = self.count and has_worked or not self.down_ms
-    if
-      has_worked and not (self.max_unreported_ms and find_status_error(c, list_quorate_nodes(c)))
-    then
+    -- Periodic work is down again in the next sample, so it needs to have worked only once.
+    if not self.down_ms then
+      has_worked = true
+    elseif not self.count then
+      has_worked = false
+    end
+    if has_worked and is_status_clear(self) then
       return
     end
   end
   local nodes, is_complete = list_quorate_nodes(c)
-  if self.is_stopped or not is_complete or fault_log.was_active(c, math.huge) then
+  if self.is_stopped or not is_complete or fault_log.is_active(c) then
     return
   end
   if has_worked then
@@ -317,7 +386,7 @@ local function check_options(c, opts)
   opts = check.options("monitor", opts) or {}
   if (opts.working == nil) == (opts.program == nil) then
     expect.usage_error "monitor: specify either working or program"
-  elseif opts.program and (c.mocks[opts.program] or {}).kind ~= "program" then
+  elseif opts.program and not mocks.is_program(c, opts.program) then
     expect.usage_error(
       ("monitor: unknown program %s; define it with c:program"):format(diff.show(opts.program))
     )
@@ -325,8 +394,8 @@ local function check_options(c, opts)
     expect.usage_error "monitor: clear_ms requires max_unreported_ms"
   end
   for name, value in pairs(opts) do
-    if name:find "_ms$" and not (value >= 1 and value <= 1e8) then
-      expect.usage_error(("monitor: %s must be between 1 and 100000000"):format(name))
+    if name:find "_ms$" and not (value >= 1 and value <= OPTION_MAX_MS) then
+      expect.usage_error(("monitor: %s must be between 1 and %d"):format(name, OPTION_MAX_MS))
     end
   end
   return opts
@@ -336,7 +405,8 @@ local function to_predicate(c, nodes)
   if type(nodes) == "function" then
     return nodes
   end
-  if nodes ~= nil and (type(nodes) ~= "table" or #nodes == 0) then
+  local is_list = type(nodes) == "table" and #nodes > 0
+  if nodes ~= nil and not is_list then
     expect.usage_error "monitor: nodes must be a list of node numbers or a function"
   end
   for _, id in ipairs(nodes or {}) do

@@ -12,7 +12,8 @@ local fault_log = require "moonkeeper.test.fault_log"
 -- fault has not recovered.
 local AFTERMATH_MS = 30000
 -- The least time without errors after which work has recovered. The period of a timer is unknown.
-local QUIET_MS, TIMER_QUIET_MS = 5000, 65000
+local QUIET_MS = 5000
+local TIMER_QUIET_MS = 65000
 
 -- Injected faults can make a correct script exceed the time limits for stopping a task.
 local STOP_TIMEOUTS = {
@@ -76,21 +77,43 @@ local PROGRAMMING_ERRORS = {
   ":%d+: [%w_]+ must be an? .*, got ",
 }
 
+-- The modules of the library that call a script's functions, and raise their errors again.
+local FORWARDING_MODULES = { "task", "lease", "lock", "singleton" }
+
+---@class script_errors.Event An uncaught error.
+---@field node integer
+---@field app string
+---@field where string The place of the error, such as "timer" or "main chunk".
+---@field message string
+---@field traceback string
+---@field time_ms number
+---@field previous script_errors.Event? The app's last earlier error in the same place.
+
+---@class script_errors.SuspectCall A period in which a call may have returned an error.
+---@field from_ms number
+---@field until_ms number
+---@field site string The node and the source line of the call.
+
+---@class script_errors.Trouble What has happened in a cluster since its first fault.
+---@field from_ms integer Time of that fault.
+---@field calls table<string, script_errors.SuspectCall[]> By "NODE/APP".
+---@field last_ms table<string, number> Time of the last call at each site.
+
 local script_errors = {}
 
 local clusters = {} -- all clusters in the test, in creation order
 local allowed = {} -- allowed error patterns for each cluster
--- For each cluster that has had a fault, { from_ms, calls, last_ms }. `calls` has a list of { from_ms,
--- until_ms, site } by "NODE/APP": the periods in which a call may have returned an error. `last_ms` has the
--- time of the last call at each site.
+---@type table<test.Cluster, script_errors.Trouble>
 local troubles = {}
-local first, reason -- the first "error" event that was neither allowed nor tolerated, and why not
+local first -- the first error that was neither allowed nor tolerated
+local reason -- why it was not tolerated
 
 --- The tolerated errors, as a list of { key, text }. Errors that differ only in numbers have one entry.
 script_errors.tolerated = core.array {}
 
 function script_errors.track(c)
-  clusters[#clusters + 1], allowed[c] = c, { table.unpack(STOP_TIMEOUTS) }
+  clusters[#clusters + 1] = c
+  allowed[c] = { table.unpack(STOP_TIMEOUTS) }
 end
 
 function script_errors.allow(c, pattern)
@@ -108,16 +131,19 @@ end
 
 -- ---- explaining errors ---------------------------------------------------------------------------
 
--- The protocol on a socket is unknown, so any reply may be an error.
 local function note_call(trouble, action)
-  local calls, site = trouble.calls, action.node .. action.at
+  local calls = trouble.calls
+  local site = action.node .. action.at
   if action.point == "before" then
     trouble.last_ms[site] = action.time_ms
   end
-  if action.kind ~= "socket" and not actions.describe_failure(action) or action.is_blocking then
+  -- The protocol on a socket is unknown, so any reply may be an error.
+  local may_have_failed = action.kind == "socket" or actions.describe_failure(action)
+  if not may_have_failed or action.is_blocking then
     return
   end
-  local key, until_ms = action.node .. "/" .. action.app, action.time_ms
+  local key = action.node .. "/" .. action.app
+  local until_ms = action.time_ms
   if action.kind == "socket" then
     until_ms = until_ms + action.timeout_ms
   end
@@ -149,30 +175,40 @@ local DISTURBS_CALLS = {
   dependency_down = true,
 }
 
+local function list_suspect_calls(c, event)
+  return troubles[c].calls[event.node .. "/" .. event.app] or {}
+end
+
+-- Returns true if a fault had begun at the time of an event, with a tolerance of one millisecond.
+local function had_begun(entry, time_ms)
+  return entry.time_ms <= time_ms + 1
+end
+
 local function is_explained(c, event)
   if matches_any(event.message, TRANSIENT_ERRORS) then
     return true
   end
   local since_ms = event.time_ms - AFTERMATH_MS
-  for _, call in ipairs(troubles[c].calls[event.node .. "/" .. event.app] or {}) do
+  for _, call in ipairs(list_suspect_calls(c, event)) do
     if call.from_ms <= event.time_ms and call.until_ms >= since_ms then
       return true
     end
   end
   return fault_log.was_active(c, since_ms, function(entry)
-    return (entry.node.id == event.node or entry.kind.hits_all)
-      and entry.time_ms <= event.time_ms + 1
-      and (entry.kind.call or DISTURBS_CALLS[entry.fault.fault])
+    local is_victim = entry.node.id == event.node or entry.kind.hits_all
+    local disturbs_calls = entry.kind.call or DISTURBS_CALLS[entry.fault.fault]
+    return is_victim and disturbs_calls and had_begun(entry, event.time_ms)
   end)
 end
 
--- A one-shot timer may have armed the next one before it failed.
+-- A one-shot timer may have armed the next one before it failed. It counts as running again if the line of
+-- the last suspect call has made another call after the error.
 local function runs_again(c, event)
   if event.where ~= "one-shot timer" then
     return matches_any(event.where, REPEATED_PLACES)
   end
   local site
-  for _, call in ipairs(troubles[c].calls[event.node .. "/" .. event.app] or {}) do
+  for _, call in ipairs(list_suspect_calls(c, event)) do
     if call.from_ms <= event.time_ms then
       site = call.site
     end
@@ -180,13 +216,16 @@ local function runs_again(c, event)
   return (troubles[c].last_ms[site] or 0) > event.time_ms + 1
 end
 
--- The library blames its caller's line for an invalid argument. Modules that call back also pass errors on.
 local function is_programming_error(event)
+  if matches_any(event.message, PROGRAMMING_ERRORS) then
+    return true
+  end
+  -- When a module of the library rejects an argument, it raises an error that begins with its caller's line.
   local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%a+)"
-  return matches_any(event.message, PROGRAMMING_ERRORS)
-    or raiser
-      and event.message:find "^%S+:%d+: "
-      and not matches_any(raiser, { "task", "lease", "lock", "singleton" })
+  if not raiser or matches_any(raiser, FORWARDING_MODULES) then
+    return false
+  end
+  return event.message:find "^%S+:%d+: " ~= nil
 end
 
 -- Any long pause can make a hook, a route or a reload callback exceed its time limit.
@@ -198,12 +237,15 @@ local function is_time_limit(event)
     and event.message:find "^timed out" ~= nil
 end
 
+-- Returns true if no fault was active in the margin_ms up to time_ms.
 local function is_after_faults(c, time_ms, margin_ms)
   return not fault_log.was_active(c, time_ms - margin_ms, function(entry)
-    return entry.time_ms <= time_ms + 1
+    return had_begun(entry, time_ms)
   end)
 end
 
+-- Returns true if the same place has failed twice while no fault was active, and the second error is too
+-- late for any fault to explain it.
 local function is_persistent(c, event)
   return event.previous
     and is_after_faults(c, event.previous.time_ms, 0)
@@ -236,20 +278,25 @@ end
 
 -- ---- judging a test ------------------------------------------------------------------------------
 
--- A reload returns its error to the caller, but the fault reconfigure would then test nothing.
+-- A reload returns its error to the caller, so the test can judge it. The exception is an app that rejects
+-- the settings of the fault `reconfigure`: the fault ignores that error, and would silently test nothing.
 local function is_reported_elsewhere(c, event)
-  local function is_cause(entry)
-    return entry.fault.fault == "reconfigure" and entry.time_ms <= event.time_ms + 1
+  if event.where ~= "reload" then
+    return false
   end
-  return event.where == "reload"
-    and not (
-      event.message:find "^config: " and fault_log.was_active(c, event.time_ms - 1, is_cause)
-    )
+  if not event.message:find "^config: " then
+    return true
+  end
+  return not fault_log.was_active(c, event.time_ms - 1, function(entry)
+    return entry.fault.fault == "reconfigure" and had_begun(entry, event.time_ms)
+  end)
 end
 
--- Returns the errors that the test has not allowed. `previous` is the last earlier one in the same place.
+-- Returns the errors that the test has not allowed.
+---@return script_errors.Event[]
 local function list_errors(c)
-  local errors, latest = {}, {}
+  local errors = {}
+  local latest = {}
   for _, event in ipairs(assert(core.request("cluster_events", c.number, { name = "error" }))) do
     -- The app manager retries a failed main chunk by reloading it.
     if event.where == "reload" and latest[event.app .. "/main chunk"] then
@@ -257,26 +304,37 @@ local function list_errors(c)
     end
     if not is_reported_elsewhere(c, event) and not matches_any(event.message, allowed[c]) then
       local place = event.app .. "/" .. event.where
-      event.previous, latest[place] = latest[place], event
+      event.previous = latest[place]
+      latest[place] = event
       table.insert(errors, event)
     end
   end
   return errors
 end
 
+-- Returns how long after an error no other one may occur for the work to count as recovered.
+local function get_quiet_ms(event)
+  if event.where:find "timer$" then
+    return TIMER_QUIET_MS
+  end
+  if not event.previous then
+    return QUIET_MS
+  end
+  -- The delay before a restart can double each time.
+  local gap_ms = math.min(event.time_ms - event.previous.time_ms, AFTERMATH_MS)
+  return 2 * gap_ms + QUIET_MS
+end
+
 --- Call this when the faults have ended. Waits until the errors have stopped, or until one occurs too late to
---- be tolerated. The delay before a restart can double each time.
+--- be tolerated.
 function script_errors.wait_for_recovery(c)
   while troubles[c] do
     local last = table.remove(list_errors(c))
     if not last or is_persistent(c, last) then
       return
     end
-    local gap_ms = last.previous and math.min(last.time_ms - last.previous.time_ms, AFTERMATH_MS)
-      or 0
-    local quiet_ms = last.where:find "timer$" and TIMER_QUIET_MS or 2 * gap_ms + QUIET_MS
-    local remaining_ms = last.time_ms + quiet_ms - core.now_ms()
-    if remaining_ms < 1 or fault_log.was_active(c, math.huge) then
+    local remaining_ms = last.time_ms + get_quiet_ms(last) - core.now_ms()
+    if remaining_ms < 1 or fault_log.is_active(c) then
       return
     end
     core.notify("scenario_extend", remaining_ms)
@@ -289,13 +347,16 @@ function script_errors.collect(c)
   local is_listed = {}
   for _, event in ipairs(list_errors(c)) do
     local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
-    local key = (text:match "^%S+:%d+:" or "") .. text:gsub("%x*%d%x*", "0")
+    local location = text:match "^%S+:%d+:" or ""
+    local key = location .. text:gsub("%x*%d%x*", "0")
+    -- An error before the first fault is never tolerated, and the report needs no reason for that.
     local objection = ""
     if troubles[c] and event.time_ms >= troubles[c].from_ms then
       objection = find_objection(c, event)
     end
     if objection and not first then
-      first, reason = event, objection
+      first = event
+      reason = objection
     end
     if not objection and not is_listed[key] then
       table.insert(script_errors.tolerated, { key = key, text = text })
