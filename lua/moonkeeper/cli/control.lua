@@ -88,16 +88,16 @@ function control.list(kind, level)
 end
 
 --- Waits until a command has been carried out. Returns the first result of check() that is not nil, or nil
---- after timeout_ms. If the second result is true, work is stopping, and the time limit starts again, because
---- the work may take its whole grace period.
+--- after timeout_ms. If the second result is true, work is stopping or starting, and the time limit starts
+--- again, because the work has its own limits, such as its grace period.
 function control.wait(timeout_ms, poll_ms, check)
   local until_ms = cli.now_ms() + timeout_ms
   while true do
-    local result, is_stopping = check()
+    local result, is_changing = check()
     if result ~= nil then
       return result
     end
-    if is_stopping then
+    if is_changing then
       until_ms = cli.now_ms() + timeout_ms
     end
     if cli.now_ms() >= until_ms then

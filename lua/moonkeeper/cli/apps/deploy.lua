@@ -236,7 +236,7 @@ local function warn_about_problems(name, version, history)
   )
 end
 
--- Warns about the state machines and subscriptions that a rollback does not undo.
+-- Warns about the state machines and subscriptions that a failed or newer version has left behind.
 local function note_remains(name, history, files)
   if history.current then
     machines.note_newer(history.current)
