@@ -26,7 +26,7 @@ local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS = 480
 local DEFAULT_MAX_FAULTS = 4
--- A fault may last at least these multiples of c.failover_ms and of the limit of each monitor.
+-- The longest permitted fault lasts at least these multiples of c.failover_ms and of each monitor's limit.
 local FAULT_FAILOVERS = 2
 local FAULT_MONITOR_LIMITS = 3
 local REACTION_MS = 1000

@@ -1,7 +1,7 @@
 -- The cluster methods that define mock programs and HTTP servers, and list the calls that they received.
 --
 -- The behavior of a mock is either a table of options, which the driver follows by itself, or a function of
--- the test. For a function, the driver passes each call to a handler (mocks.lua), which sends it the result.
+-- the test. For a function, the driver passes each call to a handler (mocks.lua) and awaits its result.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"
