@@ -165,8 +165,9 @@ uint64_t commit_hook_lag(const struct hook *hook)
         applied = host->feed.last_index;
     }
     uint64_t next = hook->commits.cursor.next_index;
-    return hook->state == HOOK_OFF || hook->commits.cursor.awaits_start || next == 0 ||
-                   applied < next
-               ? 0
-               : applied - next + 1;
+    const bool has_started = !hook->commits.cursor.awaits_start && next != 0;
+    if (hook->state == HOOK_OFF || !has_started || applied < next) {
+        return 0;
+    }
+    return applied - next + 1;
 }

@@ -144,7 +144,8 @@ void event_hook_catch_up(struct hook *hook, uint64_t after_seq)
 
 /* ---- delivery -------------------------------------------------------------------------------- */
 
-/* Retains an event for event_hook_catch_up(). Skips custom events, except those that apps submit to the event history before the manager has started. */
+/* Retains an event for event_hook_catch_up(). Skips custom events, except those that apps
+ * submit to the event history before the manager has started. */
 static void retain_recent(struct script_host *host, struct queued_event *queued)
 {
     const char *name = queued->event->name;
