@@ -412,14 +412,14 @@ do_fuzz() {
 
 do_docs() {
     install_packages python3 mkdocs python3-pygments
-    tests/lint/manual.py --build build/manual
+    tests/docs/manual.py --build build/manual
     log "Open build/manual/index.html. Searching requires a web server:"
     log "    python3 -m http.server --bind 127.0.0.1 --directory build/manual"
 }
 
 do_reference() {
     do_build
-    exec python3 tests/lint/reference.py build/moonkeeper
+    exec python3 tests/docs/reference.py build/moonkeeper
 }
 
 # Builds from a copy of the sources because dpkg-buildpackage requires debian/ at the top level.

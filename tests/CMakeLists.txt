@@ -97,6 +97,11 @@ endif()
 
 set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)
 
+# The directories of the ordinary scenarios, which run in simulation and on real processes.
+file(STRINGS scenarios/subjects.txt scenario_directories)
+list(TRANSFORM scenario_directories PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/scenarios/)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS scenarios/subjects.txt)
+
 foreach(part history fuzz bench real interop systemd vm traces types scenarios swarm mutate release lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})

@@ -18,5 +18,5 @@ compare() {
 
 compare moonkeeper test tests/arm64/state_hash.lua --seed 1
 grep 'state hash' "$work/first"
-compare moonkeeper test tests/scenarios/singletons.lua --seed 1
+compare moonkeeper test tests/scenarios/leases/singletons.lua --seed 1
 compare swarm --seed 1

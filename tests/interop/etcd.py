@@ -279,7 +279,7 @@ class LargeRequests(Requests):
         return self.span([0, 150, 1500, self.KEY_COUNT])
 
     def compared_keys(self, target):
-        """Stays within the documented cost limit of comparisons; real/ranges.py tests the limit."""
+        """Stays within the documented cost limit of comparisons; real/state/ranges.py tests the limit."""
         return self.span([0, 150] if target == "VALUE" else [0, 150, 1500])
 
     def delete(self):

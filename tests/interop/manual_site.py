@@ -42,7 +42,7 @@ class Site(unittest.TestCase):
         cls.site = pathlib.Path(
             cls.enterClassContext(tempfile.TemporaryDirectory(prefix="moonkeeper-"))
         )
-        subprocess.run([ROOT / "tests/lint/manual.py", "--build", cls.site], check=True)
+        subprocess.run([ROOT / "tests/docs/manual.py", "--build", cls.site], check=True)
         server = cls.enterClassContext(
             http.server.ThreadingHTTPServer(
                 ("127.0.0.1", 0), functools.partial(QuietHandler, directory=cls.site)

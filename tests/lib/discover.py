@@ -1,5 +1,7 @@
 """Prints the CTest commands that register Python tests: discover.py BINARY DIRECTORY
 
+The files are in the subdirectories of DIRECTORY, whose names are not part of the names of tests.
+
 Each test case becomes the test real/FILE/CLASS.METHOD, so that cases can run in parallel. A class
 whose cases share a fixture becomes real/FILE/CLASS, and a file without test classes real/FILE."""
 import importlib.util
@@ -41,7 +43,9 @@ def print_command(name, *arguments):
 
 
 def main(binary, directory):
-    for path in sorted(pathlib.Path(directory).glob("*.py")):
+    for path in pathlib.Path(directory).glob("*.py"):
+        sys.exit(f"cannot register {path}; move it to the subdirectory for its subject")
+    for path in sorted(pathlib.Path(directory).glob("*/*.py"), key=lambda path: path.name):
         for arguments, marks in find_tests(load(path)).items():
             name = "/".join(("real", path.stem, *arguments))
             properties = [

@@ -1,4 +1,4 @@
-"""The mistakes of tests/real/mistakes.py, which defines `mk`, `task`, `times(n, fn)` and `machine()` for them."""
+"""The mistakes of tests/real/runtime/mistakes.py, which defines `mk`, `task`, `times(n, fn)` and `machine()` for them."""
 import collections
 
 # report is a pattern for the problem that names the mistake. Without one, the script must reach its end.

@@ -1,5 +1,5 @@
 # Fails if the generated references are outdated. Run ./do reference to update them.
-add_test(NAME lint/reference COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/reference.py $<TARGET_FILE:moonkeeper> --check)
+add_test(NAME lint/reference COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/docs/reference.py $<TARGET_FILE:moonkeeper> --check)
 add_test(NAME lint/scenario_api COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/scenario_api.py $<TARGET_FILE:moonkeeper>)
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/package_lock COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/package_lock.py)

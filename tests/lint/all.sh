@@ -76,7 +76,7 @@ check forbidden tests/lint/forbidden.sh
 check public-api tests/lint/public_api.py
 check results tests/lint/results.py
 check released tests/lint/released.sh
-check links tests/lint/manual.py
+check links tests/docs/manual.py
 check luacheck lua
 check luacheck-node lua_in_nodes
 check python python

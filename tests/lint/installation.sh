@@ -14,4 +14,4 @@ cd "$(dirname "$0")/../.."
 path=$("$root/usr/bin/moonkeeper" help lint | grep -o '[^ ]*\.luacheckrc')
 cmp "$root/$path" lua/moonkeeper.luacheckrc
 diff --recursive --brief scripts "$root/usr/share/doc/moonkeeper/scripts"
-MK_MANUAL=$root/usr/share/doc/moonkeeper tests/lint/manual.py
+MK_MANUAL=$root/usr/share/doc/moonkeeper tests/docs/manual.py

@@ -9,6 +9,7 @@ import re
 import sys
 
 sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "docs"))
 from reference import DECLARATIONS, ROOT, parse_api, read  # noqa: E402
 
 EXEMPT = r"scripts/etcd[./]|scripts/\w+/commands\.lua|.*_test\.lua"

@@ -3,13 +3,15 @@
 
 Most names come from the generated references and the declarations of the Lua API, which other tests
 compare with the binary. Each name includes its owner, so a flag of one subcommand does not stand in
-for that of another. tests/real/released_settings.py covers the settings of the bundled scripts."""
+for that of another. tests/real/upgrades/released_settings.py covers the settings of the bundled scripts."""
 import collections
+import os
 import re
 import subprocess
 import sys
 
 sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "docs"))
 from reference import ROOT, take_type  # noqa: E402
 
 # The exceptions in COMPATIBILITY.md.

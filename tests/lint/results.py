@@ -7,6 +7,7 @@ import os
 import sys
 
 sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "docs"))
 from reference import DECLARATIONS, parse_api, read  # noqa: E402
 
 

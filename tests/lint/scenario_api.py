@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "docs"))
 from reference import ROOT, TEST_DECLARATIONS, fields_of, parse_api, read  # noqa: E402
 
 # Names that only the framework itself uses.

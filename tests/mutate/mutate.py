@@ -21,6 +21,7 @@ import sys
 import time
 
 import sample
+import survey
 
 ROOT = os.path.realpath(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", ".."))
 COPIED = ["CMakeLists.txt", "conf", "src", "tests", "lua", "scripts"]
@@ -80,6 +81,13 @@ def parse(text, file, rules):
             sys.exit(f'{file}:{number}: unknown keyword "{word}"')
 
 
+def find_scenario_files(test):
+    """Returns the files, relative to the root, that match a test name of the form scenario/FILE."""
+    name = test.removeprefix("scenario/")
+    paths = [f"tests/scenarios/{subject}/{name}.lua" for subject in survey.SUBJECTS]
+    return [path for path in paths if os.path.exists(os.path.join(ROOT, path))]
+
+
 def names_existing_case(rule):
     """Returns false if the rule refers to a unit test case that is not defined."""
     path = os.path.join(ROOT, "tests", rule.test + ".c")
@@ -104,6 +112,9 @@ def check(rules):
                 error_count += 1
         if not rule.edits or not rule.test or not rule.says:
             print(f"{rule.name}: a rule needs 'says', 'file' and 'caught by' lines")
+            error_count += 1
+        if rule.test.startswith("scenario/") and len(find_scenario_files(rule.test)) != 1:
+            print(f"{rule.name}: {rule.test} must match exactly one file")
             error_count += 1
         if not names_existing_case(rule):
             print(f"{rule.name}: {rule.test} has no case {rule.case}")
@@ -209,7 +220,7 @@ class Tree:
             command = [
                 os.path.join(self.build_dir, "moonkeeper"),
                 "test",
-                f"tests/scenarios/{test.removeprefix('scenario/')}.lua",
+                *find_scenario_files(test),
                 "--filter",
                 case,
             ]

@@ -7,6 +7,7 @@ import hashlib
 import json
 import math
 import os
+import pathlib
 import re
 import signal
 import subprocess
@@ -15,8 +16,9 @@ import tempfile
 import time
 
 UNIT_TESTS = "tests/unit/script/test_*.c", "tests/unit/machine/test_*.c"
-SCENARIOS = "tests/scenarios/*.lua", "tests/scenarios/chaos/*.lua"
-PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/*.py"
+SUBJECTS = (pathlib.Path(__file__).parent / "../scenarios/subjects.txt").read_text().split()
+SCENARIOS = [f"tests/scenarios/{directory}/*.lua" for directory in (*SUBJECTS, "chaos")]
+PYTHON_TESTS = "tests/real/*/*.py", "tests/scenarios/*.py"
 # Tests that target the C code and are slow or load the host heavily.
 EXCLUDED = set(
     """addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py

@@ -16,19 +16,20 @@ function(add_real_scenarios name suite)
 endfunction()
 
 # A sample checks the simulator's fidelity in the suite "real".
-foreach(name fs members reload routes webhook)
-    add_real_scenarios(${name} real tests/scenarios/${name}.lua)
+foreach(file runtime/fs raft/members apps/reload network/routes hooks/webhook)
+    get_filename_component(name ${file} NAME)
+    add_real_scenarios(${name} real tests/scenarios/${file}.lua)
 endforeach()
 foreach(group "a cluster" "a node" "five nodes")
     string(REPLACE " " "_" name ${group})
-    add_real_scenarios(basics/${name} real tests/scenarios/basics.lua --filter ${group})
+    add_real_scenarios(basics/${name} real tests/scenarios/raft/basics.lua --filter ${group})
 endforeach()
-add_real_scenarios(all long tests/scenarios --jobs 6)
+add_real_scenarios(all long ${scenario_directories} --jobs 6)
 set_tests_properties(real/scenarios/all PROPERTIES RUN_SERIAL TRUE)
 
 # The suite "real" runs a shorter version of this test.
 add_test(NAME real/kill9/100_kills
-         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/kill9.py $<TARGET_FILE:moonkeeper> --kills 100)
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/raft/kill9.py $<TARGET_FILE:moonkeeper> --kills 100)
 set_tests_properties(real/kill9/100_kills PROPERTIES TIMEOUT 600 LABELS long)
 
 # About the smallest counts that pass every limit three times.

@@ -1,6 +1,17 @@
 # Runs the Lua scenarios in simulation. tests/real runs them on real processes.
+
+# No test would run a scenario outside the known directories.
+file(GLOB lua_files CONFIGURE_DEPENDS *.lua */*.lua)
+foreach(file ${lua_files})
+    get_filename_component(directory ${file} DIRECTORY)
+    if(NOT directory IN_LIST scenario_directories
+       AND NOT directory MATCHES "/(bugs|changes|chaos|day|explore|lib|recipes|scripts)$")
+        message(FATAL_ERROR "no test runs ${file}; move it to a directory that subjects.txt lists")
+    endif()
+endforeach()
+
 math(EXPR scenarios_timeout "1200 * ${MK_TIMEOUT_FACTOR}")
-add_test(NAME scenarios/simulated COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}
+add_test(NAME scenarios/simulated COMMAND moonkeeper test ${scenario_directories}
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
 # Checks invariants under random faults with a few seeds each. Pass --seeds 500 for a longer run.
@@ -62,7 +73,7 @@ set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_sam
 file(GENERATE OUTPUT discover.cmake CONTENT "
 set(binary [[$<TARGET_FILE:moonkeeper_typed>]])
 set(root [[${CMAKE_SOURCE_DIR}]])
-set(directory [[${CMAKE_CURRENT_SOURCE_DIR}]])
+set(directories [[${scenario_directories}]])
 set(timeout ${scenarios_timeout})
 include([[${CMAKE_CURRENT_SOURCE_DIR}/one_seed.cmake]])
 ")

@@ -1,4 +1,4 @@
-# Registers the scenario files in `directory` with CTest, to be run by `binary` in `root`. CTest
+# Registers the scenario files in `directories` with CTest, to be run by `binary` in `root`. CTest
 # reads this file each time it starts, so a case that has been marked as slow needs no build.
 function(add_one_seed_test name file filter_option)
     add_test(${name} ${binary} test ${file} --seed 1 --jobs 1 ${filter_option} "[slow]")
@@ -6,7 +6,8 @@ function(add_one_seed_test name file filter_option)
                          FAIL_REGULAR_EXPRESSION "type mismatch: " ${ARGN})
 endfunction()
 
-file(GLOB files ${directory}/*.lua)
+list(TRANSFORM directories APPEND /*.lua OUTPUT_VARIABLE patterns)
+file(GLOB files ${patterns})
 foreach(file ${files})
     get_filename_component(name ${file} NAME_WE)
     add_one_seed_test(scenarios/one_seed/${name} ${file} --filter-out)

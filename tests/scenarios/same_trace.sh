@@ -10,9 +10,11 @@ trap 'rm -rf "$work"' EXIT
 set -- "$here/explore/cron.lua" --filter-out "despite any one fault" --filter-out "the console cannot" \
     --schedule '{fault="power_loss", kind="program", point="effect"},
     {fault="pause", kind="write", nth=5, for_ms=20000}, {fault="partition", kind="write", nth=10}'
-for file in "$here"/*.lua; do
-    [ "${file##*/}" = script_cron.lua ] || set -- "$@" "$file"
-done
+while read -r subject; do
+    for file in "$here/$subject"/*.lua; do
+        [ "${file##*/}" = script_cron.lua ] || set -- "$@" "$file"
+    done
+done <"$here/subjects.txt"
 "$moonkeeper" test "$@" --seed 3 --trace "$work/1" >"$work/output.1" &
 other=$!
 if ! "$moonkeeper" test "$@" --seed 3 --trace "$work/2" >"$work/output.2" || ! wait "$other"; then

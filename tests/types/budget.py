@@ -33,7 +33,7 @@ class Budget(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             pathlib.Path(directory, "a.lua").write_text(HEAD + "".join(scenarios))
             pathlib.Path(directory, "CTestTestfile.cmake").write_text(
-                f"set(binary [[{BINARY}]])\nset(root [[{directory}]])\nset(directory [[{directory}]])\n"
+                f"set(binary [[{BINARY}]])\nset(root [[{directory}]])\nset(directories [[{directory}]])\n"
                 f"set(timeout 600)\ninclude([[{TESTS}/scenarios/one_seed.cmake]])\n{other_tests}"
             )
             result = subprocess.run(

@@ -4,7 +4,7 @@ local process_slots = {}
 
 --- Uses up the process slots of a node with the program "hog". That takes two apps.
 function process_slots.use_up(c, id)
-  t.ok(c:deploy("filler", "scripts/filler.lua", { trial_ms = 0 }))
+  t.ok(c:deploy("filler", "tests/scenarios/scripts/filler.lua", { trial_ms = 0 }))
   t.ok(c:node(id):eval [[mk.emit "filler.start"
     return mk.task.spawn(function()
       repeat until not mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })

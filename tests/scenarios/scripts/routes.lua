@@ -1,4 +1,4 @@
--- Routes for tests/scenarios/routes.lua.
+-- Routes for tests/scenarios/network/routes.lua.
 local mk = require "moonkeeper"
 
 mk.http.route("GET", "/hello/:name", function(req)

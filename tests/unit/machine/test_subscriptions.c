@@ -1,5 +1,5 @@
 /* Backlogs of durable subscriptions: limits, reserves and fencing. Delivery is covered by
- * scenarios/subscriptions.lua. */
+ * scenarios/state/subscriptions.lua. */
 #include "auth/permissions.h"
 #include "machine_fixture.h"
 #include "wire/view.h"

@@ -1,4 +1,4 @@
-/* Tests health checks whose cause a scenario cannot produce. See also scenarios/health.lua. */
+/* Tests health checks whose cause a scenario cannot produce. See also scenarios/monitoring/health.lua. */
 #include "rig.h"
 
 #include <stdio.h>

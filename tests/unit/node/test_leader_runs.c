@@ -1,4 +1,4 @@
-/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/fencing.lua covers
+/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/leases/fencing.lua covers
  * the part of the script host. */
 #include "rig.h"
 

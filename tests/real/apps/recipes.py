@@ -1,0 +1,178 @@
+#!/usr/bin/env python3
+"""Runs the examples in README.md and the guides in lua/ in order and compares their output.
+"..." matches any text. The scripts of the tutorial and the recipes are tested as deployed apps.
+
+Effects can be asynchronous, so read-only commands and failed commands are retried."""
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
+from cluster import free_port_base, wait_until  # noqa: E402
+from command import BINARY, environment, main  # noqa: E402
+from scheduling import cpu_bound, slow  # noqa: E402
+
+READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|logs|show)\b")
+FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
+PROGRESS = re.compile(r"^  exploring .*\n", re.MULTILINE)
+DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)
+PAGES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "..", "lua")
+
+
+def read_page(name):
+    with open(os.path.join(PAGES, name)) as f:
+        return f.read()
+
+
+def pattern(expected):
+    return re.compile(".*".join(re.escape(part) for part in expected.split("...")), re.DOTALL)
+
+
+class Recipe:
+    def __init__(self, text, deploys):
+        self.text, self.deploys = text, deploys
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.cluster = None
+        self.port = free_port_base()
+        self.environment = environment(
+            {
+                "MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.port}",
+                "PATH": self.directory + ":" + os.environ["PATH"],
+            }
+        )
+        os.symlink(BINARY, os.path.join(self.directory, "moonkeeper"))
+
+    def stop(self):
+        if self.cluster:
+            self.cluster.send_signal(signal.SIGINT)
+            self.cluster.wait(30)
+
+    def close(self):
+        self.stop()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def write(self, name, text):
+        with open(os.path.join(self.directory, name), "w") as f:
+            f.write(text)
+
+    def read(self, name):
+        with open(os.path.join(self.directory, name)) as f:
+            return f.read()
+
+    def start(self, command, expected):
+        """Replaces the cluster with the one that a `moonkeeper dev` command starts."""
+        self.stop()
+        arguments = command.split()[2:]
+        if self.deploys:
+            command = "moonkeeper dev"
+        with open(os.path.join(self.directory, "output"), "wb") as output:
+            self.cluster = subprocess.Popen(
+                f"exec {command} --port {self.port}",
+                shell=True,
+                cwd=self.directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        wait_until(lambda: self.call("moonkeeper status").returncode == 0, 30, "three nodes")
+        if self.deploys and arguments:
+            self.deploy(arguments[-1])
+        wait_until(
+            lambda: pattern(expected).match(self.read("output")), 30, f"the output {expected}"
+        )
+
+    def deploy(self, file):
+        name = file.removesuffix(".lua")
+        self.expect(f"moonkeeper apps deploy {name} {file} --trial 0", "...version 1 is deployed")
+
+    def call(self, command):
+        return subprocess.run(
+            command,
+            shell=True,
+            cwd=self.directory,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=120,
+        )
+
+    def expect(self, command, expected):
+        last = None
+        code = 1 if FAILURE.search(expected) else 0
+
+        def is_final():
+            nonlocal last
+            last = self.call(command)
+            return last.returncode == code and (matches() or not READS.search(command))
+
+        def matches():
+            return pattern(expected).fullmatch(PROGRESS.sub("", last.stdout).strip())
+
+        try:
+            wait_until(is_final, 30, "the expected output")
+        except AssertionError:
+            pass
+        if last.returncode != code or not matches():
+            raise AssertionError(f"{command} printed\n{last.stdout}\nnot\n{expected}")
+
+    def run(self):
+        for text, name in re.findall(r"```lua\n(-- (\S+\.lua)\n.*?)```", self.text, re.DOTALL):
+            self.write(name, text)
+        for session in re.findall(r"```console\n(.*?)```", self.text, re.DOTALL):
+            for command, expected in re.findall(
+                r"^\$ ([^\n]*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE
+            ):
+                if command.startswith("moonkeeper dev"):
+                    self.start(command, expected.strip())
+                else:
+                    self.expect(command, expected.strip())
+
+
+@slow
+class Recipes(unittest.TestCase):
+    def check(self, text, deploys):
+        with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(
+            Recipe(text, deploys)
+        ) as recipe:
+            recipe.run()
+
+    def check_recipes(self, deploys):
+        recipes = read_page("RECIPES.md").split("\n## ")[1:]
+        self.assertGreaterEqual(len(recipes), 4)
+        for text in recipes:
+            if not deploys or DEV_WITH_APP.search(text):
+                self.check(text, deploys)
+
+    def test_recipes_produce_the_documented_output(self):
+        self.check_recipes(deploys=False)
+
+    def test_deployed_recipes_produce_the_documented_output(self):
+        self.check_recipes(deploys=True)
+
+    @cpu_bound
+    def test_readme_produces_the_documented_output(self):
+        text = read_page("../README.md")
+        self.assertRegex(text, DEV_WITH_APP)
+        self.check(text, deploys=False)
+
+    def test_running_on_one_node_produces_the_documented_output(self):
+        self.check(read_page("ONE-NODE.md"), deploys=False)
+
+    @cpu_bound
+    def test_tutorial_produces_the_documented_output(self):
+        text = read_page("TUTORIAL.md")
+        self.assertGreaterEqual(len(DEV_WITH_APP.findall(text)), 3)
+        self.check(text, deploys=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,188 @@
+#!/usr/bin/env python3
+"""Tests `moonkeeper template render` against a node's own rendering, and the internal `moonkeeper file`."""
+import contextlib
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
+from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
+
+EVERYTHING = """<%= json.encode { members = members, leader = leader.id, node = node.id, vars = vars } %>
+<%= json.encode { list "k/", list "k/none", json.array {}, json.decode "[null, [], 1]" } %>
+ <%= json.decode "null" or json.decode "{" or "default" %>
+<%= json.decode(get "k/text").b[1] %> <%= holder "none" == nil %>"""
+
+
+class Template(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
+        self.path = pathlib.Path("out").absolute()
+
+    def write_settings(self, template):
+        pathlib.Path("settings.lua").write_text(
+            f"""return {{ templates = {{ {{ destination = "{self.path}",
+            prefixes = {{ "k/" }}, vars = {{ secret = {{ from_file = "{os.getcwd()}/secret" }} }},
+            template = [=[{template}]=] }} }} }}"""
+        )
+
+    def test_render_prints_what_a_node_installs(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
+
+        def cli(*args, fails=False):
+            done = moonkeeper(
+                "--timeout", f"{TIMEOUT}s", *args, env={"MOONKEEPER_DATA_DIR": node.data}
+            )
+            self.assertEqual(done.returncode != 0, fails, done.stderr)
+            return done.stderr if fails else done.stdout
+
+        pathlib.Path("secret").write_text("hidden\n")
+        cli("kv", "set", "k/table", '{"z": 0.1, "a": [], "m": {}, "n": null}', "--json")
+        cli("kv", "set", "k/text", '{"b": [7]}')
+        cli("labels", "add", "n1", "web")
+        for template in "\n\n<% if %>", "\n\n<%= get 'k/none' %>", "\n\n<%= json.encode(0 / 0) %>":
+            self.write_settings(template)
+            self.assertIn("line 2:", cli("template", "render", "settings.lua", fails=True))
+
+        self.write_settings(EVERYTHING)
+        self.assertIn(
+            "n9 is not a member",
+            cli("template", "render", "settings.lua", "--node", "n9", fails=True),
+        )
+        self.assertIn(
+            f"one of {self.path}", cli("template", "render", "settings.lua", "/other", fails=True)
+        )
+        text = cli("template", "render", "settings.lua")
+        self.assertRegex(text, r'(?s)"web":true.*"secret":"hidden".* default.7 true$')
+        self.assertFalse(self.path.exists())
+        cli(
+            "apps",
+            "deploy",
+            "template",
+            "bundled:template",
+            "--config",
+            "settings.lua",
+            "--trial",
+            "0",
+        )
+        wait_until(self.path.exists, TIMEOUT, "the file")
+        self.assertEqual(self.path.read_text(), text)
+
+        self.write_settings("edited")
+        command = "apps deploy template bundled:template --config settings.lua --dry-run"
+        self.assertIn(f"reconfigure template.\n  restart {self.path}\n", cli(*command.split()))
+
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    def test_owner_and_group_are_applied_and_restored(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
+
+        def deploy(fields, *ids):
+            pathlib.Path("settings.lua").write_text(
+                f"""return {{ templates = {{ {{ destination = "{self.path}",
+                reload = {{ "grep", "good", "{{file}}" }}, {fields} }} }} }}"""
+            )
+            command = "apps deploy own bundled:template --config settings.lua --trial 100ms"
+            done = moonkeeper(
+                "--timeout", f"{TIMEOUT}s", *command.split(), env={"MOONKEEPER_DATA_DIR": node.data}
+            )
+            self.assertEqual((self.path.stat().st_uid, self.path.stat().st_gid), ids)
+            return done.stderr
+
+        deploy('template = "good", owner = "nobody"', 65534, 0)
+        deploy('template = "good", group = "4242"', 65534, 4242)
+        self.assertIn("exited with code 1", deploy('template = "bad", owner = "7"', 65534, 4242))
+        self.assertIn(
+            "the group missing does not exist",
+            deploy('template = "good 2", group = "missing"', 65534, 4242),
+        )
+
+    def test_incomplete_input_does_not_replace_a_file(self):
+        for data, code in (b"first", 0), (b"sec", 1):
+            done = subprocess.run(
+                [BINARY, "file", "write", self.path, "5"],
+                input=data,
+                capture_output=True,
+                check=False,
+            )
+            self.assertEqual((done.returncode, self.path.read_text()), (code, "first"))
+
+
+@unittest.skipUnless(os.geteuid() == 0, "requires root")
+class OtherAccounts(unittest.TestCase):
+    NOBODY, GROUP = 65534, 4242
+
+    def setUp(self):
+        self.top = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.top.chmod(0o755)
+        self.directory = self.top / "service/conf"
+        self.directory.mkdir(parents=True)
+        for path in self.directory, self.directory.parent:
+            os.chown(path, self.NOBODY, self.NOBODY)
+
+    def access(self, operation, path, data=b""):
+        return subprocess.run(
+            [BINARY, "file", operation, path, str(len(data))],
+            input=data,
+            capture_output=True,
+            check=False,
+        )
+
+    def test_root_does_not_lend_its_access_to_the_owner_of_a_directory(self):
+        secret = self.top / "secret"
+        secret.write_text("swordfish")
+        secret.chmod(0o600)
+        (self.directory / "file").symlink_to(secret)
+        (self.directory.parent / "directory").symlink_to(self.top)
+        (self.top / "file").symlink_to("service/conf/file")
+        (self.top / "conf").symlink_to(self.directory)
+        for name in "service/conf/file", "service/directory/secret", "file", "conf/file":
+            path = self.top / name
+            self.assertIn(b"Permission denied (as user 65534", self.access("read", path).stdout)
+            self.assertIn(b"Permission denied", self.access("write", path, b"replaced").stdout)
+        self.assertEqual(secret.read_text(), "swordfish")
+        self.assertEqual(self.access("write", self.directory / "new", b"text").returncode, 0)
+        self.assertEqual((self.directory / "new").stat().st_uid, self.NOBODY)
+
+    def test_a_loop_of_links_is_an_error(self):
+        (self.top / "loop").symlink_to("loop")
+        self.assertIn(b"too many levels", self.access("write", self.top / "loop").stdout)
+
+    def test_the_owner_of_a_directory_cannot_inspect_the_process(self):
+        with subprocess.Popen(
+            [BINARY, "file", "write", self.directory / "new", "0"], stdin=subprocess.PIPE
+        ) as process:
+            # The process reads its input after the switch, and this write exceeds the capacity of the pipe.
+            process.stdin.write(bytes(1 << 20))
+            done = subprocess.run(
+                ["cat", f"/proc/{process.pid}/environ"],
+                user=self.NOBODY,
+                group=self.NOBODY,
+                capture_output=True,
+                check=False,
+            )
+            self.assertIn(b"Permission denied", done.stderr)
+            process.kill()
+
+    def test_a_file_keeps_its_group_although_it_cannot_keep_its_owner(self):
+        path = self.directory / "shared"
+        path.touch()
+        os.chown(path, 0, self.GROUP)
+        with open(BINARY, "rb") as binary:  # The account may have no access to the build directory.
+            subprocess.run(
+                [f"/proc/self/fd/{binary.fileno()}", "file", "write", path, "0"],
+                input=b"",
+                check=True,
+                pass_fds=[binary.fileno()],
+                user=self.NOBODY,
+                group=self.NOBODY,
+                extra_groups=[self.GROUP],
+            )
+        self.assertEqual((path.stat().st_uid, path.stat().st_gid), (self.NOBODY, self.GROUP))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,125 @@
+#!/usr/bin/env python3
+"""Tests the protection against mistaken deletions, and the recovery from them."""
+import json
+import os
+import pathlib
+import re
+import shlex
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
+from cluster import TIMEOUT, Cluster  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
+
+GUIDE = pathlib.Path(__file__).resolve().parents[3] / "conf/guide/recovery.md"
+USAGE = 2
+EMPTY_ARGUMENTS = """
+apps remove '' --purge; apps rollback a ''; apps restart a --node ''; apps hooks skip a 1 --hook ''
+cron purge ''; cron cancel ''; tasks purge ''; tasks purge --kind ''; tasks cancel --state=
+workers stop ''; services stop ''; singletons stop ''; singletons move a ''; subscriptions delete ''
+machines remove ''; users remove ''; members remove ''; labels remove n1 ''; drain ''; transfer ''
+cleanups clear ''; backup --keep 1 ''; restore a --data-dir ''; recover '' --yes
+"""
+
+
+class Deletions(unittest.TestCase):
+    def setUp(self):
+        self.cluster = self.enterContext(Cluster(BINARY, 1))
+        self.env = {
+            "MOONKEEPER_ENDPOINTS": self.cluster.nodes[0].address(),
+            "MOONKEEPER_TIMEOUT": f"{TIMEOUT}s",
+        }
+
+    def cli(self, command, code=0):
+        """Returns the output, or the error message if a failure is expected."""
+        done = moonkeeper(*shlex.split(command), env=self.env)
+        self.assertEqual(done.returncode, code, f"{command}: {done.stderr}")
+        return done.stderr if code else done.stdout
+
+    def values(self):
+        return {
+            item["key"]: item.get("value")
+            for item in json.loads(self.cli("kv list -o json"))["items"]
+        }
+
+    def test_prefix_that_covers_own_records_needs_force(self):
+        self.cli("""propose kv protect '{"prefix": "own/"}'""")
+        for key in "lock/a/1", "own/a", "own/dead/a", "notify/dead/a", "locker/a", "owner/a":
+            self.cli(f"kv set {key} 1")
+        for prefix in (
+            "''",
+            "l",
+            "lock/",
+            "lock/a/",
+            "mk.",
+            "mk.control/node/",
+            "cron/",
+            "o",
+            "own/",
+            "own/a",
+        ):
+            self.assertIn("--force", self.cli(f"kv delete --prefix {prefix}", USAGE))
+        for prefix in "own/dead/", "notify/dead/", "locker", "owner/":
+            self.assertEqual(self.cli(f"kv delete --prefix {prefix}"), "1 deleted\n")
+        self.assertEqual(list(self.values()), ["lock/a/1", "own/a"])
+        self.assertEqual(self.cli("kv delete --prefix '' --force"), "2 deleted\n")
+
+    def test_empty_argument_is_refused_unless_it_is_data(self):
+        for command in EMPTY_ARGUMENTS.strip().replace("\n", ";").split(";"):
+            self.assertIn("must not be empty", self.cli(command, USAGE), command)
+        self.cli("kv set a ''")
+        self.assertEqual(self.cli("kv list '' --after '' -o simple"), "a\n")
+
+    def test_commands_of_the_guide_restore_deleted_keys(self):
+        section = GUIDE.read_text().split("## Restoring deleted keys")[1].split("\n## ")[0]
+        backup = f"{self.cluster.directory}/backup"
+        section = section.replace("/backup/cluster.backup", backup)
+        section = section.replace("/var/lib/moonkeeper", self.cluster.nodes[0].data)
+        search, *commands = re.findall(r"host1\$ moonkeeper ([^#\n]*)", section)
+        for i, value in enumerate(
+            ("\udcff", "''", "null --json", "false --json", """'{"a":[1.5,{},[]]}' --json""")
+        ):
+            self.cli(f"kv set app/{i} {value}")
+        expected = {**self.values(), "app/changed": "new"}
+        self.cli("labels add n1 ssd")
+        lease = json.loads(self.cli("""propose kv lease_grant '{"ttl_ms": 600000}' -o json"""))[
+            "id"
+        ]
+        self.cli(
+            f"propose kv set '{json.dumps({'key': 'app/leased', 'value': 1, 'lease': lease})}'"
+        )
+        for command in (
+            "kv set app/changed old",
+            "kv set other 1",
+            f"backup {backup}",
+            "kv delete --prefix '' --force",
+        ):
+            self.cli(command)
+
+        log, pattern = search.strip().split(" | grep ")
+        index = next(int(line.split()[0]) for line in self.cli(log).splitlines() if pattern in line)
+        preview, from_history, from_backup, orders = (
+            x.replace("4710", str(index - 1)) for x in commands
+        )
+        self.assertIn("app/changed", self.cli(preview))
+        self.cli(orders.replace("--force", ""), USAGE)
+        self.cli(orders)
+        self.assertIn("ssd", self.cli("labels list"))
+        for restore in from_history, from_backup:
+            self.cli("kv delete --prefix '' --force")
+            self.cli("kv set app/changed new")
+            self.assertEqual(self.cli(restore), "5 restored, 1 already existed\n")
+            self.assertEqual(self.values(), expected)
+
+    def test_damaged_backup_restores_nothing(self):
+        backup = pathlib.Path(self.cluster.directory, "backup")
+        for command in "kv set a 1", f"backup {backup}", "kv delete a":
+            self.cli(command)
+        backup.write_bytes(backup.read_bytes()[:-1])
+        self.cli(f"kv restore a --backup {backup}", 1)
+        self.assertEqual(self.values(), {})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,273 @@
+-- A job needs the values of its references only on the nodes where it may run.
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local MISSING = "env.PASSWORD: the file /secret does not exist"
+
+local function write_secret(c, id)
+  t.ok(c:node(id):eval "return mk.fs.write('/secret', 'sesame')")
+end
+
+-- Only n2 has the secret and the label "db".
+local function start()
+  local c = t.cluster { n = 3 }
+  c:program("dump", {})
+  c:start()
+  c:wait_leader()
+  write_secret(c, 2)
+  c:set_labels(2, { "db" })
+  return c
+end
+
+local function deploy(c, script, placement)
+  local job = { argv = { "dump" }, env = { PASSWORD = { from_file = "/secret" } } }
+  for name, value in pairs(placement) do
+    job[name] = value
+  end
+  local config = { kinds = { a = job } }
+  if script == "cron" then
+    config, job.name, job.schedule = { jobs = { job } }, "a", "* * * * *"
+  elseif script == "worker" then
+    config, job.name = { workers = { job } }, "a"
+  end
+  return c:deploy(
+    script,
+    "bundled:" .. script,
+    { config = config, trial_ms = job.labels and 0 or 500 }
+  )
+end
+
+local function expect_rejection(version, err)
+  t.eq(version, nil)
+  t.match(err.message, MISSING)
+end
+
+local function is_reported(c, id)
+  for _, problem in ipairs(c:node(id):status().problems) do
+    if problem.cause:find(MISSING) then
+      return true
+    end
+  end
+  return false
+end
+
+for _, script in ipairs { "cron", "tasks", "worker" } do
+  t.it(script .. " is deployed only if every eligible node has the secret [slow]", function()
+    local c <close> = start()
+    expect_rejection(deploy(c, script, {}))
+    t.ok(deploy(c, script, { nodes = { "n2" } }))
+    t.ok(deploy(c, script, { labels = { "db" } }))
+    t.eq(is_reported(c, 1), false)
+    expect_rejection(deploy(c, script, { nodes = { "n2", "n3" } }))
+    c:set_labels(3, { "web" })
+    expect_rejection(deploy(c, script, { labels = { "web" } }))
+  end)
+
+  t.it(
+    script .. " runs nothing on a node that becomes eligible until it has the secret [slow]",
+    function()
+      local c <close> = start()
+      t.ok(deploy(c, script, { labels = { "new" } }))
+      c:set_labels(3, { "new" })
+      c:run_until(function()
+        return is_reported(c, 3)
+      end, 20000)
+      c:restart(3)
+      c:wait_leader()
+      if script == "tasks" then
+        t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" }))
+      end
+      c:run_for(65000)
+      t.eq({ #c:programs "dump", is_reported(c, 3) }, { 0, true })
+      write_secret(c, 3)
+      c:reload(3)
+      c:run_until(function()
+        return c:programs("dump")[1] and not is_reported(c, 3)
+      end, 65000)
+      t.eq(c:programs("dump")[1].env.PASSWORD, "sesame")
+    end,
+    { timeout_ms = 180000 }
+  )
+end
+
+t.it("a script that has not provided for a missing secret never sees its placeholder", function()
+  local fakes, references = require "lib.fakes", require "moonkeeper.apps.references"
+  local function resolve()
+    return (
+      references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } }
+    )
+  end
+  local core =
+    fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
+  local config = fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core })
+  t.error_matches(function()
+    config.get "job"
+  end, "MK_UNSET does not exist")
+  t.error_matches(function()
+    config.declare { job = { type = "table" } }
+  end, "MK_UNSET does not exist")
+end)
+
+t.it("a reload without the secret leaves a running worker alone [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "worker", { nodes = { "n2" } }))
+  c:run_until(function()
+    return c:programs("dump")[1]
+  end, 20000)
+  t.ok(c:node(2):eval "return mk.fs.remove '/secret'")
+  c:reload(2)
+  c:run_until(function()
+    return is_reported(c, 2)
+  end, 20000)
+  t.eq(c:programs("dump")[1].ended_ms, nil)
+end)
+
+t.it("the tasks of a kind without its secret hold up no other kind [slow]", function()
+  local c <close> = start()
+  local kinds = {
+    a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
+    b = { argv = { "dump" }, labels = { "new" } },
+  }
+  t.ok(c:deploy("tasks", "bundled:tasks", { config = { slots = 1, kinds = kinds }, trial_ms = 0 }))
+  c:set_labels(3, { "new" })
+  for kind in ("ab"):gmatch "." do
+    t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind }))
+  end
+  c:run_until(function()
+    return c:programs("dump")[1]
+  end, 5000)
+end)
+
+t.it("the stored output of a run omits a secret that the program has printed [slow]", function()
+  local c <close> = start()
+  c:program("dump", { run_ms = 5, code = 1, stderr = "wrong password sesame\n" })
+  t.ok(deploy(c, "tasks", { nodes = { "n2" } }))
+  local id = t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" })).id
+  c:run_for(1000)
+  local run = t.ok(c:query("mk.jobs", "run", { queue = "tasks", id = id }))
+  t.match(mk.json.encode(run), "password <file /secret>")
+end)
+
+t.it("a withheld error still has its line [slow]", function()
+  local c <close> = start()
+  c:allow_errors "withheld"
+  for id = 1, 3 do
+    write_secret(c, id)
+  end
+  local config = { way = "spinning", every_ms = { from_file = "/secret" } }
+  local _, err = c:deploy("spinner", "tests/scenarios/scripts/spinner.lua", { config = config })
+  t.match(err.message, "withheld.*spinner.lua:11")
+end)
+
+t.it("references add no internal key to the event config_change [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = "a" } }))
+  for id = 1, 2 do
+    t.ok(c:node(id):eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true')
+  end
+  for _, value in ipairs { { from_file = "/secret" }, "a" } do
+    t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = value } }))
+    for id = 1, 2 do
+      t.eq(c:node(id):eval "return changed", { "workers" })
+    end
+  end
+end)
+
+t.it("config_change lists a setting whose name resembles an internal key", function()
+  local script = "tests/scenarios/scripts/respawning_daemon.lua"
+  local c <close> = t.cluster { n = 1, scripts = { script } }
+  c:start()
+  t.ok(
+    c:wait_leader():eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true'
+  )
+  t.ok(c:reload(1, { scripts = { { script = script, config = { ["mk.example.org"] = true } } } }))
+  t.eq(c:node(1):eval "return changed", { "mk.example.org" })
+end)
+
+for _, script in ipairs { "backup", "notify" } do
+  t.it(script .. " keeps the output of its program from observers if it has a secret", function()
+    local c <close> = t.cluster { n = 1 }
+    local failure, shells = { run_ms = 5, code = 7, stderr = "wrong password sesame" }, 0
+    c:program("send", failure)
+    c:program(
+      "sh",
+      function() -- backup uses one shell to create the file, and another to upload it.
+        shells = shells + 1
+        return shells % 2 == 1 and { run_ms = 5, stdout = "/backups/file" } or failure
+      end
+    )
+    c:start()
+    c:wait_leader()
+    write_secret(c, 1)
+    local config = script == "backup" and { directory = "/backups", schedule = "* * * * *" }
+      or { forward = { { name = "orders", prefix = "orders/" } } }
+    config.argv = { "send", { from_file = "/secret" } }
+    t.ok(c:deploy(script, "bundled:" .. script, { config = config, trial_ms = 0 }))
+    c:run_for(5000)
+    t.ok(c:propose("kv", "set", { key = "orders/1", value = 1 })) -- for notify to forward
+    c:run_for(130000)
+    local keys = t.ok(c:query("kv", "list", { prefix = script .. "/" }))
+    local visible = mk.json.encode { keys, t.ok(c:node(1):status()).problems }
+    t.match(visible, script == "backup" and "send failed %(7%)" or "exit code 7")
+    t.eq(visible:match "sesame", nil)
+  end, { seeds = 1, timeout_ms = 200000 })
+end
+
+t.it("only the schema errors that depend on a secret are withheld [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors()
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local kind = { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "many" }
+  kind.timeout_ms = { from_file = "/pin", type = "number" }
+  t.ok(c:node(1):write_file("/pin", "-4711"))
+  local _, err = c:deploy("tasks", "bundled:tasks", { config = { kinds = { a = kind } } })
+  t.match(err.message, "kinds.a.movable has been removed; delete it")
+  t.match(err.message, "kinds.a.retries must be an integer, got string; error text withheld")
+  t.ok(not err.message:find "4711", err.message)
+
+  -- The error of an enclosing table is published too, although no stand-in is a valid URL.
+  t.ok(c:node(1):write_file("/url", "http://sesame/"))
+  local worker =
+    { name = "a", argv = { "a" }, check = { http = { from_file = "/url" }, argv = { "b" } } }
+  _, err = c:deploy("worker", "bundled:worker", { config = { workers = { worker } } })
+  t.match(err.message, "exactly one of http and argv")
+end)
+
+t.it("bundled scripts refuse a reference whose value they would replicate [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "error text withheld"
+  c:allow_errors "cannot be a reference"
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local secret, number =
+    { from_file = "/secret" }, { from_file = "/none", type = "number", default = 1 }
+  local job = { name = "a", schedule = "@daily", task = { kind = "a", args = { env = secret } } }
+  for _, case in ipairs {
+    { "cron", "jobs.1.task.args.env", { jobs = { job } } },
+    { "tasks", "kinds.env.retries", { kinds = { env = { argv = { "a" }, retries = number } } } },
+    { "leader", "programs.1.name", { programs = { { name = secret, argv = { "a" } } } } },
+    { "worker", "workers.1.name", { workers = { { name = secret, argv = { "a" } } } } },
+    { "notify", "prefix", { url = "http://a/", prefix = secret } },
+    { "request", "prefix", { prefix = secret } },
+    { "backup", "directory", { directory = secret } },
+    { "service", "services.1.name", { services = { { name = secret, units = { "a.service" } } } } },
+    { "vip", "addresses.1.address", { addresses = { { address = secret, interface = "eth0" } } } },
+  } do
+    local app, setting, config = table.unpack(case)
+    t.match(
+      select(2, c:deploy(app, "bundled:" .. app, { config = config })).message,
+      setting .. " cannot be a reference"
+    )
+  end
+  -- A running app checks its new settings too.
+  t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = {} }, trial_ms = 0 }))
+  t.match(
+    select(2, c:deploy("cron", "bundled:cron", { config = { jobs = { job } } })).message,
+    "a reference"
+  )
+end)
