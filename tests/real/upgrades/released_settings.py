@@ -48,9 +48,7 @@ class Settings(unittest.TestCase):
 
     def list_settings(self, binary, scripts):
         """Returns the paths of the settings by script. `scripts` is a writable copy of the directory scripts/."""
-        names = [
-            path.stem for path in scripts.glob("*.lua") if "config.declare" in path.read_text()
-        ]
+        names = [path.stem for path in scripts.glob("*.lua") if ".declare" in path.read_text()]
         self.assertIn("worker", names)
         (scripts / "list.lua").write_text(LIST_SETTINGS)
         settings = {}
