@@ -5,7 +5,7 @@ local cleanup = require "moonkeeper.lease.cleanup"
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
-local leader_run = require "moonkeeper.lease.leader_run"
+local leader_tenure = require "moonkeeper.lease.leader_run"
 local leases_by_task = require "moonkeeper.lease.by_task"
 local names = require "moonkeeper.names"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -700,13 +700,13 @@ function exec.defer(argv, opts)
     argv = table.move(argv, 1, #argv, 1, {}),
     cwd = opts.cwd,
     user = opts.user,
-    env = account.environment(opts.user, lead and leader_run.environment(lead, env) or env),
+    env = account.environment(opts.user, lead and leader_tenure.environment(lead, env) or env),
     timeout_ms = opts.timeout_ms,
   }
   if lease then
     cleanup.register(lease, command, 2)
   else
-    leader_run.register(lead, command)
+    leader_tenure.register(lead, command)
   end
   return true
 end

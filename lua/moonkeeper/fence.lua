@@ -2,7 +2,7 @@
 --
 -- The node checks the token of a lock or a singleton against the creation index of the holder's key, which is
 -- deleted before the next holder starts. The key of leader-only work identifies its tenure (one execution of
--- the work), which the leader checks (src/node/requests/leader_runs.h).
+-- the work), which the leader checks (src/node/requests/tenures.h).
 local core = require "moonkeeper.core"
 
 local fence = {}

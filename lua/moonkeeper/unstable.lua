@@ -98,7 +98,7 @@ end
 
 --- Adds work that no operator can stop to the work registry, so that trials take it into account, and
 --- reports a problem while the host does not allow its account. Returns a function that undoes both.
----@param work roster.Work Without is_stopped and has_orders.
+---@param work work_registry.Work Without is_stopped and has_orders.
 function unstable.job.declare(work)
   function work.is_stopped()
     return false

@@ -11,14 +11,14 @@
 #include "net/tls/memory.h"
 
 enum {
-    TIME_DIVISOR = 2, /* Turns get this fraction of the loop's time. */
+    TIME_DIVISOR = 2, /* Steps get this fraction of the loop's time. */
     /* Period over which that fraction applies. It must exceed the resolution of the timer. */
     PERIOD_US = 20000,
     SLICE_US_MIN = 250,
     SLICE_US_MAX = 5000,
     /* Enough for the longest login: TLS, the HTTP/2 settings, etcd's Authenticate and a call with
-     * the token. Each read and each completed write of a gRPC connection takes a turn. */
-    LOGIN_TURNS = 16,
+     * the token. Each read and each completed write of a gRPC connection takes a step. */
+    LOGIN_STEPS = 16,
     ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that SECURITY.md states */
     COMPARISON_BYTES = 256 << 10, /* more than any single handshake holds */
 };
@@ -30,7 +30,7 @@ struct admission_source {
     struct socket_address address;
     struct admission_queue *queue;
     TAILQ_HEAD(, applicant) all, waiting;
-    TAILQ_ENTRY(admission_source) by_turn; /* linked while an applicant is waiting */
+    TAILQ_ENTRY(admission_source) in_line; /* linked while an applicant is waiting */
     size_t unserved_count, charged_bytes;
 };
 
@@ -40,7 +40,7 @@ struct admission_queue {
     struct admission_callbacks callbacks;
     struct admission_source *sources;
     TAILQ_HEAD(, admission_source) waiting;
-    TAILQ_ENTRY(admission_queue) by_turn;
+    TAILQ_ENTRY(admission_queue) in_line;
 };
 
 struct admission {
@@ -50,9 +50,9 @@ struct admission {
     struct clock_port clock;
     struct loop_timer *timer;
     TAILQ_HEAD(, admission_queue) queues; /* least recently served first */
-    struct applicant *current;            /* whose turn it is; NULL once it has left */
+    struct applicant *current;            /* whose step is running; NULL once it has left */
     size_t waiting_count, charged_bytes;
-    uint64_t repaid_us;      /* time at which past turns are within their fraction again */
+    uint64_t repaid_us;      /* time at which past steps are within their fraction again */
     uint64_t interrupted_us; /* end of the last slice if it left work undone, otherwise 0 */
 };
 
@@ -115,21 +115,21 @@ void applicant_report(struct applicant *p, size_t buffer_bytes, bool is_served)
     }
 }
 
-void applicant_request_turn(struct applicant *p)
+void applicant_request_step(struct applicant *p)
 {
     struct admission_source *s = p->source;
     if (p->is_waiting) {
         return;
     }
     if (TAILQ_EMPTY(&s->waiting)) {
-        TAILQ_INSERT_TAIL(&s->queue->waiting, s, by_turn);
+        TAILQ_INSERT_TAIL(&s->queue->waiting, s, in_line);
     }
     /* Logins in progress finish before others start. Otherwise, a burst of honest clients behind
      * one address would hold the memory for all of its handshakes at once. */
-    if (p->turns > 0 && p->turns < LOGIN_TURNS) {
-        TAILQ_INSERT_HEAD(&s->waiting, p, by_turn);
+    if (p->steps > 0 && p->steps < LOGIN_STEPS) {
+        TAILQ_INSERT_HEAD(&s->waiting, p, in_line);
     } else {
-        TAILQ_INSERT_TAIL(&s->waiting, p, by_turn);
+        TAILQ_INSERT_TAIL(&s->waiting, p, in_line);
     }
     p->is_waiting = true;
     s->queue->admission->waiting_count++;
@@ -141,9 +141,9 @@ static void stop_waiting(struct applicant *p)
     struct admission_source *s = p->source;
     p->is_waiting = false;
     s->queue->admission->waiting_count--;
-    TAILQ_REMOVE(&s->waiting, p, by_turn);
+    TAILQ_REMOVE(&s->waiting, p, in_line);
     if (TAILQ_EMPTY(&s->waiting)) {
-        TAILQ_REMOVE(&s->queue->waiting, s, by_turn);
+        TAILQ_REMOVE(&s->queue->waiting, s, in_line);
     }
 }
 
@@ -199,7 +199,7 @@ static struct admission_source *find_largest_source(const struct admission *a)
     struct admission_source *largest = NULL;
     size_t largest_units = 0;
     const struct admission_queue *q;
-    TAILQ_FOREACH (q, &a->queues, by_turn) {
+    TAILQ_FOREACH (q, &a->queues, in_line) {
         for (struct admission_source *s = q->sources; s != NULL; s = s->hh.next) {
             size_t units = (s->charged_bytes + COMPARISON_BYTES - 1) / COMPARISON_BYTES;
             bool wins_tie = largest != NULL && units == largest_units &&
@@ -230,35 +230,35 @@ static void enforce_capacity(struct admission *a)
     }
 }
 
-/* ---- turns ----------------------------------------------------------------------------------- */
+/* ---- steps ----------------------------------------------------------------------------------- */
 
 /* Dequeues the next applicant, and moves its listener and its address to the back. */
 static struct applicant *take_next(struct admission *a)
 {
     struct admission_queue *q = TAILQ_FIRST(&a->queues);
     while (TAILQ_EMPTY(&q->waiting)) {
-        q = TAILQ_NEXT(q, by_turn);
+        q = TAILQ_NEXT(q, in_line);
     }
-    TAILQ_REMOVE(&a->queues, q, by_turn);
-    TAILQ_INSERT_TAIL(&a->queues, q, by_turn);
+    TAILQ_REMOVE(&a->queues, q, in_line);
+    TAILQ_INSERT_TAIL(&a->queues, q, in_line);
     struct admission_source *s = TAILQ_FIRST(&q->waiting);
-    TAILQ_REMOVE(&q->waiting, s, by_turn);
-    TAILQ_INSERT_TAIL(&q->waiting, s, by_turn);
+    TAILQ_REMOVE(&q->waiting, s, in_line);
+    TAILQ_INSERT_TAIL(&q->waiting, s, in_line);
     struct applicant *p = TAILQ_FIRST(&s->waiting);
     stop_waiting(p);
     return p;
 }
 
-static void run_turn(struct admission *a)
+static void run_step(struct admission *a)
 {
     struct applicant *p = a->current = take_next(a);
     int64_t tls_bytes = (int64_t)p->tls_bytes;
-    p->turns++;
+    p->steps++;
     tls_memory_count(&tls_bytes);
-    p->source->queue->callbacks.on_turn(p->connection);
+    p->source->queue->callbacks.on_step(p->connection);
     tls_memory_count(NULL);
     if (a->current != NULL) {
-        /* A turn can also free what was allocated between turns. */
+        /* A step can also free what was allocated between steps. */
         p->tls_bytes = max_u64(tls_bytes > 0 ? (size_t)tls_bytes : 0, a->assumed_tls_bytes);
         update_charge(p);
         a->current = NULL;
@@ -273,10 +273,10 @@ static void run_slice(struct admission *a, uint64_t start_us)
     uint64_t other_work_us = a->interrupted_us != 0 ? start_us - a->interrupted_us : 0;
     uint64_t slice_us = min_u64(max_u64(other_work_us, SLICE_US_MIN), SLICE_US_MAX), used_us;
     do {
-        run_turn(a);
+        run_step(a);
         used_us = clock_now_us(&a->clock) - start_us;
     } while (a->waiting_count > 0 && used_us < slice_us);
-    /* A process that was suspended during a turn must not refuse clients for as long again. */
+    /* A process that was suspended during a step must not refuse clients for as long again. */
     a->repaid_us = max_u64(a->repaid_us, start_us) + used_us +
                    (TIME_DIVISOR - 1) * min_u64(used_us, PERIOD_US);
     a->interrupted_us = 0;
@@ -346,14 +346,14 @@ struct admission_queue *admission_queue_new(struct loop *loop, struct admission 
     q->admission = shared != NULL ? shared : admission_new(loop, &unlimited);
     q->callbacks = *callbacks;
     TAILQ_INIT(&q->waiting);
-    TAILQ_INSERT_TAIL(&q->admission->queues, q, by_turn);
+    TAILQ_INSERT_TAIL(&q->admission->queues, q, in_line);
     return q;
 }
 
 void admission_queue_free(struct admission_queue *q)
 {
     ASSERT(q->sources == NULL);
-    TAILQ_REMOVE(&q->admission->queues, q, by_turn);
+    TAILQ_REMOVE(&q->admission->queues, q, in_line);
     if (q->owns_admission) {
         admission_free(q->admission);
     }

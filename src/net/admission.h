@@ -1,11 +1,11 @@
 /* One budget of time and memory for the connections that have not authenticated, on all listeners.
  *
  * Such a connection is an applicant. Its listener does not process its input when it arrives, but
- * requests a turn. The listeners take turns, and so do the source addresses within a listener, so
- * a flood mostly delays itself.
+ * requests a step. The listeners are served round-robin, as are the source addresses within a
+ * listener, so a flood mostly delays itself.
  *
- *   time    Turns use at most half of the loop's time, in slices between its other work.
- *   memory  An applicant is charged what OpenSSL allocates during its turns (tls/memory.h) and what
+ *   time    Steps use at most half of the loop's time, in slices between its other work.
+ *   memory  An applicant is charged what OpenSSL allocates during its steps (tls/memory.h) and what
  *           its listener reports. Above the capacity, the address that holds the most loses its
  *           oldest connection. */
 #ifndef MK_NET_ADMISSION_H
@@ -38,7 +38,7 @@ void admission_free(struct admission *a);
 /* Both callbacks receive the connection that was passed to applicant_enter(), and may free it. */
 struct admission_callbacks {
     /* Processes a bounded amount of input. */
-    void (*on_turn)(void *connection);
+    void (*on_step)(void *connection);
     /* Closes the connection. Must call applicant_leave(). */
     void (*on_evict)(void *connection);
 };
@@ -57,18 +57,18 @@ bool admission_queue_evict(struct admission_queue *q);
 struct applicant {
     struct admission_source *source; /* NULL unless the applicant has entered */
     void *connection;
-    TAILQ_ENTRY(applicant) by_age, by_turn;
+    TAILQ_ENTRY(applicant) by_age, in_line;
     bool is_waiting, is_served;
-    uint64_t turns;
+    uint64_t steps;
     size_t tls_bytes, buffer_bytes, charged_bytes;
 };
 
 void applicant_enter(struct applicant *p, struct admission_queue *q,
                      const struct socket_address *from, void *connection);
-/* Releases the charge and cancels a requested turn. Idempotent. */
+/* Releases the charge and cancels a requested step. Idempotent. */
 void applicant_leave(struct applicant *p);
-/* Schedules one call of on_turn(). The caller should stop polling the socket until then. */
-void applicant_request_turn(struct applicant *p);
+/* Schedules one call of on_step(). The caller should stop polling the socket until then. */
+void applicant_request_step(struct applicant *p);
 /* Reports the memory that the connection holds outside OpenSSL. is_served means that it awaits the
  * response to a public request, and exempts the memory of an ordinary connection from the charge.
  * Evictions happen later, from the loop. Does nothing unless the applicant has entered. */

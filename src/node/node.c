@@ -532,7 +532,7 @@ void node_round_end(struct node *n)
         n->view_stale = false;
         hook_events_publish_view(n);
     }
-    leader_runs_round(n); /* A run that this starts must find the applied index in the view. */
+    tenures_round(n); /* A tenure that this starts must find the applied index in the view. */
     if (more) {
         node_request_round(n);
     }

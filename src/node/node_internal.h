@@ -50,13 +50,13 @@
 #include "node/node.h"
 #include "node/requests/disk_full.h"
 #include "node/requests/disk_stall.h"
-#include "node/requests/leader_runs.h"
 #include "node/requests/proposals.h"
 #include "node/requests/quota.h"
 #include "node/requests/reads.h"
 #include "node/requests/script_leases.h"
 #include "node/requests/sessions.h"
 #include "node/requests/shutdown.h"
+#include "node/requests/tenures.h"
 #include "node/requests/users.h"
 #include "script/script.h"
 #include "store/store.h"
@@ -99,7 +99,7 @@ struct node {
     struct commit_feed commit_feed;
     struct hook_events hook_events;
     struct transfer transfer;
-    struct leader_runs leader_runs;
+    struct tenures tenures;
     struct script_leases script_leases;
     struct change change;
     struct reconcile reconcile;

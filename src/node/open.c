@@ -385,7 +385,7 @@ void node_free(struct node *n)
     machine_errors_close(n);
     machine_timers_close(n);
     proposals_close(n);
-    leader_runs_close(n);
+    tenures_close(n);
     reads_fail_all(n);
     peer_rpc_close(n);
     script_messages_close(n);

@@ -90,7 +90,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->positions.list);
-    TAILQ_INIT(&host->turns);
+    TAILQ_INIT(&host->ready_apps);
     host->requests.users.capacity = host->options.limits.requests_max;
     serve_init(host);
     TAILQ_INIT(&host->metrics);
@@ -344,7 +344,7 @@ static void start_due_hooks(struct script_host *host)
 
 static bool has_work(const struct script_host *host)
 {
-    return !TAILQ_EMPTY(&host->turns) || !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
+    return !TAILQ_EMPTY(&host->ready_apps) || !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
 }
 
 static void run_rounds(struct script_host *host)

@@ -54,7 +54,7 @@ TAILQ_HEAD(hook_list, hook);
 enum yield_kind {
     YIELD_USER,    /* coroutine.yield; returns to coroutine.resume */
     YIELD_WAIT,    /* task blocked; propagates to the scheduler */
-    YIELD_TURN,    /* task remains ready but lets others run; propagates to the scheduler */
+    YIELD_READY,   /* task remains ready but lets others run; propagates to the scheduler */
     YIELD_PREEMPT, /* time slice expired; propagates to the scheduler */
     YIELD_KILL,    /* CPU budget exceeded; the task is never resumed */
 };
@@ -208,7 +208,7 @@ struct script_host {
     struct hook_list hooks;     /* all hooks, by descending priority, then registration order */
     struct hook_list due_hooks; /* hooks awaiting hook_dispatch() */
     uint64_t hooks_order;
-    struct app_list turns; /* apps that may have ready tasks; see tasks/run_queue.h */
+    struct app_list ready_apps; /* apps that may have ready tasks; see tasks/run_queue.h */
     struct deadlines deadlines;
     struct inbox inbox;
     struct request_table requests; /* pending task requests */

@@ -63,9 +63,9 @@ enum { SCRIPT_NAME_MAX = 64 };
  *
  * cancel_read [id] reports that no task waits for the read with this request ID any longer.
  *
- * leader_runs [last, [open...]] reports that the runs of leader-only work up to the number `last`
+ * tenures [last, [open...]] reports that the tenures of leader-only work up to the number `last`
  * have ended, except for the listed ones. It succeeds when their fenced writes can no longer be
- * applied; see node/requests/leader_runs.h.
+ * applied; see node/requests/tenures.h.
  *
  * leader_idle [] reports that all leader-only tasks have finished; see
  * script_host_end_leader_work().
@@ -134,7 +134,7 @@ struct script_observer {
     void *ctx;
     /* Called before each time slice of a leader-only task. */
     void (*leader_work)(void *ctx, uint64_t token);
-    /* Called when a run of leader-only work or the holder of a lock or singleton starts. work is
+    /* Called when a tenure of leader-only work or the holder of a lock or singleton starts. work is
      * "APP/NAME" for the former, and the holder's key for the latter. */
     void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
     /* Called for each request of a leader-only task. */

@@ -42,23 +42,23 @@ void fence_write(const struct fence *f, struct buffer *out)
     }
 }
 
-#define RUN_PREFIX "run/s"
+#define TENURE_PREFIX "run/s"
 
-const char *fence_run_format(uint64_t run, char out[FENCE_RUN_KEY_BYTES])
+const char *fence_tenure_format(uint64_t tenure, char out[FENCE_TENURE_KEY_BYTES])
 {
-    snprintf(out, FENCE_RUN_KEY_BYTES, RUN_PREFIX "%" PRIu64, run);
+    snprintf(out, FENCE_TENURE_KEY_BYTES, TENURE_PREFIX "%" PRIu64, tenure);
     return out;
 }
 
-bool fence_run_parse(struct bytes key, uint64_t *out)
+bool fence_tenure_parse(struct bytes key, uint64_t *out)
 {
-    const size_t number_at = strlen(RUN_PREFIX);
-    char text[FENCE_RUN_KEY_BYTES] = "";
+    const size_t number_at = strlen(TENURE_PREFIX);
+    char text[FENCE_TENURE_KEY_BYTES] = "";
     if (key.size <= number_at || key.size >= sizeof text ||
-        memcmp(key.data, RUN_PREFIX, number_at) != 0) {
+        memcmp(key.data, TENURE_PREFIX, number_at) != 0) {
         return false;
     }
     memcpy(text, key.data, key.size);
     *out = strtoull(text + number_at, NULL, 10);
-    return bytes_is(key, fence_run_format(*out, text));
+    return bytes_is(key, fence_tenure_format(*out, text));
 }

@@ -28,15 +28,15 @@ static inline bool fence_is_option(const struct fence *f)
 /* Writes the "fence" key and value, unless the fence is empty. */
 void fence_write(const struct fence *f, struct buffer *out);
 
-/* A run of leader-only work has a number, and the fence key "run/sNUMBER". See
- * node/requests/leader_runs.h. */
-enum { FENCE_RUN_KEY_BYTES = 32 };
-/* Replaces the token of an ended run in the log. No leadership has this token. */
-#define FENCE_RUN_ENDED ((uint64_t)INT64_MAX)
+/* A tenure of leader-only work has a number, and the fence key "run/sNUMBER". See
+ * node/requests/tenures.h. */
+enum { FENCE_TENURE_KEY_BYTES = 32 };
+/* Replaces the token of an ended tenure in the log. No leadership has this token. */
+#define FENCE_TENURE_ENDED ((uint64_t)INT64_MAX)
 
-/* Writes the run's fence key to out, and returns out. */
-const char *fence_run_format(uint64_t run, char out[FENCE_RUN_KEY_BYTES]);
-/* Returns false if the fence key is not that of a run. */
-bool fence_run_parse(struct bytes key, uint64_t *out);
+/* Writes the tenure's fence key to out, and returns out. */
+const char *fence_tenure_format(uint64_t tenure, char out[FENCE_TENURE_KEY_BYTES]);
+/* Returns false if the fence key is not that of a tenure. */
+bool fence_tenure_parse(struct bytes key, uint64_t *out);
 
 #endif

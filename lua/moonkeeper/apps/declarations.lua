@@ -51,7 +51,7 @@ local function may_be_running(record, title)
   if record.node == me then
     local name = succession.parse_title(title, succession.LEADER_WORK)
     if name then
-      return host.has_leader_run(record.app, name)
+      return host.has_leader_tenure(record.app, name)
     end
   end
   return succession.may_hold(record.node, title)

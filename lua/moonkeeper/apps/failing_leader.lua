@@ -80,7 +80,7 @@ local function describe_cluster()
     failures = list_failures(deployed, running, awaited),
     voters = voters,
     fallbacks = fallbacks,
-    turns = failing_work.get_rotation(),
+    rotation = failing_work.get_rotation(),
   }
 end
 

@@ -39,7 +39,7 @@ local NEVER = -math.huge
 ---@field failures leadership.Failure[]
 ---@field voters leadership.Voter[] In order of preference.
 ---@field fallbacks string[] Voters whose drain is not complete.
----@field turns leadership.Rotation Named as in the peer protocol.
+---@field rotation leadership.Rotation
 
 ---@class leadership.Move
 ---@field failure leadership.Failure
@@ -117,15 +117,15 @@ local function is_due(cluster, successor, tried)
   if successor and not tried[successor] then
     return true
   end
-  return cluster.now_ms - (cluster.turns.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
+  return cluster.now_ms - (cluster.rotation.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
 end
 
 local function find_move(cluster, failure)
   if failure.work and not may_move_work(cluster, failure) then
     return nil
   end
-  local resets_rotation = is_new_version(failure, cluster.turns)
-  local tried = resets_rotation and {} or cluster.turns.tried
+  local resets_rotation = is_new_version(failure, cluster.rotation)
+  local tried = resets_rotation and {} or cluster.rotation.tried
   local successor = find_tried_longest_ago(list_candidates(cluster, failure), tried)
   if not successor and not failure.steps_down then
     return nil

@@ -40,7 +40,7 @@ local INCARNATION = ("%016x"):format(math.random(0)) -- identifies this process 
 ---@field reported_ms integer Time of the last report.
 ---@field failure string? Why the version is rejected.
 ---@field delay string? Why the version cannot be confirmed yet.
----@field work roster.Trial? Set if this node judges the app's singletons and jobs.
+---@field work work_registry.Trial? Set if this node judges the app's singletons and jobs.
 ---@field waited_ms integer? When added work was last seen to wait for removed work.
 
 ---@class participant.Evidence The input of the checks in one step. observe_work() sets the optional fields.

@@ -15,16 +15,16 @@ local nodes = require "moonkeeper.job.nodes"
 local FETCH_MS = 1000
 local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once all have loaded the version
 
----@class roster.Work
+---@class work_registry.Work
 ---@field id string Identity in all versions of the app.
 ---@field title string Name in messages.
 ---@field placement mk.Placement
 ---@field is_stopped fun(): boolean?
 ---@field has_orders fun(): boolean? Whether the node has read the orders on which is_stopped() depends.
 ---@field is_down (fun(is_first: boolean): boolean)? Jobs and kinds lack this function and the next.
----@field judge (fun(trial: roster.Trial): string?, string?)? Returns the same as registry.judge().
+---@field judge (fun(trial: work_registry.Trial): string?, string?)? Returns the same as registry.judge().
 
----@class roster.Trial
+---@class work_registry.Trial
 ---@field id integer Log index of the deployment.
 ---@field version integer
 ---@field previous table<string, string> Result of fetch().
@@ -174,7 +174,7 @@ local function answer(request)
 end
 
 --- Declares work of this app, which must be watching the nodes. Returns a function that withdraws it.
----@param work roster.Work
+---@param work work_registry.Work
 function registry.add(work)
   local placement = work.placement
   local is_restricted = placement.nodes or placement.labels or placement.user
@@ -218,7 +218,7 @@ function registry.fetch(app, is_first)
 end
 
 --- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
----@param trial roster.Trial
+---@param trial work_registry.Trial
 function registry.judge(app, trial, timeout_ms)
   local verdict, err =
     core.cluster_call(core.info().id, topic_of(app), { trial = trial }, timeout_ms)

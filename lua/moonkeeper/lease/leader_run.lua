@@ -49,11 +49,11 @@ function Tenure.update_deadlines() end
 -- Called when a command has finished or has permanently lost its supervisor. Work that is still
 -- running would have no cleanup anymore, so it is restarted.
 function Tenure:finish()
-  core.restart_run(self.cleaner, "a cleanup command has ended")
+  core.restart_tenure(self.cleaner, "a cleanup command has ended")
 end
 
 local function clean(tenure, key)
-  while core.has_run(tenure.cleaner) do
+  while core.has_tenure(tenure.cleaner) do
     core.park()
     core.check()
   end

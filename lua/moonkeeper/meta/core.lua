@@ -245,10 +245,10 @@ function core.fs.write(...) end
 ---@return any ...
 function core.handle(...) end
 
--- has_run(cleaner) -> true until its run has ended, which also wakes the cleaner from park()
+-- has_tenure(cleaner) -> true until its tenure has ended, which also wakes the cleaner from park()
 -- (src/script/api/lead.c)
 ---@return any ...
-function core.has_run(...) end
+function core.has_tenure(...) end
 
 -- has_secrets() -> true if the app's configuration contains a resolved reference
 -- (src/script/api/node.c)
@@ -625,9 +625,9 @@ function core.request_records(...) end
 ---@return any ...
 function core.reset_budget(...) end
 
--- restart_run(cleaner, reason): cancels the cleaner's run unless it has ended (src/script/api/lead.c)
+-- restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended (src/script/api/lead.c)
 ---@return any ...
-function core.restart_run(...) end
+function core.restart_tenure(...) end
 
 -- runs_as_user() -> true if the task's requests are checked against a user's permissions
 -- (src/script/api/node.c)

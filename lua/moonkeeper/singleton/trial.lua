@@ -82,7 +82,7 @@ local function find_refusal(self, state, current)
 end
 
 --- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
----@param current roster.Trial
+---@param current work_registry.Trial
 function trial.judge(self, current)
   if not self.trial or self.trial.id ~= current.id then
     self.trial = { id = current.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }

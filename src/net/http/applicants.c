@@ -1,7 +1,7 @@
-/* Runs the work of unauthenticated HTTP connections in the turns of net/admission.h.
+/* Runs the work of unauthenticated HTTP connections in the steps of net/admission.h.
  *
- * A turn is one step of the TLS handshake, one HTTP/1 request or one step of a gRPC session. After
- * the handshake, libevent reads between the turns, but only one request or one buffer ahead. */
+ * A step advances the TLS handshake or a gRPC session, or handles one HTTP/1 request. After
+ * the handshake, libevent reads between the steps, but only one request or one buffer ahead. */
 #include <event2/event.h>
 
 #include "base/assert.h"
@@ -19,7 +19,7 @@ void http_applicant_update(struct connection *c)
     } else if (!is_applicant && applicant_has_entered(&c->applicant)) {
         applicant_leave(&c->applicant);
         if (c->grpc != NULL) {
-            grpc_socket_schedule(c->grpc); /* replaces the turn that may have been canceled */
+            grpc_socket_schedule(c->grpc); /* replaces the step that may have been canceled */
         }
     }
 }
@@ -31,7 +31,7 @@ static void on_wakeup(evutil_socket_t fd, short what, void *ctx)
     if (c->evicted) {
         evhttp_connection_free(c->http);
     } else {
-        applicant_request_turn(&c->applicant);
+        applicant_request_step(&c->applicant);
     }
 }
 
@@ -56,7 +56,7 @@ void http_applicant_abort(struct connection *c)
 {
     if (applicant_has_entered(&c->applicant) && c->call == NULL) {
         /* evhttp may not be reading, and must not process the remaining input if it is. The
-         * priority frees the memory before more turns run. */
+         * priority frees the memory before more steps run. */
         set_wakeup(c, EV_READ);
         event_priority_set(c->wakeup, LOOP_PRIORITY_PEERS);
         event_active(c->wakeup, EV_READ, 0);
@@ -80,7 +80,7 @@ static void continue_handshake(struct connection *c)
     }
 }
 
-void http_applicant_on_turn(void *connection)
+void http_applicant_on_step(void *connection)
 {
     struct connection *c = connection;
     struct evhttp_request *request = c->deferred;

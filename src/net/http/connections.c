@@ -542,7 +542,7 @@ void http_connections_on_request(struct evhttp_request *request, void *ctx)
         evhttp_send_error(request, HTTP_SERVUNAVAIL, NULL);
     } else {
         c->deferred = request;
-        applicant_request_turn(&c->applicant);
+        applicant_request_step(&c->applicant);
     }
 }
 
@@ -646,7 +646,7 @@ struct http_connections *http_connections_new(struct loop *loop,
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
     set->applicants = admission_queue_new(
-        loop, options->admission, &(struct admission_callbacks){http_applicant_on_turn, on_evict});
+        loop, options->admission, &(struct admission_callbacks){http_applicant_on_step, on_evict});
     set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);

@@ -71,7 +71,7 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
 /* Tells a plaintext client that TLS is required. The caller closes the connection. */
 void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
                              struct bytes first);
-/* evhttp's request callback; ctx is the set. A request without valid credentials waits for a turn
+/* evhttp's request callback; ctx is the set. A request without valid credentials waits for a step
  * (net/admission.h). */
 void http_connections_on_request(struct evhttp_request *request, void *ctx);
 /* Records that a complete request is awaiting its response. */

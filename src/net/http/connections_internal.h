@@ -48,7 +48,7 @@ struct connection {
     bool is_refused; /* 503 has been sent, and all input is discarded */
     size_t discarded_bytes;
     struct event *wakeup;            /* watches the socket in place of evhttp; may be NULL */
-    struct evhttp_request *deferred; /* request that is waiting for a turn, or NULL */
+    struct evhttp_request *deferred; /* request that is waiting for a step, or NULL */
     /* HTTP/2 only. */
     struct grpc_socket *grpc;
     uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
@@ -105,7 +105,7 @@ void http_users_revalidate(struct http_connections *set);
 void http_applicant_update(struct connection *c);
 /* Suspends evhttp's I/O until the TLS handshake is complete. */
 void http_applicant_start_handshake(struct connection *c);
-void http_applicant_on_turn(void *connection);
+void http_applicant_on_step(void *connection);
 /* Frees an evicted applicant's connection later, from the loop, unless it has a call. */
 void http_applicant_abort(struct connection *c);
 void http_applicant_close(struct connection *c);

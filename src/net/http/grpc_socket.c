@@ -37,7 +37,7 @@ struct grpc_steps {
 void grpc_socket_schedule(struct grpc_socket *s)
 {
     if (s->options.applicant != NULL && applicant_has_entered(s->options.applicant)) {
-        applicant_request_turn(s->options.applicant);
+        applicant_request_step(s->options.applicant);
     } else if (!s->is_scheduled) {
         s->is_scheduled = true;
         TAILQ_INSERT_TAIL(&s->options.steps->scheduled, s, link);

@@ -23,7 +23,7 @@ struct grpc_socket_options {
     struct grpc_steps *steps;
     struct bufferevent *bev; /* borrowed; its callbacks and timeouts are replaced */
     const share_id *user;    /* borrowed; changes when the client authenticates */
-    /* Borrowed; may be NULL. While it has entered, its turns must call grpc_socket_step(). */
+    /* Borrowed; may be NULL. While it has entered, its steps must call grpc_socket_step(). */
     struct applicant *applicant;
     bool encrypted;
     /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */

@@ -413,7 +413,7 @@ static void receive_frames(struct link_in *i)
     }
 }
 
-static void on_turn(void *connection)
+static void on_step(void *connection)
 {
     struct link_in *i = connection;
     event_add(i->readable, NULL);
@@ -425,7 +425,7 @@ static void on_evict(void *connection)
     link_in_close(connection);
 }
 
-const struct admission_callbacks link_in_admission_callbacks = {on_turn, on_evict};
+const struct admission_callbacks link_in_admission_callbacks = {on_step, on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
@@ -442,7 +442,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     /* Stop polling the socket while the handshake is queued, because a peer event that stays ready
      * would starve all client events. */
     event_del(i->readable);
-    applicant_request_turn(&i->applicant);
+    applicant_request_step(&i->applicant);
 }
 
 static void on_writable(evutil_socket_t fd, short what, void *ctx)

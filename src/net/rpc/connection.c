@@ -23,7 +23,7 @@ static void mark_ready(struct rpc_connection *c)
 {
     if (applicant_has_entered(&c->applicant)) {
         event_del(c->readable);
-        applicant_request_turn(&c->applicant);
+        applicant_request_step(&c->applicant);
     } else if (c->ready == NULL) {
         c->ready = &c->server->ready[c->class];
         TAILQ_INSERT_TAIL(c->ready, c, ready_entry);
@@ -57,11 +57,11 @@ void rpc_connection_update_applicant(struct rpc_connection *c)
     }
 }
 
-static void on_turn(void *connection)
+static void on_step(void *connection)
 {
     struct rpc_connection *c = connection;
     resume_polling(c);
-    c->server->intake_end_us = 0; /* The turn ends at the first check of the clock. */
+    c->server->intake_end_us = 0; /* The step ends at the first check of the clock. */
     rpc_connection_intake(c);
 }
 
@@ -70,7 +70,7 @@ static void on_evict(void *connection)
     rpc_connection_close(connection);
 }
 
-const struct admission_callbacks rpc_connection_admission_callbacks = {on_turn, on_evict};
+const struct admission_callbacks rpc_connection_admission_callbacks = {on_step, on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {

@@ -20,7 +20,7 @@ enum { RPC_SCRATCH_BYTES = 32 * 1024 };
 struct rpc_connection;
 
 /* Each class of clients has its own intake queue and time slice, so none can starve another.
- * Unauthenticated clients wait for the turns of net/admission.h instead. */
+ * Unauthenticated clients wait for the steps of net/admission.h instead. */
 enum rpc_class { RPC_CLASS_EXEMPT, RPC_CLASS_USER, RPC_CLASS_UNAUTHENTICATED };
 enum { RPC_QUEUES = RPC_CLASS_UNAUTHENTICATED };
 TAILQ_HEAD(rpc_queue, rpc_connection);

@@ -130,7 +130,7 @@ struct immediate_method {
 static const struct immediate_method immediate_methods[] = {
     {.name = "cancel_read", .handle = cancel_read, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
-    {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
+    {.name = "tenures", .handle = tenures_report, .ignores_user = true},
     {.name = "route_denied", .handle = record_route_denial, .ignores_user = true},
     {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},

@@ -41,7 +41,7 @@ static enum err check_holder(struct node *n, const struct entry_origin *origin,
 enum err fence_check(struct node *n, const struct entry_origin *origin,
                      const struct machine_position *at, struct errmsg *errmsg)
 {
-    if (origin->fence == FENCE_RUN_ENDED) {
+    if (origin->fence == FENCE_TENURE_ENDED) {
         return err_format(errmsg, ERR_FENCED,
                           "stale fence: this run of the leader-only work has ended");
     }
@@ -59,7 +59,7 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
 {
     struct bytes key = origin->fence_key;
     uint64_t run;
-    if (key.size == 0 || (origin->fence != 0 && fence_run_parse(key, &run))) {
+    if (key.size == 0 || (origin->fence != 0 && fence_tenure_parse(key, &run))) {
         return ERR_OK;
     }
     if (origin->fence == 0 || key.size > HOLDER_KEY_BYTES_MAX || key.size < strlen(HOLDER_PREFIX) ||

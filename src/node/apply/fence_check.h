@@ -2,7 +2,7 @@
  *
  * A fence without a key is a leadership token. A fence with a key belongs to a lock or singleton:
  * it is valid while the holder's key exists and was created at the index that the token names. The
- * leader resolves the key of a run before it appends the command (requests/leader_runs.h). */
+ * leader resolves the key of a tenure before it appends the command (requests/tenures.h). */
 #ifndef MK_NODE_APPLY_FENCE_CHECK_H
 #define MK_NODE_APPLY_FENCE_CHECK_H
 

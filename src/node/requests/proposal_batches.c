@@ -49,7 +49,7 @@ static void batch_add(struct node *n, size_t start)
 static void batch_add_proposal(struct node *n, struct entry *e)
 {
     if (e->kind == ENTRY_COMMAND && entry_has_fence_key(e->payload)) {
-        e->payload = leader_runs_resolve_fence(n, e->payload);
+        e->payload = tenures_resolve_fence(n, e->payload);
     }
     size_t start = n->bodies.size;
     entry_encode(e, &n->bodies);

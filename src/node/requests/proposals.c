@@ -407,7 +407,7 @@ static void reply_applied(struct node *n, struct pending *x, enum session_verdic
 }
 
 /* Returns false if the entry only shares its idempotency key with x. The leader may have rewritten
- * the fence; see leader_runs_resolve_fence(). */
+ * the fence; see tenures_resolve_fence(). */
 static bool is_copy_of(const struct entry *e, const struct pending *x)
 {
     const struct bytes payload =
@@ -415,7 +415,7 @@ static bool is_copy_of(const struct entry *e, const struct pending *x)
     struct entry_origin logged, own;
     return e->first_sent_ms == x->first_sent_ms &&
            bytes_equal(entry_command(e->payload, &logged), entry_command(payload, &own)) &&
-           (logged.fence == own.fence || logged.fence == FENCE_RUN_ENDED) &&
+           (logged.fence == own.fence || logged.fence == FENCE_TENURE_ENDED) &&
            (logged.fence_key.size == 0 || bytes_equal(logged.fence_key, own.fence_key));
 }
 

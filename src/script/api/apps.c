@@ -132,9 +132,9 @@ static int host_app(lua_State *L)
 
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
  * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for
- * each while_leader hook. A predecessor is a run of a removed hook with the same name. running_ms
- * and done_ms are the age of a run that is in progress or has returned. The last three describe a
- * run that has failed during this leadership or has stopped the hook. */
+ * each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
+ * running_ms and done_ms are the age of a run that is in progress or has returned. The last three
+ * describe a run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);
@@ -153,7 +153,8 @@ static int host_leader_work(lua_State *L)
         set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
         set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
-        set_bool(L, "awaits_predecessor", hook->calls == 0 && lead_has_run(hook->app, hook->name));
+        set_bool(L, "awaits_predecessor",
+                 hook->calls == 0 && lead_has_tenure(hook->app, hook->name));
         const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
         if (hook->call != NULL) {
             set_u64(L, "running_ms", age_ms);
@@ -171,12 +172,13 @@ static int host_leader_work(lua_State *L)
     return 1;
 }
 
-/* has_leader_run(app, name) -> the result of lead_has_run(), or false if the app is not loaded */
-static int host_has_leader_run(lua_State *L)
+/* has_leader_tenure(app, name) -> the result of lead_has_tenure(), or false if the app is not
+ * loaded */
+static int host_has_leader_tenure(lua_State *L)
 {
     const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
     const char *name = luaL_checkstring(L, 2);
-    lua_pushboolean(L, app != NULL && lead_has_run(app, name));
+    lua_pushboolean(L, app != NULL && lead_has_tenure(app, name));
     return 1;
 }
 
@@ -572,7 +574,7 @@ int api_apps_open(lua_State *L)
         {"discard_trace", host_discard_trace},
         {"end_saving_positions", host_end_saving_positions},
         {"export_positions", host_export_positions},
-        {"has_leader_run", host_has_leader_run},
+        {"has_leader_tenure", host_has_leader_tenure},
         {"import_positions", host_import_positions},
         {"is_calling_commit_hooks", host_is_calling_commit_hooks},
         {"list_idle_positions", host_list_idle_positions},

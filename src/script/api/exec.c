@@ -122,8 +122,9 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
     if (task->lead != NULL) {
         lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
         strings_add(L, s);
-        char key[FENCE_RUN_KEY_BYTES];
-        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s", fence_run_format(task->lead->lead.run, key));
+        char key[FENCE_TENURE_KEY_BYTES];
+        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s",
+                        fence_tenure_format(task->lead->lead.tenure, key));
         strings_add(L, s);
     }
     const struct task *call = hook_enclosing_call(task);

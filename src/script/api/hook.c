@@ -194,7 +194,7 @@ static uint32_t get_batch_option(lua_State *L, const char *event)
     return (uint32_t)count;
 }
 
-/* Each event visits all hooks of the node, outside the turn of any app. */
+/* Each event visits all hooks of the node, outside the quantum of any app. */
 static void check_room_for_hook(lua_State *L)
 {
     enum { HOOKS_MAX = 1000 };

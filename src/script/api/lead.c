@@ -20,7 +20,7 @@ static const char methods_key;
 struct lead_handle {
     uint64_t term;
     uint64_t token;
-    uint64_t run;
+    uint64_t tenure;
 };
 
 static struct lead_handle *check_handle(lua_State *L)
@@ -31,7 +31,8 @@ static struct lead_handle *check_handle(lua_State *L)
 void api_lead_push(lua_State *L, const struct lead *lead)
 {
     struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
-    *handle = (struct lead_handle){.term = lead->term, .token = lead->token, .run = lead->run};
+    *handle =
+        (struct lead_handle){.term = lead->term, .token = lead->token, .tenure = lead->tenure};
     luaL_setmetatable(L, LEAD_TYPE);
 }
 
@@ -52,12 +53,12 @@ void api_lead_require(lua_State *L, const struct task *task)
     }
 }
 
-/* Returns the hook of the handle's run, or NULL if that run or its leadership has ended. */
+/* Returns the hook of the handle's tenure, or NULL if that tenure or its leadership has ended. */
 static struct hook *find_run(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
     const struct lead_handle *handle = check_handle(L);
-    return lead_is_valid(host, handle->token) ? lead_find_open_run(host, handle->run) : NULL;
+    return lead_is_valid(host, handle->token) ? lead_find_open_tenure(host, handle->tenure) : NULL;
 }
 
 /* lead:is_valid() -> boolean */
@@ -102,8 +103,8 @@ static int lead_index(lua_State *L)
     } else if (strcmp(key, "token") == 0) {
         lua_pushinteger(L, (lua_Integer)handle->token);
     } else if (strcmp(key, "key") == 0) {
-        char text[FENCE_RUN_KEY_BYTES];
-        lua_pushstring(L, fence_run_format(handle->run, text));
+        char text[FENCE_TENURE_KEY_BYTES];
+        lua_pushstring(L, fence_tenure_format(handle->tenure, text));
     } else {
         lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);
         lua_pushvalue(L, 2);
@@ -127,7 +128,7 @@ static int core_current_lead(lua_State *L)
     return 2;
 }
 
-/* set_cleaner(task, limit_ms) -> process scope of the current run */
+/* set_cleaner(task, limit_ms) -> process scope of the current tenure */
 static int core_set_cleaner(lua_State *L)
 {
     struct task *cleaner = luaL_checkudata(L, 1, TASK_TYPE);
@@ -149,17 +150,18 @@ static int core_abandon_cleaner(lua_State *L)
     return 0;
 }
 
-/* has_run(cleaner) -> true until its run has ended, which also wakes the cleaner from park() */
-static int core_has_run(lua_State *L)
+/* has_tenure(cleaner) -> true until its tenure has ended, which also wakes the cleaner from
+ * park() */
+static int core_has_tenure(lua_State *L)
 {
-    lua_pushboolean(L, lead_find_run(luaL_checkudata(L, 1, TASK_TYPE)) != NULL);
+    lua_pushboolean(L, lead_find_tenure(luaL_checkudata(L, 1, TASK_TYPE)) != NULL);
     return 1;
 }
 
-/* restart_run(cleaner, reason): cancels the cleaner's run unless it has ended */
-static int core_restart_run(lua_State *L)
+/* restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended */
+static int core_restart_tenure(lua_State *L)
 {
-    struct hook *hook = lead_find_run(luaL_checkudata(L, 1, TASK_TYPE));
+    struct hook *hook = lead_find_tenure(luaL_checkudata(L, 1, TASK_TYPE));
     if (hook != NULL) {
         lead_stop(hook, luaL_checkstring(L, 2));
     }
@@ -183,7 +185,7 @@ static int core_is_declaring(lua_State *L)
 
 static const char wrapper_key = 0;
 
-/* wrap_declared_leader_work(wrapper): each run of such work calls wrapper(name, fn, holder) */
+/* wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder) */
 static int core_wrap_declared_leader_work(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
@@ -226,8 +228,8 @@ void api_lead_add(lua_State *L)
         {"current_lead", core_current_lead},
         {"set_cleaner", core_set_cleaner},
         {"abandon_cleaner", core_abandon_cleaner},
-        {"has_run", core_has_run},
-        {"restart_run", core_restart_run},
+        {"has_tenure", core_has_tenure},
+        {"restart_tenure", core_restart_tenure},
         {"is_deploying_settings", core_is_deploying_settings},
         {"is_declaring", core_is_declaring},
         {"wrap_declared_leader_work", core_wrap_declared_leader_work},

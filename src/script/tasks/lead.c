@@ -91,45 +91,45 @@ void lead_observe_request(const struct hook *hook, const struct script_request *
     }
 }
 
-/* ---- ended runs ------------------------------------------------------------------------------ */
+/* ---- ended tenures --------------------------------------------------------------------------- */
 
-static void note_end_of_run(const struct hook *hook)
+static void note_end_of_tenure(const struct hook *hook)
 {
     struct leadership *l = &hook->app->host->leadership;
     l->has_unreported_end |= hook->lead.token == l->token;
 }
 
 /* A function that has returned does not start again, so the app may keep using its fence. */
-static bool has_open_run(const struct hook *hook)
+static bool has_open_tenure(const struct hook *hook)
 {
     const struct lead *lead = &hook->lead;
     return lead->tasks > 0 || (lead->done_token == hook->app->host->leadership.token &&
                                hook->app->phase <= APP_PAUSED);
 }
 
-struct hook *lead_find_open_run(const struct script_host *host, uint64_t run)
+struct hook *lead_find_open_tenure(const struct script_host *host, uint64_t tenure)
 {
     /* A removed hook is on no list, but its deferred functions may still write. */
     struct hook *hook = host->current != NULL ? host->current->lead : NULL;
-    if (hook != NULL && hook->lead.run == run) {
+    if (hook != NULL && hook->lead.tenure == tenure) {
         return hook;
     }
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_LEAD && hook->lead.run == run && has_open_run(hook)) {
+        if (hook->kind == HOOK_LEAD && hook->lead.tenure == tenure && has_open_tenure(hook)) {
             return hook;
         }
     }
     return NULL;
 }
 
-/* Writes the numbers of the runs that have not ended, possibly repeated. Returns the count. */
-static uint32_t write_open_runs(const struct script_host *host, struct buffer *out)
+/* Writes the numbers of the tenures that have not ended, possibly repeated. Returns the count. */
+static uint32_t write_open_tenures(const struct script_host *host, struct buffer *out)
 {
     uint32_t count = 0;
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_LEAD && has_open_run(hook)) {
-            write_u64(out, hook->lead.run);
+        if (hook->kind == HOOK_LEAD && has_open_tenure(hook)) {
+            write_u64(out, hook->lead.tenure);
             count++;
         }
     }
@@ -139,7 +139,7 @@ static uint32_t write_open_runs(const struct script_host *host, struct buffer *o
         const struct task *task;
         TAILQ_FOREACH (task, &app->tasks, app_link) {
             if (task->lead != NULL && task->lead->removed) {
-                write_u64(out, task->lead->lead.run);
+                write_u64(out, task->lead->lead.tenure);
                 count++;
             }
         }
@@ -147,20 +147,20 @@ static uint32_t write_open_runs(const struct script_host *host, struct buffer *o
     return count;
 }
 
-/* Returns true if no write of an ended run can still be applied. Otherwise, lead_on_reply() will
+/* Returns true if no write of an ended tenure can still be applied. Otherwise, lead_on_reply() will
  * wake the hooks. All hooks wait, because a new version of an app may have renamed its work. */
-static bool settle_ended_runs(struct script_host *host)
+static bool settle_ended_tenures(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     if (l->has_unreported_end && l->report_id == 0) {
         struct buffer open = {0}, params = {0};
         write_array(&params, 2);
-        write_u64(&params, l->last_run);
-        write_array(&params, write_open_runs(host, &open));
+        write_u64(&params, l->last_tenure);
+        write_array(&params, write_open_tenures(host, &open));
         buffer_add_bytes(&params, buffer_bytes(&open));
         buffer_close(&open);
         l->has_unreported_end = false;
-        l->report_id = request_send(host, "leader_runs", &params);
+        l->report_id = request_send(host, "tenures", &params);
     }
     return l->report_id == 0;
 }
@@ -236,7 +236,7 @@ void lead_detach_task(struct task *task)
     ASSERT(host->leadership.tasks > 0);
     ASSERT(task->lead->lead.tasks > 0);
     if (--task->lead->lead.tasks == 0) {
-        note_end_of_run(task->lead);
+        note_end_of_tenure(task->lead);
         wake_cleaner(task->lead);
         hook_wake(task->lead);
     }
@@ -281,7 +281,7 @@ void lead_abandon_cleaner(struct task *task)
     }
 }
 
-struct hook *lead_find_run(const struct task *cleaner)
+struct hook *lead_find_tenure(const struct task *cleaner)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &cleaner->app->tasks, app_link) {
@@ -292,7 +292,7 @@ struct hook *lead_find_run(const struct task *cleaner)
     return NULL;
 }
 
-bool lead_has_run(const struct app *app, const char *name)
+bool lead_has_tenure(const struct app *app, const char *name)
 {
     const uint64_t work = hash_name(name);
     const struct task *task;
@@ -305,7 +305,7 @@ bool lead_has_run(const struct app *app, const char *name)
     return false;
 }
 
-/* Returns the cleaner of an earlier run of this hook or of one with the same name, or NULL. */
+/* Returns the cleaner of an earlier tenure of this hook or of one with the same name, or NULL. */
 static const struct task *find_cleaner(const struct hook *hook)
 {
     const uint64_t work = hash_name(hook->name);
@@ -352,7 +352,7 @@ void lead_schedule(struct hook *hook)
 }
 
 /* Runs under app_protect(). */
-static int start_run(lua_State *L)
+static int start_tenure(lua_State *L)
 {
     struct hook *hook = lua_touserdata(L, 1);
     char where[TASK_WHERE_MAX];
@@ -455,7 +455,7 @@ void lead_dispatch(struct hook *hook)
     struct lead *lead = &hook->lead;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
         deadline_is_set(&lead->start) || has_running_predecessor(hook) || is_witness(host) ||
-        !settle_ended_runs(host)) {
+        !settle_ended_tenures(host)) {
         return;
     }
     if (lead->token != host->leadership.token) {
@@ -471,11 +471,11 @@ void lead_dispatch(struct hook *hook)
     lead->has_released = false;
     lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
-    lead->run = ++host->leadership.last_run;
+    lead->tenure = ++host->leadership.last_tenure;
     observe_start(hook);
     hook->calls++;
     hook->call_start_us = host_now_us(host);
-    if (!app_protect(hook->app, start_run, hook)) {
+    if (!app_protect(hook->app, start_tenure, hook)) {
         hook->errors++;
         note_failure(hook, 0);
         retry_later(hook);
@@ -530,7 +530,7 @@ void lead_release(struct hook *hook)
     hook->lead.has_released = true;
     hook->lead.done_token = 0; /* The function may have returned. */
     lead_stop(hook, "the leadership was released");
-    /* The manager would take a run that is still cleaning up for one that has recovered. */
+    /* The manager would take a tenure that is still cleaning up for one that has recovered. */
     if (hook->call == NULL) {
         handle_failure(hook, LEAD_STEP_DOWN, 0);
     }
@@ -582,7 +582,7 @@ void lead_stop(struct hook *hook, const char *reason)
 {
     struct script_host *host = hook->app->host;
     deadline_clear(&host->deadlines, &hook->lead.start);
-    note_end_of_run(hook); /* The function may have returned earlier. */
+    note_end_of_tenure(hook); /* The function may have returned earlier. */
     struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
         if (task->lead == hook && task->parent == NULL) {
@@ -633,7 +633,7 @@ static void on_leadership_gained(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     observe_leadership(host, true);
-    if (l->token != host->view.token) { /* The new token fences all earlier runs. */
+    if (l->token != host->view.token) { /* The new token fences all earlier tenures. */
         l->has_unreported_end = false;
         l->report_id = 0;
     }
@@ -667,7 +667,7 @@ static void arm_lease_timer(struct script_host *host)
     deadline_set(&host->deadlines, &l->lease_timer, check_us);
 }
 
-/* Examines tasks instead of hooks, because the run of a removed hook may still be stopping. */
+/* Examines tasks instead of hooks, because the tenure of a removed hook may still be stopping. */
 static bool has_uninterruptible_work(const struct script_host *host)
 {
     const struct app *app;

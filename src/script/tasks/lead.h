@@ -6,13 +6,13 @@
  *
  * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish.
  *
- * Each call of the function is a run. After a run has ended, no other starts with the same token
- * until the node has settled the fenced writes (node/requests/leader_runs.h).
+ * Each call of the function is a tenure. After a tenure has ended, no other starts with the same
+ * token until the node has settled the fenced writes (node/requests/tenures.h).
  *
- * A run that defers commands has a cleaner: a daemon task that outlasts the run and ends when the
- * commands have finished (lua/moonkeeper/lease/leader_run.lua). Transfers, reloads, shutdowns and
- * the next run wait for it. The first run of an app's generation also waits for the commands that
- * earlier generations and node processes have left behind. */
+ * A tenure that defers commands has a cleaner: a daemon task that outlasts the tenure and ends when
+ * the commands have finished (lua/moonkeeper/lease/leader_run.lua). Transfers, reloads, shutdowns
+ * and the next tenure wait for it. The first tenure of an app's generation also waits for the
+ * commands that earlier generations and node processes have left behind. */
 #ifndef MK_SCRIPT_TASKS_LEAD_H
 #define MK_SCRIPT_TASKS_LEAD_H
 
@@ -39,9 +39,9 @@ struct leadership {
     uint32_t tasks;          /* number of leader-only tasks */
     uint32_t cleaners;       /* number of awaited cleaners */
     bool is_hurried;         /* the transfer does not wait for cleaners */
-    uint64_t last_run;       /* number of the latest run */
-    bool has_unreported_end; /* a run with this token has ended since the last "leader_runs" */
-    uint64_t report_id;      /* ID of the pending "leader_runs" request, or 0 */
+    uint64_t last_tenure;    /* number of the latest tenure */
+    bool has_unreported_end; /* a tenure with this token has ended since the last "tenures" */
+    uint64_t report_id;      /* ID of the pending "tenures" request, or 0 */
     struct deadline lease_timer;
 };
 
@@ -49,9 +49,9 @@ enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
 /* What the work of a while_leader hook is doing. */
 enum lead_state {
-    LEAD_WAITING, /* for the leadership, settle_ms or the end of an earlier run */
+    LEAD_WAITING, /* for the leadership, settle_ms or the end of an earlier tenure */
     LEAD_RUNNING,
-    LEAD_RETRYING, /* has failed, and awaits its next run */
+    LEAD_RETRYING, /* has failed, and awaits its next tenure */
     LEAD_RETURNED, /* does not run again during this leadership */
     LEAD_STOPPED,  /* has failed, and LEAD_STOP has disabled it */
 };
@@ -64,29 +64,29 @@ struct lead {
     enum lead_on_error on_error;
     bool is_declared;    /* see app_is_declaring() */
     uint64_t done_token; /* the hook must not run again with this fencing token */
-    uint64_t token;      /* token of the current or last run */
-    uint64_t run;        /* number of that run */
-    uint64_t scope;      /* process scope of that run */
+    uint64_t token;      /* token of the current or last tenure */
+    uint64_t tenure;     /* number of that tenure */
+    uint64_t scope;      /* process scope of that tenure */
     uint64_t term;
     uint64_t blocked_us; /* start of the wait for cleanup without a known limit, or 0 */
     uint64_t retry_us;
-    uint64_t failed_us;       /* end of the last run that failed, or 0 */
-    uint64_t failed_after_us; /* length of that run */
+    uint64_t failed_us;       /* end of the last tenure that failed, or 0 */
+    uint64_t failed_after_us; /* length of that tenure */
     uint64_t failed_stall_us; /* stall_us of its task */
     bool has_stopped;         /* LEAD_STOP has disabled the hook */
-    bool has_released;        /* the last run has ended with holder:release */
+    bool has_released;        /* the last tenure has ended with holder:release */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };
 
 /* The part of a task that makes it a cleaner; zeroed in other tasks. */
 struct lead_cleaner {
-    uint64_t scope;  /* of the run */
+    uint64_t scope;  /* of the tenure */
     uint64_t work;   /* hash of the hook's name */
-    bool is_awaited; /* false once it is overdue, after which only the next run waits for it */
+    bool is_awaited; /* false once it is overdue, after which only the next tenure waits for it */
 };
 
-/* The delay before a retry doubles. It is reset by a run that lasts longer than its maximum. */
+/* The delay before a retry doubles. It is reset by a tenure that lasts longer than its maximum. */
 enum { LEAD_RETRY_US = 1000000, LEAD_RETRY_MAX_US = 10000000 };
 
 void lead_init(struct script_host *host);
@@ -113,9 +113,9 @@ enum lead_state lead_state(const struct hook *hook);
 const char *lead_state_name(enum lead_state state);
 /* Returns true if the token is current and the lease has not expired. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
-/* Returns the hook of a run whose fence is still valid, or NULL. */
-struct hook *lead_find_open_run(const struct script_host *host, uint64_t run);
-/* Ends the hook's run as if it had failed with LEAD_STEP_DOWN, but reports no script error. Work
+/* Returns the hook of a tenure whose fence is still valid, or NULL. */
+struct hook *lead_find_open_tenure(const struct script_host *host, uint64_t tenure);
+/* Ends the hook's tenure as if it had failed with LEAD_STEP_DOWN, but reports no script error. Work
  * that every node releases is thereby paced and reported like work that fails everywhere. */
 void lead_release(struct hook *hook);
 /* Returns the reason why tasks with this token must stop, or NULL if they may continue. */
@@ -132,14 +132,14 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
  * immediately. */
 void lead_check_lease(struct script_host *host);
 
-/* Makes the task the cleaner of the hook's current run, or updates the time that it needs. */
+/* Makes the task the cleaner of the hook's current tenure, or updates the time that it needs. */
 void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit_us);
 /* Lets transfers, reloads and shutdowns proceed without a cleaner. Ignores other tasks. */
 void lead_abandon_cleaner(struct task *task);
-/* Returns the hook whose run the task cleans up after, or NULL if that run has ended. */
-struct hook *lead_find_run(const struct task *cleaner);
+/* Returns the hook whose tenure the task cleans up after, or NULL if that tenure has ended. */
+struct hook *lead_find_tenure(const struct task *cleaner);
 /* Returns true if work of this name has tasks or an awaited cleaner, even if its hook is gone. */
-bool lead_has_run(const struct app *app, const char *name);
+bool lead_has_tenure(const struct app *app, const char *name);
 /* Returns the group of the app's cleanup commands; see struct process_cleanup. */
 uint64_t lead_cleanup_group(const struct app *app);
 

@@ -7,19 +7,19 @@ enum { BUSY_US_MAX = 100000, REST_DIVISOR = 10, REST_US_MAX = 100000 };
 
 /* ---- queues ---------------------------------------------------------------------------------- */
 
-static void request_turn(struct app *app)
+static void request_quantum(struct app *app)
 {
-    if (!app->schedule.awaits_turn) {
-        app->schedule.awaits_turn = true;
-        TAILQ_INSERT_TAIL(&app->host->turns, app, schedule.turn_link);
+    if (!app->schedule.awaits_quantum) {
+        app->schedule.awaits_quantum = true;
+        TAILQ_INSERT_TAIL(&app->host->ready_apps, app, schedule.quantum_link);
     }
 }
 
-static void withdraw_turn(struct app *app)
+static void withdraw_quantum(struct app *app)
 {
-    if (app->schedule.awaits_turn) {
-        app->schedule.awaits_turn = false;
-        TAILQ_REMOVE(&app->host->turns, app, schedule.turn_link);
+    if (app->schedule.awaits_quantum) {
+        app->schedule.awaits_quantum = false;
+        TAILQ_REMOVE(&app->host->ready_apps, app, schedule.quantum_link);
     }
 }
 
@@ -34,7 +34,7 @@ void run_queue_add(struct task *task)
     if (task->queue == NULL) {
         task->queue = queue_of(task);
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
-        request_turn(task->app);
+        request_quantum(task->app);
     }
 }
 
@@ -55,7 +55,7 @@ static void on_rest_ended(struct deadline *d)
         run_queue_remove(task);
         task->queue = queue_of(task);
         TAILQ_INSERT_HEAD(task->queue, task, run_link);
-        request_turn(app);
+        request_quantum(app);
     }
 }
 
@@ -70,29 +70,29 @@ void run_queue_init(struct app *app)
 
 void run_queue_close(struct app *app)
 {
-    withdraw_turn(app);
+    withdraw_quantum(app);
     deadline_clear(&app->host->deadlines, &app->schedule.rest);
 }
 
-/* ---- turns ----------------------------------------------------------------------------------- */
+/* ---- quanta ---------------------------------------------------------------------------------- */
 
 /* Times are host_now_us(), plus the simulated CPU time that the clock does not include yet. */
-struct turn {
+struct quantum {
     struct app *app;
     uint64_t now_us;
     uint64_t end_us;
 };
 
-static struct turn begin_turn(struct app *app)
+static struct quantum begin_quantum(struct app *app)
 {
     const uint64_t now_us = host_now_us(app->host) + app->host->spent_us;
-    return (struct turn){app, now_us, now_us + app->host->options.limits.slice_us};
+    return (struct quantum){app, now_us, now_us + app->host->options.limits.slice_us};
 }
 
-static bool is_over(const struct turn *turn)
+static bool is_over(const struct quantum *quantum)
 {
-    return turn->now_us >= turn->end_us || turn->app->schedule.preempted != NULL ||
-           host_should_charge_cpu(turn->app->host);
+    return quantum->now_us >= quantum->end_us || quantum->app->schedule.preempted != NULL ||
+           host_should_charge_cpu(quantum->app->host);
 }
 
 static bool has_ready_tasks(const struct app_schedule *s)
@@ -101,10 +101,10 @@ static bool has_ready_tasks(const struct app_schedule *s)
 }
 
 /* Dequeues a task, and runs it for one slice unless it must be postponed. May free the task. */
-static void run_or_postpone(struct turn *turn, struct task *task)
+static void run_or_postpone(struct quantum *quantum, struct task *task)
 {
-    struct script_host *host = turn->app->host;
-    struct app_schedule *s = &turn->app->schedule;
+    struct script_host *host = quantum->app->host;
+    struct app_schedule *s = &quantum->app->schedule;
     run_queue_remove(task);
     if (task != s->preempted) {
         const bool must_rest = deadline_is_set(&s->rest) && !task->is_urgent;
@@ -114,20 +114,21 @@ static void run_or_postpone(struct turn *turn, struct task *task)
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
         return;
     }
-    task_run(task, turn->now_us - host->spent_us);
-    turn->now_us = host_now_us(host) + host->spent_us;
+    task_run(task, quantum->now_us - host->spent_us);
+    quantum->now_us = host_now_us(host) + host->spent_us;
 }
 
-/* Tasks that become ready meanwhile wait for the next turn, so that hooks and timers can start. */
+/* Tasks that become ready meanwhile wait for the next quantum, so that hooks and timers can
+ * start. */
 static void run_own_tasks(struct app *app)
 {
     struct task_list *queue = &app->schedule.ready;
-    struct turn turn = begin_turn(app);
+    struct quantum quantum = begin_quantum(app);
     struct task *task, *last = TAILQ_LAST(queue, task_list);
     do {
         task = TAILQ_FIRST(queue);
-        run_or_postpone(&turn, task); /* Only the address of the task is used below. */
-    } while (task != last && !TAILQ_EMPTY(queue) && !is_over(&turn));
+        run_or_postpone(&quantum, task); /* Only the address of the task is used below. */
+    } while (task != last && !TAILQ_EMPTY(queue) && !is_over(&quantum));
 }
 
 static void move_to_back(struct task_list *queue, share_id user)
@@ -148,26 +149,26 @@ static void run_users_tasks(struct app *app)
 {
     enum { TASKS_MAX = 256 };
     struct task_list *queue = &app->schedule.users_ready;
-    struct turn turn = begin_turn(app);
+    struct quantum quantum = begin_quantum(app);
     for (int i = 0; i < TASKS_MAX && !TAILQ_EMPTY(queue); i++) {
         const share_id user = TAILQ_FIRST(queue)->user;
-        run_or_postpone(&turn, TAILQ_FIRST(queue));
-        if (is_over(&turn)) {
+        run_or_postpone(&quantum, TAILQ_FIRST(queue));
+        if (is_over(&quantum)) {
             move_to_back(queue, user);
             return;
         }
     }
 }
 
-static void run_turn(struct app *app)
+static void run_quantum(struct app *app)
 {
     struct app_schedule *s = &app->schedule;
     /* A queue whose burst continues starts no other, or two long bursts in a row could keep the other
      * queue waiting forever. */
     const struct task_list *continued = s->preempted != NULL ? queue_of(s->preempted) : NULL;
     if (continued != NULL) {
-        struct turn turn = begin_turn(app);
-        run_or_postpone(&turn, s->preempted);
+        struct quantum quantum = begin_quantum(app);
+        run_or_postpone(&quantum, s->preempted);
     }
     if (s->preempted == NULL && continued != &s->ready && !TAILQ_EMPTY(&s->ready)) {
         run_own_tasks(app);
@@ -176,17 +177,17 @@ static void run_turn(struct app *app)
         run_users_tasks(app);
     }
     /* The app has kept its place until now, so it goes behind the apps that its tasks have woken. */
-    withdraw_turn(app);
+    withdraw_quantum(app);
     if (has_ready_tasks(s)) {
-        request_turn(app);
+        request_quantum(app);
     }
 }
 
 void run_queue_run_round(struct script_host *host)
 {
-    struct app *app, *last = TAILQ_LAST(&host->turns, app_list);
-    while ((app = TAILQ_FIRST(&host->turns)) != NULL) {
-        run_turn(app);
+    struct app *app, *last = TAILQ_LAST(&host->ready_apps, app_list);
+    while ((app = TAILQ_FIRST(&host->ready_apps)) != NULL) {
+        run_quantum(app);
         if (app == last || host_should_charge_cpu(host)) {
             break;
         }

@@ -1,11 +1,11 @@
 /* The queues of ready tasks, and the rules that decide which task runs next.
  *
- * Apps take turns. A turn runs the app's ready tasks in order, and ends when they have used one time
- * slice together, so an app gains nothing by having many tasks. The tasks that serve clients with
- * per-user limits follow in a queue of their own, with a second slice.
+ * Apps run round-robin. A quantum runs the app's ready tasks in order, and ends when they have used
+ * one time slice together, so an app gains nothing by having many tasks. The tasks that serve
+ * clients with per-user limits follow in a queue of their own, with a second slice.
  *
  * Code between two yields (a "burst") is atomic within its app. While a task is preempted, other
- * apps run, but the turns of its app continue only that task.
+ * apps run, but the quanta of its app continue only that task.
  *
  * Long bursts must not starve the renewal of the app's leases, however many tasks are ready. The
  * tasks that maintain leases are therefore marked as urgent, as is the mk.on_reload callback. Each
@@ -31,8 +31,8 @@ struct app_schedule {
     struct task_list ready;
     struct task_list users_ready; /* ready tasks that serve clients with per-user limits */
     struct task_list postponed;   /* ready tasks that wait for the end of a rest */
-    bool awaits_turn;             /* the app is in host->turns */
-    TAILQ_ENTRY(app) turn_link;
+    bool awaits_quantum;          /* the app is in host->ready_apps */
+    TAILQ_ENTRY(app) quantum_link;
     struct task *preempted;   /* task in the middle of a burst, or NULL */
     uint64_t preempted_at_us; /* time of the first preemption of that burst */
     uint64_t blocked_us; /* total time for which tasks that are not urgent have blocked the app */
@@ -50,7 +50,7 @@ void run_queue_add(struct task *task);
 /* Does nothing if the task is not queued. */
 void run_queue_remove(struct task *task);
 
-/* Gives one turn to each app that awaits one. Returns early if host_should_charge_cpu(). */
+/* Gives one quantum to each app that awaits one. Returns early if host_should_charge_cpu(). */
 void run_queue_run_round(struct script_host *host);
 
 /* Queues a task whose time slice has expired in the middle of a burst. */

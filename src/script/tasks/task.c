@@ -579,7 +579,7 @@ bool task_should_yield(const struct task *task)
 
 int task_yield(lua_State *L, lua_KFunction k)
 {
-    thread_app(L)->host->yield = YIELD_TURN;
+    thread_app(L)->host->yield = YIELD_READY;
     return lua_yieldk(L, 0, 0, k);
 }
 

@@ -333,7 +333,7 @@ static void handle_yield(struct task *task)
             complete_early(task);
         }
         break;
-    case YIELD_TURN:
+    case YIELD_READY:
         task_make_ready(task);
         break;
     case YIELD_PREEMPT:

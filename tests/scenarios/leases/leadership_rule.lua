@@ -18,33 +18,33 @@ local function voter(id, ahead_ms)
   return { id = id, apps = { a = 1, b = 1, c = ahead_ms }, ahead_ms = { c = ahead_ms } }
 end
 
-local function turns(tried, moved_ago_ms)
+local function rotation(tried, moved_ago_ms)
   return { tried = tried, moved_ms = NOW_MS - moved_ago_ms, index = 10 }
 end
 
 local LACKS_B = { id = "n2", apps = { a = 1, c = 1 }, ahead_ms = { c = 60000 } }
-local N2_TRIED = turns({ n2 = 1 }, 0)
-local PAUSED = turns({ n2 = 2, n3 = 1 }, 29999)
-local DUE = turns({ n2 = 2, n3 = 1 }, 30000)
+local N2_TRIED = rotation({ n2 = 1 }, 0)
+local PAUSED = rotation({ n2 = 2, n3 = 1 }, 29999)
+local DUE = rotation({ n2 = 2, n3 = 1 }, 30000)
 
 -- Each case has a name, the failures, and the outcomes without and with healthy work on the leader.
 local CASES = {
   { "no failure", {}, STAYS, STAYS },
   { "a first failure", { FAILED_ONCE }, STAYS, STAYS },
   { "a failed retry", { RETRIED }, "n2", STAYS },
-  { "an untried voter", { RETRIED }, "n3", STAYS, turns = N2_TRIED },
-  { "all voters tried within 30 s", { RETRIED }, STAYS, STAYS, turns = PAUSED },
-  { "all voters tried 30 s ago", { RETRIED }, "n3", STAYS, turns = DUE },
-  { "a new version", { REDEPLOYED }, "n2", STAYS, turns = PAUSED },
+  { "an untried voter", { RETRIED }, "n3", STAYS, rotation = N2_TRIED },
+  { "all voters tried within 30 s", { RETRIED }, STAYS, STAYS, rotation = PAUSED },
+  { "all voters tried 30 s ago", { RETRIED }, "n3", STAYS, rotation = DUE },
+  { "a new version", { REDEPLOYED }, "n2", STAYS, rotation = PAUSED },
   { "no voter", { RETRIED }, STAYS, STAYS, voters = {} },
   { "a voter without another app", { RETRIED }, "n3", STAYS, voters = { LACKS_B, voter "n3" } },
   { "no voter with the app", { { app = "c", work = "c/w", was_retried = true } }, STAYS, STAYS },
 
   { "step_down", { STEP_DOWN }, "n2", "n2" },
-  { "step_down within 30 s", { STEP_DOWN }, STAYS, STAYS, turns = PAUSED },
-  { "step_down after 30 s", { STEP_DOWN }, "n3", "n3", turns = DUE },
+  { "step_down within 30 s", { STEP_DOWN }, STAYS, STAYS, rotation = PAUSED },
+  { "step_down after 30 s", { STEP_DOWN }, "n3", "n3", rotation = DUE },
   { "step_down alone", { STEP_DOWN }, STEPS_DOWN, STEPS_DOWN, voters = {} },
-  { "step_down alone within 30 s", { STEP_DOWN }, STAYS, STAYS, voters = {}, turns = PAUSED },
+  { "step_down alone within 30 s", { STEP_DOWN }, STAYS, STAYS, voters = {}, rotation = PAUSED },
   { "step_down after another failure", { FAILED_ONCE, STEP_DOWN }, "n2", "n2" },
 
   { "an app down everywhere", { APP_DOWN }, STAYS, STAYS },
@@ -63,15 +63,29 @@ local CASES = {
     STAYS,
     STAYS,
     voters = { voter("n2", 60000) },
-    turns = PAUSED,
+    rotation = PAUSED,
   },
   { "one app in exchange for another", { APP_DOWN }, STAYS, STAYS, voters = { LACKS_B } },
   { "an app down during a drain", { APP_DOWN }, STAYS, STAYS, fallbacks = { "n4" } },
 
   { "a first failure of drained work", { DRAINED_ONCE }, STAYS, STAYS, fallbacks = { "n4" } },
   { "a failed retry of drained work", { DRAINED }, "n2", "n2", fallbacks = { "n4" } },
-  { "drained work on all voters", { DRAINED }, "n4", "n4", fallbacks = { "n4" }, turns = PAUSED },
-  { "other work during a drain", { RETRIED }, "n4", STAYS, fallbacks = { "n4" }, turns = PAUSED },
+  {
+    "drained work on all voters",
+    { DRAINED },
+    "n4",
+    "n4",
+    fallbacks = { "n4" },
+    rotation = PAUSED,
+  },
+  {
+    "other work during a drain",
+    { RETRIED },
+    "n4",
+    STAYS,
+    fallbacks = { "n4" },
+    rotation = PAUSED,
+  },
 }
 
 local function decide(case, has_healthy_work)
@@ -82,7 +96,7 @@ local function decide(case, has_healthy_work)
     failures = case[2],
     voters = case.voters or { voter "n2", voter "n3" },
     fallbacks = case.fallbacks or {},
-    turns = case.turns or { tried = {} },
+    rotation = case.rotation or { tried = {} },
   }
   if not move then
     return STAYS

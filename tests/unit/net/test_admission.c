@@ -37,7 +37,7 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-static void on_turn(void *connection)
+static void on_step(void *connection)
 {
     struct client *c = connection;
     rig.turns[strlen(rig.turns)] = (char)('a' + (c - rig.clients));
@@ -63,7 +63,7 @@ static struct client *arrive(int listener, uint32_t host, size_t allocation_kib)
     struct client *c = &rig.clients[rig.count++];
     c->allocation_bytes = allocation_kib << 10;
     applicant_enter(&c->applicant, rig.queues[listener], &from, c);
-    applicant_request_turn(&c->applicant);
+    applicant_request_step(&c->applicant);
     return c;
 }
 
@@ -80,7 +80,7 @@ static void run_turns(void)
 static int set_up(void **ctx)
 {
     (void)ctx;
-    static const struct admission_callbacks callbacks = {on_turn, on_evict};
+    static const struct admission_callbacks callbacks = {on_step, on_evict};
     memset(&rig, 0, sizeof rig);
     rig.loop = loop_new();
     rig.admission =
@@ -118,7 +118,7 @@ static void a_connection_precedes_new_ones_only_while_it_may_be_logging_in(void 
     struct client *first = arrive(0, 1, 0);
     for (int i = 0; i < 17; i++) {
         arrive(0, 1, 0);
-        applicant_request_turn(&first->applicant);
+        applicant_request_step(&first->applicant);
         run_turns();
     }
     assert_string_equal(rig.turns, "abacadaeafagahaiajakalamanaoapaqra");
@@ -145,7 +145,7 @@ static void the_address_with_the_most_memory_loses_its_oldest_connections(void *
     }
     run_turns();
     assert_string_equal(rig.evictions, "bc");
-    applicant_request_turn(&rig.clients[0].applicant); /* frees as much as it allocates */
+    applicant_request_step(&rig.clients[0].applicant); /* frees as much as it allocates */
     run_turns();
     assert_string_equal(rig.evictions, "bc");
 }

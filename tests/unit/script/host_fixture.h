@@ -47,7 +47,7 @@ struct fixture {
     size_t requests_count;
     /* Optional request handler. If NULL, requests are queued. */
     void (*reply)(struct fixture *f, struct script_request *request);
-    bool holds_leader_runs; /* If false, that request succeeds at once. */
+    bool holds_tenures; /* If false, that request succeeds at once. */
     uint64_t wakes;
     void *ctx;
 };
@@ -76,7 +76,7 @@ static inline void fixture_write(void *sink, const char *line, size_t size_bytes
 static inline void fixture_request(void *ctx, struct script_request *request)
 {
     struct fixture *f = ctx;
-    if (!f->holds_leader_runs && strcmp(request->method, "leader_runs") == 0) {
+    if (!f->holds_tenures && strcmp(request->method, "tenures") == 0) {
         script_host_reply(f->host, request->id, ERR_OK, NULL, (struct slice){0});
         script_request_free(request);
         return;

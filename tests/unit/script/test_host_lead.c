@@ -305,7 +305,7 @@ static void transfer_waits_for_grace_period(void **state)
 static void answer_report(struct fixture *f, enum err err)
 {
     struct script_request *request = next_request(f);
-    assert_string_equal(request->method, "leader_runs");
+    assert_string_equal(request->method, "tenures");
     script_host_reply(f->host, request->id, err, NULL, (struct slice){0});
     script_request_free(request);
     run_for(f, 50);
@@ -326,7 +326,7 @@ static void restart_waits_for_earlier_writes_unless_the_token_is_new(void **stat
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    f.holds_leader_runs = true;
+    f.holds_tenures = true;
     load(&f, WORKER);
     interrupt_lease(&f);
     answer_report(&f, ERR_BUSY);

@@ -1,5 +1,5 @@
-/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/leases/fencing.lua covers
- * the part of the script host. */
+/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/fencing.lua
+ * covers the part of the script host. */
 #include "rig.h"
 
 #include <inttypes.h>
@@ -12,9 +12,9 @@ static struct node *leader_of(struct cluster *c)
     return sim_process_node(cluster_host(c, cluster_leader(c)));
 }
 
-static void await_barrier(struct cluster *c, struct run_barrier barrier)
+static void await_barrier(struct cluster *c, struct tenure_barrier barrier)
 {
-    for (int polls = 0; !run_barrier_poll(leader_of(c), &barrier); polls++) {
+    for (int polls = 0; !tenure_barrier_poll(leader_of(c), &barrier); polls++) {
         assert_in_range(polls, 0, 100000);
         assert_true(cluster_run(c, 50));
     }
@@ -50,7 +50,7 @@ static void run_waits_for_a_write_that_is_not_in_the_log_yet(void **ctx)
     struct cluster *c = rig_start(3);
     struct reply write;
     send_write(c, cluster_leader(c), ",\"batchable\":true", &write);
-    await_barrier(c, run_barrier_begin(leader_of(c)));
+    await_barrier(c, tenure_barrier_begin(leader_of(c)));
     assert_key_is_set(c);
     rig_end(c);
 }
@@ -63,8 +63,8 @@ static void run_waits_for_a_forwarded_write(void **ctx)
     leader_of(c)->proposals.blocked = true; /* As if too many entries were uncommitted. */
     send_write(c, (cluster_leader(c) + 1) % 3, "", &write);
     assert_true(cluster_run(c, 10 * MS));
-    struct run_barrier barrier = run_barrier_begin(leader_of(c));
-    assert_false(run_barrier_poll(leader_of(c), &barrier));
+    struct tenure_barrier barrier = tenure_barrier_begin(leader_of(c));
+    assert_false(tenure_barrier_poll(leader_of(c), &barrier));
     leader_of(c)->proposals.blocked = false;
     await_barrier(c, barrier);
     assert_key_is_set(c);
@@ -79,8 +79,8 @@ static void write_that_a_follower_has_delayed_is_fenced(void **ctx)
     struct reply write;
     sim_net_cut(cluster_net(c), follower, leader, true);
     send_write(c, follower, ",\"fence_key\":\"run/s1\"", &write);
-    leader_of(c)->leader_runs.last_reported = 1; /* The run has ended. */
-    buffer_clear(&leader_of(c)->leader_runs.open);
+    leader_of(c)->tenures.last_reported = 1; /* The run has ended. */
+    buffer_clear(&leader_of(c)->tenures.open);
     sim_net_cut(cluster_net(c), follower, leader, false);
     rig_await(c, &write, 5 * SECOND);
     assert_rejected(write, ERR_FENCED);
