@@ -1,27 +1,27 @@
 -- The public scripting API, returned by require "moonkeeper". It is documented in lua/REFERENCE.md
 -- and declared in lua/moonkeeper/meta/moonkeeper.lua.
 local core = require "moonkeeper.core"
-local cluster = require "moonkeeper.cluster"
-local config = require "moonkeeper.config"
-local cron = require "moonkeeper.cron"
-local crypto = require "moonkeeper.crypto"
-local exec = require "moonkeeper.exec"
-local health = require "moonkeeper.health"
-local history = require "moonkeeper.history"
-local http = require "moonkeeper.http"
-local json = require "moonkeeper.json"
-local kv = require "moonkeeper.kv"
-local lease = require "moonkeeper.lease"
-local lock = require "moonkeeper.lock"
-local names = require "moonkeeper.names"
-local net = require "moonkeeper.net"
-local nodes = require "moonkeeper.job.nodes"
-local raft = require "moonkeeper.raft"
-local machine = require "moonkeeper.machine"
-local task = require "moonkeeper.task"
-local timer = require "moonkeeper.timer"
+local cluster = require "moonkeeper.api.cluster"
+local config = require "moonkeeper.api.config"
+local cron = require "moonkeeper.api.cron"
+local crypto = require "moonkeeper.api.crypto"
+local exec = require "moonkeeper.api.exec"
+local health = require "moonkeeper.api.health"
+local history = require "moonkeeper.api.history"
+local http = require "moonkeeper.api.http"
+local json = require "moonkeeper.api.json"
+local kv = require "moonkeeper.api.kv"
+local lease = require "moonkeeper.api.lease"
+local lock = require "moonkeeper.api.lock"
+local names = require "moonkeeper.util.names"
+local net = require "moonkeeper.api.net"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local raft = require "moonkeeper.api.raft"
+local machine = require "moonkeeper.api.machine"
+local task = require "moonkeeper.api.task"
+local timer = require "moonkeeper.api.timer"
 local unstable = require "moonkeeper.unstable"
-local url = require "moonkeeper.url"
+local url = require "moonkeeper.api.url"
 
 local mk = {
   on = core.on,
@@ -90,11 +90,11 @@ function mk.queue(name)
 end
 
 function mk.command(name, fn, opts)
-  return require "moonkeeper.command"(name, fn, opts)
+  return require "moonkeeper.api.command"(name, fn, opts)
 end
 
 core.wrap_declared_leader_work(function(...)
-  return require("moonkeeper.succession").run_leader_work(...)
+  return require("moonkeeper.singleton.succession").run_leader_work(...)
 end)
 
 -- Reading a misspelled name of the API raises an error that suggests the correct one.

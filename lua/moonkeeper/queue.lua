@@ -3,21 +3,21 @@
 -- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for them. An
 -- app executes runs only after it has called `define`, which starts the modules in queue/.
 local add_routes = require "moonkeeper.queue.routes"
-local config = require "moonkeeper.config"
+local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.fence"
-local health = require "moonkeeper.health"
-local job = require "moonkeeper.job"
+local fence = require "moonkeeper.util.fence"
+local health = require "moonkeeper.api.health"
+local job = require "moonkeeper.work.job"
 local Kinds = require "moonkeeper.queue.kinds"
 local Monitor = require "moonkeeper.queue.monitor"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
 local output = require "moonkeeper.queue.output"
 local Recovery = require "moonkeeper.queue.recovery"
 local reporting = require "moonkeeper.queue.reporting"
-local Executor = require "moonkeeper.queue.runner"
+local Executor = require "moonkeeper.queue.executor"
 local Store = require "moonkeeper.queue.store"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local NO_KIND = "(none)" -- the kind of the runs that are submitted with only a command
 local QUEUE_BYTES_MAX = 100
@@ -26,7 +26,7 @@ local START_MS = 10000 -- time for which a submission or a deployment waits for 
 local WAIT_MS = 5000 -- duration of one blocking query
 local UNFINISHED_VERSION = 1 -- `version` in the reply for a run that has not finished; see jobs.sm.lua
 
--- Adds settings of moonkeeper.job to a schema. `shared` has their names, separated by spaces.
+-- Adds settings of moonkeeper.work.job to a schema. `shared` has their names, separated by spaces.
 local function with_settings(schema, shared)
   for name in shared:gmatch "%S+" do
     schema[name] = job.setting(name)

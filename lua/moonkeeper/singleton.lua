@@ -17,25 +17,25 @@
 --   singleton.trial         whether it runs under a version on trial
 --   singleton.report        events
 --   singleton.metrics       metrics
-local account = require "moonkeeper.account"
-local accounts = require "moonkeeper.job.accounts"
-local budget = require "moonkeeper.lease.budget"
+local account = require "moonkeeper.util.account"
+local accounts = require "moonkeeper.work.accounts"
+local budget = require "moonkeeper.api.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local core = require "moonkeeper.core"
-local defaults = require "moonkeeper.lease.defaults"
+local defaults = require "moonkeeper.api.lease.defaults"
 local failures = require "moonkeeper.singleton.failures"
-local health = require "moonkeeper.health"
+local health = require "moonkeeper.api.health"
 local keys = require "moonkeeper.singleton.keys"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local new_metrics = require "moonkeeper.singleton.metrics"
-local nodes = require "moonkeeper.job.nodes"
+local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
-local succession = require "moonkeeper.succession"
-local task = require "moonkeeper.task"
+local succession = require "moonkeeper.singleton.succession"
+local task = require "moonkeeper.api.task"
 local trial = require "moonkeeper.singleton.trial"
-local work_registry = require "moonkeeper.job.roster"
+local work_registry = require "moonkeeper.work.registry"
 
 -- Defaults of the options with the same names.
 local INTERVAL_MS = 1000
@@ -51,7 +51,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 --- it has a group of fields for each module. The constructor gives those their first values.
 ---@class singleton.Record: singleton.ModuleFields
 ---@field name string
----@field title string Name in messages and in moonkeeper.succession.
+---@field title string Name in messages and in moonkeeper.singleton.succession.
 ---@field fn function The work.
 ---@field task mk.Task Task that runs the candidate.
 ---@field app_version integer? Version of the app that has created the singleton.

@@ -1,16 +1,16 @@
 -- mk.unstable: what only the bundled scripts need. Nothing here is covered by COMPATIBILITY.md, so a copy of
 -- a bundled script must be made again after an upgrade. A function that is taken from another module is
 -- described there.
-local callback = require "moonkeeper.callback"
-local checked_file = require "moonkeeper.checked_file"
-local config = require "moonkeeper.config"
-local controls = require "moonkeeper.job.controls"
+local callback = require "moonkeeper.util.callback"
+local checked_file = require "moonkeeper.work.checked_file"
+local config = require "moonkeeper.api.config"
+local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
-local job = require "moonkeeper.job"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
-local program = require "moonkeeper.job.program"
-local trial = require "moonkeeper.apps.trial"
+local job = require "moonkeeper.work.job"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local program = require "moonkeeper.work.program"
+local trial = require "moonkeeper.api.health.trial"
 
 local unstable = {
   sorted_keys = names.sorted_keys,
@@ -24,7 +24,7 @@ local unstable = {
     conceal = config.conceal,
     redact = core.public_error,
   },
-  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.health").publish },
+  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.api.health").publish },
   http = {},
   job = {
     fields = job.fields,
@@ -45,8 +45,8 @@ local unstable = {
     read_control = controls.read,
   },
   lead = {},
-  lease = { defaults = require "moonkeeper.lease.defaults" },
-  private_output = require "moonkeeper.job.private_output",
+  lease = { defaults = require "moonkeeper.api.lease.defaults" },
+  private_output = require "moonkeeper.util.private_output",
   queue = {},
   singleton = {},
   task = { cancel_children = core.cancel_children },
@@ -80,20 +80,20 @@ function unstable.http.user_of(token)
   return core.request("user_of", token)
 end
 
---- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see job/shutdown.lua.
+--- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see unstable/shutdown.lua.
 function unstable.job.quorum_guard(suspend)
-  return require("moonkeeper.job.shutdown").new_guard(suspend)
+  return require("moonkeeper.unstable.shutdown").new_guard(suspend)
 end
 
 --- Makes this node report a problem while its host does not allow an account, which may be nil. Leader-only
 --- work would otherwise reveal that only after an election. Returns a function that ends the reports.
 function unstable.job.use_account(user)
-  return require("moonkeeper.job.accounts").use { user = user }
+  return require("moonkeeper.work.accounts").use { user = user }
 end
 
---- Calls a function of mk.fs under another account; see job/files.lua.
+--- Calls a function of mk.fs under another account; see work/files.lua.
 function unstable.job.access_file(...)
-  return require "moonkeeper.job.files"(...)
+  return require "moonkeeper.work.files"(...)
 end
 
 --- Adds work that no operator can stop to the work registry, so that trials take it into account, and
@@ -106,8 +106,8 @@ function unstable.job.declare(work)
   function work.has_orders()
     return true
   end
-  local release_account = require("moonkeeper.job.accounts").use(work.placement)
-  local unregister_work = require("moonkeeper.job.roster").add(work)
+  local release_account = require("moonkeeper.work.accounts").use(work.placement)
+  local unregister_work = require("moonkeeper.work.registry").add(work)
   return function()
     release_account()
     unregister_work()

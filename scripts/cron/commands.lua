@@ -7,8 +7,8 @@ local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
 local Queue = require "moonkeeper.cli.queue"
-local references = require "moonkeeper.apps.references"
-local stored = require "moonkeeper.job.stored"
+local references = require "moonkeeper.deploy.references"
+local stored = require "moonkeeper.util.stored"
 local view = require "cron.view"
 
 local DAY_MS = 24 * 3600 * 1000

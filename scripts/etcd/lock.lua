@@ -6,7 +6,7 @@
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
-local cursor = require "moonkeeper.cursor"
+local cursor = require "moonkeeper.util.cursor"
 local lease = require "etcd.lease"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"

@@ -6,7 +6,7 @@
 -- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
 -- operation, so the transaction has no effect if it takes that branch.
 local codes = require "etcd.codes"
-local cursor = require "moonkeeper.cursor"
+local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local range = require "etcd.range"

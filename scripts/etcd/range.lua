@@ -1,7 +1,7 @@
 -- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The resulting
 -- pages are passed to the codec without being decoded, so no Lua code runs for string values.
 local codes = require "etcd.codes"
-local cursor = require "moonkeeper.cursor"
+local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
 
 local range = {}

@@ -3,7 +3,7 @@
 -- etcd.Call that carries it.
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
-local cursor = require "moonkeeper.cursor"
+local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
 local plan = require "etcd.plan"
 local range = require "etcd.range"

@@ -3,7 +3,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"
 local Queue = require "moonkeeper.cli.queue"
-local stored = require "moonkeeper.job.stored"
+local stored = require "moonkeeper.util.stored"
 
 local NO_KIND = "(none)" -- the kind of the tasks that are submitted with only a command
 local RETRIES_MAX = 999999999

@@ -1,6 +1,6 @@
 -- moonkeeper template: renders a template in the client, so that it can be tried before it is deployed.
 local cli = require "moonkeeper.cli"
-local control_keys = require "moonkeeper.job.control_keys"
+local control_keys = require "moonkeeper.util.control_keys"
 local deploy = require "moonkeeper.cli.apps.deploy"
 local language = require "template.language"
 local survey = require "moonkeeper.cli.survey"

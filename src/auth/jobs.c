@@ -106,7 +106,7 @@ static enum err read_arguments(struct bytes encoded, struct arguments *a, struct
     return ERR_OK;
 }
 
-/* The state machine does not look into packed arguments (lua/moonkeeper/job/arguments.lua). The
+/* The state machine does not look into packed arguments (lua/moonkeeper/queue/arguments.lua). The
  * number of values, as many as fit in 128 KiB of JSON, bounds the memory for decoding them. */
 static enum err check_packed_args(struct bytes packed, struct errmsg *errmsg)
 {

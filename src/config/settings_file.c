@@ -22,7 +22,7 @@
 
 enum { MEMORY_BYTES_MAX = 32 << 20, VALUES_BYTES_MAX = 1 << 20, CPU_TIME_S = 3 };
 
-#define SANDBOX      "moonkeeper/settings_file.lua"
+#define SANDBOX      "moonkeeper/runtime/settings_file.lua"
 #define APP_COMMANDS "moonkeeper lint SCRIPT, dev SCRIPT or apps deploy NAME SCRIPT"
 
 /* ---- the child process ---------------------------------------------------------------------- */

@@ -7,7 +7,7 @@
 #include "base/bytes.h"
 
 struct embedded_file {
-    const char *name;          /* relative path, e.g. "moonkeeper/kv.lua" */
+    const char *name;          /* relative path, e.g. "moonkeeper/api/kv.lua" */
     const unsigned char *data; /* followed by a NUL byte */
     size_t size;
 };

@@ -7,7 +7,7 @@
 #include "base/err.h"
 #include "port/files.h"
 
-/* Starts the name of a file's copy; see lua/moonkeeper/checked_file.lua. Such a copy is not a
+/* Starts the name of a file's copy; see lua/moonkeeper/work/checked_file.lua. Such a copy is not a
  * temporary file, although it has the prefix of one. */
 #define SCRIPT_FILES_COPY_PREFIX ".mk-new-copy-"
 

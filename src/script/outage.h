@@ -1,5 +1,5 @@
 /* Derives the outage that every default lease must outlast from the setting stall_tolerance_ms.
- * lua/moonkeeper/lease/budget.lua and `moonkeeper lock` add the time that their work needs to
+ * lua/moonkeeper/api/lease/budget.lua and `moonkeeper lock` add the time that their work needs to
  * stop. */
 #ifndef MK_SCRIPT_OUTAGE_H
 #define MK_SCRIPT_OUTAGE_H

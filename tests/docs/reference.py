@@ -32,7 +32,7 @@ DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 TEST_DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "test.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")
 CORE = os.path.join(ROOT, "lua", "moonkeeper", "meta", "core.lua")
-SIGNATURES = os.path.join(ROOT, "lua", "moonkeeper", "lint", "signatures.lua")
+SIGNATURES = os.path.join(ROOT, "lua", "moonkeeper", "runtime", "lint", "signatures.lua")
 
 
 def take_type(text):

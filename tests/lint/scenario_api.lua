@@ -1,7 +1,7 @@
 -- Prints the functions, options and faults that the scenario API implements, for scenario_api.py.
 local check = require "moonkeeper.test.check"
 local faults = require "moonkeeper.test.faults"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local t = require "moonkeeper.test"
 
 -- Returns the options that the error for an unknown one lists.

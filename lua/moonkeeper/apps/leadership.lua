@@ -5,15 +5,15 @@
 --   mistimed_leader   its wall clock is wrong
 --   failing_leader    in all other cases; looks for failing work and missing apps
 --
--- The first three hand over at once. The last one follows leadership_rule.lua.
+-- The first three hand over at once. The last one follows leadership/rule.lua.
 local core = require "moonkeeper.core"
-local draining_leader = require "moonkeeper.apps.draining_leader"
-local failing_leader = require "moonkeeper.apps.failing_leader"
-local failing_work = require "moonkeeper.apps.failing_work"
+local draining_leader = require "moonkeeper.apps.leadership.draining_leader"
+local failing_leader = require "moonkeeper.apps.leadership.failing_leader"
+local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
-local mistimed_leader = require "moonkeeper.apps.mistimed_leader"
-local nodes = require "moonkeeper.job.nodes"
-local witness_leader = require "moonkeeper.apps.witness_leader"
+local mistimed_leader = require "moonkeeper.apps.leadership.mistimed_leader"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local witness_leader = require "moonkeeper.apps.leadership.witness_leader"
 
 local POLL_MS = 250
 local RETRY_MS = 1000

@@ -2,7 +2,7 @@
 --
 -- A control loop repeats a step that compares the actual state with the desired one. If a step raises an
 -- error, the loop reports it as a health problem and continues.
-local backoff = require "moonkeeper.backoff"
+local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 

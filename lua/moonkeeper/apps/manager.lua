@@ -3,14 +3,14 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
 if host.state().event_history then
-  require "moonkeeper.history.recorder"
-  require "moonkeeper.apps.saved_trace"
-  require "moonkeeper.apps.failure_output"
+  require "moonkeeper.apps.history.recorder"
+  require "moonkeeper.apps.manager.saved_trace"
+  require "moonkeeper.apps.manager.failure_output"
 end
-require("moonkeeper.apps.kept_files").start()
-require "moonkeeper.apps.operations"
-require "moonkeeper.apps.revocations"
-loop.spawn("hook positions", require "moonkeeper.apps.positions")
-loop.spawn("local apps", require "moonkeeper.apps.local_apps")
-loop.spawn("deployed apps", require "moonkeeper.apps.deployments")
+require("moonkeeper.apps.manager.kept_files").start()
+require "moonkeeper.apps.manager.operations"
+require "moonkeeper.apps.manager.revocations"
+loop.spawn("hook positions", require "moonkeeper.apps.manager.positions")
+loop.spawn("local apps", require "moonkeeper.apps.manager.local_apps")
+loop.spawn("deployed apps", require "moonkeeper.apps.manager.deployments")
 loop.spawn("leadership", require "moonkeeper.apps.leadership")

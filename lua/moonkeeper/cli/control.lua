@@ -1,8 +1,8 @@
--- Reads and writes the control records of moonkeeper.job.controls for operator commands. A record is
+-- Reads and writes the control records of moonkeeper.api.cluster.controls for operator commands. A record is
 -- identified by a kind, such as "node", and a name, such as "n1/drain". A command only writes the record and
 -- waits; the nodes carry it out.
 local cli = require "moonkeeper.cli"
-local keys = require "moonkeeper.job.control_keys"
+local keys = require "moonkeeper.util.control_keys"
 
 local control = {}
 

@@ -3,7 +3,7 @@
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
-local track_changes = require "moonkeeper.history.changes"
+local track_changes = require "moonkeeper.cli.events.changes"
 
 local function format_time(ms)
   return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)

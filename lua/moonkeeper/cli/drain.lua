@@ -1,14 +1,14 @@
 -- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
 -- only writes control records and watches; the nodes move the work, so interrupting the command is harmless.
 --
--- The record of a drain has two states (see moonkeeper.job.drain):
+-- The record of a drain has two states (see moonkeeper.work.drain):
 --   pending   The node hands its work over, but takes back work that fails elsewhere. When a check finds no
 --             obstacle, the command writes the completion record.
 --   complete  The node takes no work back. The command succeeds when a second check finds no obstacle. If
 --             obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
-local drain = require "moonkeeper.job.drain"
+local drain = require "moonkeeper.work.drain"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS = 250

@@ -1,7 +1,7 @@
 -- moonkeeper events: prints the event history.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
-local track_changes = require "moonkeeper.history.changes"
+local track_changes = require "moonkeeper.cli.events.changes"
 
 local POLL_MS = 500
 local STYLES = { warning = "warn", error = "bad", critical = "bad" }

@@ -11,7 +11,7 @@ local NOTE_MS = 2000 -- A longer wait is explained.
 local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
 local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
 
-local arguments = require "moonkeeper.job.arguments" {
+local arguments = require "moonkeeper.queue.arguments" {
   encode = cli.to_msgpack,
   decode = cli.from_msgpack,
   to_json = cli.to_json,

@@ -6,7 +6,7 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local survey = require "moonkeeper.cli.survey"
 local View = require "moonkeeper.cli.singleton_view"
 

@@ -1,7 +1,7 @@
 -- moonkeeper undrain: lets a drained node take work again.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
-local drain = require "moonkeeper.job.drain"
+local drain = require "moonkeeper.work.drain"
 
 local function run(args)
   local id = control.read_node(args[1])

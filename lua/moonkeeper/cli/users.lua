@@ -3,7 +3,7 @@
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local token = require "moonkeeper.cli.token"
 
 local MACHINE = "mk.users"

@@ -1,7 +1,7 @@
 ---@meta moonkeeper
 -- Type declarations of `require "moonkeeper"` for the Lua language server and lua/REFERENCE.md.
 -- Nodes never load this file. A test compares it with the registered API. `./do reference` derives
--- lint/signatures.lua from it, and rewrites the error codes and the @overload lines.
+-- runtime/lint/signatures.lua from it, and rewrites the error codes and the @overload lines.
 --
 -- Times are in milliseconds. Functions marked @async can yield and must be called from a task.
 -- Hooks, timers and the main chunk all run in tasks. Operational failures return nil and an error.

@@ -10,10 +10,10 @@
 --   running     `started_ms` is set.
 --   ending      `ending` is set, and the work is stopping.
 --   concluded   `result` is set and has been passed to the executor.
-local config = require "moonkeeper.config"
+local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
-local exec = require "moonkeeper.exec"
-local program = require "moonkeeper.job.program"
+local exec = require "moonkeeper.api.exec"
+local program = require "moonkeeper.work.program"
 
 local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue

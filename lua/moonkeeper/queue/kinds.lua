@@ -3,12 +3,12 @@
 -- A definition contains code and secrets, so it stays on its node. Only the part that transitions depend on,
 -- the policy, is replicated. Definitions differ between nodes during a rollout, so only one node, normally
 -- the leader, publishes its policies to the state machine.
-local accounts = require "moonkeeper.job.accounts"
-local cluster = require "moonkeeper.cluster"
+local accounts = require "moonkeeper.work.accounts"
+local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
-local names = require "moonkeeper.names"
-local task = require "moonkeeper.task"
-local work_registry = require "moonkeeper.job.roster"
+local names = require "moonkeeper.util.names"
+local task = require "moonkeeper.api.task"
+local work_registry = require "moonkeeper.work.registry"
 
 local POLICY = {
   "retries",

@@ -6,14 +6,14 @@
 --   survey        the periodic search for stranded runs
 --   serial kind   a kind with the setting `overlap`, such as a cron job
 --   starved       unable to start a program, because the node or the app has too many processes
-local cluster = require "moonkeeper.cluster"
+local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
-local health = require "moonkeeper.health"
-local kv = require "moonkeeper.kv"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
+local health = require "moonkeeper.api.health"
+local kv = require "moonkeeper.api.kv"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
 local Placement = require "moonkeeper.queue.placement"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local INTERVAL_MS = 30000 -- interval for examining all kinds
 local SURVEY_MS = 1000 -- minimum interval between surveys

@@ -3,7 +3,7 @@
 --
 --   .mk-output/QUEUE/TOKEN-KIND-ID.OFFSET        a part of the output, which starts at this byte offset
 --   .mk-output/QUEUE/TOKEN-KIND-ID.SIZE.failed   empty; the attempt has ended without success
---   .mk-output/QUEUE.app                         name of the deployed app; see apps/job_output.lua
+--   .mk-output/QUEUE.app                         name of the deployed app; see apps/manager/job_output.lua
 --
 -- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
 -- which the reader reports. One task performs all writes, so no attempt depends on the disk.
@@ -12,10 +12,10 @@
 -- parts. A quick success with little output needs no file, because its replicated result has all the output.
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
 local core = require "moonkeeper.core"
-local crypto = require "moonkeeper.crypto"
-local names = require "moonkeeper.names"
-local retry_while_busy = require "moonkeeper.retry_while_busy"
-local task = require "moonkeeper.task"
+local crypto = require "moonkeeper.api.crypto"
+local names = require "moonkeeper.util.names"
+local retry_while_busy = require "moonkeeper.util.retry_while_busy"
+local task = require "moonkeeper.api.task"
 
 local PART_BYTES = 128 << 10 -- size at which a part is full
 local PARTS_MAX = 32 -- An attempt keeps its first part and the latest ones.

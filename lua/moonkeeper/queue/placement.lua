@@ -11,7 +11,7 @@
 --   tier     how unsuitable a worker is for a class; the runs go to the workers of the lowest tier
 --   probe    a single run that a failing worker gets in order to show whether it has recovered
 local core = require "moonkeeper.core"
-local nodes = require "moonkeeper.job.nodes"
+local nodes = require "moonkeeper.api.cluster.nodes"
 
 local PATIENCE_MS = 1000 -- time for another node to claim its share
 local AVOID_MS = 30000 -- longest wait of a retry for a slot on a node where it has not failed

@@ -4,7 +4,7 @@
 -- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient, because a
 -- lease is granted before its attempts are claimed, and its end is final.
 local core = require "moonkeeper.core"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local POLL_MS = 250 -- minimum interval between two checks of the leases
 local POLLS_PER_TTL = 90 -- number of checks within the shortest TTL, while the queue does not change

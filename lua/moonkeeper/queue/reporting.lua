@@ -5,9 +5,9 @@
 -- the last failed attempt, `last_failed` the last task that has used up its retries, and `outage` all failed
 -- attempts since the last success.
 local core = require "moonkeeper.core"
-local history = require "moonkeeper.history"
-local json = require "moonkeeper.json"
-local program = require "moonkeeper.job.program"
+local history = require "moonkeeper.api.history"
+local json = require "moonkeeper.api.json"
+local program = require "moonkeeper.work.program"
 
 local NO_KIND = "(none)"
 local STRANDED_MS = 5000 -- default of overdue_ms for tasks that no node accepts

@@ -1,7 +1,7 @@
 -- The HTTP interface of a queue; see scripts/tasks.md. Its requests have the caller's permissions.
 local core = require "moonkeeper.core"
-local http = require "moonkeeper.http"
-local output_stream = require "moonkeeper.job.output_stream"
+local http = require "moonkeeper.api.http"
+local output_stream = require "moonkeeper.queue.output_stream"
 
 local WAIT_MS_MAX = 60000
 local QUOTED_BYTES_MAX = 255 -- length of an unknown field's name in an error

@@ -13,11 +13,11 @@
 --
 -- An ending is the reason why an attempt has ended, in the form of fields for its result.
 local core = require "moonkeeper.core"
-local defaults = require "moonkeeper.lease.defaults"
-local job = require "moonkeeper.job"
-local lease = require "moonkeeper.lease"
-local submit_event = require "moonkeeper.history.submit"
-local task = require "moonkeeper.task"
+local defaults = require "moonkeeper.api.lease.defaults"
+local job = require "moonkeeper.work.job"
+local lease = require "moonkeeper.api.lease"
+local submit_event = require "moonkeeper.api.history.submit"
+local task = require "moonkeeper.api.task"
 
 local REPORT_MS = 1000 -- time to deliver results after a planned stop
 local RETRY_MS = 250

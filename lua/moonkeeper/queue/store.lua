@@ -2,9 +2,9 @@
 --
 -- One blocking query watches the version of the queue and wakes all listeners. Each listener then reads what
 -- it needs from this node's copy of the state.
-local arguments = require "moonkeeper.job.arguments"()
+local arguments = require "moonkeeper.queue.arguments"()
 local core = require "moonkeeper.core"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local MACHINE = "mk.jobs"
 local SOURCE = "moonkeeper/machines/jobs.sm.lua"

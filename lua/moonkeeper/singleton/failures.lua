@@ -5,15 +5,15 @@
 -- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
 -- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
 --
--- An attempt is one tenure of a holder. It is futile if it got nowhere; see job.stability. The
+-- An attempt is one tenure of a holder. It is futile if it got nowhere; see work.stability. The
 -- version of a record is the log index of its write, so it can be compared with fencing tokens. A
 -- reset voids all records that are older than the singleton's `reset_version`.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
-local kv = require "moonkeeper.kv"
-local stability = require "moonkeeper.job.stability"
-local stored = require "moonkeeper.job.stored"
-local summarize = require "moonkeeper.history.summarize"
+local kv = require "moonkeeper.api.kv"
+local stability = require "moonkeeper.work.stability"
+local stored = require "moonkeeper.util.stored"
+local summarize = require "moonkeeper.util.summarize"
 
 ---@class singleton.Failure
 ---@field reason string Summary of the failure.

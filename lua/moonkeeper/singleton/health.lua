@@ -1,9 +1,9 @@
 -- Runs the health check of a singleton. A node becomes healthy after `rise` consecutive checks have
 -- passed, and unhealthy after `fall` consecutive checks have failed.
-local callback = require "moonkeeper.callback"
+local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
-local error_text = require "moonkeeper.error_text"
-local task = require "moonkeeper.task"
+local error_text = require "moonkeeper.util.error_text"
+local task = require "moonkeeper.api.task"
 
 --- The fields of a singleton that this module maintains.
 ---@class singleton.HealthFields

@@ -6,8 +6,8 @@
 --   failed=ID    the last failure of the work on a node; see singleton.failures
 --   start=TOKEN  a start that has not lasted yet; see singleton.starts
 local core = require "moonkeeper.core"
-local follow = require "moonkeeper.kv.follow"
-local names = require "moonkeeper.names"
+local follow = require "moonkeeper.api.kv.follow"
+local names = require "moonkeeper.util.names"
 
 local PREFIX = "lock/singleton/"
 

@@ -1,9 +1,9 @@
 -- An operator's orders for the singletons: the control records singleton/NAME/order. While the state of an
 -- order is "stopped", the singleton has no holder. Any other order restarts the work that began before it.
-local controls = require "moonkeeper.job.controls"
-local kv = require "moonkeeper.kv"
-local stored = require "moonkeeper.job.stored"
-local task = require "moonkeeper.task"
+local controls = require "moonkeeper.api.cluster.controls"
+local kv = require "moonkeeper.api.kv"
+local stored = require "moonkeeper.util.stored"
+local task = require "moonkeeper.api.task"
 
 local RETRY_MS = 200
 local NONE = { version = 0 }
@@ -59,7 +59,7 @@ local function convert_old_orders(kind, name_prefix)
 end
 
 --- Follows the control records of all singletons. Calls on_record(key, record, version) for each, as
---- job.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
+--- api.cluster.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
 function orders.watch(on_record, on_order)
   for _, old in ipairs(OLD_KINDS) do
     while not convert_old_orders(old.kind, old.name_prefix) do

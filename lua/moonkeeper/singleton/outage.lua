@@ -15,14 +15,14 @@
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
-local nodes = require "moonkeeper.job.nodes"
-local raft = require "moonkeeper.raft"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local raft = require "moonkeeper.api.raft"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
-local succession = require "moonkeeper.succession"
-local task = require "moonkeeper.task"
+local succession = require "moonkeeper.singleton.succession"
+local task = require "moonkeeper.api.task"
 
 ---@class singleton.Outage
 ---@field since_ms integer Start of the outage.

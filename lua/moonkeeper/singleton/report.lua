@@ -1,9 +1,9 @@
 -- Records the changes of a singleton's holder in the event history.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
-local nodes = require "moonkeeper.job.nodes"
-local submit_event = require "moonkeeper.history.submit"
-local task = require "moonkeeper.task"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local submit_event = require "moonkeeper.api.history.submit"
+local task = require "moonkeeper.api.task"
 
 local INFER_MS = 2000 -- time for a holder's own record of a release to reach the other nodes
 

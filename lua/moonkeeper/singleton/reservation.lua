@@ -6,10 +6,10 @@
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
-local holder = require "moonkeeper.lease.holder"
+local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
-local kv = require "moonkeeper.kv"
-local raft = require "moonkeeper.raft"
+local kv = require "moonkeeper.api.kv"
+local raft = require "moonkeeper.api.raft"
 
 local TTL_MS = 5000
 local RENEW_MS = 1000

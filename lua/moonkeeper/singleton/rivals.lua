@@ -8,14 +8,14 @@
 --   load       otherwise, if this node has its share of all singletons, nodes with fewer
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
-local account = require "moonkeeper.account"
+local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
 local keys = require "moonkeeper.singleton.keys"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
-local task = require "moonkeeper.task"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local task = require "moonkeeper.api.task"
 
 --- A node's answer to an inquiry. The state is that of its candidate, with these differences:
 ---

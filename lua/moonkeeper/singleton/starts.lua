@@ -10,15 +10,15 @@
 --   due_ms        cluster time before which the work must not start again if the node is lost
 --
 -- The singleton's field `lasting_token` is the token up to which all keys can be deleted.
-local backoff = require "moonkeeper.backoff"
+local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
-local job = require "moonkeeper.job"
+local job = require "moonkeeper.work.job"
 local keys = require "moonkeeper.singleton.keys"
-local kv = require "moonkeeper.kv"
+local kv = require "moonkeeper.api.kv"
 local orders = require "moonkeeper.singleton.orders"
-local stability = require "moonkeeper.job.stability"
-local stored = require "moonkeeper.job.stored"
-local task = require "moonkeeper.task"
+local stability = require "moonkeeper.work.stability"
+local stored = require "moonkeeper.util.stored"
+local task = require "moonkeeper.api.task"
 
 local LOSSES_MIN = 4 -- consecutive losses from which the start is delayed
 local DELAY_MIN_MS = 8000

@@ -1,4 +1,4 @@
--- Decides for the work registry (job.roster) whether a singleton works under a version on trial.
+-- Decides for the work registry (work.registry) whether a singleton works under a version on trial.
 --
 -- The version fails if the singleton fails twice, or once with an outage that `status` reports.
 -- After the trial period, the version also fails if no node takes the singleton, or if the start
@@ -7,7 +7,7 @@ local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
-local stored = require "moonkeeper.job.stored"
+local stored = require "moonkeeper.util.stored"
 
 --- What a singleton has observed during one trial. It is kept in the singleton's field `trial`.
 ---@class singleton.TrialState

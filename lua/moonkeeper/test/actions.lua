@@ -7,7 +7,7 @@
 -- inject a fault at the exact point.
 local core = require "moonkeeper.core"
 local mocks = require "moonkeeper.test.mocks"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local HTTP_ERROR_MIN = 400
 

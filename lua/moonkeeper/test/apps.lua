@@ -1,11 +1,11 @@
 -- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`. This
 -- module also prepares the options of local apps, which a node loads from its own configuration.
 local core = require "moonkeeper.core"
-local bundle = require "moonkeeper.apps.bundle"
+local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local app_settings = require "moonkeeper.test.settings"
 
 local MACHINE = "mk.apps"

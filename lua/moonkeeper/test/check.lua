@@ -2,8 +2,8 @@
 -- let a test pass vacuously. Errors include the line in the test file and a suggestion.
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
-local names = require "moonkeeper.names"
-local options = require "moonkeeper.options"
+local names = require "moonkeeper.util.names"
+local options = require "moonkeeper.util.options"
 
 local check = {}
 

@@ -5,7 +5,7 @@ local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 local KINDS = require "moonkeeper.test.fault_kinds"
 local maintenance = require "moonkeeper.test.maintenance"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local STOPPED_CLOCK_PPM = -999999
 local HTTP_ERROR_MIN = 400

@@ -14,7 +14,7 @@ local expect = require "moonkeeper.test.expect"
 local faults = require "moonkeeper.test.faults"
 local fault_log = require "moonkeeper.test.fault_log"
 local KINDS = require "moonkeeper.test.fault_kinds"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local script_errors = require "moonkeeper.test.script_errors"
 
 local WAIT_FAILOVERS = 2 -- the default time limit of a wait, in multiples of c.failover_ms

@@ -1,8 +1,8 @@
 -- The cluster methods and faults that label and drain nodes and move singletons. They write the same records
 -- as the subcommands.
-local controls = require "moonkeeper.job.controls"
+local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
-local drain = require "moonkeeper.job.drain"
+local drain = require "moonkeeper.work.drain"
 local expect = require "moonkeeper.test.expect"
 
 local POLL_MS = 100

@@ -2,7 +2,7 @@
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local mocks = {}
 

@@ -18,8 +18,8 @@ local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local mocks = require "moonkeeper.test.mocks"
-local names = require "moonkeeper.names"
-local task = require "moonkeeper.task"
+local names = require "moonkeeper.util.names"
+local task = require "moonkeeper.api.task"
 
 local DEFAULTS = { poll_ms = 100, stable_ms = 1000 }
 local CLEAR_FAILOVERS = 2 -- the default of clear_ms, in multiples of c.failover_ms

@@ -6,9 +6,9 @@ local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 local mocks = require "moonkeeper.test.mocks"
-local names = require "moonkeeper.names"
-local new_reader = require "moonkeeper.net.reader"
-local task = require "moonkeeper.task"
+local names = require "moonkeeper.util.names"
+local new_reader = require "moonkeeper.api.net.reader"
+local task = require "moonkeeper.api.task"
 
 local servers = {}
 

@@ -1,8 +1,8 @@
 -- The settings of apps in a scenario. A test never reads the secrets of the host on which it runs.
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
-local names = require "moonkeeper.names"
-local references = require "moonkeeper.apps.references"
+local names = require "moonkeeper.util.names"
+local references = require "moonkeeper.deploy.references"
 
 local settings = {}
 

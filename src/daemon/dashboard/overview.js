@@ -10,7 +10,7 @@ import {
 
 const RECENT_EVENTS = 6;
 const PROBLEMS_SHOWN = 20;
-const CONTROL_PREFIX = "mk.control/"; // as in lua/moonkeeper/job/control_keys.lua
+const CONTROL_PREFIX = "mk.control/"; // as in lua/moonkeeper/util/control_keys.lua
 const SEVERITIES = ["critical", "error", "warning"];
 const RANGES = new Map([["15m", 900e3], ["1h", 3600e3], ["24h", 86400e3], ["all", Infinity]]);
 

@@ -89,7 +89,7 @@ static void log_denial(const struct record *r, const char *reason)
     users_log_audit(r->n, "request denied", fields, sizeof fields / sizeof *fields);
 }
 
-/* lua/moonkeeper/history/recorder.lua receives the event. */
+/* lua/moonkeeper/apps/history/recorder.lua receives the event. */
 static void emit_event(const struct record *r, bool is_certain)
 {
     struct buffer fields = {0};

@@ -1,5 +1,5 @@
 /* Remembers the latest stall of each kind, so that the end of a lease can be explained afterward
- * (lua/moonkeeper/history/lapse.lua). Private to src/node. */
+ * (lua/moonkeeper/apps/history/lapse.lua). Private to src/node. */
 #ifndef MK_NODE_HEALTH_STALLS_H
 #define MK_NODE_HEALTH_STALLS_H
 

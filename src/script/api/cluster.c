@@ -1,5 +1,5 @@
 /* moonkeeper.core: membership and inter-node messaging primitives for
- * lua/moonkeeper/cluster.lua. */
+ * lua/moonkeeper/api/cluster.lua. */
 #include <lauxlib.h>
 #include <string.h>
 

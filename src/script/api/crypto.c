@@ -1,4 +1,4 @@
-/* The C part of mk.crypto; see lua/moonkeeper/crypto.lua. */
+/* The C part of mk.crypto; see lua/moonkeeper/api/crypto.lua. */
 #include <lauxlib.h>
 #include <openssl/core_names.h>
 #include <openssl/crypto.h>

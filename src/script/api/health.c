@@ -1,4 +1,4 @@
-/* mk.health, and the bindings of lua/moonkeeper/callback.lua. */
+/* mk.health, and the bindings of lua/moonkeeper/util/callback.lua. */
 #include <lauxlib.h>
 #include <string.h>
 

@@ -1,4 +1,4 @@
-/* moonkeeper.core: HTTP client and routing primitives for lua/moonkeeper/http.lua. */
+/* moonkeeper.core: HTTP client and routing primitives for lua/moonkeeper/api/http.lua. */
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>

@@ -1,4 +1,4 @@
-/* The C part of mk.json; see lua/moonkeeper/json.lua. */
+/* The C part of mk.json; see lua/moonkeeper/api/json.lua. */
 #include <lauxlib.h>
 
 #include "lua/json.h"

@@ -1,4 +1,4 @@
-/* moonkeeper.core: socket primitives for lua/moonkeeper/net.lua, which validates their arguments
+/* moonkeeper.core: socket primitives for lua/moonkeeper/api/net.lua, which validates their arguments
  * and keeps to the order of calls that port/sockets.h requires. See script/tasks/socket.h for
  * ownership rules.
  *

@@ -70,7 +70,7 @@ static int add_lint_warning(lua_State *L)
  * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +5]. */
 static int wrap_with_lint(lua_State *L, bool is_strict)
 {
-    static const char chunk_name[] = "@moonkeeper/lint.lua";
+    static const char chunk_name[] = "@moonkeeper/runtime/lint.lua";
     if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
         return lua_error(L);
     }

@@ -8,7 +8,7 @@
 
 /* Appends the changed top-level keys to out as MessagePack strings, with added keys last, and
  * returns their count. before and after are MessagePack maps or empty. The hidden settings that
- * describe references are omitted; see lua/moonkeeper/names.lua. */
+ * describe references are omitted; see lua/moonkeeper/util/names.lua. */
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out);
 
 #endif

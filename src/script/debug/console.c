@@ -28,7 +28,7 @@ static int raw_next(lua_State *L)
 
 void console_push(lua_State *L)
 {
-    static const char chunk_name[] = "@moonkeeper/console.lua";
+    static const char chunk_name[] = "@moonkeeper/runtime/console.lua";
     static const luaL_Reg extras[] = {
         {"next", raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
     /* A runaway loop must fail before it exhausts the app, but a full heap must remain

@@ -102,7 +102,7 @@ const char *display_push_value(lua_State *L, int index, size_t *size)
         lua_pop(L, 1);
         return luaL_tolstring(L, index, size);
     }
-    modules_require(L, "moonkeeper.format_table");
+    modules_require(L, "moonkeeper.runtime.format_table");
     lua_pushvalue(L, index);
     lua_pushcfunction(L, abridge);
     lua_pushcfunction(L, is_plain_table);

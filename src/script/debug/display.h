@@ -12,7 +12,7 @@
 void display_append(struct bytes text, struct bytes secrets, char *out, size_t capacity);
 
 /* Like luaL_tolstring(), but shows the contents of a table that has no __tostring metamethod; see
- * lua/moonkeeper/format_table.lua. Must be called in a task. Stack: [-0, +1]. */
+ * lua/moonkeeper/runtime/format_table.lua. Must be called in a task. Stack: [-0, +1]. */
 const char *display_push_value(lua_State *L, int index, size_t *size);
 
 #endif

@@ -1,6 +1,6 @@
 /* Failing and lagging hooks: their backoff, their health problems, and an operator's order to skip
  * an entry. The failures of leader-only work are handled in tasks/lead.h instead. Callbacks that Lua
- * modules repeat share the backoff and the problem; see lua/moonkeeper/callback.lua. */
+ * modules repeat share the backoff and the problem; see lua/moonkeeper/util/callback.lua. */
 #ifndef MK_SCRIPT_HOOKS_FAILURES_H
 #define MK_SCRIPT_HOOKS_FAILURES_H
 

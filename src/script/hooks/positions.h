@@ -9,7 +9,7 @@
  * same name or ordinal and the same filter returns, as it does in a rollback.
  *
  * The app manager saves the positions and decides when to retire them; see
- * lua/moonkeeper/apps/positions.lua. Without a manager, they last as long as the host. */
+ * lua/moonkeeper/apps/manager/positions.lua. Without a manager, they last as long as the host. */
 #ifndef MK_SCRIPT_HOOKS_POSITIONS_H
 #define MK_SCRIPT_HOOKS_POSITIONS_H
 

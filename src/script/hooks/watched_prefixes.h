@@ -1,6 +1,6 @@
 /* The key prefixes that the scripts of a host are watching. The node consults this set while it
  * scans its history, so changes to other keys never wake the script thread. The set may report
- * false matches; lua/moonkeeper/watch.lua decides which watches receive a change. */
+ * false matches; lua/moonkeeper/api/watch.lua decides which watches receive a change. */
 #ifndef MK_SCRIPT_HOOKS_WATCHED_PREFIXES_H
 #define MK_SCRIPT_HOOKS_WATCHED_PREFIXES_H
 

@@ -1,5 +1,5 @@
 /* Module searchers for require. The order is: built-in modules, the bundled script's private
- * modules, Lua source files on package.path, the substitutes of moonkeeper.compat, and C modules if enabled. */
+ * modules, Lua source files on package.path, the substitutes of moonkeeper.runtime.compat, and C modules if enabled. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>
@@ -72,7 +72,7 @@ static int search_bundled(lua_State *L)
  * `source` is the stack index of the app's own version of the module, or 0. Stack: [-0, +1]. */
 static bool push_substitute(lua_State *L, int source)
 {
-    modules_require(L, "moonkeeper.compat");
+    modules_require(L, "moonkeeper.runtime.compat");
     lua_getfield(L, -1, "find");
     lua_replace(L, -2);
     lua_pushvalue(L, 1);

@@ -36,7 +36,7 @@ static bool needs_ngx(struct bytes source)
         return false;
     }
     /* Such a file, as in pgmoon, chooses its sockets by phase. It takes those of LuaSocket unless its
-     * user asks for OpenResty's; see get_phase() in lua/moonkeeper/compat/openresty.lua. */
+     * user asks for OpenResty's; see get_phase() in lua/moonkeeper/runtime/compat/openresty.lua. */
     if (has_ngx(source, ".socket") && has_ngx(source, ".get_phase")) {
         return true;
     }

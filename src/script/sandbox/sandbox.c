@@ -291,7 +291,7 @@ static void open_io(lua_State *L)
     };
     lua_newtable(L);
     disable_functions(L, disabled);
-    sandbox_extend_lazily(L, "moonkeeper.compat.io");
+    sandbox_extend_lazily(L, "moonkeeper.runtime.compat.io");
     register_library(L, LUA_IOLIBNAME);
 }
 

@@ -1,5 +1,5 @@
 /* Entry points for os.execute and io.popen, implemented in the lazily loaded
- * lua/moonkeeper/shell.lua. Arguments are checked here so that errors point to the calling script
+ * lua/moonkeeper/runtime/shell.lua. Arguments are checked here so that errors point to the calling script
  * line. */
 #include <lauxlib.h>
 #include <lualib.h>
@@ -19,7 +19,7 @@ static int on_finished(lua_State *L, int status, lua_KContext ctx)
 static int call_shell(lua_State *L, const char *name)
 {
     int arguments = lua_gettop(L);
-    modules_require(L, "moonkeeper.shell");
+    modules_require(L, "moonkeeper.runtime.shell");
     lua_getfield(L, -1, name);
     lua_replace(L, -2);
     lua_insert(L, 1);

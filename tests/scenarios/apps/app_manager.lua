@@ -140,12 +140,12 @@ local function load_module(name)
   local node = new_node()
   local replacements =
     { ["moonkeeper.core"] = fake_core(node), ["moonkeeper.apps.host"] = fake_host(node) }
-  replacements["moonkeeper.apps.hook_starts"] = {
+  replacements["moonkeeper.apps.manager.hook_starts"] = {
     find = function()
       return 0
     end,
   }
-  fakes.require("moonkeeper.checked_file", replacements)
+  fakes.require("moonkeeper.work.checked_file", replacements)
   local modules = {}
   for _, dependency in ipairs {
     "kept_files",

@@ -33,8 +33,8 @@ local function restart()
   end
   local replacements = { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
   problems, refused = {}, nil
-  checked_file = fakes.require("moonkeeper.checked_file", replacements)
-  kept_files = fakes.require("moonkeeper.apps.kept_files", replacements)
+  checked_file = fakes.require("moonkeeper.work.checked_file", replacements)
+  kept_files = fakes.require("moonkeeper.apps.manager.kept_files", replacements)
   kept_files.start()
 end
 

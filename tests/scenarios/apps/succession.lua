@@ -1,4 +1,4 @@
--- Deployments that add, remove, rename or convert exclusive work; see moonkeeper.succession.
+-- Deployments that add, remove, rename or convert exclusive work; see moonkeeper.singleton.succession.
 local t = require "moonkeeper.test"
 local wait_healthy = require "lib.wait_healthy"
 

@@ -1,4 +1,4 @@
--- The static check of scripts (lua/moonkeeper/lint.lua). tests/real covers `moonkeeper lint`.
+-- The static check of scripts (lua/moonkeeper/runtime/lint.lua). tests/real covers `moonkeeper lint`.
 local core = require "moonkeeper.core"
 local t = require "moonkeeper.test"
 local transcript = require "lib.transcript"
@@ -7,7 +7,8 @@ t.requires "sim"
 
 local function lint(text, is_strict)
   t.ok(load(text:gsub("^\239\187\191", ""):gsub("^#[^\n]*", ""), "=input"))
-  local check = t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/lint.lua")), "=lint"))
+  local check =
+    t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/runtime/lint.lua")), "=lint"))
   local searchers = table.move(package.searchers, 1, #package.searchers, 1, {})
   local warnings = {}
   local _, result = pcall(

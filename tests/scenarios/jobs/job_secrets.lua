@@ -93,7 +93,7 @@ for _, script in ipairs { "cron", "tasks", "worker" } do
 end
 
 t.it("a script that has not provided for a missing secret never sees its placeholder", function()
-  local fakes, references = require "lib.fakes", require "moonkeeper.apps.references"
+  local fakes, references = require "lib.fakes", require "moonkeeper.deploy.references"
   local function resolve()
     return (
       references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } }
@@ -101,7 +101,7 @@ t.it("a script that has not provided for a missing secret never sees its placeho
   end
   local core =
     fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
-  local config = fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core })
+  local config = fakes.require("moonkeeper.api.config", { ["moonkeeper.core"] = core })
   t.error_matches(function()
     config.get "job"
   end, "MK_UNSET does not exist")

@@ -117,7 +117,9 @@ t.describe("the supervisor of a cleanup command", function()
     function lease.cleanup_deadline_ms()
       return 9800
     end
-    return fakes.require("moonkeeper.lease.cleanup", { ["moonkeeper.core"] = core }), lease, core
+    return fakes.require("moonkeeper.api.lease.cleanup", { ["moonkeeper.core"] = core }),
+      lease,
+      core
   end
 
   local function register(cleanup, lease)

@@ -167,7 +167,7 @@ local function add_values(core, session)
     return path
   end
   function core.nearest(word, known)
-    return require("moonkeeper.names").nearest(word, known)
+    return require("moonkeeper.util.names").nearest(word, known)
   end
   function core.now_ms()
     return session.now_ms

@@ -168,7 +168,7 @@ t.describe("event history", function()
     for i, record in ipairs(records) do
       record.id, record.source, record.node, record.time_ms = tostring(i), "leader", "n2", i
     end
-    t.eq(require("moonkeeper.history.timeline").build(records)[2].cause, "transfer")
+    t.eq(require("moonkeeper.apps.history.timeline").build(records)[2].cause, "transfer")
   end)
 
   t.it("reports a crash that follows a graceful restart in the same term [slow]", function()
@@ -262,7 +262,7 @@ t.describe("event history", function()
             return call(...)
           end
           package.loaded["moonkeeper.apps.host"] = { INSPECT_PREFIX = "", set_problem = function() end }
-          return require "moonkeeper.history.recorder"]])
+          return require "moonkeeper.apps.history.recorder"]])
       end
       c:run_for(12000)
       for _, node in ipairs(c:nodes()) do
@@ -372,7 +372,7 @@ t.describe("event history", function()
     local c <close>, node = start { n = 1 }
     t.ok(node:eval [[mk.history.record("huge", ("x"):rep(9 << 20))
       for i = 1, 2000 do mk.history.record("noise", "burst") end
-      require "moonkeeper.history.submit" { source = "singleton", kind = "other", message = "" }
+      require "moonkeeper.api.history.submit" { source = "singleton", kind = "other", message = "" }
       return true]])
     wait_for(c, node, { kind = "other" })
     t.eq(#wait_for(c, node, { kind = "huge" }).message, 400)
@@ -685,7 +685,7 @@ t.it(
 
 t.describe("following the event history", function()
   t.it("reports each occurrence and each known cause once", function()
-    local is_new = require "moonkeeper.history.changes"()
+    local is_new = require "moonkeeper.cli.events.changes"()
     for i, step in ipairs {
       { true, { id = "a", count = 2 } },
       { false, { id = "a", count = 1 } }, -- from a node with an older copy

@@ -1,9 +1,9 @@
 -- Unit tests of the journal and the timeline. event_history.lua tests the history in a cluster.
-local Journal = require "moonkeeper.history.journal"
+local Journal = require "moonkeeper.apps.history.journal"
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
-local timeline = require "moonkeeper.history.timeline"
+local timeline = require "moonkeeper.apps.history.timeline"
 local transcript = require "lib.transcript"
 
 t.requires "sim"
@@ -157,7 +157,7 @@ t.describe("a timeline", function()
 end)
 
 t.it("a reader sees an event again only if it recurs or gains a cause", function()
-  local is_new = require "moonkeeper.history.changes"()
+  local is_new = require "moonkeeper.cli.events.changes"()
   for i, case in ipairs {
     { true, "a", 2 },
     { false, "a", 1 },
@@ -188,9 +188,9 @@ t.it("deployment events are derived from successive lists", function()
   function core.is_leader()
     return true
   end
-  local observe = fakes.require("moonkeeper.history.deployments", {
+  local observe = fakes.require("moonkeeper.apps.history.deployments", {
     ["moonkeeper.core"] = core,
-    ["moonkeeper.history.store"] = {
+    ["moonkeeper.apps.history.store"] = {
       record = function(fields)
         out:add(fields)
       end,
@@ -273,7 +273,7 @@ t.describe("the store", function()
       end,
     }
     local store = fakes.require(
-      "moonkeeper.history.store",
+      "moonkeeper.apps.history.store",
       { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
     )
     store.start()

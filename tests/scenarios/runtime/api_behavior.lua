@@ -162,7 +162,7 @@ t.it("a long line of output is split between characters", function()
     table.insert(core.lines, #line > 9 and #line or line)
   end
   local process = fakes
-    .require("moonkeeper.exec", { ["moonkeeper.core"] = core })
+    .require("moonkeeper.api.exec", { ["moonkeeper.core"] = core })
     .spawn({ "program" }, { stderr = "drop", tail_bytes = 8199 })
   process:wait()
   t.eq(process:tail():sub(1, 6), "...y\nz")
@@ -204,8 +204,8 @@ t.it("a watch fails on a permanent error and retries other errors", function()
     return 9
   end
   local watch = fakes.require(
-    "moonkeeper.watch",
-    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { query = fail } }
+    "moonkeeper.api.watch",
+    { ["moonkeeper.core"] = core, ["moonkeeper.api.raft"] = { query = fail } }
   )
   for _, options in ipairs { { initial = true }, { from_index = 1 } } do
     errors = { "busy", "busy", "denied" }
@@ -283,8 +283,8 @@ t.describe("mk.machine.load", function()
       return status
     end
     local raft = { query = query, propose = query }
-    local modules = { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = raft }
-    return fakes.require("moonkeeper.machine", modules), core
+    local modules = { ["moonkeeper.core"] = core, ["moonkeeper.api.raft"] = raft }
+    return fakes.require("moonkeeper.api.machine", modules), core
   end
 
   local READY, MIGRATING = { state = "ready", version = 1 }, { state = "migrating" }
@@ -334,14 +334,14 @@ end)
 t.it("a call is repeated only while the node is busy", function()
   local errors, start_ms =
     { { code = "busy" }, { code = "busy" }, { code = "other" } }, mk.time.now_ms()
-  local _, err = require "moonkeeper.retry_while_busy"(function()
+  local _, err = require "moonkeeper.util.retry_while_busy"(function()
     return nil, table.remove(errors, 1)
   end)
   t.eq({ err.code, mk.time.now_ms() - start_ms }, { "other", 100 })
 end)
 
 t.it("the renewal interval of a lease follows from its grace period and cleanup", function()
-  local budget = require "moonkeeper.lease.budget"
+  local budget = require "moonkeeper.api.lease.budget"
   t.eq(budget.interval_ms({ ttl_ms = 11000 }, 0), 3666)
   t.eq(budget.interval_ms({ ttl_ms = 11000, renew_ms = 7 }, 0), 7)
   t.eq(budget.interval_ms({ ttl_ms = 11000 }, 450), 1100)
@@ -349,7 +349,7 @@ t.it("the renewal interval of a lease follows from its grace period and cleanup"
 end)
 
 t.it("the grace period after a failed renewal leaves time for renewal and cleanup", function()
-  local budget = require "moonkeeper.lease.budget"
+  local budget = require "moonkeeper.api.lease.budget"
   t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 3000 }, 0), 3000)
   t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 600000 }, 0), 4500)
   t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 600000 }, 450), 4000)
@@ -511,8 +511,8 @@ t.it(
       return pcall(fn, { token = "token", check = function() end })
     end
     local subscription = fakes.require(
-      "moonkeeper.kv.subscription",
-      { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { propose = send, query = send } }
+      "moonkeeper.api.kv.subscription",
+      { ["moonkeeper.core"] = core, ["moonkeeper.api.raft"] = { propose = send, query = send } }
     )
     t.eq({ subscription.subscribe("s", "a/", print) }, { false, { code = "conflict" } })
     t.eq(requests, {
@@ -555,7 +555,7 @@ t.it("the headers and query parameters of a request are sorted by name", functio
   fakes.reverse_pairs()
   local fields = { a = 1, b = 2 }
   fakes
-    .require("moonkeeper.http", { ["moonkeeper.core"] = core })
+    .require("moonkeeper.api.http", { ["moonkeeper.core"] = core })
     .get("u", { headers = fields, query = fields })
   t.eq(sent, { "u?a=1&b=2", { "a", "1", "b", "2" } })
 end)

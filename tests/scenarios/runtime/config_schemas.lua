@@ -23,7 +23,7 @@ local function new_config(values)
   function core.on_reconfigure(fn)
     core.reconfigure = fn
   end
-  return fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core }), core
+  return fakes.require("moonkeeper.api.config", { ["moonkeeper.core"] = core }), core
 end
 
 t.it("get follows a dotted path", function()
@@ -203,7 +203,7 @@ t.it("reconcile starts, updates and stops instances, and undoes a failed change"
 end)
 
 t.it("references in a deployed configuration are checked and resolved", function()
-  local references = require "moonkeeper.apps.references"
+  local references = require "moonkeeper.deploy.references"
   local files = { ["/text"] = "secret\r\n", ["/number"] = "7\n", ["/false"] = "false" }
   local function read_file(path)
     return files[path], { code = path == "/denied" and "denied" or "not_found", message = path }
@@ -237,7 +237,7 @@ config.a: unknown option 'defualt'; did you mean 'default'?
 end)
 
 t.it("a bundle contains the files that its main script names", function()
-  local bundle = require "moonkeeper.apps.bundle"
+  local bundle = require "moonkeeper.deploy.bundle"
   local files = {
     ["d/a.lua"] = "require 'b.c' require('e') load './m.sm.lua' require 'none'",
     ["d/b/c.lua"] = "require 'a'",

@@ -13,7 +13,7 @@ t.describe("an error", function()
   it_returns(
     "is never formatted as the address of a table",
     [[
-    local text = require "moonkeeper.error_text"
+    local text = require "moonkeeper.util.error_text"
     return { text(setmetatable({ a = 1 }, {})), text { message = "broken", fn = print }, text { fn = print },
       text(setmetatable({}, { __tostring = function() return "custom" end })) }
   ]],

@@ -1,6 +1,6 @@
 -- User scripts running in a test cluster.
 local t = require "moonkeeper.test"
-local task = require "moonkeeper.task"
+local task = require "moonkeeper.api.task"
 
 local function value(c, key)
   local found, err = c:query("kv", "get", { key = key })

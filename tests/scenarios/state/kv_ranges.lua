@@ -4,7 +4,7 @@ local t = require "moonkeeper.test"
 local SIM = { modes = { "sim" } }
 
 local HELPERS = [[
-  local cursor = require "moonkeeper.cursor"
+  local cursor = require "moonkeeper.util.cursor"
   local function key_of(i) return ("k/%05d"):format(i) end
   -- Sets the keys 1 to count, which must be a multiple of 100. Returns the last revision.
   local function fill(count, value)

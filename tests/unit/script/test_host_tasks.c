@@ -666,23 +666,23 @@ static void draining_full_channel_is_not_killed(void **state)
 static void sandbox_restricts_standard_library(void **state)
 {
     (void)state;
-    EXPECT(
-        "local function try(tag, ...) log(tag .. ' ' .. tostring(select(2, pcall(...)))) end\n"
-        "try('1', os.exit) try('2', io.open, 'x') try('3', io.lines, 'x') try('4', io.read)\n"
-        "try('5', setmetatable, {}, {__gc = function() end})\n"
-        "log('6 ' .. tostring(load('\\27Lua')) .. tostring(load('x =')))\n"
-        "log('7 ' .. tostring(string.dump) .. tostring(dofile) .. tostring(debug.sethook) .. "
-        "tostring(package.loadlib))\n"
-        "log('8 ' .. load('return ...', 'n', 'b', {})(42))\n"
-        "log('9 ' .. tostring(pcall(require, 'no.such.module')))\n"
-        "log('10 ' .. tostring(require 'moonkeeper' == mk) .. tostring(require 'moonkeeper.kv' == "
-        "mk.kv))\n"
-        "log('11 ' .. os.date('%Y') .. ' ' .. os.time() .. ' ' .. tostring(os.getenv('HOME')))\n"
-        "print('printed', 1, nil, {} ~= nil)",
-        10, "1 os.exit is not available", "2 io.open is not available",
-        "3 io.lines is not available", "4 io.read is not available", "5 table", "6 nilnil",
-        "7 nilnilnilnil", "8 42", "9 false", "10 truetrue", "11 2023 1700000001 nil",
-        "printed 1 nil true");
+    EXPECT("local function try(tag, ...) log(tag .. ' ' .. tostring(select(2, pcall(...)))) end\n"
+           "try('1', os.exit) try('2', io.open, 'x') try('3', io.lines, 'x') try('4', io.read)\n"
+           "try('5', setmetatable, {}, {__gc = function() end})\n"
+           "log('6 ' .. tostring(load('\\27Lua')) .. tostring(load('x =')))\n"
+           "log('7 ' .. tostring(string.dump) .. tostring(dofile) .. tostring(debug.sethook) .. "
+           "tostring(package.loadlib))\n"
+           "log('8 ' .. load('return ...', 'n', 'b', {})(42))\n"
+           "log('9 ' .. tostring(pcall(require, 'no.such.module')))\n"
+           "log('10 ' .. tostring(require 'moonkeeper' == mk) .. tostring(require "
+           "'moonkeeper.api.kv' == "
+           "mk.kv))\n"
+           "log('11 ' .. os.date('%Y') .. ' ' .. os.time() .. ' ' .. tostring(os.getenv('HOME')))\n"
+           "print('printed', 1, nil, {} ~= nil)",
+           10, "1 os.exit is not available", "2 io.open is not available",
+           "3 io.lines is not available", "4 io.read is not available", "5 table", "6 nilnil",
+           "7 nilnilnilnil", "8 42", "9 false", "10 truetrue", "11 2023 1700000001 nil",
+           "printed 1 nil true");
 }
 
 static void iteration_is_ordered_in_simulation(void **state)

@@ -89,7 +89,7 @@ for name, value in pairs(_G) do
     end
   end
 end
-for field in pairs(require "moonkeeper.compat.io") do
+for field in pairs(require "moonkeeper.runtime.compat.io") do
   real["io." .. field] = true
 end
 compare("", declared, real)

@@ -2,7 +2,7 @@
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local function to_cell(value)
   if value == nil or value == mk.null then

@@ -1,9 +1,9 @@
 -- Checks an app and its settings on this host, for `dev`, `lint`, `apps lint` and `apps deploy`.
 -- A reference is a setting such as { from_env = "NAME" }, whose value each host supplies. One without a value
 -- gets a placeholder, so that all other settings are still checked. A bundle is an app's files and settings.
-local bundle = require "moonkeeper.apps.bundle"
+local bundle = require "moonkeeper.deploy.bundle"
 local cli = require "moonkeeper.cli"
-local references = require "moonkeeper.apps.references"
+local references = require "moonkeeper.deploy.references"
 
 local FILE_BYTES_MAX = 16 << 20
 

@@ -3,15 +3,15 @@
 -- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the rollout until
 -- the version is accepted or has failed. A reference is a setting such as { from_env = "NAME" }, whose value
 -- each node supplies.
-local bundle = require "moonkeeper.apps.bundle"
+local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
-local dependencies = require "moonkeeper.apps.dependencies"
+local dependencies = require "moonkeeper.deploy.dependencies"
 local print_failed_output = require "moonkeeper.cli.apps.failed_output"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
 local preview = require "moonkeeper.cli.apps.preview"
-local references = require "moonkeeper.apps.references"
+local references = require "moonkeeper.deploy.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
 

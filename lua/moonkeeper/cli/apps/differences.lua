@@ -2,7 +2,7 @@
 -- lines is greedy, so it does not always find the smallest difference.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local SEARCH_LINES = 200 -- bounds the search for the end of a changed passage
 

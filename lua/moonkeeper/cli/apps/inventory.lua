@@ -1,7 +1,7 @@
 -- Compares the apps that the nodes report in their status replies: for `apps list`, for the warnings of
 -- `status`, and to wait until all nodes have switched to a version. `cluster` is a survey.Cluster.
 local cli = require "moonkeeper.cli"
-local load_problem = require "moonkeeper.apps.load_problem"
+local load_problem = require "moonkeeper.deploy.load_problem"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 

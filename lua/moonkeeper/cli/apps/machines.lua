@@ -3,7 +3,7 @@
 -- remove is called drift.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local REMEDY = "to correct or undo the upgrade, deploy the state machine as version %d"
 local INSTALLED_ON_USE = { ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.users"] = true }

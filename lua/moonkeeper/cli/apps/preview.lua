@@ -8,8 +8,8 @@ local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local machines = require "moonkeeper.cli.apps.machines"
 local mk = require "moonkeeper"
-local outdated = require "moonkeeper.apps.outdated"
-local references = require "moonkeeper.apps.references"
+local outdated = require "moonkeeper.deploy.outdated"
+local references = require "moonkeeper.deploy.references"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
@@ -164,7 +164,7 @@ local function predict_effect(old, new, has_new_source, policy)
   return "reconfigure"
 end
 
--- Follows the rules of moonkeeper.reconciler. Returns nil for an entry that is not affected.
+-- Follows the rules of moonkeeper.api.config.reconciler. Returns nil for an entry that is not affected.
 local function predict_action(old, new, effect, policy)
   if not old then
     return "start"

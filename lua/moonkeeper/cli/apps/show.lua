@@ -3,7 +3,7 @@
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
-local outdated = require "moonkeeper.apps.outdated"
+local outdated = require "moonkeeper.deploy.outdated"
 
 local function sorted_keys(map)
   return differences.list_keys(map, {})

@@ -7,7 +7,7 @@
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 local write_report = require "moonkeeper.cli.apps.trace_report"
 
 local LINES = 10

@@ -3,7 +3,7 @@
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
-local outdated = require "moonkeeper.apps.outdated"
+local outdated = require "moonkeeper.deploy.outdated"
 local preview = require "moonkeeper.cli.apps.preview"
 local show = require "moonkeeper.cli.apps.show"
 
@@ -167,7 +167,7 @@ local function may_select(history, number, version)
   return not history.current or version.version == history.current.previous
 end
 
--- Exits if a version was written for an earlier API and cannot run (moonkeeper.apps.outdated). After such a
+-- Exits if a version was written for an earlier API and cannot run (moonkeeper.deploy.outdated). After such a
 -- rollback, the nodes would stop the running version, and then refuse to start this one.
 local function refuse_outdated(name, version)
   local app =

@@ -12,19 +12,19 @@
 --   unhealthy   the health check fails, or has not passed `rise` times yet
 --   backoff     waits after an error, after resigning, or after the loss of nodes; see singleton.starts
 --   draining    takes no new work, because the node is draining or shutting down
---   waiting     a deployment is adding or removing the singleton; see moonkeeper.succession
+--   waiting     a deployment is adding or removing the singleton; see moonkeeper.singleton.succession
 --   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
 --   standby     ready
 --
 -- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
 -- node is left to try.
-local cleanup = require "moonkeeper.lease.cleanup"
+local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
-local holder = require "moonkeeper.lease.holder"
+local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
-local nodes = require "moonkeeper.job.nodes"
+local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"

@@ -6,22 +6,22 @@
 --   4. The lease is revoked. After a failure or a resignation, the node pauses before it competes again.
 --
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
-local backoff = require "moonkeeper.backoff"
-local callback = require "moonkeeper.callback"
+local backoff = require "moonkeeper.util.backoff"
+local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
-local holder = require "moonkeeper.lease.holder"
+local holder = require "moonkeeper.api.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
-local nodes = require "moonkeeper.job.nodes"
+local nodes = require "moonkeeper.api.cluster.nodes"
 local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
-local stability = require "moonkeeper.job.stability"
+local stability = require "moonkeeper.work.stability"
 local starts = require "moonkeeper.singleton.starts"
 local state = require "moonkeeper.singleton.candidate.state"
-local supervise = require "moonkeeper.supervise"
-local task = require "moonkeeper.task"
+local supervise = require "moonkeeper.util.supervise"
+local task = require "moonkeeper.api.task"
 
 local BACKOFF_MIN_MS = 1000
 local BACKOFF_MAX_MS = 10000

@@ -4,7 +4,7 @@ local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"
 local expect = require "moonkeeper.test.expect"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local HTTP_TIMEOUT_MS = 10000
 

@@ -9,7 +9,7 @@ local fault_log = require "moonkeeper.test.fault_log"
 local faults = require "moonkeeper.test.faults"
 local KINDS = require "moonkeeper.test.fault_kinds"
 local maintenance = require "moonkeeper.test.maintenance"
-local names = require "moonkeeper.names"
+local names = require "moonkeeper.util.names"
 
 local OCCURRENCES_MAX = 8 -- per site
 

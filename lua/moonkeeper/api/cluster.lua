@@ -1,0 +1,61 @@
+-- mk.cluster: the members, and calls between nodes.
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
+
+local cluster = {
+  members = core.members,
+  handle = core.handle,
+}
+
+-- Returns true once the states of the nodes are known, or nil and an error. `id` may be nil.
+local function prepare_view(id)
+  if id ~= nil and type(id) ~= "string" then
+    error("member ID must be a string, got " .. type(id), 3)
+  end
+  local is_synced, err = nodes.wait_until_synced()
+  if not is_synced or not id then
+    return is_synced, err
+  end
+  for _, member in ipairs(core.members()) do
+    if member.id == id then
+      return true
+    end
+  end
+  return nil, core.error("not_found", id .. " is not a member")
+end
+
+function cluster.labels(id)
+  local is_ready, err = prepare_view(id)
+  if not is_ready then
+    return nil, err
+  end
+  return nodes.labels(id)
+end
+
+function cluster.is_eligible(opts, id)
+  names.check_options(opts, { nodes = "table", labels = "table" }, 2)
+  for name, list in pairs(opts or {}) do
+    if next(list) and not list[1] then
+      error(name .. " must be a list of strings", 2)
+    end
+  end
+  local is_ready, err = prepare_view(id)
+  if not is_ready then
+    return nil, err
+  end
+  return nodes.is_eligible(opts or {}, id)
+end
+
+-- Calls the handler for a topic on the given node and returns its result.
+function cluster.call(id, topic, payload, ms)
+  if ms ~= nil then
+    if type(ms) ~= "number" or ms < 0 then
+      error("expected a duration in ms, got " .. names.describe_number(ms), 2)
+    end
+    ms = math.floor(ms)
+  end
+  return core.cluster_call(id, topic, payload, ms)
+end
+
+return cluster

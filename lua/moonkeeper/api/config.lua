@@ -1,0 +1,394 @@
+-- mk.config: access to application settings and schema validation.
+--
+-- A running app adopts a changed configuration only if it is valid and the script's handler accepts it.
+--
+-- A *reference* is a setting that each node reads from a file or a variable, its *source*. Its value is a
+-- secret, which must not reach the cluster's state or a published error. deploy/references.lua has already
+-- inserted the values, and describes them in *hidden settings* (see names.lua), which scripts never see.
+local callback = require "moonkeeper.util.callback"
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
+local reconciler = require "moonkeeper.api.config.reconciler"
+local schemas = require "moonkeeper.api.config.schema"
+local tree = require "moonkeeper.api.config.tree"
+local validator = require "moonkeeper.api.config.validator"
+
+local ERRORS_MAX = 10 -- errors reported per validation
+local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true } -- for secrets, by type
+
+local config = {}
+
+-- References --------------------------------------------------------------------------------------
+
+---@class config.Reference
+---@field keys (string|integer)[] Keys that lead to the setting.
+---@field source string? Description of the source, if a string was read from it.
+---@field is_unchecked boolean? See api/config/validator.lua.
+---@field is_placeholder boolean?
+
+-- The source of each string that has come from a reference, also in an earlier configuration.
+local sources = {}
+
+-- The references of each configuration, by a path such as "config.jobs.1.env".
+---@type table<table, table<string, config.Reference>>
+local referenced = setmetatable({}, { __mode = "k" })
+
+-- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
+local function strip_hidden(values)
+  local missing = values[names.MISSING_SETTING] or {}
+  local resolved = values[names.RESOLVED_SETTING] or {}
+  values[names.HIDDEN_SETTING] = nil
+  values[names.MISSING_SETTING] = nil
+  values[names.RESOLVED_SETTING] = nil
+  for _, entry in ipairs(missing) do
+    entry.job = tree.descend(values, entry.keys)
+  end
+  -- Two sources can have the same text, so the paths are sorted to make the choice deterministic.
+  for _, path in ipairs(names.sorted_keys(resolved)) do
+    local reference = resolved[path]
+    if reference.source then
+      local secret = tree.descend(values, reference.keys)
+      sources[secret] = reference.source
+    end
+  end
+  referenced[values] = resolved
+  return missing
+end
+
+-- Replaces each secret in a text with "<source>", unless it is part of a longer word.
+local function conceal_within(text)
+  local secrets = names.sorted_keys(sources)
+  -- One secret can contain another, so the longest is replaced first.
+  table.sort(secrets, function(a, b)
+    return #a > #b
+  end)
+  for _, secret in ipairs(secrets) do
+    local escaped = secret:gsub("%p", "%%%0")
+    text = text:gsub("()" .. escaped .. "()", function(first, after)
+      local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
+      if neighbors:find "%w" then
+        return nil -- gsub keeps the match.
+      end
+      return "<" .. sources[secret] .. ">"
+    end)
+  end
+  return text
+end
+
+-- Returns a copy of any value in which the secrets are replaced with their sources.
+function config.conceal(value)
+  if sources[value] then
+    return "<" .. sources[value] .. ">"
+  end
+  if type(value) == "string" then
+    return conceal_within(value)
+  end
+  if type(value) ~= "table" then
+    return value
+  end
+  local copy = {}
+  for key, item in pairs(value) do
+    copy[key] = config.conceal(item)
+  end
+  return copy
+end
+
+-- Returns true if the setting at `keys` of a configuration is or contains a reference.
+function config.has_reference(values, keys)
+  for _, reference in pairs(referenced[values]) do
+    local depth = 1
+    while keys[depth] ~= nil and keys[depth] == reference.keys[depth] do
+      depth = depth + 1
+    end
+    if depth > #keys then
+      return true
+    end
+  end
+  return false
+end
+
+-- Sets `missing_secret` in each job that strip_hidden() has returned. Raises an error unless the job has been
+-- validated against a schema with that setting, because the script would otherwise use an empty secret.
+local function mark_missing(missing)
+  for _, entry in ipairs(missing) do
+    if not validator.may_lack_secret(entry.job) then
+      error(entry.message, 0)
+    end
+    entry.job.missing_secret = entry.message
+  end
+end
+
+-- Lookups -----------------------------------------------------------------------------------------
+
+local current = core.config()
+local initially_missing = strip_hidden(current)
+
+local function lookup(path)
+  local value = current
+  for key in path:gmatch "[^.]+" do
+    if type(value) ~= "table" then
+      return nil
+    end
+    local found = value[key]
+    if found == nil then
+      found = value[math.tointeger(key)]
+    end
+    value = found
+  end
+  return value
+end
+
+-- Returns the setting at a dotted path such as "webhook.url", or the default.
+function config.get(path, default)
+  if type(path) ~= "string" then
+    error("get(path, default): path must be a string", 2)
+  end
+  mark_missing(initially_missing)
+  local value = lookup(path)
+  if value ~= nil and value ~= core.null then
+    return value
+  end
+  if default == nil then
+    core.mark_setting_missing()
+  end
+  return default
+end
+
+-- Validation --------------------------------------------------------------------------------------
+
+local declared_schema
+local local_settings -- If declared, only these settings stay on the node and may be references.
+
+-- Returns true if `keys` lead to or into a setting such as "jobs.*.env", where "*" matches any key.
+local function is_within(keys, setting)
+  local depth = 0
+  for name in setting:gmatch "[^.]+" do
+    depth = depth + 1
+    if name ~= "*" and name ~= keys[depth] then
+      return false
+    end
+  end
+  return keys[depth] ~= nil
+end
+
+local function is_local(keys)
+  for _, setting in ipairs(local_settings) do
+    if is_within(keys, setting) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Returns a message if a setting that the app replicates is a reference.
+local function check_references(values)
+  if not local_settings then
+    return nil
+  end
+  local resolved = referenced[values] or {}
+  for _, path in ipairs(names.sorted_keys(resolved)) do
+    if not is_local(resolved[path].keys) then
+      local message = (
+        "config: %s cannot be a reference, because its value would be stored in the cluster; "
+        .. "write the value itself"
+      ):format(path:sub(#"config." + 1))
+      core.mark_error_harmless(message)
+      return message
+    end
+  end
+end
+
+local function join_errors(errors)
+  local message = table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX))
+  if #errors > ERRORS_MAX then
+    return ("%s\nconfig: and %d more"):format(message, #errors - ERRORS_MAX)
+  end
+  return message
+end
+
+-- Returns a copy of the settings with meaningless values for the references.
+local function copy_without_secrets(values)
+  local copy = core.msgpack.decode(core.msgpack.encode(values))
+  for _, reference in pairs(referenced[values]) do
+    local stand_in = STAND_INS[tree.type_of(tree.descend(copy, reference.keys))]
+    if stand_in then
+      tree.replace(copy, reference.keys, stand_in)
+    end
+  end
+  return copy
+end
+
+-- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in hides the
+-- errors of the enclosing tables, so a second validation leaves the stand-ins unchecked.
+local function find_public_errors(copy, schema, references)
+  local unchecked = {}
+  for path, reference in pairs(references) do
+    unchecked[path] = { keys = reference.keys, is_unchecked = true }
+  end
+  local is_public = {}
+  for _, message in ipairs(validator.list_errors(copy, schema, {}, true)) do
+    is_public[message] = true
+  end
+  for _, message in ipairs(validator.list_errors(copy, schema, unchecked, true)) do
+    is_public[message] = true
+  end
+  return is_public
+end
+
+-- Returns the message for an app with secrets. An error cannot quote a secret if the same error occurs
+-- without the secrets, so such errors come first and are published.
+local function publish_errors(errors, is_public)
+  local public = {}
+  local private = {}
+  for _, message in ipairs(errors) do
+    if is_public[message] then
+      table.insert(public, message)
+    else
+      table.insert(private, message)
+    end
+  end
+  if #public > 0 then
+    core.mark_error_harmless(join_errors(public), #private > 0)
+  end
+  if #public == 0 or #private == 0 then
+    return join_errors(errors)
+  end
+  return join_errors(public) .. "\n" .. join_errors(private)
+end
+
+-- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
+-- invalid setting.
+local function validate(values, schema)
+  -- The copy is made first, because the function of a rule can store a secret in another setting.
+  local has_copy, copy
+  if referenced[values] and core.has_secrets() then
+    has_copy, copy = pcall(copy_without_secrets, values) -- The script may have added a function.
+  end
+  local errors = validator.list_errors(values, schema, referenced[values] or {})
+  if #errors == 0 then
+    return nil
+  end
+  if has_copy then
+    return publish_errors(errors, find_public_errors(copy, schema, referenced[values]))
+  end
+  return join_errors(errors)
+end
+
+config.validate = validate
+
+-- Validates the configuration, fills in defaults and returns it. Raises an error with one line per
+-- invalid setting. See mk.ConfigRule in meta/moonkeeper.lua for the rule attributes.
+function config.declare(schema, opts)
+  names.check_options(opts, { local_settings = "table" }, 2)
+  local_settings = opts and opts.local_settings
+  local ok, problem = pcall(schemas.check, "", schema)
+  if not ok then
+    error(problem, 2)
+  end
+  problem = check_references(current) or validate(current, schema)
+  core.mark_config_validated(not problem)
+  if problem then
+    error(problem, 0)
+  end
+  mark_missing(initially_missing)
+  declared_schema = schema
+  return current
+end
+
+-- Reconfiguration ---------------------------------------------------------------------------------
+
+local has_handler = false
+
+-- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a restart.
+-- `policy` lets `apps deploy --dry-run` predict the effect of fn. See moonkeeper.cli.apps.preview.
+local function register(fn, policy)
+  if has_handler then
+    error("an application can call mk.config.on_change or reconcile only once", 3)
+  end
+  has_handler = true
+  core.on_reconfigure(function(values)
+    local missing = strip_hidden(values)
+    local problem = check_references(values)
+    if not problem and declared_schema then
+      problem = validate(values, declared_schema)
+    end
+    if problem then
+      error(problem, 0)
+    end
+    mark_missing(missing)
+    if callback.call(fn, values, current) == false then
+      return false
+    end
+    current = values
+    return true
+  end, core.msgpack.encode(policy))
+end
+
+-- Registers fn(new, old) to apply a changed configuration without a restart.
+function config.on_change(fn)
+  if type(fn) ~= "function" then
+    error("on_change(fn): fn must be a function, got " .. type(fn), 2)
+  end
+  register(fn, {})
+end
+
+-- Like on_change, for an fn that itself starts, restarts and stops the elements of a list setting. A dry run
+-- names the changed elements by their field `key`.
+function config.on_list_change(setting, key, fn)
+  register(fn, { setting = setting, key = key })
+end
+
+local function encode_without_list_setting(values, excluded)
+  local rest = {}
+  for name, value in pairs(values) do
+    rest[name] = value
+  end
+  rest[excluded] = nil
+  return core.msgpack.encode(rest)
+end
+
+local action_types = {
+  key = "string",
+  start = "function",
+  stop = "function",
+  update = "function",
+  place = "function",
+  check = "function",
+}
+
+-- Starts an instance for each element of a list setting and updates the instances when the list changes.
+function config.reconcile(setting, actions)
+  names.check_options(actions, action_types, 2)
+  local has_required_actions = actions and actions.start and actions.stop
+  if type(setting) ~= "string" or not has_required_actions then
+    error(
+      "reconcile(setting, actions): a setting name and the actions start and stop are required",
+      2
+    )
+  end
+  mark_missing(initially_missing)
+  local instances = reconciler.new(actions)
+  local other_settings = encode_without_list_setting(current, setting)
+  instances:apply(current[setting] or {})
+  local function apply_change(new, old)
+    if encode_without_list_setting(new, setting) ~= other_settings then
+      return false
+    end
+    if actions.check then
+      callback.call(actions.check, new[setting] or {})
+    end
+    local ok, err = pcall(instances.apply, instances, new[setting] or {})
+    if ok then
+      return true
+    end
+    instances:apply(old[setting] or {})
+    error(err, 0)
+  end
+  local policy = { setting = setting, key = instances.key, updates = actions.update ~= nil }
+  if actions.place then
+    policy.placement = reconciler.PLACEMENT
+  end
+  register(apply_change, policy)
+end
+
+return config

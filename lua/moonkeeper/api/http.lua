@@ -1,0 +1,428 @@
+-- mk.http: HTTP client and server routes.
+--
+-- This module validates arguments and converts headers, which are tables for scripts, but lists of
+-- alternating names and values for the C code. A response with any status is a success, unless the request
+-- has the option `check`.
+local core = require "moonkeeper.core"
+local json = require "moonkeeper.api.json"
+local names = require "moonkeeper.util.names"
+local encode_query = require("moonkeeper.api.url").encode_query
+
+local http = {}
+
+local TIMEOUT_MS = 10000
+local BODY_MAX = 1 << 20
+local ROUTE_TIMEOUT_MS = 30000
+local RETRY_AFTER_MAX_S = 1 << 31
+local methods = {
+  ["*"] = true,
+  GET = true,
+  HEAD = true,
+  POST = true,
+  PUT = true,
+  DELETE = true,
+  OPTIONS = true,
+  PATCH = true,
+  GRPC = true,
+}
+
+local options = {
+  method = "string",
+  url = "string",
+  headers = "table",
+  body = "string",
+  json = true,
+  query = "table",
+  timeout_ms = "number",
+  max_bytes = "number",
+  aws = "table",
+  ca_file = "string",
+  cert_file = "string",
+  key_file = "string",
+  unix_socket = "string",
+  check = "boolean",
+}
+local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
+
+local function check_options(opts, level)
+  if type(opts) ~= "table" then
+    error("options must be a table, got " .. type(opts), level + 1)
+  end
+  names.check_options(opts, options, level + 1)
+  if not opts.url then
+    error("url is missing", level + 1)
+  end
+  if opts.body and opts.json ~= nil then
+    error("body and json are mutually exclusive", level + 1)
+  end
+  if opts.key_file and not opts.cert_file then
+    error("key_file requires cert_file", level + 1)
+  end
+  for _, name in ipairs(PATH_OPTIONS) do
+    if opts[name] and not opts[name]:find "^/[^\0]*$" then
+      error(name .. " must be an absolute path", level + 1)
+    end
+  end
+end
+
+local function add_query(url, query)
+  local parameters = encode_query(query)
+  if parameters == "" then
+    return url
+  end
+  local base, fragment = url:match "^([^#]*)(.*)$"
+  local separator = base:find("?", 1, true) and "&" or "?"
+  return base .. separator .. parameters .. fragment
+end
+
+-- Flattens a header table into a list of alternating names and values. A list value produces one
+-- header per element.
+local function flatten_headers(headers, level)
+  if not headers then
+    return {}
+  end
+  local given = {}
+  local list = {}
+  for name in pairs(headers) do
+    if type(name) ~= "string" then
+      error("headers: names must be strings", level + 1)
+    end
+    given[#given + 1] = name
+  end
+  table.sort(given)
+  for _, name in ipairs(given) do
+    local values = headers[name]
+    if type(values) ~= "table" then
+      values = { values }
+    end
+    for _, value in ipairs(values) do
+      if type(value) ~= "string" and type(value) ~= "number" then
+        error(
+          ("headers: the value of %s must be a string, got %s"):format(name, type(value)),
+          level + 1
+        )
+      end
+      if tostring(value):find "[\0-\8\10-\31\127]" then
+        local message =
+          "headers: the value of %s contains a line break or another control character"
+        error(message:format(name), level + 1)
+      end
+      list[#list + 1] = name
+      list[#list + 1] = tostring(value)
+    end
+  end
+  return list
+end
+
+-- Builds a header table with lowercase names. Repeated headers are joined with commas.
+local function index_headers(list)
+  local headers = {}
+  for i = 1, #list, 2 do
+    local name = list[i]:lower()
+    if headers[name] then
+      headers[name] = headers[name] .. ", " .. list[i + 1]
+    else
+      headers[name] = list[i + 1]
+    end
+  end
+  return headers
+end
+
+local EPOCH_YEAR = 1970
+local EPOCH_DAY = 719469 -- January 1, 1970, if March 1 of the year 0 is day 1
+local MONTHS = {
+  Jan = 1,
+  Feb = 2,
+  Mar = 3,
+  Apr = 4,
+  May = 5,
+  Jun = 6,
+  Jul = 7,
+  Aug = 8,
+  Sep = 9,
+  Oct = 10,
+  Nov = 11,
+  Dec = 12,
+}
+
+local function count_days_since_epoch(year, month, day)
+  -- Starting the year in March puts the leap day last.
+  if month < MONTHS.Mar then
+    year = year - 1
+  end
+  local months_since_march = (month - MONTHS.Mar) % 12
+  local leap_days = year // 4 - year // 100 + year // 400
+  -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
+  local days_before_month = (153 * months_since_march + 2) // 5
+  return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
+end
+
+-- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
+local function parse_date(text)
+  -- "Fri, 01 Mar 2024 12:00:00 GMT" or "Friday, 01-Mar-24 12:00:00 GMT"
+  local day, month_name, year, hour, minute, second =
+    text:match "^%a+, (%d+)[ -](%a+)[ -](%d+) (%d+):(%d+):(%d+) GMT$"
+  if not day then
+    -- "Fri Mar  1 12:00:00 2024"
+    month_name, day, hour, minute, second, year =
+      text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$"
+  end
+  local month = MONTHS[month_name]
+  if not month or #year > 4 or #day > 2 then
+    return nil
+  end
+  year = math.tointeger(year)
+  if year < 100 then -- Two digits stand for a year from 1970 through 2069.
+    year = year + 1900
+    if year < EPOCH_YEAR then
+      year = year + 100
+    end
+  end
+  local days = count_days_since_epoch(year, month, day)
+  local seconds = ((days * 24 + hour) * 60 + minute) * 60 + second
+  return math.tointeger(seconds * 1000)
+end
+
+-- Returns the Retry-After delay in ms. An absolute time is measured against the server's clock.
+local function retry_after(headers)
+  local value = headers["retry-after"]
+  if not value then
+    return nil
+  end
+  if value:find "^%d+$" then
+    return math.tointeger(math.min(tonumber(value), RETRY_AFTER_MAX_S)) * 1000
+  end
+  local at_ms = parse_date(value)
+  if not at_ms then
+    return nil
+  end
+  local server_now_ms = parse_date(headers.date or "") or core.wall_ms()
+  return math.max(0, at_ms - server_now_ms)
+end
+
+-- Returns the error message for the option `check`, and allows `failure` to be published. The message names
+-- only the host, because the other parts of a URL can contain credentials.
+local function publish_failure(method, url, failure)
+  local authority = url:match "^%a+://([^/?#]+)" or "an invalid URL"
+  local host = authority:gsub("^.*@", "")
+  core.mark_error_harmless(failure, true)
+  return ("%s to %s failed: %s"):format(method, host, failure)
+end
+
+local function check_status(method, url, status)
+  local is_success = status >= 200 and status <= 299
+  if not is_success then
+    error(publish_failure(method, url, "the server answered with status " .. status), 0)
+  end
+end
+
+local function raise_no_response(method, url, err)
+  local message = publish_failure(method, url, ("no response (%s)"):format(err.code))
+  error(core.error(err.code, ("%s: %s"):format(message, err.message)))
+end
+
+-- The public functions reach this one through a tail call, so the script is at stack level 2.
+local function request(opts, method)
+  check_options(opts, 2)
+  local url = opts.query and add_query(opts.url, opts.query) or opts.url
+  local fields = flatten_headers(opts.headers, 2)
+  local body = opts.body or ""
+  if opts.json ~= nil then
+    body = json.encode(opts.json)
+    if not index_headers(fields)["content-type"] then
+      table.insert(fields, "content-type")
+      table.insert(fields, "application/json")
+    end
+  end
+  if opts.aws then
+    local signed = { method = method, url = url, fields = fields, body = body }
+    require("moonkeeper.api.http.aws").sign(signed, opts.aws, core.wall_ms())
+    url = signed.url
+  end
+  local res, err = core.http_request(
+    method,
+    url,
+    fields,
+    body,
+    math.ceil(opts.timeout_ms or TIMEOUT_MS),
+    opts.max_bytes or BODY_MAX,
+    opts.unix_socket,
+    opts.ca_file,
+    opts.cert_file,
+    opts.key_file
+  )
+  if not res then
+    if opts.check then
+      raise_no_response(method, url, err)
+    end
+    return nil, err
+  end
+  local status, response_fields, response_body = table.unpack(res)
+  if opts.check then
+    check_status(method, url, status)
+  end
+  local headers = index_headers(response_fields)
+  return {
+    status = status,
+    headers = headers,
+    body = response_body,
+    retry_after_ms = retry_after(headers),
+  }
+end
+
+-- Returns an mk.HttpResponse for any HTTP status, or nil and an error if there is no response.
+function http.request(opts)
+  return request(opts, type(opts) == "table" and opts.method or "GET")
+end
+
+local function with_method(method)
+  return function(url, opts)
+    local given = {}
+    if opts ~= nil and type(opts) ~= "table" then
+      error("options must be a table, got " .. type(opts), 2)
+    end
+    for name, value in pairs(opts or {}) do
+      given[name] = value
+    end
+    if given.method then
+      error("the method option requires mk.http.request", 2)
+    end
+    given.url = url
+    return request(given, method)
+  end
+end
+
+-- Routes ------------------------------------------------------------------------------------------
+
+local QUERY_PARAMETERS_MAX = 256
+local TOO_MANY_PARAMETERS = {
+  status = 400,
+  body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX),
+}
+
+local function url_decode(text)
+  return (
+    text:gsub("+", " "):gsub("%%(%x%x)", function(digits)
+      return string.char(tonumber(digits, 16))
+    end)
+  )
+end
+
+-- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins. Returns nil if
+-- there are too many, because the table would be many times as large as the text.
+local function parse_query(text)
+  local query = {}
+  local count = 0
+  if text == "" then
+    return query
+  end
+  for name, value in text:gmatch "([^&=]+)=?([^&]*)" do
+    name = url_decode(name)
+    count = count + 1
+    if count > QUERY_PARAMETERS_MAX then
+      return nil
+    end
+    if query[name] == nil then
+      query[name] = url_decode(value)
+    end
+  end
+  return query
+end
+
+-- Streams a response whose body is a function. Returns a status, the response trailers (in place of headers)
+-- and an empty body.
+local function send_body(res, headers)
+  local stream, err = core.http_stream(res.status or 200, headers)
+  if not stream then
+    error(err, 0)
+  end
+  local function send(chunk)
+    if type(chunk) ~= "string" then
+      error("send(chunk): chunk must be a string, got " .. type(chunk), 2)
+    end
+    return core.http_send(stream, chunk)
+  end
+  local function receive()
+    return core.http_receive(stream)
+  end
+  res.body(send, receive)
+  return 200, flatten_headers(res.trailers, 1), ""
+end
+
+-- Converts a handler's result into the status, headers and body that the core expects.
+local function respond(res, method)
+  if type(res) ~= "table" then
+    error("route handler must return { status, headers, body }, got " .. type(res), 0)
+  end
+  local headers = flatten_headers(res.headers, 1)
+  local body = res.body or ""
+  if type(body) == "function" then
+    if method ~= "HEAD" then
+      return send_body(res, headers)
+    end
+    body = ""
+  elseif type(body) ~= "string" then
+    error(
+      ("response body must be a string or a function, got %s; use mk.json.encode for tables"):format(
+        type(body)
+      ),
+      0
+    )
+  end
+  return res.status or 200, headers, body
+end
+
+local Route = {}
+Route.__index = Route
+Route.__name = "route"
+
+function Route:remove()
+  core.http_unroute(self.id)
+end
+
+-- Registers a handler, which runs in a new task for each request. See mk.http.route and
+-- mk.RouteOptions in meta/moonkeeper.lua for the path syntax and options.
+function http.route(method, path, fn, opts)
+  names.check_options(
+    opts,
+    { timeout_ms = "number", cross_origin = true, permission = "string", as_user = "boolean" },
+    2
+  )
+  if not methods[method] then
+    error(('method must be "GET", "POST", ... or "*", got %s'):format(tostring(method)), 2)
+  end
+  if type(path) ~= "string" then
+    error("path must be a string, got " .. type(path), 2)
+  end
+  if type(fn) ~= "function" then
+    error("route handler must be a function, got " .. type(fn), 2)
+  end
+  local function handle_request(req)
+    req.query = parse_query(req.query)
+    req.headers = index_headers(req.headers)
+    if not req.query then
+      return respond(TOO_MANY_PARAMETERS, req.method)
+    end
+    return respond(fn(req), req.method)
+  end
+  opts = opts or {}
+  local timeout_ms = math.ceil(opts.timeout_ms or ROUTE_TIMEOUT_MS)
+  local id, err = core.http_route(
+    method,
+    path,
+    handle_request,
+    timeout_ms,
+    opts.cross_origin,
+    opts.permission,
+    opts.as_user
+  )
+  if not id then
+    error(err, 2)
+  end
+  return setmetatable({ id = id }, Route)
+end
+
+http.get = with_method "GET"
+http.post = with_method "POST"
+
+return http

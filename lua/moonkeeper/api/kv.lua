@@ -1,0 +1,294 @@
+-- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
+--
+-- A write is a command of that state machine. A read of a key's current value is a query, and other reads
+-- use the node's `range` method. Invalid arguments raise an error; other failures return nil and an error.
+local core = require "moonkeeper.core"
+local cursor = require "moonkeeper.util.cursor"
+local names = require "moonkeeper.util.names"
+local options = require "moonkeeper.util.options"
+local raft = require "moonkeeper.api.raft"
+local subscription = require "moonkeeper.api.kv.subscription"
+
+local kv = {
+  watch = require "moonkeeper.api.watch",
+  follow = require "moonkeeper.api.kv.follow",
+  subscribe = subscription.subscribe,
+  retry = subscription.retry,
+}
+
+-- Adds the base options to `extra` and returns it.
+local function extend(base, extra)
+  for name, kind in pairs(base) do
+    extra[name] = extra[name] or kind
+  end
+  return extra
+end
+
+-- These options are passed to the state machine as arguments. All other options apply to the proposal or read
+-- request itself.
+local arguments = {
+  if_version = "number",
+  lease = true,
+  previous = "boolean",
+  keep_lease = "boolean",
+  limit = "number",
+  compare = "table",
+  otherwise = "table",
+  reserve = "boolean",
+  revision = "number",
+  after = "string",
+  keys_only = "boolean",
+}
+local write_options = extend(options.propose, { if_version = "number", previous = "boolean" })
+local set_options =
+  extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
+local create_options = extend(options.propose, { lease = true, reserve = "boolean" })
+local delete_range_options = extend(options.propose, { previous = "boolean", limit = "number" })
+local txn_options =
+  extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
+local get_options = extend(options.query, { revision = "number" })
+local count_options =
+  { timeout_ms = "number", index = "number", read = options.query.read, revision = "number" }
+local list_options =
+  extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
+
+local function check_key(key)
+  if type(key) ~= "string" then
+    error("key must be a string, got " .. type(key), 3)
+  end
+end
+
+-- Splits options into command arguments and proposal options.
+local function split_options(opts, args)
+  local proposal = {}
+  for name, value in pairs(opts or {}) do
+    if name == "lease" then
+      args[name] = type(value) == "table" and value.id or value
+    elseif arguments[name] then
+      args[name] = value
+    else
+      proposal[name] = value
+    end
+  end
+  return args, proposal
+end
+
+-- Allows writes made by a subscription handler to use reserved space by default. Otherwise, a full backlog or
+-- quota would prevent the handler from finishing the batch that frees the space.
+local function allow_reserved_space(args)
+  args.reserve = subscription.is_in_handler()
+  return args
+end
+
+-- Adds a key range to args: either a prefix or the half-open interval {from =, to =}.
+local function add_range(keys, args)
+  if type(keys) == "table" then
+    names.check_options(keys, { from = "string", to = "string" }, 3)
+    args.from = keys.from or ""
+    args.to = keys.to
+  elseif type(keys) == "string" then
+    args.prefix = keys
+  else
+    error("key range must be a prefix or {from = , to = }, got " .. type(keys), 3)
+  end
+  return args
+end
+
+-- Equivalent to the "get" query, but reads at the revision given in opts.
+local function get_at_revision(key, opts)
+  local page, err = core.request("range", split_options(opts, { key = key }))
+  if not page then
+    return nil, err
+  end
+  local record = page.items[1]
+  if not record then
+    return nil
+  end
+  record.key = nil
+  record.index = page.revision
+  return record.value, nil, record
+end
+
+-- Returns the value of a key, an error and the full record. A missing key is not an error.
+function kv.get(key, opts)
+  check_key(key)
+  names.check_options(opts, get_options, 2)
+  if opts and opts.revision then
+    return get_at_revision(key, opts)
+  end
+  local found, err = raft.query("kv", "get", { key = key }, opts)
+  if not found then
+    return nil, err
+  end
+  if not found.version then
+    return nil
+  end
+  return found.value, nil, found
+end
+
+-- The state machine reports a missing record as null, which is true in a condition.
+local function drop_null_previous(result, ...)
+  if result and result.previous == core.null then
+    result.previous = nil
+  end
+  return result, ...
+end
+
+function kv.set(key, value, opts)
+  check_key(key)
+  names.check_options(opts, set_options, 2)
+  local args = allow_reserved_space { key = key, value = value }
+  return drop_null_previous(raft.propose("kv", "set", split_options(opts, args)))
+end
+
+function kv.delete(key, opts)
+  check_key(key)
+  names.check_options(opts, write_options, 2)
+  return drop_null_previous(raft.propose("kv", "delete", split_options(opts, { key = key })))
+end
+
+-- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits.
+function kv.create(prefix, value, opts)
+  if type(prefix) ~= "string" then
+    error("prefix must be a string, got " .. type(prefix), 2)
+  end
+  names.check_options(opts, create_options, 2)
+  local args = allow_reserved_space { prefix = prefix, value = value }
+  return raft.propose("kv", "create", split_options(opts, args))
+end
+
+-- Requires the "programs" permission for writes under a prefix.
+function kv.protect(prefix, opts)
+  check_key(prefix)
+  names.check_options(opts, options.propose, 2)
+  local result, err = raft.propose("kv", "protect", { prefix = prefix }, opts)
+  if not result then
+    return nil, err
+  end
+  return true
+end
+
+-- Deletes a key range. The result lists the keys in `deleted` and sets `more` if any remain.
+function kv.delete_range(keys, opts)
+  names.check_options(opts, delete_range_options, 2)
+  return raft.propose("kv", "delete_range", split_options(opts, add_range(keys, {})))
+end
+
+-- Returns a copy of the operations with lease objects replaced by their IDs.
+local function normalize_ops(ops)
+  local normalized = {}
+  for i, op in ipairs(ops) do
+    if type(op) ~= "table" then
+      error(("txn: operation %d must be a table, got %s"):format(i, type(op)), 3)
+    end
+    if op.fence ~= nil then
+      error("txn: a fence applies to the whole transaction: txn(ops, { fence = holder })", 3)
+    end
+    if type(op.lease) == "table" or op.op == "txn" then
+      local copy = {}
+      for name, value in pairs(op) do
+        copy[name] = value
+      end
+      if type(op.lease) == "table" and op.lease.id then
+        copy.lease = op.lease.id
+      else
+        copy.lease = op.lease
+      end
+      if op.ops then
+        copy.ops = normalize_ops(op.ops)
+      end
+      if op.otherwise then
+        copy.otherwise = normalize_ops(op.otherwise)
+      end
+      op = copy
+    end
+    normalized[i] = op
+  end
+  for key in pairs(ops) do
+    if normalized[key] == nil then
+      error(("txn: the operations must be a list, but have the key '%s'"):format(tostring(key)), 3)
+    end
+  end
+  return core.array(normalized)
+end
+
+-- Runs operations atomically. Returns { succeeded, results }.
+function kv.txn(ops, opts)
+  if type(ops) ~= "table" then
+    error("txn(ops): ops must be a list of operations", 2)
+  end
+  names.check_options(opts, txn_options, 2)
+  local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops) })
+  if args.otherwise then
+    args.otherwise = normalize_ops(args.otherwise)
+  end
+  local result, err = raft.propose("kv", "txn", args, proposal)
+  if not result then
+    return nil, err
+  end
+  return result
+end
+
+-- Appends the records of a page to items. Returns an error or nil. Tables arrive encoded and are decoded one
+-- at a time, because values that are each within the limits of the decoder could exceed them together.
+local function add_page(items, page)
+  for _, item in ipairs(page.items) do
+    if type(item.value) == "table" then
+      local value, err = core.decode_stored(item.value[1])
+      if not value then
+        return err
+      end
+      item.value = value
+    end
+    items[#items + 1] = item
+  end
+end
+
+-- Returns an array of {key, value, version, ...} in key order. With a limit, the third result is
+-- {revision, more}.
+function kv.list(keys, opts)
+  names.check_options(opts, list_options, 2)
+  local args, read_opts = split_options(opts, add_range(keys, {}))
+  if args.limit then
+    args.limit = math.tointeger(args.limit)
+    if not args.limit or args.limit < 1 then
+      error("limit must be a positive integer", 2)
+    end
+  end
+  local range <close>, err = cursor.open(args, read_opts)
+  if not range then
+    return nil, err
+  end
+  local items = core.array {}
+  local page = range.page
+  while true do
+    err = add_page(items, page)
+    if err then
+      return nil, err
+    end
+    if not page.cursor then
+      break
+    end
+    page, err = range:advance()
+    if not page then
+      return nil, err
+    end
+  end
+  if not args.limit then
+    return items
+  end
+  return items, nil, { revision = page.revision, more = page.more }
+end
+
+-- Returns the number of keys in a range.
+function kv.count(keys, opts)
+  names.check_options(opts, count_options, 2)
+  local page, err =
+    core.request("range", split_options(opts, add_range(keys, { count_only = true })))
+  if not page then
+    return nil, err
+  end
+  return page.count
+end
+
+return kv

@@ -1,0 +1,302 @@
+-- mk.kv.subscribe: delivers the replicated backlog of a subscription (src/machine/subscriptions).
+--
+-- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly reads the
+-- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
+-- follows a command that this node has applied.
+local callback = require "moonkeeper.util.callback"
+local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.util.error_text"
+local names = require "moonkeeper.util.names"
+local raft = require "moonkeeper.api.raft"
+local supervise = require "moonkeeper.util.supervise"
+local task = require "moonkeeper.api.task"
+
+local NAME_BYTES_MAX = 48
+local PREFIX_BYTES_MAX = 1024
+local WAIT_MS = 60000
+local REQUEST_RETRY_MS = 100
+local INTEGER_OPTIONS = {
+  batch = { default = 100, max = 1000 },
+  max_bytes = { default = 16 << 20, max = 1 << 40 },
+  retry_ms = { default = 100, max = 1 << 40 },
+  retry_max_ms = { default = 30000, max = 1 << 40 },
+}
+local OPTION_TYPES = { on_full = { "reject", "drop" } }
+for name in pairs(INTEGER_OPTIONS) do
+  OPTION_TYPES[name] = "number"
+end
+
+-- Error codes that are not retryable.
+local PERMANENT = {
+  conflict = true,
+  fenced = true,
+  invalid = true,
+  not_found = true,
+  quota_exceeded = true,
+  too_large = true,
+}
+
+local subscription = {}
+
+local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that call handlers
+
+-- Returns true if the current task is a subscription handler or one of its descendants.
+function subscription.is_in_handler()
+  if not next(delivering) then
+    return nil
+  end
+  return core.lookup_inherited(delivering)
+end
+
+local Retry = {
+  __tostring = function(self)
+    return self.reason
+  end,
+}
+
+-- Returns the value with which a handler asks for its batch to be delivered again.
+function subscription.retry(reason)
+  if reason == nil then
+    error("retry(reason): reason is required", 2)
+  end
+  return setmetatable({ reason = tostring(reason) }, Retry)
+end
+
+-- ---- events --------------------------------------------------------------------------------------
+
+-- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer could
+-- block the subscription permanently.
+local function decode_item(item)
+  if item.dropped then
+    return { type = "gap", count = item.dropped }
+  end
+  local change, err = core.decode_change(item.change)
+  if not change then
+    return { type = "set", version = item.index, err = err }
+  end
+  local event = change.after or {}
+  event.type = change.after and "set" or "delete"
+  return event
+end
+
+local function decode_batch(name, items)
+  local events = {}
+  for i, item in ipairs(items) do
+    core.reset_budget()
+    local event = decode_item(item)
+    event.id = ("%s-%d-%d"):format(name, item.index, item.sequence)
+    event.key = item.key
+    event.index = item.index
+    event.last = i == #items or items[i + 1].index ~= item.index
+    events[i] = event
+  end
+  return events
+end
+
+-- ---- delivery ------------------------------------------------------------------------------------
+
+--- Delivers the changes of one subscription until this node loses leadership.
+---@class subscription.Consumer
+---@field name string
+---@field prefix string
+---@field handler function
+---@field settings table Options of subscribe(), with their defaults.
+---@field app string
+---@field lead table Holder of the leader-only work, which fences the commands.
+---@field id integer? ID of the subscription, once its settings are stored.
+---@field acknowledged integer? Sequence number of the last acknowledged change.
+local Consumer = {}
+Consumer.__index = Consumer
+
+function Consumer:report(cause, remedy)
+  local text = ("cannot deliver subscription %s: %s"):format(self.name, cause)
+  core.health.report(
+    "subscription:" .. self.name,
+    { severity = "warning", cause = text, remedy = remedy }
+  )
+end
+
+function Consumer:clear_report()
+  core.health.clear("subscription:" .. self.name)
+end
+
+Consumer.__close = Consumer.clear_report
+
+-- Repeats a request until it succeeds. Returns nil and an error if the failure is permanent.
+function Consumer:request(send, name, args, opts)
+  args.name = self.name
+  args.app = self.app
+  args.id = self.id
+  while true do
+    local result, err = send("kv", name, args, opts)
+    self.lead:check()
+    if result or PERMANENT[err.code] then
+      return result, err
+    end
+    if err.code ~= "timeout" then
+      task.sleep(REQUEST_RETRY_MS)
+    end
+  end
+end
+
+function Consumer:propose(name, args)
+  return self:request(raft.propose, name, args, { fence = self.lead })
+end
+
+-- Waits for a batch of at most `limit` changes.
+function Consumer:read_batch(limit)
+  return self:request(
+    raft.query,
+    "backlog",
+    { limit = limit },
+    { read = "local", changed_from = self.acknowledged + 1, timeout_ms = WAIT_MS }
+  )
+end
+
+function Consumer:call_handler(items)
+  if items[1] then
+    return callback.call(self.handler, decode_batch(self.name, items), self.lead)
+  end
+end
+
+-- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
+-- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
+function Consumer:deliver_batch()
+  local limit = self.settings.batch
+  local pause_ms = self.settings.retry_ms
+  local failing_since_ms
+  while true do
+    local batch, err = self:read_batch(limit)
+    if not batch then
+      return nil, err
+    end
+    local ok, result, text =
+      supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    if ok and getmetatable(result) ~= Retry then
+      return batch
+    end
+    local failure = error_text(result)
+    failing_since_ms = failing_since_ms or core.now_ms()
+    if not ok then
+      callback.report(self.handler, text, failing_since_ms)
+    end
+    core.log(
+      "warn",
+      "subscription handler failed",
+      { subscription = self.name, err = failure, retry_in_ms = pause_ms }
+    )
+    if not ok then -- A raised error may contain a secret.
+      failure = core.public_error("subscription " .. self.name, failure)
+    end
+    self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
+    task.sleep(pause_ms)
+    limit = math.min(limit, #batch.items) -- The batch must not grow between attempts.
+    pause_ms = math.min(2 * pause_ms, self.settings.retry_max_ms)
+  end
+end
+
+-- Stores the subscription settings and delivers batches. Returns the error that stopped delivery.
+function Consumer:consume()
+  self.id = nil
+  local done, err = self:propose(
+    "subscribe",
+    { prefix = self.prefix, max_bytes = self.settings.max_bytes, on_full = self.settings.on_full }
+  )
+  if not done then
+    return err
+  end
+  self.id = done.id
+  self.acknowledged = done.acknowledged
+  repeat
+    self:clear_report()
+    local batch
+    batch, err = self:deliver_batch()
+    callback.clear()
+    if not batch then
+      return err
+    end
+    done, err = self:propose("acknowledge", { sequence = batch.sequence })
+    self.acknowledged = batch.sequence
+  until not done
+  return err
+end
+
+-- Waits until a deleted subscription exists again. The script does not recreate the subscription, because an
+-- administrator may have deleted it to unblock writers.
+function Consumer:await_recreation()
+  repeat
+    task.sleep(self.settings.retry_max_ms)
+    local _, err = self:read_batch(1)
+  until not err or err.code == "fenced"
+end
+
+function Consumer:run()
+  delivering[core.current()] = true
+  while true do
+    local err = self:consume()
+    local has_subscribed = self.id ~= nil
+    if not has_subscribed or err.code == "too_large" then
+      error(err, 0)
+    end
+    if err.code ~= "fenced" then
+      self:report(
+        tostring(err),
+        "Remove the subscription from the application, or restart the application."
+      )
+      self:await_recreation()
+    end
+  end
+end
+
+-- ---- registration --------------------------------------------------------------------------------
+
+-- Validates the arguments of subscribe() and returns the options with defaults filled in.
+local function check_args(name, prefix, handler, opts)
+  if type(name) ~= "string" or #name > NAME_BYTES_MAX or not name:find "^[%w_.-]+$" then
+    error(("name must have 1 to %d letters, digits, '_', '-' or '.'"):format(NAME_BYTES_MAX), 3)
+  elseif type(prefix) ~= "string" or #prefix > PREFIX_BYTES_MAX then
+    error(("prefix must be a string of at most %d bytes"):format(PREFIX_BYTES_MAX), 3)
+  elseif type(handler) ~= "function" then
+    error("subscribe(name, prefix, fn, opts): fn must be a function, got " .. type(handler), 3)
+  end
+  names.check_options(opts, OPTION_TYPES, 3)
+  local settings = { on_full = opts.on_full or "reject" }
+  for option, rule in pairs(INTEGER_OPTIONS) do
+    local value = math.tointeger(opts[option] or rule.default)
+    if not value or value < 1 or value > rule.max then
+      error(("%s must be an integer from 1 to %d"):format(option, rule.max), 3)
+    end
+    settings[option] = value
+  end
+  return settings
+end
+
+function subscription.subscribe(name, prefix, handler, opts)
+  local settings = check_args(name, prefix, handler, opts or {})
+  local app = core.info().app
+  if core.runs_as_user() then
+    return nil, core.error("denied", "cannot create a subscription on behalf of a user")
+  end
+  -- Start recording changes now, so that the subscription covers the writes that follow this call.
+  core.notify("propose", "kv", "subscribe", {
+    name = name,
+    prefix = prefix,
+    app = app,
+    if_absent = true,
+    max_bytes = settings.max_bytes,
+    on_full = settings.on_full,
+  }, {})
+  return core.while_leader("subscription:" .. name, function(lead)
+    local consumer <close> = setmetatable({
+      name = name,
+      prefix = prefix,
+      handler = handler,
+      settings = settings,
+      app = app,
+      lead = lead,
+    }, Consumer)
+    consumer:run()
+  end, { interruptible = true })
+end
+
+return subscription

@@ -1,0 +1,433 @@
+-- mk.lease: leases. Keys attached to a lease are deleted when the lease expires.
+--
+-- The kv state machine expires a lease one TTL after its last renewal. The TTL is measured in cluster time,
+-- which pauses during elections. The owner measures the TTL from the moment it sent the renewal and allows
+-- for clock drift (api/lease/budget.lua), so the lease expires locally first. If the node exits, its peers
+-- release the lease early (src/node/requests/script_leases.h).
+--
+-- Lease:run() puts work under a lease. The lease is then "active", "stopping" once the work has been
+-- told to stop, and "released" after the work and its cleanup. Work can take another lease, which is
+-- then an inner lease of the enclosing, outer one. A lease has three local time limits:
+--
+--   until_ms        end of its own validity
+--   expiry_ms()     the same, but no later than the deadline of the outer lease
+--   deadline_ms()   the expiry less the time for cleanup commands; the work is killed then
+local budget = require "moonkeeper.api.lease.budget"
+local cleanup = require "moonkeeper.api.lease.cleanup"
+local core = require "moonkeeper.core"
+local holder = require "moonkeeper.api.lease.holder"
+local names = require "moonkeeper.util.names"
+local new_renewer = require "moonkeeper.api.lease.renewer"
+local options = require "moonkeeper.util.options"
+local raft = require "moonkeeper.api.raft"
+local task = require "moonkeeper.api.task"
+
+local lease = { scale = budget.scale }
+
+local FOREVER_MS = 1 << 40
+
+--- The modules in lease/ implement parts of this class, and declare the fields that they maintain.
+---@class lease.Lease: lease.Settings, lease.WorkFields, lease.CleanupFields, lease.RenewalFields
+---@field id integer
+---@field description string Name in messages.
+---@field granted_ms integer When the grant was requested.
+---@field renewed_ms integer When the last renewal before any loss was sent.
+---@field until_ms integer End of the validity on the local clock.
+---@field expired boolean? True once the lease has ended on this node, for any reason.
+---@field owner mk.Task Task whose end stops the renewals. run() passes that role to the work.
+---@field renewer table The lease.renewer that has this lease.
+---@field relaxed boolean? True if renewals are less frequent.
+---@field is_bound boolean True if the exit proof of this node releases the lease.
+---@field is_standby boolean? True while its lock or singleton has not been acquired yet.
+---@field is_nonexclusive boolean? True if the lease has no local deadline.
+---@field outlasts_shutdown boolean True if a shutdown waits for the work instead of stopping it.
+---@field holder mk.Holder? The lock or singleton that rests on the lease.
+---@field key string? Key of that holder, or of a claim in progress.
+---@field start_key string? Key to delete with a late revocation.
+---@field processes table[] Processes that are killed at the deadline.
+---@field ended mk.Event Set together with `expired`.
+---@field changed mk.Event Set when a deadline moves, or the work must stop or has finished.
+---@field renewal mk.Event Set and replaced at each renewal. Also set when the lease ends.
+local Lease = { run = holder.run, cancel_work = holder.cancel }
+Lease.__index = Lease
+Lease.__name = "lease"
+
+-- ---- validity ------------------------------------------------------------------------------------
+
+function Lease:remaining_ms()
+  return self.expired and 0 or math.max(0, self.until_ms - core.now_ms())
+end
+
+-- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
+function Lease:is_valid()
+  if not self.expired and core.now_ms() >= self.until_ms then
+    self:finish()
+  end
+  return not self.expired
+end
+
+-- Returns true if the work under the lease was stopped because the lease could not be renewed.
+function Lease:is_lost()
+  if self.stop_error then
+    return self.stop_error.code == "fenced"
+  end
+  return core.now_ms() >= self:deadline_ms()
+end
+
+-- Dedicates the lease to a lock or singleton that has yet to be acquired. For `flags`, see
+-- lease.Settings.
+function Lease:begin_standby(description, flags)
+  self.description = description
+  self.is_standby = true
+  self.outlasts_election = flags.outlasts_election
+  self.has_default_grace = flags.has_default_grace
+  self.has_default_ttl = flags.has_default_ttl
+end
+
+function Lease:end_standby()
+  self.is_standby = false
+end
+
+function Lease:set_outlasts_shutdown(outlasts_shutdown)
+  self.outlasts_shutdown = outlasts_shutdown
+end
+
+-- Makes the lease the basis of a lock or singleton that has just been acquired. The optional
+-- on_loss(held) is called if the lease is lost, and must not yield.
+function Lease:set_holder(held, on_loss)
+  self.holder = held
+  self.key = held.key
+  self.on_loss = on_loss
+  if self.expired then
+    return
+  end
+  self.span = core.begin_span("hold", self.description)
+  core.observe_lease(self.description, true, held.key, held.token)
+end
+
+-- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
+-- therefore overlap with that of the next holder.
+function Lease:waive_exclusivity()
+  self.is_nonexclusive = true
+  self.until_ms = core.now_ms() + FOREVER_MS
+end
+
+-- Ends the lease on this node: it becomes invalid and is no longer renewed. May be called repeatedly.
+-- `is_revoked` is true if the cluster has ended it first.
+function Lease:finish(is_revoked)
+  -- The release waits for an unkillable process until the lease expires, so it needs a real expiry.
+  if self.is_nonexclusive then
+    self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms)
+  end
+  local is_lost = is_revoked or self:is_lost()
+  if self.span then
+    core.end_span(self.span, is_lost and "lost" or "ok")
+  end
+  if is_lost and self.on_loss and not self.expired then
+    self.on_loss(self.holder)
+  end
+  if self.holder and not self.expired then
+    core.observe_lease(self.description, false)
+  end
+  self.renewer:remove(self)
+  self.expired = true
+  self.ended:set()
+  self.changed:set()
+  self.renewal:set()
+end
+
+-- Waits until the lease becomes invalid. Returns false on timeout.
+function Lease:wait_end(ms)
+  return self.ended:wait(ms)
+end
+
+function Lease:phase()
+  if self.released.is_set then
+    return "released"
+  end
+  return self.stop_error and "stopping" or "active"
+end
+
+Lease.clear_problems = cleanup.clear_problems
+
+-- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
+function Lease:wait_renewal(ms)
+  core.check()
+  return self:is_valid() and self.renewal:wait(ms) and self:is_valid()
+end
+
+-- ---- processes -----------------------------------------------------------------------------------
+
+-- Returns the time by which all work and cleanup must be finished, taking enclosing leases into account.
+function Lease:expiry_ms()
+  if self.outer then
+    return math.min(self.until_ms, self.outer:deadline_ms())
+  end
+  return self.until_ms
+end
+
+-- Returns the time at which the lease's processes are killed.
+function Lease:deadline_ms()
+  return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms)
+end
+
+-- Returns the time at which the supervisor of a cleanup command starts it unasked.
+function Lease:cleanup_deadline_ms(command)
+  return self:expiry_ms() - command.lead_ms
+end
+
+-- Returns the process scopes of this lease and its enclosing leases, innermost first.
+function Lease:scopes()
+  if self.outer then
+    return { self.scope, table.unpack(self.outer:scopes()) }
+  end
+  return { self.scope }
+end
+
+-- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
+function Lease:environment(env)
+  if not self.holder then
+    return self.outer and self.outer:environment(env) or env
+  end
+  if env and env.MOONKEEPER_FENCE then
+    return env
+  end
+  local merged =
+    { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
+  return merged
+end
+
+local function update_deadlines(self)
+  local deadline_ms = self:deadline_ms()
+  for _, process in ipairs(self.processes) do
+    core.process_set_deadline(process.handle, deadline_ms)
+  end
+  for _, command in ipairs(self.cleanups) do
+    if command.handle then
+      core.process_set_deadline(command.handle, self:cleanup_deadline_ms(command))
+    end
+  end
+  -- The host enforces this deadline itself, because no other task can run while the work is computing.
+  if self.work and not self.expired then
+    core.set_expiry(self.work, deadline_ms, self.grace_ms, not self.grace_ms)
+  end
+  for _, inner in pairs(self.inner) do
+    update_deadlines(inner)
+  end
+  self.changed:set()
+end
+
+-- Passes the current deadlines to the process supervisors, which enforce the deadlines even if the node hangs
+-- or crashes.
+function Lease:update_deadlines()
+  core.call_atomic(update_deadlines, self)
+end
+
+local function bind_process(self, process)
+  local running = { process }
+  for _, other in ipairs(self.processes) do
+    if not other.exited.is_set then
+      running[#running + 1] = other
+    end
+  end
+  self.processes = running
+  core.process_set_deadline(process.handle, self:deadline_ms())
+end
+
+-- Arranges for a process to be killed before this lease or an enclosing lease expires.
+function Lease:bind_process(process)
+  core.call_atomic(bind_process, self, process)
+end
+
+-- ---- renewal -------------------------------------------------------------------------------------
+
+local function extend(self, until_ms)
+  -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
+  if not self:is_valid() or core.now_ms() >= self:deadline_ms() then
+    return self:finish()
+  end
+  if not self:is_lost() then
+    self.renewed_ms = until_ms - budget.local_ttl_ms(self.ttl_ms)
+  end
+  self.until_ms = math.max(self.until_ms, until_ms)
+  update_deadlines(self)
+  self.renewal:set()
+  self.renewal = task.event()
+end
+
+-- Moves the local deadline after a successful renewal.
+function Lease:extend(until_ms)
+  core.call_atomic(extend, self, until_ms)
+end
+
+-- Starts a renewal without waiting for it.
+function Lease:renew_soon()
+  self.renewer:hasten(self)
+end
+
+-- Renews the lease and returns true, or returns false if it can no longer be renewed.
+function Lease:renew()
+  self:renew_soon()
+  if self.owner:is_done() or not self:is_valid() then
+    return false
+  end
+  return self.renewal:wait(self:remaining_ms()) and self:is_valid()
+end
+
+-- Changes the TTL. If `relaxed` is set, renewals are less frequent. A shorter TTL takes effect
+-- locally right away, because the cluster may apply it before the reply arrives.
+function Lease:set_ttl(ttl_ms, relaxed)
+  if ttl_ms == self.ttl_ms then
+    return
+  end
+  self.ttl_ms = ttl_ms
+  self.relaxed = relaxed
+  self.until_ms = math.min(self.until_ms, core.now_ms() + budget.local_ttl_ms(ttl_ms))
+  self:renew_soon()
+end
+
+-- ---- granting and revoking -----------------------------------------------------------------------
+
+-- Names a key without a lease that ensure_revocation() also deletes; see singleton.starts.
+function Lease:set_start_key(key)
+  self.start_key = key
+end
+
+-- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
+-- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
+function Lease:ensure_revocation()
+  if not (self.key and self.is_bound) then
+    return
+  end
+  core.emit("moonkeeper.revocation", { id = self.id, key = self.key, start_key = self.start_key })
+end
+
+-- Proposes the revocation through `send`, which is core.request or core.notify.
+function Lease:send_revocation(send)
+  self:finish()
+  -- A node that is stopping may exit before it learns that the proposal has failed.
+  local is_doubtful = self:is_lost() or core.is_node_stopping()
+  if is_doubtful then
+    self:ensure_revocation()
+  end
+  -- The last renewal succeeded only as a remote proposal, so the revocation may need that path too.
+  if self.method == "propose_remotely" then
+    core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
+  end
+  local revoked, err = send("propose", "kv", "lease_revoke", { id = self.id }, {})
+  if err and not is_doubtful then
+    self:ensure_revocation()
+  end
+  return revoked, err
+end
+
+-- Revokes the lease and deletes its keys. If the lease protects work, this method stops that work instead,
+-- and the lease is revoked afterward.
+function Lease:revoke()
+  if self.work then
+    holder.stop(self, core.error("canceled", self.description .. " was released"))
+    return true
+  end
+  local revoked, err = self:send_revocation(core.request)
+  if not revoked then
+    return nil, err
+  end
+  return true
+end
+
+-- Revokes the lease asynchronously, because a canceled task cannot wait. After run(), the lease is
+-- revoked only when the work has finished.
+function Lease:__close()
+  if not self.expired and not self.work then
+    self:send_revocation(core.notify)
+  end
+end
+
+local grant_options = {
+  grace_ms = "number",
+  expiry_grace_ms = "number",
+  renew_ms = "number",
+  stop_on_shutdown = "boolean",
+}
+for name, kind in pairs(options.propose) do
+  grant_options[name] = kind
+end
+
+local exit_hash -- identifies this incarnation
+local app_renewer = new_renewer(core.start_shared)
+
+local function new_lease(ttl_ms, opts)
+  return setmetatable({
+    ttl_ms = ttl_ms,
+    grace_ms = opts.grace_ms,
+    expiry_grace_ms = opts.expiry_grace_ms,
+    renew_ms = opts.renew_ms,
+    outlasts_shutdown = opts.stop_on_shutdown == false,
+    description = "the lease",
+    owner = core.current(),
+    granted_ms = core.now_ms(),
+    renewed_ms = core.now_ms(),
+    -- A lease granted on behalf of a client is not released early when the node exits.
+    is_bound = not core.runs_as_user(),
+    processes = {},
+    cleanups = {},
+    cleanup_ms = 0,
+    inner = {},
+    ended = task.event(),
+    changed = task.event(),
+    released = task.event(),
+    renewal = task.event(),
+  }, Lease)
+end
+
+-- Creates a lease that is renewed for as long as the calling task runs.
+function lease.grant(ttl_ms, opts)
+  if math.type(ttl_ms) ~= "integer" then
+    error("grant(ttl_ms): ttl_ms must be an integer", 2)
+  end
+  names.check_options(opts, grant_options, 2)
+  opts = opts or {}
+  names.check_integers(opts, { grace_ms = 0, expiry_grace_ms = 0, renew_ms = 1 }, 2)
+  local self = new_lease(ttl_ms, opts)
+  local proposal = {}
+  if opts.grace_ms or opts.renew_ms then
+    local budget_error = budget.find_error(self, 0)
+    if budget_error then
+      error("cannot grant the lease: " .. budget_error, 2)
+    end
+  end
+  for name in pairs(options.propose) do
+    proposal[name] = opts[name]
+  end
+  exit_hash = exit_hash or core.request "exit_hash"
+  local granted, err = raft.propose(
+    "kv",
+    "lease_grant",
+    { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil },
+    proposal
+  )
+  if not granted then
+    return nil, err
+  end
+  self.id = granted.id
+  self.until_ms = self.granted_ms + budget.local_ttl_ms(ttl_ms)
+  -- The lease of a client is renewed with that client's permissions, and therefore alone.
+  self.renewer = self.is_bound and app_renewer or new_renewer(core.start_daemon)
+  self.renewer:add(self)
+  return self
+end
+
+-- Returns {id, ttl_ms, remaining_ms, owner, count, keys, index}, or nil for an unknown lease.
+function lease.get(id, opts)
+  names.check_options(opts, options.query, 2)
+  local found, err = raft.query("kv", "lease", { id = id, keys = true }, opts)
+  if not found then
+    return nil, err
+  end
+  return found.id and found
+end
+
+return lease

@@ -1,0 +1,319 @@
+-- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
+-- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
+-- monitors the supervisors. A tenure of leader-only work can stand in for a lease; see leader_tenure.lua.
+--
+-- A lease is released early only if all of its commands have succeeded. Otherwise, it must expire.
+--
+-- A command is armed once its supervisor has started, due once the work has ended, and finished once
+-- its last supervisor has exited. process_signal(handle, "KILL") does not kill a supervisor, but
+-- tells it to run the command now. A negative exit status is the signal that did kill a supervisor.
+local budget = require "moonkeeper.api.lease.budget"
+local core = require "moonkeeper.core"
+local private_output = require "moonkeeper.util.private_output"
+local retry_while_busy = require "moonkeeper.util.retry_while_busy"
+local task = require "moonkeeper.api.task"
+
+--- A cleanup command. It also has the `argv`, `env`, `cwd` and `user` of its program.
+---@class cleanup.Command
+---@field timeout_ms integer Time limit of one attempt.
+---@field position integer Number of commands that were registered before it. They run after it.
+---@field lead_ms integer Time before the expiry at which it must start, to leave time for those.
+---@field description string Text that identifies it in its health problem.
+---@field handle any Its current supervisor.
+---@field unconfirmed any Handle of a killed supervisor whose runner may still be running the command.
+---@field start_error any Why the first supervisor could not start.
+---@field is_due boolean?
+---@field is_reported boolean? True once a failure has been reported.
+---@field failed boolean?
+---@field registered mk.Event Set once it is armed or has a `start_error`.
+---@field finished mk.Event
+
+--- The fields of a lease that this module maintains.
+---@class lease.CleanupFields
+---@field cleanups cleanup.Command[] Commands in the order of their registration.
+---@field cleanup_ms integer Sum of their timeouts.
+---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
+---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
+
+local cleanup = {}
+
+-- Returns the text that identifies a command in its health problem. A success ends the problem with the same
+-- text, so different commands need different texts.
+local function describe(lease, command)
+  -- Health problems are visible to observers, and arguments may be secret.
+  if core.has_secrets() then
+    return ("%s ... (command %d of %s)"):format(
+      command.argv[1],
+      command.position + 1,
+      lease.description
+    )
+  end
+  local words = {}
+  for i, word in ipairs(command.argv) do
+    -- A script is abbreviated. Its length keeps the problems of two scripts with the same first line apart.
+    words[i] = tostring(word):gsub("\n.+", (" ... (%d bytes)"):format(#tostring(word)))
+  end
+  return table.concat(words, " ")
+end
+
+local function report_failure(command, cause)
+  command.is_reported = true
+  core.record_cleanup_failure(command.description, cause)
+end
+
+local function clear_failure(command)
+  core.forget_cleanup_failure(command.description)
+end
+
+local function start_supervisor(lease, command)
+  local handle, err = core.process_start(command.argv, {
+    env = command.env,
+    cwd = command.cwd,
+    user = command.user,
+    stdout = true,
+    stop_signal = "KILL",
+    stop_ms = 0,
+    until_ms = lease:cleanup_deadline_ms(command),
+    scopes = lease:scopes(),
+    cleanup = {
+      timeout_ms = command.timeout_ms,
+      position = command.position,
+      secret = lease.proof.secret,
+      description = command.description,
+      token = lease.leader_token,
+    },
+  })
+  if not handle then
+    error(err, 0)
+  end
+  command.handle = handle
+  lease:update_deadlines()
+  if command.is_due then
+    core.process_signal(handle, "KILL")
+  end
+end
+
+-- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
+-- the handle were released before the replacement supervisor started, the lease could be released early
+-- without the command having run.
+local function replace_supervisor(lease, command, status)
+  local killed = command.handle
+  -- A runner runs the command when it loses its connection or exits, so the work must not continue. The
+  -- replacement runs the command again to obtain a result.
+  if command.user then
+    lease:finish()
+  end
+  if not pcall(start_supervisor, lease, command) then
+    return false
+  end
+  if command.user and status ~= -core.signal_number "PIPE" then
+    -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
+    command.unconfirmed = command.unconfirmed or killed
+  else
+    core.process_release(killed)
+  end
+  core.log("warn", "cleanup supervisor replaced", { program = command.argv[1] })
+  return true
+end
+
+-- If a command has run, its supervisor reports one of these outcomes, followed by the end of the output.
+local OUTCOMES = { "exit status %d+", "killed by signal %d+", "timed out" }
+
+-- Returns a supervisor's report without the command's output.
+local function move_output_to_log(command, line)
+  for _, pattern in ipairs(OUTCOMES) do
+    local outcome, output = line:match("^(" .. pattern .. "): (.*)")
+    if outcome then
+      private_output.log(tostring(command.argv[1]), output)
+      return private_output.describe(outcome, output, command.user)
+    end
+  end
+  local hint = not command.user and core.process_sandbox_hint(line) -- A runner is outside the sandbox.
+  if hint then
+    return line .. "; " .. hint
+  end
+  return line
+end
+
+-- Reports failed cleanup attempts until the supervisor exits, and returns the supervisor's exit status.
+local function wait_for_supervisor(command)
+  local offset = 0
+  while true do
+    local lines = retry_while_busy(core.process_read, command.handle, "stdout", offset)
+    if not lines then
+      return retry_while_busy(core.process_wait, command.handle) or 1
+    end
+    offset = offset + #lines
+    report_failure(command, move_output_to_log(command, lines:match "[^\n]*"))
+  end
+end
+
+-- Replaces killed supervisors until the lease expires. Returns the exit status of the last one.
+local function wait_for_last_supervisor(lease, command)
+  local status = wait_for_supervisor(command)
+  while status < 0 and core.now_ms() < lease:expiry_ms() do
+    if not replace_supervisor(lease, command, status) then
+      break
+    end
+    status = wait_for_supervisor(command)
+  end
+  return status
+end
+
+local function record_result(command, status)
+  if status < 0 then
+    report_failure(command, "its supervisor was killed")
+  elseif status == 0 then
+    clear_failure(command)
+  elseif not command.is_reported then
+    report_failure(command, "its supervisor gave no reason")
+  end
+  command.failed = status ~= 0 or command.unconfirmed ~= nil
+end
+
+-- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
+-- command, so one command is kept until the outermost lease is released.
+local function wait_for_release(lease, command)
+  local outermost = lease
+  while outermost.outer do
+    outermost = outermost.outer
+  end
+  if not command.failed and not outermost.proof_keeper then
+    outermost.proof_keeper = command
+    outermost.released:wait()
+  else
+    lease.released:wait()
+  end
+end
+
+-- Runs as a daemon task that owns the supervisor and starts a replacement if the supervisor is killed. The
+-- task lasts until the lease is released, because the guardian needs the command's result if the node crashes
+-- before the release.
+local function supervise(lease, command)
+  local started, err = pcall(start_supervisor, lease, command)
+  command.start_error = err
+  command.registered:set()
+  if not started then
+    return command.finished:set()
+  end
+  local status = wait_for_last_supervisor(lease, command)
+  record_result(command, status)
+  lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
+  command.finished:set()
+  wait_for_release(lease, command)
+end
+
+-- The caller can notice the loss of a lease before the guard task of lease.holder cancels the work.
+-- It must end as if the guard had been first, because a cancellation is not a script error.
+local function raise_loss(lease)
+  lease:cancel_work()
+  core.check()
+  -- Only a deferred function gets here, because the cancellation does not interrupt it.
+  error(core.error("fenced", "cannot defer the command: the lease was lost"))
+end
+
+-- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
+-- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
+-- command.
+local function bind_to_cleanup_proof(lease)
+  if lease.outer then
+    bind_to_cleanup_proof(lease.outer)
+  end
+  if not lease.proof and lease.outer then
+    lease.proof = lease.outer.proof
+  end
+  if not lease.proof then
+    local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
+    lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
+  end
+  repeat
+    if not lease:renew() then
+      raise_loss(lease)
+    end
+  until lease.has_cleanup_proof
+end
+
+-- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
+function cleanup.add(lease, command)
+  lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
+  command.lead_ms = lease.cleanup_ms
+  command.position = #lease.cleanups
+  command.description = describe(lease, command)
+  command.registered = task.event()
+  command.finished = task.event()
+  core.start_daemon(supervise, lease, command)
+  table.insert(lease.cleanups, command)
+end
+
+function cleanup.wait_until_armed(command)
+  command.registered:wait()
+  if command.start_error then
+    error(command.start_error, 0)
+  end
+end
+
+-- Adds a command if the TTL has room for it. Otherwise, returns an error message.
+local function reserve_time(lease, command)
+  command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
+  local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
+  if err then
+    return err
+  end
+  cleanup.add(lease, command)
+end
+
+-- A default lease has a fixed amount of room for cleanup. Any further time is
+-- taken from the renewal window.
+local function warn_if_tolerance_is_lost(lease)
+  if budget.survived_outage_ms(lease, lease.cleanup_ms) >= budget.OUTAGE_MS then
+    return
+  end
+  core.log("warn", "slow cleanup commands shorten the stall that this work survives; set ttl_ms", {
+    work = lease.description,
+    needed_ttl_ms = budget.suggest_ttl_ms(lease.grace_ms, lease.cleanup_ms),
+  })
+end
+
+-- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
+function cleanup.register(lease, command, level)
+  if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
+    error(
+      "cannot defer the command: the singleton has exclusive = false. Use mk.task.defer",
+      level + 1
+    )
+  end
+  bind_to_cleanup_proof(lease)
+  local err = core.call_atomic(reserve_time, lease, command)
+  if err then
+    error("cannot defer the command: " .. err, level + 1)
+  end
+  if lease.has_default_ttl then
+    warn_if_tolerance_is_lost(lease)
+  end
+  cleanup.wait_until_armed(command)
+  lease:renew_soon() -- The renewal interval may have become shorter.
+end
+
+-- Runs a lease's cleanup commands and returns true if all of them succeeded.
+function cleanup.run_all(lease)
+  local succeeded = true
+  for i = #lease.cleanups, 1, -1 do
+    local command = lease.cleanups[i]
+    command.is_due = true
+    if command.handle then
+      core.process_signal(command.handle, "KILL")
+    end
+    command.finished:wait()
+    succeeded = succeeded and not command.failed
+  end
+  return succeeded
+end
+
+-- Clears the problems of a lease's failed commands, once their work is known to have been done otherwise.
+function cleanup.clear_problems(lease)
+  for _, command in ipairs(lease.cleanups) do
+    clear_failure(command)
+  end
+end
+
+return cleanup

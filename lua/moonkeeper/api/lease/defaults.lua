@@ -1,0 +1,80 @@
+-- The terms of the leases for which the user has given neither ttl_ms nor lease_ms.
+--
+-- All of them follow one rule: the TTL is the shortest with which the work survives a stall of
+-- stall_tolerance_ms (see budget.fit_ttl_ms). The kinds of work differ only in how often they renew
+-- the lease and in how long they need to stop. Those times do not depend on the tolerance, because
+-- every failover after a host failure waits for them.
+local budget = require "moonkeeper.api.lease.budget"
+
+---@class lease.Terms
+---@field ttl_ms integer
+---@field renew_ms integer Renewal interval.
+---@field expiry_grace_ms integer Time for the work to stop after the renewals have failed.
+
+local RENEW_MS = 1000
+local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.REFERENCE.ttl_ms) // 2
+
+-- A script registers its cleanup commands after the lease has been granted, so locks and singletons
+-- always have room for one. The TTL cannot be raised when the need is known, because a delayed
+-- renewal with the former TTL would shorten the lease without the holder's knowledge.
+local SCRIPT_CLEANUP_MS = budget.default_timeout_ms(budget.REFERENCE, 0)
+
+local WORKER_GRACE_MS = budget.scale(4000) // 4
+local WORKER_RENEW_MS = WORKER_GRACE_MS // 2
+
+local RUN_RENEW_MS = 500
+local RUN_GRACE_MAX_MS = 7000
+
+local defaults = {}
+
+--- Returns the terms of a lease with the given needs. `cleanup_ms` is the sum of the timeouts of its
+--- cleanup commands.
+---@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
+---@return lease.Terms
+function defaults.fit(needs)
+  return {
+    ttl_ms = budget.fit_ttl_ms(needs),
+    renew_ms = needs.renew_ms,
+    expiry_grace_ms = needs.grace_ms,
+  }
+end
+
+local lock_terms
+
+--- Returns the terms for a lock. It has no grace period, so its cleanup commands get that time too.
+---@return lease.Terms
+function defaults.for_lock()
+  if not lock_terms then
+    local cleanup_ms = SCRIPT_CLEANUP_MS + budget.GRACE_MS
+    lock_terms = defaults.fit { renew_ms = RENEW_MS, grace_ms = 0, cleanup_ms = cleanup_ms }
+  end
+  return lock_terms
+end
+
+---@return lease.Terms
+function defaults.for_worker()
+  return defaults.fit { renew_ms = WORKER_RENEW_MS, grace_ms = WORKER_GRACE_MS, cleanup_ms = 0 }
+end
+
+--- Returns the terms for the options of mk.singleton.
+---@return lease.Terms
+function defaults.for_singleton(opts)
+  local wanted_ms = math.min(opts.grace_ms or budget.GRACE_MS, opts.expiry_grace_ms or math.huge)
+  return defaults.fit {
+    renew_ms = opts.renew_ms or RENEW_MS,
+    grace_ms = math.min(wanted_ms, SINGLETON_GRACE_MAX_MS),
+    cleanup_ms = SCRIPT_CLEANUP_MS,
+  }
+end
+
+--- Returns the terms for cron runs and exclusive tasks that would like grace_ms to stop.
+---@return lease.Terms
+function defaults.for_runs(grace_ms)
+  return defaults.fit {
+    renew_ms = RUN_RENEW_MS,
+    grace_ms = math.min(grace_ms, RUN_GRACE_MAX_MS),
+    cleanup_ms = 0,
+  }
+end
+
+return defaults

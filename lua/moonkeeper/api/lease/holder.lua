@@ -1,0 +1,278 @@
+-- Runs a function under a lease. This module is the basis of mk.lock.with and mk.singleton.
+--
+-- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
+-- caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the work before the
+-- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
+local budget = require "moonkeeper.api.lease.budget"
+local by_task = require "moonkeeper.api.lease.by_task"
+local cleanup = require "moonkeeper.api.lease.cleanup"
+local core = require "moonkeeper.core"
+
+--- The fields of a lease that this module maintains.
+---@class lease.WorkFields
+---@field work mk.Task?
+---@field releaser mk.Task?
+---@field scope integer? Process scope, which identifies the processes of the work.
+---@field outer lease.Lease? Lease whose work encloses this lease's work.
+---@field inner table<integer, lease.Lease> Leases whose `outer` is this one, by ID.
+---@field stop_error mk.Error? Why the work was told to stop. The code is "fenced" after a loss.
+---@field results table? Packed results of the protected call of the function.
+---@field is_work_finished boolean?
+---@field before_release fun()?
+---@field released mk.Event Set once the releaser has revoked the lease or let it expire.
+
+local SURVIVOR_POLL_MS = 50
+-- If the lease is running out, the child tasks of the work leave this time to its deferred functions.
+local DEFERRED_RESERVE_MS = 50
+
+local holder = {}
+
+local running = {} -- leases with unfinished work or cleanup, by ID
+local claiming = {} -- leases whose holder.claim() is in progress, by ID
+local ended -- set to {at_ms, err, is_restart} when the application begins to stop
+
+local function lost_error(lease)
+  return core.error("fenced", lease.description .. " was lost")
+end
+
+-- Arranges for fn() to be called after the work and its cleanup, but before the revocation.
+function holder.set_before_release(lease, fn)
+  lease.before_release = fn
+end
+
+-- Cancels the work gracefully, so that run() returns err.
+function holder.stop(lease, err)
+  lease.stop_error = lease.stop_error or err
+  lease.changed:set()
+end
+
+-- Cancels the work at once. It counts as lost unless it was already being stopped.
+function holder.cancel(lease)
+  holder.stop(lease, lost_error(lease))
+  lease.work:cancel(lease.stop_error.message)
+end
+
+-- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes. Returns
+-- false if the work has finished first.
+local function wait_while_valid(lease, remaining_ms)
+  while not lease.is_work_finished do
+    lease.changed:clear()
+    local wait_ms = lease:is_valid() and remaining_ms() or 0
+    if wait_ms <= 0 then
+      return true
+    end
+    lease.changed:wait(wait_ms)
+  end
+  return false
+end
+
+-- Waits for the end of the grace period. Returns false if the work has finished first. Each renewal
+-- moves the lease's deadline, so that deadline cuts the period short only if the renewals fail.
+local function wait_for_grace(lease)
+  local end_ms = core.now_ms() + lease.grace_ms
+  local function wait(reserve_ms)
+    return wait_while_valid(lease, function()
+      return math.min(end_ms, lease:deadline_ms() - reserve_ms) - core.now_ms()
+    end)
+  end
+  if not wait(DEFERRED_RESERVE_MS) then
+    return false
+  end
+  -- The deferred functions of the work may get extra time, up to another grace period.
+  end_ms = end_ms + math.min(core.extend_for_deferred(lease.work), lease.grace_ms)
+  return wait(0)
+end
+
+-- Cancels the work when it is told to stop, or when only the grace period is left of the lease.
+-- Kills the work if it outlasts that period.
+local function guard(lease)
+  local is_due = wait_while_valid(lease, function()
+    if lease.stop_error then
+      return 0
+    end
+    return lease:deadline_ms() - budget.grace_ms(lease, lease.cleanup_ms) - core.now_ms()
+  end)
+  if not is_due then
+    return
+  end
+  holder.cancel(lease)
+  if lease.grace_ms and wait_for_grace(lease) then
+    lease:finish()
+    core.set_expiry(lease.work, 0)
+  end
+end
+
+local function stop_if_expired(lease)
+  if core.now_ms() >= lease:deadline_ms() then
+    holder.stop(lease, lost_error(lease))
+  end
+end
+
+-- A task stops waiting for an unkillable process after some time, so a process can survive the work.
+-- Returns false if one still exists at the expiry, in which case the lease must not be revoked.
+local function wait_for_survivors(lease)
+  while core.process_is_dying_in(lease.scope) and core.now_ms() < lease:expiry_ms() do
+    core.sleep_until(core.now_ms() + SURVIVOR_POLL_MS)
+  end
+  return not core.process_is_dying_in(lease.scope)
+end
+
+-- Runs as `lease.releaser`. The order is: the work, the inner leases, the cleanup, the revocation.
+local function release(lease)
+  local guard_task = core.spawn(guard, lease)
+  core.wait_task(lease.work)
+  -- A canceled guard would be reported as overdue if the node were paused before the guard ran again.
+  lease.is_work_finished = true
+  lease.changed:set()
+  stop_if_expired(lease)
+  local _, inner = next(lease.inner)
+  while inner do
+    core.wait_task(inner.releaser)
+    lease.inner[inner.id] = nil
+    _, inner = next(lease.inner)
+  end
+  lease:finish()
+  local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
+  local is_clean = cleanup.run_all(lease) and wait_for_survivors(lease)
+  if lease.before_release then
+    lease.before_release()
+  end
+  if is_clean then
+    local needs_confirmation = lease.stop_error or lease.proof
+    if needs_confirmation and not is_lost then
+      lease:send_revocation(core.request)
+    else
+      lease:send_revocation(core.notify)
+    end
+  else
+    core.sleep_until(lease:expiry_ms())
+  end
+  running[lease.id] = nil
+  if lease.outer then
+    lease.outer.inner[lease.id] = nil
+  end
+  lease.released:set()
+  core.wait_task(guard_task) -- Returning would cancel it.
+end
+
+local function work(lease, fn, ...)
+  core.defer(function()
+    core.cancel_children("lease released")
+    core.join_children() -- This also stops the processes that the child tasks started.
+  end)
+  local results = table.pack(core.try(fn, ...))
+  stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
+  local has_returned = results[1]
+  -- After a stop, run() returns `stop_error` instead of raising the function's error.
+  if has_returned or not lease.stop_error then
+    lease.results = results
+  end
+  if not has_returned then
+    error(results[2], 0)
+  end
+end
+
+local function start(lease, fn, ...)
+  lease.work = core.spawn_block(work, lease, fn, ...)
+  by_task[lease.work] = lease
+  lease.owner = lease.work
+  lease.scope = core.process_scope()
+  lease.releaser = core.start_daemon(release, lease)
+  core.set_owner(lease.work, false)
+  core.set_urgent(lease.work, false)
+  core.set_urgent(lease.releaser, true)
+  running[lease.id] = lease
+  lease.outer = core.lookup_inherited(by_task)
+  if lease.outer then
+    lease.outer.inner[lease.id] = lease
+  end
+  lease:update_deadlines()
+end
+
+-- Returns the result of propose(), which attaches `key` to a lease that has no work yet. A proposal that
+-- fails, or that a shutdown interrupts, can still be committed and would block the next holder.
+function holder.claim(lease, key, propose)
+  lease.key = key
+  claiming[lease.id] = lease
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      claiming[lease.id] = nil
+    end,
+  })
+  local claim, err = propose()
+  if err and err.code ~= "conflict" then
+    lease:ensure_revocation()
+  end
+  return claim
+end
+
+-- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
+-- Propagates errors raised by fn and uncaught errors of the tasks that it started.
+function holder.run(lease, fn, ...)
+  if lease.work then
+    error("cannot run a second function under the same lease", 2)
+  end
+  -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
+  -- still be used.
+  local err
+  if ended and lease.granted_ms < ended.at_ms then
+    err = ended.err
+  elseif lease:remaining_ms() <= budget.grace_ms(lease, 0) then
+    err = lost_error(lease)
+  end
+  if err then
+    lease:__close()
+    core.check()
+    return nil, err
+  end
+  core.call_atomic(start, lease, fn, ...)
+  local _, work_error = lease.work:join()
+  core.wait_task(lease.releaser)
+  local results = lease.results
+  if not core.failed(lease.work) then
+    return table.unpack(results, 2, results.n)
+  end
+  if core.failed_by_descendant(lease.work) then
+    error(work_error, 0)
+  end
+  if results and not results[1] then
+    error(results[2], 0)
+  end
+  if lease.stop_error then
+    return nil, lease.stop_error
+  end
+  error(work_error, 0)
+end
+
+function holder.is_app_stopping()
+  return ended ~= nil
+end
+
+-- Returns true if the application is stopping and a new generation will replace it on this node.
+function holder.is_app_restarting()
+  return ended ~= nil and ended.is_restart
+end
+
+-- Stops the work under all of the application's leases and waits until those leases are released.
+function holder.stop_all(err, is_restart)
+  ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
+  -- No work can start under these, because a candidate checks is_app_stopping() after its claim.
+  for _, lease in pairs(claiming) do
+    lease:ensure_revocation()
+  end
+  local leases = {}
+  for _, lease in pairs(running) do
+    leases[#leases + 1] = lease
+  end
+  for _, lease in ipairs(leases) do
+    local may_finish = lease.outlasts_shutdown and err.code == "shutdown"
+    if not may_finish then
+      holder.stop(lease, err)
+    end
+  end
+  for _, lease in ipairs(leases) do
+    core.wait_task(lease.releaser)
+  end
+end
+
+return holder

@@ -1,0 +1,114 @@
+-- The cleanup commands of a tenure, which is one execution of leader-only work.
+--
+-- The leader lease is too short to reserve time for the commands. They start when the tenure has
+-- ended or the lease has expired, and the tenure's cleaner (src/script/tasks/lead.h) holds up
+-- whatever must follow them. `lead` is the holder object that the work has received.
+local budget = require "moonkeeper.api.lease.budget"
+local cleanup = require "moonkeeper.api.lease.cleanup"
+local core = require "moonkeeper.core"
+local retry_while_busy = require "moonkeeper.util.retry_while_busy"
+local task = require "moonkeeper.api.task"
+
+local MARGIN_MS = 1000 -- time for starting and killing processes
+
+local leader_tenure = {}
+
+local tenures = {} -- tenures that have a cleaner, by lead.key
+
+--- Provides the fields and methods that lease.cleanup needs of a lease.
+---@class lease.LeaderTenure: lease.CleanupFields
+---@field description string Name in messages.
+---@field leader_token integer Fencing token of the work.
+---@field cleaner mk.Task Task that waits for the end of the work and then runs the commands.
+---@field scope integer Process scope of the work.
+---@field ended_ms integer? When the work ended.
+---@field released mk.Event Set once all commands have finished.
+local Tenure = {}
+Tenure.__index = Tenure
+
+function Tenure:scopes()
+  return { self.scope }
+end
+
+-- Returns the time that all commands together may take.
+function Tenure:limit_ms()
+  return self.cleanup_ms + MARGIN_MS
+end
+
+-- Returns the time after which a killed supervisor is no longer replaced.
+function Tenure:expiry_ms()
+  return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger
+end
+
+-- The node extends the supervisors' deadlines whenever it renews the leader lease.
+function Tenure.cleanup_deadline_ms()
+  return nil
+end
+function Tenure.update_deadlines() end
+
+-- Called when a command has finished or has permanently lost its supervisor. Work that is still
+-- running would have no cleanup anymore, so it is restarted.
+function Tenure:finish()
+  core.restart_tenure(self.cleaner, "a cleanup command has ended")
+end
+
+local function clean(tenure, key)
+  while core.has_tenure(tenure.cleaner) do
+    core.park()
+    core.check()
+  end
+  tenures[key] = nil
+  tenure.ended_ms = core.now_ms()
+  local commands = core.spawn(cleanup.run_all, tenure)
+  -- Only a process that cannot be killed takes longer, and it must not prevent a transfer.
+  commands:join(tenure:limit_ms())
+  if not commands:is_done() then
+    core.abandon_cleaner(tenure.cleaner)
+  end
+  core.wait_task(commands)
+  tenure.released:set()
+end
+
+local function add(lead, proof, command)
+  local tenure = tenures[lead.key]
+  if not tenure then
+    local _, name = core.current_lead()
+    tenure = setmetatable({
+      description = "leader-only work " .. name,
+      leader_token = lead.token,
+      proof = proof,
+      cleanups = {},
+      cleanup_ms = 0,
+      released = task.event(),
+    }, Tenure)
+    tenure.cleaner = core.start_daemon(clean, tenure, lead.key)
+    core.set_urgent(tenure.cleaner, true)
+    tenures[lead.key] = tenure
+  end
+  tenure.scope = core.set_cleaner(tenure.cleaner, tenure:limit_ms() + command.timeout_ms)
+  cleanup.add(tenure, command)
+end
+
+-- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error on failure.
+function leader_tenure.register(lead, command)
+  command.timeout_ms = command.timeout_ms or budget.TIMEOUT_MAX_MS
+  -- No lease is bound to the proof, but the guardian tracks the commands of a tenure by its secret.
+  local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
+  core.call_atomic(add, lead, proof, command)
+  cleanup.wait_until_armed(command)
+end
+
+-- Adds the variables that the tenure's other programs receive, because a daemon task starts the supervisor.
+function leader_tenure.environment(lead, env)
+  local merged = {
+    MOONKEEPER_TERM = tostring(lead.term),
+    MOONKEEPER_FENCE = tostring(lead.token),
+    MOONKEEPER_FENCE_KEY = lead.key,
+  }
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
+  return merged
+end
+
+return leader_tenure

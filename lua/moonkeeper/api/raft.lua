@@ -1,0 +1,79 @@
+-- mk.raft: proposals, queries and leadership control.
+local core = require "moonkeeper.core"
+local fence = require "moonkeeper.util.fence"
+local names = require "moonkeeper.util.names"
+local options = require "moonkeeper.util.options"
+local task = require "moonkeeper.api.task"
+
+local raft = {
+  status = core.status,
+  is_leader = core.is_leader,
+}
+
+-- Validates an optional duration, and returns it rounded down.
+local function check_ms(ms)
+  if ms == nil then
+    return nil
+  end
+  if type(ms) ~= "number" or ms < 0 then
+    error("expected a duration in ms, got " .. names.describe_number(ms), 3)
+  end
+  return math.floor(ms)
+end
+
+-- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.
+function raft.propose(machine, cmd, args, opts)
+  if type(machine) ~= "string" or type(cmd) ~= "string" then
+    error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
+  end
+  names.check_options(opts, options.propose, 2)
+  return core.request("propose", machine, cmd, args, opts and fence.resolve(opts) or {})
+end
+
+function raft.query(machine, name, args, opts)
+  if type(machine) ~= "string" or type(name) ~= "string" then
+    error("query(machine, name, args, opts): machine and name must be strings", 2)
+  end
+  names.check_options(opts, options.query, 2)
+  return core.request("query", machine, name, args, opts or {})
+end
+
+function raft.barrier(ms)
+  return core.request("barrier", check_ms(ms))
+end
+
+function raft.transfer_leadership(id, ms)
+  return core.request("transfer", id, check_ms(ms))
+end
+
+function raft.snapshot(ms)
+  return core.request("snapshot", check_ms(ms))
+end
+
+local waits_count = 0
+
+-- Waits for a leader and returns its ID, or nil and a timeout error.
+function raft.wait_leader(ms)
+  check_ms(ms)
+  core.check()
+  local leader = core.status().leader_id
+  if leader then
+    return leader
+  end
+  local elected = task.event()
+  -- The hook has a name, because the script's unnamed hooks are identified by their position.
+  waits_count = waits_count + 1
+  local _ <close> = core.observe("leader_elected", function()
+    elected:set()
+  end, { name = "mk.raft.wait_leader " .. waits_count })
+  elected:wait_until(function()
+    leader = core.status().leader_id
+    return leader
+  end, ms)
+  if leader then
+    return leader
+  end
+  return nil, core.error("timeout", "no leader was elected in time")
+end
+
+return raft

@@ -1,0 +1,59 @@
+-- mk.timer: a timer is a task owned by the enclosing scope (the application, while_leader or
+-- task.scope). It outlives the function that created it and stops with the scope.
+local callback = require "moonkeeper.util.callback"
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
+
+local timer = {}
+
+local Timer = {}
+Timer.__index = Timer
+Timer.__name = "timer"
+
+function Timer:cancel()
+  self.task:cancel("timer canceled")
+end
+
+-- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
+function timer.every(ms, fn)
+  if type(ms) ~= "number" or ms <= 0 then
+    error("every(ms, fn): ms must be a positive number, got " .. names.describe_number(ms), 2)
+  end
+  if type(fn) ~= "function" then
+    error("every(ms, fn): fn must be a function", 2)
+  end
+  return setmetatable({
+    task = core.spawn_timer(function()
+      local tick_ms = core.now_ms()
+      local call = callback.periodic("timer", fn)
+      while true do
+        local now_ms = core.now_ms()
+        tick_ms = tick_ms + ms
+        if tick_ms <= now_ms then
+          local missed_ticks = (now_ms - tick_ms) // ms + 1
+          tick_ms = tick_ms + missed_ticks * ms
+        end
+        core.sleep_until(tick_ms)
+        call()
+      end
+    end),
+  }, Timer)
+end
+
+-- Calls fn once after ms milliseconds.
+function timer.after(ms, fn)
+  if type(ms) ~= "number" or ms < 0 then
+    error("after(ms, fn): ms must be a non-negative number, got " .. names.describe_number(ms), 2)
+  end
+  if type(fn) ~= "function" then
+    error("after(ms, fn): fn must be a function", 2)
+  end
+  return setmetatable({
+    task = core.spawn_timer(function()
+      core.sleep(ms)
+      core.wait_task(core.spawn_named("one-shot timer", callback.call, fn))
+    end),
+  }, Timer)
+end
+
+return timer

@@ -1,0 +1,688 @@
+-- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
+--
+-- All watches in a script share one follower task. That task fetches the changes under the watched prefixes
+-- from the node, matches the changed keys in C, and queues the changes without decoding them. Only the task
+-- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
+-- failed watch is closed and reports the error to its reader.
+--
+-- A queue is only a cache of the node's change history. A watch reads, in this order:
+--   1. the listing, if it has asked for the initial keys or has had a gap;
+--   2. the history, from `history_index` until just before `from`, if it is behind;
+--   3. its queue, which receives the changes from the index `from` on.
+-- A watch is behind if it starts in the past or if its queue was discarded for lack of space. Only if the
+-- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
+-- listing already reflects is skipped. All changes made by one log entry become readable together.
+--
+-- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and api/watch/catch_up.lua
+-- keeps the position in the history.
+--
+-- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+local bags = require "moonkeeper.api.watch.bag"
+local catch_up = require "moonkeeper.api.watch.catch_up"
+local core = require "moonkeeper.core"
+local dispatcher = require "moonkeeper.api.watch.dispatcher"
+local names = require "moonkeeper.util.names"
+local queues = require "moonkeeper.api.watch.queue"
+local raft = require "moonkeeper.api.raft"
+local task = require "moonkeeper.api.task"
+
+local open_watches = dispatcher.watches
+local is_readable = dispatcher.is_readable
+local dequeue = queues.pop
+
+local QUEUE_MAX = 4096
+local PAGE_KEYS_MAX = 1000
+local WAIT_MS = 60000
+local RETRY_MS = 100
+local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
+
+---@class watch.State
+---@field prefix string
+---@field owner userdata? Task whose end closes the watch.
+---@field closed boolean?
+---@field failure table|false Error that ends the watch.
+---@field ready table Event that wakes the reader.
+---@field must_retry boolean? True if the last request has failed with a temporary error.
+---@field generation integer? Generation of the user table that was checked, if the reader acts for a user.
+---@field registration userdata Result of core.watch_prefix().
+---@field registered_index integer First index for which the follower receives the changes of the prefix.
+--- The listing:
+---@field gap_index integer? Index of a "gap" event that the reader has yet to receive.
+---@field must_list boolean True until the first page of a listing has been read.
+---@field listed { items: table[], first: integer, is_last: boolean }? Current page, unread from `first` on.
+---@field pages { index: integer, upto: string? }[]? Log index and last key of each page.
+--- The history:
+---@field history { batch: userdata, index: integer }? Current batch, and the index of its current change.
+---@field history_index integer? Start of the next batch. Set while the watch is behind.
+---@field history_skip integer? Number of changes at history_index that the reader has already received.
+--- The queue:
+---@field queue watch.Queue
+---@field capacity integer Queue length beyond which the watch falls behind.
+---@field from integer First index whose changes go to the queue.
+---@field has_start boolean True if the caller has given from_index.
+---@field pending_index integer? Last index for which the dispatcher has decided to wake the reader.
+---@field idle_from integer|false First index that `deliver` may receive, while the reader is idle.
+--- Private options, which bundled:etcd sets:
+---@field first_key string? See read_changes().
+---@field end_key string?
+---@field keeps_values_encoded boolean? Argument for core.decode_change().
+---@field deliver function? See offer_changes() in api/watch/dispatcher.lua.
+local Watch = {}
+Watch.__index = Watch
+Watch.__name = "watch"
+
+-- ---- the follower --------------------------------------------------------------------------------
+
+---@class watch.Follower
+---@field next_index integer Start of the next batch that the follower requests.
+---@field queued_until integer Index before which all changes have been dispatched.
+
+---@type watch.Follower?
+local follower -- nil while there is no watch
+
+-- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
+-- so that evicted changes to other keys do not count as lost.
+local function read_changes(watch, from, last, batch_bytes)
+  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last, batch_bytes)
+end
+
+-- Returns true if the history proves that the log entries `from` through `last` have changed none of the
+-- watch's keys. `answers` caches the results, because many watches can have the same keys.
+local function is_unchanged(watch, from, last, answers)
+  local question = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
+  if answers[question] == nil then
+    local batch <close>, next_index, compacted = read_changes(watch, from, last)
+    answers[question] = batch ~= nil and not compacted and not batch:next() and next_index > last
+  end
+  return answers[question]
+end
+
+-- The follower has missed the log entries `first` through `last`. A watch that they do not concern keeps its
+-- queue, because the history may have lost the queued changes too.
+local function skip_entries(first, last)
+  local answers = {}
+  for _, watch in ipairs(core.call_atomic(bags.list, open_watches)) do
+    core.reset_budget()
+    local from = math.max(first, dispatcher.first_wanted_index(watch))
+    local is_affected = from <= last
+      and not watch.closed
+      and not is_unchanged(watch, from, last, answers)
+    -- is_unchanged() can yield, so the watch may have been closed by now.
+    if is_affected and not watch.closed then
+      core.call_atomic(catch_up.fall_behind, watch, from, last)
+    end
+  end
+end
+
+local FOLLOWER_FAILED =
+  core.error("canceled", "cannot watch for changes: the script's watch task failed")
+
+-- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
+-- the memory limit. The next new watch starts another follower.
+local function fail_all(self)
+  if follower ~= self then
+    return
+  end
+  follower = nil
+  dispatcher.abandon_batch()
+  for i = 1, #open_watches do
+    local watch = open_watches[i]
+    watch.failure = FOLLOWER_FAILED
+    watch.idle_from = false
+    watch.ready:set()
+  end
+end
+
+local Follower = {
+  __close = function(self)
+    core.call_atomic(fail_all, self)
+  end,
+}
+
+local function retire_if_idle()
+  if #open_watches == 0 then
+    follower = nil
+  end
+  return not follower
+end
+
+local function follow(self)
+  local _ <close> = self
+  while not core.call_atomic(retire_if_idle) do
+    local from = self.next_index
+    local batch <close>, next_index, compacted = core.changes(nil, from, WAIT_MS)
+    if batch then
+      self.next_index = next_index -- watches added from now on start after this batch
+      if compacted then
+        skip_entries(from, next_index - 1)
+      end
+      dispatcher.dispatch_batch(batch)
+      self.queued_until = next_index
+    else -- The node is shutting down or overloaded.
+      task.sleep(RETRY_MS)
+    end
+  end
+end
+
+local function start_follower()
+  local self = setmetatable({ next_index = core.next_index() }, Follower)
+  self.queued_until = self.next_index
+  core.spawn_shared(follow, self)
+  return self
+end
+
+-- ---- registration --------------------------------------------------------------------------------
+
+local by_owner = {} -- bag of the open watches of each task
+
+-- `from` is the option from_index, which may be nil.
+local function register_watch(watch, from)
+  if not follower then
+    follower = start_follower()
+  end
+  watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
+  watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
+  watch.has_start = from ~= nil
+  -- The node applies entries while its local apps are loading, and their watches must not miss those.
+  if not from and core.starts_with_node() then
+    from = core.replay_index() + 1
+  end
+  -- A listing reflects every change in the history, so a watch that starts with one is not behind.
+  if from and from < watch.from and not watch.must_list then
+    catch_up.start(watch, from, 0)
+  end
+  watch.owner = core.watch_exit()
+  dispatcher.add_watch(watch)
+  if watch.owner then
+    bags.add_by_key(by_owner, watch.owner, watch)
+  end
+end
+
+local function unregister_watch(watch)
+  if watch.closed then
+    return
+  end
+  watch.idle_from = false
+  watch.closed = true
+  core.unwatch_prefix(watch.registration)
+  watch.queue = queues.discard(watch.queue)
+  catch_up.stop(watch)
+  dispatcher.remove_watch(watch)
+  if watch.owner then
+    bags.remove_by_key(by_owner, watch.owner, watch)
+  end
+end
+
+-- The reaper closes the watches left open by finished tasks. The reaper does not run until this generation of
+-- the script becomes active, so during a reload, watches also wait for the reaper to start.
+local reaper
+local reaper_started = task.event()
+
+local function reap()
+  reaper_started:set()
+  while true do
+    local owner = core.next_exit()
+    while by_owner[owner] do
+      by_owner[owner][1]:close()
+      core.reset_budget() -- This can yield, after which the owner may have no watches left.
+    end
+  end
+end
+
+local function start_reaper()
+  if not reaper or reaper:is_done() then
+    reaper = core.spawn_shared(reap)
+  end
+end
+
+-- ---- requests ------------------------------------------------------------------------------------
+
+local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
+
+local function fail_if_permanent(watch, err)
+  if PERMANENT[err.code] then
+    watch.failure = err
+  end
+end
+
+-- Reads the next page of the listing. Returns false if the request has failed.
+local function read_page(watch)
+  local pages = watch.pages or {}
+  local args = { prefix = watch.prefix, limit = PAGE_KEYS_MAX }
+  if #pages > 0 then
+    args.after = pages[#pages].upto
+  end
+  local page, err = raft.query("kv", "list", args, { read = "local" })
+  if not page then
+    fail_if_permanent(watch, err)
+    return false
+  end
+  pages[#pages + 1] = { index = page.index, upto = page.next }
+  watch.capacity = watch.capacity + #page.items -- A long listing must not cause a queue overflow.
+  watch.listed = { items = page.items, first = 1, is_last = not page.next }
+  watch.pages = pages
+  watch.must_list = false
+  return true
+end
+
+-- Schedules a "gap" event and a new listing, which replaces all changes before watch.from.
+local function mark_gap(watch, index)
+  catch_up.stop(watch)
+  watch.capacity = QUEUE_MAX
+  watch.pages = nil
+  watch.must_list = true
+  watch.gap_index = index
+end
+
+-- Reads the next batch from the history. Returns false if the request has failed.
+local function read_history(watch)
+  local position = watch.history_index
+  local from = position
+  local skip = watch.history_skip
+  -- Changes that the whole listing reflects are not requested, because the history may have lost them.
+  if watch.pages and from <= watch.pages[1].index then
+    from = watch.pages[1].index + 1
+    skip = 0
+  end
+  local batch, next_or_err, compacted
+  if skip > 0 then
+    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
+    -- entry is therefore read without first_key and end_key.
+    batch, next_or_err, compacted = core.changes(watch.prefix, from, 0, nil, nil, from)
+  else
+    batch, next_or_err, compacted = read_changes(watch, from, nil, catch_up.get_batch_bytes())
+  end
+  if not batch then
+    fail_if_permanent(watch, next_or_err)
+    return false
+  end
+  for _ = 1, skip do
+    core.reset_budget()
+    batch:next()
+  end
+  -- Another task may have closed or read the watch in the meantime.
+  local is_obsolete = watch.history or watch.history_index ~= position
+  if is_obsolete then
+    batch:close()
+  elseif compacted then
+    batch:close()
+    core.call_atomic(mark_gap, watch, from - 1)
+  else
+    core.call_atomic(catch_up.open_batch, watch, batch, next_or_err)
+  end
+  return true
+end
+
+-- Checks that the task's user may read the prefix, because the shared follower bypasses permissions.
+-- Returns the generation of the user table that was checked, or nil, err.
+local function authorize(prefix)
+  local generation = core.users_generation()
+  local probe <close>, err = core.changes(prefix, core.next_index(), 0)
+  if not probe then
+    return nil, err
+  end
+  return generation
+end
+
+local function needs_authorization(watch)
+  return watch.generation and watch.generation ~= core.users_generation()
+end
+
+-- Checks the permission again after the user table has changed. Returns false if the request has failed.
+local function reauthorize(watch)
+  local generation, err = authorize(watch.prefix)
+  if not generation then
+    fail_if_permanent(watch, err)
+    return false
+  end
+  watch.generation = generation
+  return true
+end
+
+local function needs_page(watch)
+  if watch.must_list then
+    return true
+  end
+  local listed = watch.listed
+  return listed and not listed.is_last and listed.first > #listed.items
+end
+
+-- If a request must succeed before the next event is delivered, returns the function that makes it.
+local function find_due_request(watch)
+  if needs_authorization(watch) then
+    return reauthorize
+  elseif needs_page(watch) then
+    return read_page
+  elseif watch.history_index and not watch.history and not watch.listed then
+    return read_history
+  end
+end
+
+-- ---- reading -------------------------------------------------------------------------------------
+
+-- Returns the event for an encoded change, or fails the watch and returns nil.
+local function decode(watch, queued_change)
+  local ok, change, err =
+    pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
+  if not ok or not change then
+    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
+    return nil
+  end
+  local event = change.after or {}
+  event.type = change.after and "set" or "delete"
+  event.previous = change.before
+  event.index = change.index
+  event.key = change.key
+  return event
+end
+
+-- Returns true if the listing already reflects the event. Each page was read at its own index.
+function Watch:is_listed(event)
+  local pages = self.pages
+  if not pages then
+    return false
+  end
+  if event.index > pages[#pages].index then
+    self.pages = nil -- All later events are also newer than the listing.
+    return false
+  end
+  -- A binary search finds the page that covers the key. It never examines the last page, which has no `upto`.
+  local low = 1
+  local high = #pages
+  while low < high do
+    local middle = (low + high) // 2
+    if event.key <= pages[middle].upto then
+      high = middle
+    else
+      low = middle + 1
+    end
+  end
+  return event.index <= pages[low].index
+end
+
+-- Like Watch:is_listed, for a change that is still encoded.
+local function is_redundant(watch, change)
+  if not watch.pages then
+    return false
+  end
+  local event = decode(watch, change)
+  return event and watch:is_listed(event)
+end
+
+-- Returns true if no further event will be delivered for the log entry at `index`.
+function Watch:is_entry_complete(index)
+  while self.history and self.history.index == index do
+    if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
+      return false
+    end
+    core.call_atomic(catch_up.advance, self)
+  end
+  local changes = self.queue
+  local position = self.queue.first
+  while changes[position] and changes[position].index == index do
+    if not is_redundant(self, changes[position]) then
+      return false
+    end
+    position = position + 1
+  end
+  return not self.closed
+end
+
+-- Takes the next item from the history, the listing or the queue. Returns an event of the listing, or an
+-- encoded change and true, or nil if nothing is available.
+local function take_item(watch)
+  if needs_authorization(watch) then
+    return nil
+  end
+  local listed = watch.listed
+  local history = watch.history
+  local queue = watch.queue
+  if history then
+    local change = { index = history.index, encoded = history.batch:encoded() }
+    catch_up.advance(watch)
+    return change, true
+  elseif listed then
+    local item = listed.items[listed.first]
+    if not item then
+      watch.listed = nil
+      return { type = "synced", index = watch.pages[1].index }
+    end
+    listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
+    listed.first = listed.first + 1
+    return {
+      type = "set",
+      key = item.key,
+      value = item.value,
+      version = item.version,
+      index = item.version,
+    }
+  elseif queue.first <= queue.last and is_readable(queue[queue.first]) then
+    return dequeue(queue), true
+  end
+end
+
+-- Waits until the watch may have work to do. Returns false if until_ms passes first.
+local function wait_ready(watch, until_ms)
+  local left_ms
+  if until_ms then
+    left_ms = math.max(0, until_ms - core.now_ms())
+  end
+  if needs_authorization(watch) then
+    return true
+  end
+  -- A change of permissions does not wake the reader, so the watch of a user polls for it.
+  local is_long_wait = not left_ms or left_ms > REAUTHORIZE_MS
+  if watch.generation and is_long_wait then
+    watch.ready:wait(REAUTHORIZE_MS)
+    return true
+  end
+  local is_woken = watch.ready:wait(left_ms)
+  return is_woken or not until_ms
+end
+
+-- Waits up to ms for the next event. Returns nil if the watch is closed, or nil and an error on
+-- timeout or failure.
+function Watch:next(ms)
+  local until_ms = core.until_ms(ms)
+  core.reset_budget()
+  while not self.closed do
+    self.ready:clear()
+    if self.failure then
+      self:close()
+      break
+    elseif self.gap_index then
+      local event = { type = "gap", index = self.gap_index }
+      self.gap_index = nil
+      return event
+    end
+    local send_request = find_due_request(self)
+    if send_request then
+      local has_succeeded = send_request(self)
+      self.must_retry = not has_succeeded and not self.failure
+      if self.must_retry then -- The node is starting, or the user is at one of its limits.
+        if until_ms and core.now_ms() >= until_ms then
+          return nil, core.error("timeout", "the state of this node cannot be read yet")
+        end
+        task.sleep(RETRY_MS)
+      end
+    else
+      self.must_retry = false
+      local item, is_encoded = core.call_atomic(take_item, self)
+      if not item then
+        if not wait_ready(self, until_ms) then
+          return nil, core.error("timeout", "timed out waiting for a change")
+        end
+      elseif not is_encoded then
+        return item
+      else
+        local event = decode(self, item)
+        if event and not self:is_listed(event) then
+          event.last = self:is_entry_complete(event.index)
+          return event
+        end
+        core.reset_budget() -- A long listing can make many consecutive changes redundant.
+      end
+    end
+  end
+  return nil, self.failure or nil
+end
+
+-- ---- private methods for the bundled scripts -----------------------------------------------------
+
+-- Returns true if the next event can come only from the queue.
+local function is_following(watch)
+  if watch.closed or watch.failure then
+    return false
+  end
+  local is_catching_up = watch.must_list or watch.listed or watch.history_index
+  return not is_catching_up and not needs_authorization(watch)
+end
+
+-- Returns true if the reader has nothing to do. While its queue is empty, new changes may go to `deliver`.
+local function prepare_to_wait(watch)
+  local change = watch.queue[watch.queue.first]
+  watch.ready:clear()
+  watch.idle_from = false
+  if not is_following(watch) then
+    return false
+  end
+  if change then
+    return not is_readable(change)
+  end
+  if watch.deliver then
+    watch.idle_from = watch.from
+  end
+  return true
+end
+
+-- Waits until next() has work to do. Does not decode any events.
+function Watch:wait()
+  core.check()
+  if self.must_retry then
+    task.sleep(RETRY_MS)
+  end
+  while core.call_atomic(prepare_to_wait, self) do
+    wait_ready(self)
+  end
+end
+
+-- Returns the changes for which `deliver` has returned "held", if nothing has happened to the watch since.
+function Watch:peek_held()
+  if not is_following(self) then
+    return nil
+  end
+  return self.queue.held
+end
+
+-- Removes the changes that peek_held() has returned.
+function Watch:skip_held()
+  for _ = 1, #self.queue.held do
+    core.call_atomic(dequeue, self.queue)
+  end
+  self.idle_from = self.from
+end
+
+function Watch:wake()
+  self.ready:set()
+end
+
+-- Returns true while the watch holds unread changes from the history.
+function Watch:has_batch()
+  return self.history ~= nil
+end
+
+-- Returns the first index whose changes the reader may not have received, or nil if it is unknown.
+local function first_unread_index(watch)
+  if not is_following(watch) then
+    return nil
+  end
+  local change = watch.queue[watch.queue.first]
+  if change then
+    return change.index
+  end
+  return math.max(follower.queued_until, watch.registered_index)
+end
+
+-- Returns a log index up to which next() has returned every change, or nil while the watch is catching up.
+function Watch:progress()
+  local from = core.call_atomic(first_unread_index, self)
+  if not from then
+    return nil
+  end
+  -- The follower's position does not advance past entries that do not change a watched key, so only the
+  -- history can tell how far the log has grown without such a change.
+  local batch <close>, next_index, compacted = read_changes(self, from)
+  if not batch or compacted then
+    return from - 1
+  end
+  return (batch:next() or next_index) - 1
+end
+
+-- ---- iterating, closing and opening --------------------------------------------------------------
+
+-- The iterator raises an error on failure, because a for loop would treat nil as the end of the
+-- watch.
+function Watch:__call(ms)
+  local event, err = self:next(ms)
+  if event then
+    return event
+  end
+  if self.failure then
+    error(self.failure, 0)
+  end
+  return nil, err
+end
+
+function Watch:close()
+  core.call_atomic(unregister_watch, self)
+  self.ready:set()
+end
+
+Watch.__close = Watch.close
+
+local function check_args(prefix, opts)
+  if type(prefix) ~= "string" then
+    error("prefix must be a string, got " .. type(prefix), 3)
+  end
+  names.check_options(opts, { initial = "boolean", from_index = true }, 3)
+  local from = opts.from_index
+  local is_log_index = math.type(from) == "integer" and from >= 1
+  if from ~= nil and not is_log_index then
+    error("from_index must be a log index (a positive integer)", 3)
+  end
+end
+
+-- Returns the watch, or nil and an error. The watch is also the fourth result, so that a for loop closes it.
+local function open_watch(prefix, opts)
+  opts = opts or {}
+  check_args(prefix, opts)
+  core.ticket() -- Raises an error if the caller cannot yield.
+  local generation, err
+  if core.runs_as_user() then
+    generation, err = authorize(prefix)
+  end
+  if err then
+    return nil, err
+  end
+  core.call_atomic(start_reaper)
+  -- A task that starts with the node must not wait. Otherwise, this watch and the task's next ones would
+  -- miss the changes since the node started.
+  if not core.starts_with_node() then
+    reaper_started:wait()
+  end
+  core.reset_budget()
+  local self = setmetatable({
+    prefix = prefix,
+    queue = queues.new(),
+    capacity = QUEUE_MAX,
+    failure = false,
+    generation = generation,
+    idle_from = false,
+    ready = task.event(),
+    must_list = opts.initial or false,
+  }, Watch)
+  core.call_atomic(register_watch, self, opts.from_index)
+  return self, nil, nil, self
+end
+
+return open_watch

@@ -1,0 +1,437 @@
+-- Translates this node's hook events into history records, and implements the RPC method "events".
+--
+-- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
+-- record of it. README.md describes the fields. timeline.lua words the messages about leaders.
+local controls = require "moonkeeper.api.cluster.controls"
+local core = require "moonkeeper.core"
+local exits = require "moonkeeper.apps.history.exits"
+local follow = require "moonkeeper.api.kv.follow"
+local host = require "moonkeeper.apps.host"
+local lapse = require "moonkeeper.apps.history.lapse"
+local store = require "moonkeeper.apps.history.store"
+local timeline = require "moonkeeper.apps.history.timeline"
+local transfer = require "moonkeeper.apps.leadership.transfer"
+
+local NODE = core.info().id
+
+-- Codes of the health problems whose subject is APP or starts with "APP/".
+local APP_PROBLEMS = {
+  app_starting = true,
+  app_failed = true,
+  reload_failed = true,
+  app_fallback = true,
+  app_not_deployed = true,
+  script_error = true,
+  task_died = true,
+  app_report = true,
+  app_memory_low = true,
+  leader_work_failed = true,
+  restart_loop = true,
+  cleanup_interrupted = true,
+  app_limit = true,
+  app_busy = true,
+  machine_error = true,
+  hook_failing = true,
+  hook_gap = true,
+  hook_unmatched = true,
+  app_outdated = true,
+  cleanup_failed = true,
+  hook_lag = true,
+}
+local MEMBER_CHANGES = {
+  member_added = "%s was added to the cluster",
+  member_promoted = "%s was promoted to voter",
+  member_removed = "%s was removed from the cluster",
+}
+
+-- ---- leadership ----------------------------------------------------------------------------------
+
+-- The latest term in which each node was elected leader. When a leader is lost, the node's own term may
+-- already be higher.
+local terms = {}
+
+local first_term -- The first term in which this process has seen a leader.
+local is_stopping -- True during a shutdown, and otherwise nil.
+
+-- Records that this process exists, or that it is shutting down. From these records, the timeline can tell
+-- whether a lost leader has crashed.
+local function record_process()
+  store.replace {
+    id = ("first_term/%d/%s"):format(first_term, NODE),
+    source = "leader",
+    kind = "first_term",
+    subject = NODE,
+    term = first_term,
+    stopped = is_stopping,
+    message = "",
+  }
+end
+
+local function on_leader_elected(ev)
+  if not first_term then
+    first_term = ev.term
+    core.spawn_shared(function()
+      store.wait_loaded() -- This node's previous process may have recorded the same first term.
+      record_process()
+    end)
+  end
+  terms[ev.leader_id] = ev.term
+  store.record {
+    id = "leader/" .. ev.term,
+    source = "leader",
+    kind = "leader_elected",
+    time_ms = ev.time_ms,
+    subject = ev.leader_id,
+    term = ev.term,
+    message = "",
+  }
+  store.share() -- This node may have just joined or reconnected to the cluster.
+end
+
+-- Records the end of a leadership. There is a `reason` only if this node has stepped down itself.
+local function record_loss(ev, leader, cause, reason)
+  local term = terms[leader]
+  if not term then
+    return
+  end
+  local record = {
+    id = ("leader/%d/%s"):format(term, reason and "step_down" or "exit"),
+    source = "leader",
+    kind = "leader_lost",
+    time_ms = ev.time_ms,
+    subject = leader,
+    term = term,
+    cause = cause,
+    reason = reason,
+    message = "",
+  }
+  local order = transfer.find_order(term)
+  if cause == "transfer" and order and order.work then
+    record.work = order.work
+    record.message = order.reason
+  end
+  store.record(record)
+end
+
+-- Returns the latest first_term record of each node.
+local function index_latest_processes()
+  local processes = {}
+  local records = store.journal:list()
+  for _, record in ipairs(records) do
+    if record.source == "leader" and record.kind == "first_term" then
+      local latest = processes[record.subject]
+      local latest_term = latest and latest.term or 0
+      if record.term > latest_term then
+        processes[record.subject] = record
+      end
+    end
+  end
+  return processes
+end
+
+-- Returns true if the voters that have not been shut down are too few for a quorum.
+local function is_quorum_shut_down()
+  local processes = index_latest_processes()
+  local voters = 0
+  local remaining = 0
+  for _, member in ipairs(core.members()) do
+    if member.voter then
+      voters = voters + 1
+      local process = processes[member.id]
+      local is_stopped = not member.is_self and process and process.stopped
+      if not is_stopped then
+        remaining = remaining + 1
+      end
+    end
+  end
+  return remaining <= voters // 2
+end
+
+local function on_step_down(ev)
+  if ev.cause == "start" or ev.cause == "shutdown" then
+    return -- These have their own records.
+  end
+  local cause = ev.cause
+  if cause == "network" and is_quorum_shut_down() then
+    cause = "shutdown"
+  end
+  record_loss(ev, NODE, cause, ev.reason)
+end
+
+-- A leader timeout is not recorded, because the fault may lie with this node rather than with the leader.
+local function on_leader_lost(ev)
+  if ev.reason == "exit_proof" then
+    record_loss(ev, ev.last_leader_id, "crash")
+  end
+end
+
+local function on_leader_lapse(ev)
+  local record = {
+    source = "node",
+    kind = "leader_work_stopped",
+    time_ms = ev.time_ms,
+    subject = NODE,
+    message = NODE .. " stopped its leader-only work",
+  }
+  lapse.explain_leader(record, ev.expired_ms)
+  store.record(record)
+end
+
+-- ---- other events --------------------------------------------------------------------------------
+
+local function on_member_change(ev)
+  store.record {
+    id = ("%s/%d/%s"):format(ev.name, ev.index, ev.id),
+    source = "member",
+    kind = ev.name,
+    time_ms = ev.time_ms,
+    subject = ev.id,
+    message = MEMBER_CHANGES[ev.name]:format(ev.id),
+  }
+  store.share() -- The record may already be known, but the new member still needs the journal.
+end
+
+-- A snapshot can add members without a member_added event.
+local function on_snapshot(ev)
+  if ev.kind == "installed" then
+    store.share()
+  end
+end
+
+local function on_health_change(ev)
+  local record = {
+    source = "health",
+    kind = "problem",
+    time_ms = ev.time_ms,
+    code = ev.code,
+    subject = ev.subject,
+    severity = ev.severity,
+    message = ev.cause,
+  }
+  if APP_PROBLEMS[ev.code] then
+    record.app = ev.subject:match "^[^/]*"
+  end
+  if ev.resolved then
+    record.kind = "problem_resolved"
+    record.severity = "info"
+    record.message = "resolved: " .. ev.cause
+  end
+  store.record(record)
+end
+
+local function record_local_change(ev, kind, format)
+  local app = host.app(ev.app)
+  if not app or app.kind == "deployed" or app.state == "failed" then
+    return
+  end
+  store.record {
+    source = "deployment",
+    kind = kind,
+    time_ms = ev.time_ms,
+    app = ev.app,
+    message = format:format(ev.app),
+  }
+end
+
+local function on_reload(ev)
+  record_local_change(ev, "app_reloaded", "the local app %s was loaded")
+end
+
+-- An app that applies its new configuration in place is not reloaded.
+local function on_config_change(ev)
+  record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
+end
+
+local active_versions = {} -- versions of the control records that are in effect, by name
+
+-- Every node sees the same control records, so the ID is derived from the version of the key.
+local function record_control_change(name, control, version)
+  local user = tostring(control.user)
+  local action = control.action or ("changed " .. controls.PREFIX .. name)
+  -- The client supplies the action, whose control characters could erase the name on a terminal.
+  local message = ("%s %s"):format(user, action):gsub("%c", "?")
+  store.record {
+    id = "control/" .. version,
+    source = "operator",
+    kind = "operator_command",
+    time_ms = control.at_ms,
+    user = user,
+    subject = name,
+    message = message,
+  }
+end
+
+local function record_control_deletion(name, deleted_version)
+  store.record {
+    id = "control_deleted/" .. deleted_version,
+    source = "operator",
+    kind = "operator_command",
+    subject = name,
+    message = controls.PREFIX .. name .. " was deleted",
+  }
+end
+
+-- Follows the control records. A deleted one has no version.
+local function on_control(name, value, version)
+  if not name then
+    return -- This call marks the end of the initial listing.
+  end
+  local control, omitted = controls.read(type(value) == "table" and value or {})
+  if omitted then
+    core.log(
+      "warn",
+      "ignoring a control record's field of the wrong type",
+      { name = name, field = omitted }
+    )
+  end
+  local previous_version = active_versions[name]
+  active_versions[name] = control.state and version or nil
+  if control.action or control.user then
+    record_control_change(name, control, version)
+  elseif previous_version and not version then
+    record_control_deletion(name, previous_version)
+  end
+end
+
+local PAGED_METHODS =
+  { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
+local PAGE_MS = 2000
+
+local requests = 0 -- number of audited requests
+local last_request = {} -- { message, at_ms }
+
+-- A command for many tasks sends the same request for each page. Only the first is recorded here, but the
+-- server log lists all of them.
+local function is_next_page(ev, message)
+  local previous = last_request
+  last_request = { message = message, at_ms = core.now_ms() }
+  return PAGED_METHODS[ev.method]
+    and message == previous.message
+    and core.now_ms() - previous.at_ms < PAGE_MS
+end
+
+-- Each request has its own ID, because merging repetitions would lose their users and times.
+local function on_audit(ev)
+  requests = requests + 1
+  local message = ("%s requested %s"):format(ev.user, ev.method)
+  if ev.subject ~= "" then
+    message = message .. " " .. ev.subject
+  end
+  local kind = "admin_request"
+  if ev.action ~= "" then
+    message = ev.user .. " " .. ev.action
+    if ev.method == "mk.jobs submit" then
+      kind = "run_requested"
+    elseif ev.method:find "^mk%.jobs " then
+      kind = "operator_command"
+    end
+  end
+  if not ev.is_certain then
+    message = message .. " (outcome unknown)"
+  end
+  if is_next_page(ev, message) then
+    return
+  end
+  store.record {
+    id = ("request/%s/%06d"):format(store.INCARNATION, requests),
+    source = "audit",
+    kind = kind,
+    time_ms = ev.time_ms,
+    user = ev.user,
+    subject = ev.subject,
+    message = message,
+  }
+end
+
+local is_flush_queued = false
+
+-- Receives the records of api/history/submit.lua.
+--
+-- During a shutdown, the node waits for this hook. The request to flush goes to the end of the hook's queue,
+-- so that one flush covers a burst of events.
+local function on_submitted(ev)
+  if ev.payload.is_flush then
+    is_flush_queued = false
+    return store.flush()
+  elseif is_stopping and not is_flush_queued then
+    is_flush_queued = true
+    core.emit("moonkeeper.history", { is_flush = true })
+  end
+  local record = ev.payload
+  record.time_ms = record.time_ms or ev.time_ms
+  if record.lapse then
+    lapse.explain(record, record.lapse)
+    record.lapse = nil
+  end
+  store.record(record)
+end
+
+local function record_node_event(kind, message, time_ms)
+  store.record { source = "node", kind = kind, subject = NODE, message = message, time_ms = time_ms }
+end
+
+local function on_shutdown()
+  is_stopping = true
+  core.spawn_shared(exits.mark_shutdown) -- A stalled disk must not keep the records from being sent.
+  if first_term then
+    record_process()
+  end
+  record_node_event("node_stopped", NODE .. " was shut down")
+  store.flush()
+end
+
+-- ---- queries -------------------------------------------------------------------------------------
+
+local cached = {} -- the last result of get_timeline()
+
+-- Returns { node, version, events }. The version changes whenever the journal does.
+local function get_timeline()
+  local version = ("%s/%d"):format(store.INCARNATION, store.journal.revision)
+  if cached.version ~= version then
+    local records = store.journal:list()
+    cached = { node = NODE, version = version, events = timeline.build(records) }
+  end
+  return cached
+end
+
+-- Implements the RPC method "events". The reply omits the events if the caller already has their version.
+local function get_events(params)
+  local result = core.call_atomic(get_timeline)
+  local known_version = params[2]
+  if known_version == result.version then
+    return { node = NODE, version = result.version }
+  end
+  return result
+end
+
+store.start()
+core.spawn_work(follow, controls.PREFIX, on_control)
+core.handle(host.INSPECT_PREFIX .. "events", get_events)
+for event, fn in pairs {
+  leader_elected = on_leader_elected,
+  leader_lost = on_leader_lost,
+  step_down = on_step_down,
+  member_added = on_member_change,
+  member_promoted = on_member_change,
+  member_removed = on_member_change,
+  health_change = on_health_change,
+  reload = on_reload,
+  config_change = on_config_change,
+  snapshot = on_snapshot,
+  shutdown = on_shutdown,
+  ["moonkeeper.history"] = on_submitted,
+  ["moonkeeper.audit"] = on_audit,
+  ["moonkeeper.leader_lapse"] = on_leader_lapse,
+} do
+  core.on(event, fn, { name = "history" })
+end
+core.spawn_work(function()
+  local started_ms = core.wall_ms() - core.info().uptime_ms
+  store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
+  record_node_event(
+    "node_started",
+    ("%s started (version %s)"):format(NODE, core.info().version),
+    started_ms
+  )
+  exits.record_previous(started_ms)
+end)

@@ -1,0 +1,168 @@
+-- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports of
+-- `moonkeeper lint`, so it can neither change anything nor block the script thread.
+--
+-- The check uses this node's secrets (references.lua), and the reply must not reveal them.
+local account = require "moonkeeper.util.account"
+local core = require "moonkeeper.core"
+local exec = require "moonkeeper.api.exec"
+local host = require "moonkeeper.apps.host"
+local instance = require "moonkeeper.apps.manager.instance"
+local references = require "moonkeeper.deploy.references"
+local work_registry = require "moonkeeper.work.registry"
+
+-- The name under which references.lua remembers the secrets of a dry run. No app can have this name.
+local SECRETS_OWNER = "dry run"
+local ERROR_BYTES_MAX = 8000
+local OUTPUT_BYTES_MAX = 16 << 20
+local OBSTACLES_MAX = 100
+local FILTERS_MAX = 100
+
+---@class dry_run.Reply
+---@field is_disabled boolean? True if this node runs no deployed apps. All other fields are then absent.
+---@field error string? Why the version would not load.
+---@field environment table? See describe_environment().
+---@field changed_sources table<string, true>? The secrets' sources that have changed since the app read them.
+---@field obstacles table[]? See list_obstacles().
+---@field filters table[]? See list_filters().
+---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
+--- the new version.
+
+local function run_check(request, bundle)
+  return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
+    stdin = core.msgpack.encode(bundle),
+    timeout_ms = request.timeout_ms,
+    max_bytes = OUTPUT_BYTES_MAX,
+  })
+end
+
+-- Returns what may leave the node of the error of an app with secrets. An error can quote a part of a secret,
+-- so that is normally just its location.
+local function withhold_error(request, bundle, text)
+  core.log("warn", "a dry run has failed", { name = request.app, err = text })
+  -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
+  -- that the app has secrets, shows whether this is one of them.
+  bundle.has_secrets = true
+  if text:find "^config: " then
+    local published = run_check(request, bundle)
+    if published and published.stderr:find "^config: " then
+      return published.stderr:sub(1, ERROR_BYTES_MAX)
+    end
+  end
+  local location = text:match "^config: [%w_.%[%]]+"
+    or text:match "^[%w_./-]+%.lua:%d+"
+    or "the app"
+  return location .. ": the error is in the node's log, because it may contain a secret"
+end
+
+-- Returns { id, reason, nodes } for each piece of work that apparently cannot run on any node. If `nodes` is
+-- empty, no member matches the work's placement. Otherwise, this host lacks the work's account, which is an
+-- obstacle only if all of those nodes report the same. Work that a trial would exempt is omitted.
+local function list_obstacles(app, declared)
+  local obstacles = core.array {}
+  if #declared == 0 then
+    return obstacles
+  end
+  local previous = work_registry.fetch(app, true) or {}
+  for _, work in ipairs(declared) do
+    local permitted, reason = work_registry.list_permitted(work.title, work)
+    if not reason and work.user and account.find_problem(work.user) then
+      reason = work_registry.describe_missing_account(work.title, work.user)
+    end
+    if reason and previous[work.id] ~= "exempt" and #obstacles < OBSTACLES_MAX then
+      local ids = core.array {}
+      for i, member in ipairs(permitted) do
+        ids[i] = member.id
+      end
+      obstacles[#obstacles + 1] =
+        { id = work.id, reason = references.conceal_within(SECRETS_OWNER, reason), nodes = ids }
+    end
+    core.checkpoint()
+  end
+  return obstacles
+end
+
+-- Returns the filters of commit hooks that may leave the node, which excludes those made from a secret.
+local function list_filters(declared)
+  local filters = core.array {}
+  for _, filter in ipairs(declared) do
+    local text = filter.machine .. " " .. filter.cmd
+    if #filters < FILTERS_MAX and references.conceal_within(SECRETS_OWNER, text) == text then
+      filters[#filters + 1] = filter
+    end
+  end
+  return filters
+end
+
+-- Returns what a main chunk can learn about this node and its cluster without waiting.
+local function describe_environment()
+  local info = core.info()
+  return {
+    node = info.id,
+    addr = info.addr,
+    cluster = info.cluster,
+    election_ms = info.election_ms,
+    stall_tolerance_ms = info.stall_tolerance_ms,
+    memory_bytes = host.state().memory_bytes,
+    status = core.status(),
+    members = core.members(),
+  }
+end
+
+-- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
+local function check_bundle(request, reply)
+  local bundle = assert(core.msgpack.decode(request.bundle))
+  local ok, err, secrets =
+    pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
+  if not ok then
+    return tostring(err)
+  end
+  reply.changed_sources = references.find_changed(request.app, SECRETS_OWNER)
+  if not bundle.files then
+    return nil
+  end
+  bundle.name = request.app
+  for key, value in pairs(reply.environment) do
+    bundle[key] = value
+  end
+  local result, run_error = run_check(request, bundle)
+  if not result then
+    return "cannot run the check: " .. run_error.message
+  end
+  if result.signal then
+    return "the check was ended by the signal " .. result.signal
+  end
+  if result.code == 0 then
+    local found = assert(core.msgpack.decode(result.stdout))
+    reply.policy = found.policy
+    reply.obstacles = list_obstacles(request.app, found.work)
+    reply.filters = list_filters(found.filters)
+    return nil
+  end
+  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
+  if secrets then
+    return withhold_error(request, bundle, text)
+  end
+  return text
+end
+
+local function decode_policy(app)
+  if app.state ~= "running" or app.policy == "" then
+    return nil
+  end
+  return core.msgpack.decode(app.policy) or nil
+end
+
+---@param request table If its bundle has no `files`, only the references are checked.
+---@return dry_run.Reply
+return function(request)
+  if not host.state().deployed_apps then
+    return { is_disabled = true }
+  end
+  local reply = { environment = describe_environment() }
+  reply.error = check_bundle(request, reply)
+  local app = host.app(request.app)
+  if app then
+    reply.policy = decode_policy(app)
+  end
+  return reply
+end

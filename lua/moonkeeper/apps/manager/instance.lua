@@ -1,0 +1,336 @@
+-- Loads and unloads the versions of one deployed app on this node.
+--
+-- Outside a rollout, converge() makes the node run the accepted version, and retries a failed load with a
+-- backoff. It loads the same version again after each reload of the node, because the files and variables to
+-- which the configuration refers may have changed. During a rollout, participant.lua calls load_candidate().
+--
+-- A `version` is a record of the mk.apps state machine. Its `id` is the log index of its deployment. An
+-- outdated version was written for release 0.4 and cannot run (outdated.lua).
+local control_keys = require "moonkeeper.util.control_keys"
+local core = require "moonkeeper.core"
+local hook_starts = require "moonkeeper.apps.manager.hook_starts"
+local host = require "moonkeeper.apps.host"
+local load_problem = require "moonkeeper.deploy.load_problem"
+local loop = require "moonkeeper.apps.loop"
+local outdated = require "moonkeeper.deploy.outdated"
+local references = require "moonkeeper.deploy.references"
+
+---@alias apps.LoadRole The part that the outgoing version has played in a failed load.
+---| "none"
+---| "cause" # Its mk.on_reload callback has failed.
+---| "input" # It has rejected the new configuration, or has passed mk.saved to the new main chunk.
+---| "outdated" # None; the new version is outdated.
+
+---@class apps.Instance
+---@field name string
+---@field is_loading boolean? True while the host replaces the app, including the old version's grace periods.
+---@field loaded_id integer? ID of the version that was last loaded successfully.
+---@field reloads integer? The node's count of reloads at that load.
+---@field restarts integer? The node's count of forced reloads at that load.
+---@field change { reloads: integer, outcome: string }? The latest reload that has had an effect.
+---@field has_tried boolean? True after the first attempt to load an accepted version.
+---@field failed { reloads: integer, error: string }? The latest such attempt, if it has failed.
+---@field is_waiting boolean? True if the accepted version is outdated, so that retries are futile.
+---@field retry loop.Backoff? Begins anew when one of the next two fields changes.
+---@field wanted_id integer? ID of the version that converge() is trying to run.
+---@field retry_reloads integer? The node's count of reloads when the backoff began.
+local Instance = {}
+Instance.__index = Instance
+
+function Instance.new(name)
+  return setmetatable({ name = name }, Instance)
+end
+
+--- Returns the result of host.app() if a version of the app is loaded, or nil.
+function Instance:app()
+  local app = host.app(self.name)
+  if app and app.kind == "deployed" then
+    return app
+  end
+  return nil
+end
+
+--- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
+function Instance:has_started()
+  return self.has_tried or self.loaded_id or not host.state().deployed_apps
+end
+
+--- Returns this node's ID and labels, for references.resolve().
+function Instance.describe_node()
+  local id = core.info().id
+  local args = { key = control_keys.path("node", id .. "/labels") }
+  local item, err = core.request("query", "kv", "get", args, { read = "local" })
+  if err then
+    error(err)
+  end
+  local record = control_keys.read(item and item.value) or {}
+  return { id = id, labels = record.labels }
+end
+
+-- Returns the argument of host.load(). Raises an error if a reference cannot be resolved.
+local function build_spec(name, version, bundle, is_running)
+  -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
+  -- If they are running already, a failed reload leaves them and the previous values in place.
+  local is_trial = version.state == "trial"
+  local is_strict = is_trial or is_running
+  local config, secrets = references.resolve(
+    bundle.config,
+    core.fs.read,
+    is_strict and Instance.describe_node or nil,
+    name
+  )
+  local values = references.list_values(name)
+  for i, value in ipairs(values) do
+    values[i] = core.msgpack.encode(value)
+  end
+  return {
+    kind = "deployed",
+    version = version.version,
+    hash = version.hash,
+    path = bundle.path,
+    files = core.msgpack.encode(bundle.files),
+    lint = is_trial,
+    config = core.msgpack.encode(config),
+    secrets = secrets,
+    secret_values = secrets and table.concat(values),
+  }
+end
+
+-- Replaces the app, or stops it if spec is nil. Returns the results of host.load().
+function Instance:replace(spec)
+  self.is_loading = true
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      self.is_loading = false
+    end,
+  })
+  return host.load(self.name, spec)
+end
+
+local function describe_change(old, new)
+  if not old or not new then
+    return "started"
+  end
+  if old.serial ~= new.serial then
+    return "reloaded"
+  end
+  if old.content ~= new.content then
+    return "reconfigured"
+  end
+  return nil
+end
+
+-- Returns true if `app`, a result of Instance:app(), is the given version and has not failed.
+function Instance:is_running(app, version)
+  return app ~= nil and app.state ~= "failed" and self.loaded_id == version.id
+end
+
+-- Records a successful load. `state` and `old` are the results of host.state() and Instance:app() before it.
+function Instance:record_load(version, state, old)
+  if self.reloads ~= state.reloads then
+    local outcome = describe_change(old, self:app())
+    if outcome then
+      self.change = { reloads = state.reloads, outcome = outcome }
+    end
+  end
+  self.loaded_id = version.id
+  self.reloads = state.reloads
+  self.restarts = state.restarts
+end
+
+--- Makes one attempt to load a version. Has the same results as load().
+---@param options { restart: boolean?, fresh: boolean? } `restart` replaces the app even if it could keep
+--- running, and `fresh` starts it without the saved state of the outgoing version.
+function Instance:try_load(version, options)
+  if host.app(self.name) and not self:app() then
+    return false, "the node's configuration file defines an app with the same name"
+  end
+  local index = hook_starts.find(self.name, version)
+  local state = host.state(self.name)
+  if not index or state.is_busy then
+    return false
+  end
+  local encoded = core.request(
+    "query",
+    "mk.apps",
+    "bundle",
+    { id = version.id },
+    { read = "local" }
+  )
+  if not encoded then
+    return false
+  end
+  local bundle = core.msgpack.decode(encoded)
+  if type(bundle) ~= "table" or type(bundle.path) ~= "string" then
+    return false, "its bundle is malformed"
+  end
+  if outdated.has_source(bundle) then
+    return false, outdated.REASON, "outdated"
+  end
+  local is_running = self:is_running(self:app(), version)
+  local ok, spec = pcall(build_spec, self.name, version, bundle, is_running)
+  if not ok then
+    return false, tostring(spec)
+  end
+  spec.restart = options.restart or self.restarts ~= state.restarts
+  spec.fresh = options.fresh
+  spec.index = index
+  local old = self:app()
+  local loaded, failure, role = self:replace(spec)
+  if loaded then
+    self:record_load(version, state, old)
+  end
+  if failure and outdated.has_settings(bundle, failure) then
+    role = "outdated"
+  end
+  return loaded, failure, role
+end
+
+function Instance:unload()
+  if self:app() and self:replace(nil) then
+    self.loaded_id = nil
+  end
+end
+
+-- Returns true if a failed load deserves another attempt without the state of the outgoing version.
+local function may_blame_outgoing(role, version, outgoing_id)
+  -- No trial has exercised the outgoing version's mk.on_reload callback.
+  if role == "cause" then
+    return true
+  end
+  -- An accepted version has passed its trial, but perhaps as the successor of another version, whose mk.saved
+  -- had a different form.
+  return role == "input" and version.state ~= "trial" and outgoing_id ~= version.id
+end
+
+--- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The outgoing
+--- version cannot prevent this. If loading fails anyway, the outgoing version keeps running, unless it is
+--- being rolled back.
+---@param version table Version record from the mk.apps state machine.
+---@return boolean loaded
+---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
+---@return apps.LoadRole? role
+function Instance:load(version)
+  local app = self:app()
+  local outgoing_id = self.loaded_id
+  local is_rollback = app and outgoing_id and outgoing_id > version.id
+  local has_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
+  local loaded, failure, role = self:try_load(version, { restart = has_failed })
+  if not failure then
+    return loaded
+  end
+  if is_rollback then
+    self:unload()
+  elseif may_blame_outgoing(role, version, outgoing_id) then
+    core.log(
+      "warn",
+      "starting the new version without the state of the old one",
+      { name = self.name, err = failure }
+    )
+  else
+    return false, failure, role
+  end
+  return self:try_load(version, { fresh = true })
+end
+
+-- Reports that a version waits for a new deployment or, without arguments, that none does.
+function Instance:set_waiting(version, failure)
+  self.is_waiting = version ~= nil
+  if version then
+    host.set_problem(
+      load_problem.OUTDATED,
+      self.name,
+      outdated.describe(self.name, version, failure)
+    )
+  else
+    host.set_problem(load_problem.OUTDATED, self.name, nil)
+  end
+end
+
+-- Reports that a version cannot be loaded or, without a failure, withdraws that report.
+function Instance:set_failure(version, failure)
+  local cause
+  if failure then
+    cause = load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
+  end
+  host.set_problem(load_problem.FAILED, self.name, cause)
+end
+
+-- Loads an accepted version and reports the outcome. Returns the same as converge().
+function Instance:load_accepted(version, state)
+  local loaded, failure, role = self:load(version)
+  if not loaded and not failure then
+    return loop.RETRY_MS
+  end
+  self.has_tried = true
+  if role == "outdated" then
+    self:set_failure(nil)
+    self:set_waiting(version, failure)
+    self:unload()
+    return nil
+  end
+  self.failed = nil
+  if failure then
+    self.failed = { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
+  end
+  self:set_failure(version, failure)
+  -- The backoff also advances after a success, because the app may fail again right after its start.
+  return self.retry:postpone()
+end
+
+--- Performs the next step required to run an accepted version, or to stop the app if version is nil.
+---@return integer? delay_ms Time until the next step is due.
+function Instance:converge(version)
+  local state = host.state()
+  local app = self:app()
+  if not version or not state.deployed_apps then
+    self:set_failure(nil)
+    self:set_waiting(nil)
+    self:unload()
+    return nil
+  end
+  if self.is_waiting and self.wanted_id == version.id then
+    self:unload()
+    return nil
+  end
+  self:set_waiting(nil)
+  if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
+    self.wanted_id = version.id
+    self.retry_reloads = state.reloads
+    self.retry = loop.backoff()
+  end
+  -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that error, and
+  -- does not restart the app.
+  if self:is_running(app, version) and self.reloads == state.reloads and not app.reload_failed then
+    self:set_failure(nil)
+    return nil
+  end
+  if self.retry:remaining_ms() > 0 then
+    return self.retry:remaining_ms()
+  end
+  return self:load_accepted(version, state)
+end
+
+--- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
+--- `moonkeeper apps reload`, or nil if the last one is pending.
+function Instance:find_reload_outcome(after, reloads)
+  if self.reloads and self.reloads >= reloads then
+    if self.change and self.change.reloads > after then
+      return self.change.outcome
+    end
+    return "unchanged"
+  end
+  if self.failed and self.failed.reloads >= reloads then
+    return "failed", self.failed.error
+  end
+end
+
+--- Like load(), but for a version that is in its trial period. A later call to converge() restores the
+--- accepted version without delay.
+function Instance:load_candidate(version)
+  self.wanted_id = nil
+  self:set_waiting(nil)
+  return self:load(version)
+end
+
+return Instance

@@ -1,0 +1,116 @@
+-- Implements the RPC methods app_read, app_call, app_console, app_restart and hook_skip. The node that
+-- received the request has validated it; see src/node/api/app_methods.c. A request names its app in `app`.
+-- Its `text` is the name of the command or the hook, or the input for the console.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local references = require "moonkeeper.deploy.references"
+local restarts = require "moonkeeper.apps.manager.restarts"
+
+local function fail(code, message, ...)
+  return nil, core.error(code, message:format(...))
+end
+
+local function fail_unknown_app(request)
+  return fail("not_found", '%s runs no app named "%s"', core.info().id, request.app)
+end
+
+-- Calls a topic of an app. The app may have acted before it was canceled or killed, so such a failure
+-- becomes a successful reply, which is audited.
+local function ask_app(prefix, request, payload)
+  local reply, err =
+    core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
+  if not err then
+    return reply, nil
+  end
+  if err.code == "rejected" or err.code == "too_large" then
+    return { error = (err.message:gsub("^handler was ", "")) }
+  end
+  return reply, err
+end
+
+local methods = {}
+
+-- Runs an operator command of an app. The secrets in the reply are concealed here and not in the app, because
+-- the manager also knows those of the app's earlier versions.
+local function run_command(request, is_read)
+  request.args = request.args or core.array {}
+  request.is_read = is_read
+  local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
+  if reply and reply.error then
+    if request.is_check then
+      return fail("busy", "the app has not checked the command: %s", reply.error)
+    end
+    reply.error = references.conceal_within(request.app, reply.error)
+  end
+  if reply and reply.is_concealed then
+    reply.result = references.conceal(request.app, reply.result)
+    reply.is_concealed = nil
+  end
+  if not err or err.code ~= "not_found" then
+    return reply, err
+  end
+  -- A read without a name asks for the list of commands. An app without commands does not handle the topic.
+  if is_read and request.text == "" then
+    return { commands = core.array {} }
+  end
+  return fail("not_found", '%s has no command "%s"', request.app, request.text)
+end
+
+function methods.app_call(request)
+  return run_command(request, false)
+end
+
+function methods.app_read(request)
+  return run_command(request, true)
+end
+
+function methods.app_console(request)
+  if host.state().app_console then
+    return ask_app(host.CONSOLE_PREFIX, request, request.text)
+  end
+  return fail(
+    "rejected",
+    "the console is disabled on %s; see the setting app_console",
+    core.info().id
+  )
+end
+
+function methods.app_restart(request)
+  return restarts.request(request.app, request.is_fresh)
+end
+
+function methods.hook_skip(request)
+  local hooks = host.skip_commit(request.app, request.text, request.index)
+  if hooks == 0 and not host.app(request.app) then
+    return fail_unknown_app(request)
+  end
+  host.notify() -- This wakes the loop that saves the positions.
+  return { hooks = hooks }
+end
+
+core.handle(host.INSPECT_PREFIX .. "app_check", function(params)
+  local dry_run = require "moonkeeper.apps.manager.dry_run"
+  return dry_run(params[2])
+end)
+
+local function accepts_app(method_name, app)
+  if app:find "%c" then
+    return false
+  end
+  -- The report of the entries that a hook has missed outlasts its app, and hook_skip must still clear it.
+  return method_name == "hook_skip" or host.app(app) ~= nil
+end
+
+for name, method in pairs(methods) do
+  core.handle(host.INSPECT_PREFIX .. name, function(params)
+    local request = params[2]
+    if not accepts_app(name, request.app) then
+      return fail_unknown_app(request)
+    end
+    local reply, err = method(request)
+    if reply then
+      reply.node = core.info().id
+    end
+    return reply, err
+  end)
+end

@@ -1,0 +1,475 @@
+-- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
+-- and every command is idempotent, so a request with an unknown outcome is simply repeated.
+--
+-- A rollout has the phases planning, switching, trial and confirming; see README.md. Within it, this node
+-- passes through these states:
+--
+--   pending     It runs the accepted version, and claims the new one when it is next in the rollout order.
+--   loading     Its claim is committed. It loads the new version and runs it for SOAK_MS.
+--   running     The next node may switch. Once all have switched, the trial period begins.
+--   confirmed   The trial period is over, and the version has passed all checks on this node.
+--
+-- The trial consists of named checks that each return pass, wait or fail. The version is rejected as soon as
+-- one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
+local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
+local core = require "moonkeeper.core"
+local format_failure = require("moonkeeper.api.health.trial").format_failure
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+local succession = require "moonkeeper.singleton.succession"
+local work_registry = require "moonkeeper.work.registry"
+
+-- Minimum time that a new version must run on this node before the next node switches to that version.
+local SOAK_MS = 1000
+local SAVE_MAX_MS = 10000 -- limit for saving the positions of new commit hooks
+local SAVE_POLL_MS = 10
+local JUDGE_MS = 500 -- interval at which the app's work is judged
+local HOOKS_MAX_MS = 120000 -- limit for the first calls of state hooks, which may have no timeout
+-- The state machine rejects the version if this node is silent for the rollout's timeout. Heartbeats and
+-- calls to the app therefore get only a fraction of that time.
+local REPORTS_PER_TIMEOUT = 5
+local CALLS_PER_TIMEOUT = 6
+
+local NODE = core.info().id
+local INCARNATION = ("%016x"):format(math.random(0)) -- identifies this process in its claims
+
+---@class participant.Trial What this node knows about the latest rollout that it has claimed.
+---@field id integer ID of the rollout.
+---@field loaded_ms integer? When the new version was loaded.
+---@field reported_state "loading"|"running"|"confirmed"
+---@field reported_ms integer Time of the last report.
+---@field failure string? Why the version is rejected.
+---@field delay string? Why the version cannot be confirmed yet.
+---@field work work_registry.Trial? Set if this node judges the app's singletons and jobs.
+---@field waited_ms integer? When added work was last seen to wait for removed work.
+
+---@class participant.Evidence The input of the checks in one step. observe_work() sets the optional fields.
+---@field instance apps.Instance
+---@field trial participant.Trial
+---@field rollout table
+---@field node table This node's entry in the rollout.
+---@field conflict succession.Obstacle? Set while added work waits for the work of the previous version.
+---@field is_extended boolean? True until a whole trial period has passed without a conflict.
+---@field work_failure string? Why the work registry rejects the version.
+---@field work_delay string? Why the work registry cannot decide yet.
+
+-- ---- evidence ------------------------------------------------------------------------------------
+
+local function get_call_timeout_ms(rollout)
+  return math.max(1, rollout.timeout_ms // CALLS_PER_TIMEOUT)
+end
+
+-- Returns a succession.Obstacle if added or edited work waits for the work of the previous version.
+local function find_conflict(app)
+  for _, work in ipairs(host.leader_work()) do
+    if work.app == app and work.is_declared and work.awaits_predecessor then
+      return { node = NODE, reason = ("the previous run of %s has not ended"):format(work.name) }
+    end
+  end
+  return succession.find_any_conflict(app)
+end
+
+-- Returns the time since which a condition has been true, given the previous result, or nil if it is false.
+local function track_since(condition, since_ms)
+  if not condition then
+    return nil
+  end
+  return since_ms or core.now_ms()
+end
+
+-- Adds the state of the app's work to the evidence. For that work, the trial period counts from the time at
+-- which all nodes have switched and nothing keeps it from starting.
+local function observe_work(evidence)
+  local name = evidence.instance.name
+  local rollout = evidence.rollout
+  local trial = evidence.trial
+  local have_all_switched = rollout.phase == "trial" or rollout.phase == "confirming"
+  local conflict
+  if have_all_switched and rollout.trial_ms > 0 then
+    conflict = find_conflict(name)
+  end
+  if conflict then
+    trial.waited_ms = core.now_ms()
+  end
+  evidence.conflict = conflict
+  evidence.is_extended = trial.waited_ms ~= nil
+    and core.now_ms() < trial.waited_ms + rollout.trial_ms
+
+  local work = trial.work
+  if work then
+    local has_period_begun = have_all_switched and not conflict
+    local has_period_ended = rollout.phase == "confirming" and not evidence.is_extended
+    work.began_ms = track_since(has_period_begun, work.began_ms)
+    work.ended_ms = track_since(has_period_ended, work.ended_ms)
+    evidence.work_failure, evidence.work_delay =
+      work_registry.judge(name, work, get_call_timeout_ms(rollout))
+  end
+end
+
+-- ---- checks --------------------------------------------------------------------------------------
+
+local PASS = "pass"
+local WAIT = "wait"
+local FAIL = "fail"
+
+--- The second result is the reason to wait or to fail.
+---@alias participant.Check fun(evidence: participant.Evidence): "pass"|"wait"|"fail", string?
+
+local function check_work_has_not_failed(evidence)
+  if evidence.work_failure then
+    return FAIL, evidence.work_failure
+  end
+  return PASS
+end
+
+local function check_node_has_not_restarted(evidence)
+  if evidence.node.incarnation ~= INCARNATION then
+    return FAIL, "the node crashed or was restarted during the trial"
+  end
+  return PASS
+end
+
+local function check_app_has_no_error(evidence)
+  if not evidence.trial.loaded_ms then
+    return PASS -- Any error belongs to the previous version.
+  end
+  local app = evidence.instance:app()
+  if not app then
+    return FAIL, "the app was stopped during the trial"
+  end
+  local failure = app.last_error or app.failure
+  if failure then
+    return FAIL, failure
+  end
+  return PASS
+end
+
+-- Returns true if a node is online but has not switched.
+local function has_missed_rollout(rollout, id)
+  for _, node in ipairs(rollout.nodes) do
+    if node.id == id and node.incarnation then
+      return false
+    end
+  end
+  for _, member in ipairs(core.members()) do
+    if member.id == id then
+      return member.online
+    end
+  end
+  return false
+end
+
+local function check_work_has_been_tried(evidence)
+  local conflict = evidence.conflict
+  if conflict then
+    -- After the trial period, a node can switch only once the rollout has ended. If the old work runs on a
+    -- node that has missed the rollout, a wait for the new work would therefore never end.
+    if has_missed_rollout(evidence.rollout, conflict.node) then
+      return PASS
+    end
+    return WAIT, conflict.reason
+  end
+  if evidence.is_extended then
+    return WAIT, "the added work has not run for the trial period yet"
+  end
+  if evidence.work_delay then
+    return WAIT, evidence.work_delay
+  end
+  return PASS
+end
+
+-- Without this check, a hook that is slow, or that waits for a slow one, could fail only after the trial.
+local function check_hooks_have_been_tried(evidence)
+  if evidence.rollout.trial_ms == 0 or core.now_ms() >= evidence.trial.loaded_ms + HOOKS_MAX_MS then
+    return PASS
+  end
+  local app = evidence.instance:app()
+  if app and app.has_untried_hooks then
+    return WAIT, "its hooks have not yet handled the present state"
+  end
+  return PASS
+end
+
+-- Calls the functions that the app has registered with mk.health.on_trial_end.
+local function check_app_agrees(evidence)
+  local reason = ask_for_delay(evidence.instance.name, get_call_timeout_ms(evidence.rollout))
+  if reason then
+    return WAIT, reason
+  end
+  return PASS
+end
+
+---@type participant.Check[] These apply from the claim until the end of the rollout.
+local HEALTH_CHECKS = {
+  check_work_has_not_failed,
+  check_node_has_not_restarted,
+  check_app_has_no_error,
+}
+
+---@type participant.Check[] These apply from the end of the trial period until this node has confirmed.
+local READINESS_CHECKS = {
+  check_work_has_been_tried,
+  check_hooks_have_been_tried,
+  check_app_agrees,
+}
+
+-- Returns the results of the first check that does not pass, or PASS.
+local function run_checks(checks, evidence)
+  for _, check in ipairs(checks) do
+    local verdict, reason = check(evidence)
+    if verdict ~= PASS then
+      return verdict, reason
+    end
+  end
+  return PASS
+end
+
+local function review_readiness(evidence)
+  local verdict, reason = run_checks(READINESS_CHECKS, evidence)
+  if verdict == WAIT and reason ~= evidence.trial.delay then
+    core.log("info", "extending the trial", { name = evidence.instance.name, reason = reason })
+  end
+  evidence.trial.delay = reason
+end
+
+-- Runs the checks that apply at present, and sets `delay` and `failure` of the trial.
+local function review_trial(evidence)
+  local trial = evidence.trial
+  if trial.loaded_ms and trial.reported_state ~= "confirmed" then
+    observe_work(evidence)
+    if evidence.rollout.phase == "confirming" then
+      review_readiness(evidence)
+    end
+  end
+  -- The calls to the app yield, and it can fail in the meantime, so its health is checked last.
+  local verdict, reason = run_checks(HEALTH_CHECKS, evidence)
+  if verdict == FAIL then
+    trial.failure = reason
+  end
+end
+
+-- ---- the protocol --------------------------------------------------------------------------------
+
+---@class apps.Participant
+---@field instance apps.Instance
+---@field trial participant.Trial Empty until the first claim.
+local Participant = {}
+Participant.__index = Participant
+
+function Participant.new(instance)
+  return setmetatable({ instance = instance, trial = {} }, Participant)
+end
+
+-- Proposes a rollout command. Returns true if the command was applied.
+function Participant:send(rollout, command, args)
+  args.name = self.instance.name
+  args.id = rollout.id
+  return core.request("propose", "mk.apps", command, args) ~= nil
+end
+
+-- Like send(), but does nothing if a command has already been applied since the rollout was last read.
+function Participant:send_once(rollout, command, args)
+  if not rollout.is_answered then
+    rollout.is_answered = self:send(rollout, command, args)
+  end
+end
+
+-- Returns the connected members in rollout order. The leader is last, so that leader-only work is not
+-- interrupted until the other nodes have run the new version successfully.
+local function plan_order()
+  local order = core.array {}
+  local status = core.status()
+  for _, peer in ipairs(status.peers) do
+    if peer.online and peer.id ~= status.leader_id then
+      order[#order + 1] = peer.id
+    end
+  end
+  order[#order + 1] = status.leader_id
+  return order
+end
+
+-- Returns this node's entry in the rollout, or an empty table. It has an `incarnation` after the claim.
+local function find_self(rollout)
+  for _, node in ipairs(rollout.nodes) do
+    if node.id == NODE then
+      return node
+    end
+  end
+  return {}
+end
+
+-- Proposes the command that is due before this node has a claim, if any. `rollout.turn` is the ID of the node
+-- that may claim the version now, or true if any node may.
+function Participant:seek_claim(rollout, node)
+  if rollout.phase == "planning" then
+    self:send_once(rollout, "plan", { nodes = plan_order() })
+  elseif not host.state().deployed_apps then
+    if node.state == "pending" then
+      self:send_once(rollout, "decline", { node = NODE })
+    end
+  elseif rollout.turn == true or rollout.turn == NODE then
+    self:send_once(rollout, "claim", { node = NODE, incarnation = INCARNATION })
+  end
+end
+
+-- Reports this node's rollout state if the state has changed or if a heartbeat is due. Returns the delay in
+-- ms until the next report.
+function Participant:report(rollout, state)
+  local trial = self.trial
+  local interval_ms = rollout.timeout_ms // REPORTS_PER_TIMEOUT
+  if state ~= trial.reported_state or core.now_ms() >= trial.reported_ms + interval_ms then
+    if not self:send(rollout, "report", { node = NODE, state = state }) then
+      return loop.RETRY_MS
+    end
+    trial.reported_state = state
+    trial.reported_ms = core.now_ms()
+  end
+  return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
+end
+
+local function is_first_to_switch(rollout)
+  for _, node in ipairs(rollout.nodes) do
+    if node.incarnation and node.id ~= NODE then
+      return false
+    end
+  end
+  return true
+end
+
+-- Notes the state of the app's work before this node switches, because work that was already down does not
+-- count against the new version. Returns the trial's `work`, or nil if this node does not judge the work.
+function Participant:survey_work(app)
+  local rollout = app.rollout
+  if rollout.trial_ms == 0 then
+    return nil
+  end
+  local running = self.instance:app()
+  local is_first = is_first_to_switch(rollout)
+  local previous
+  if running and running.state == "running" then
+    previous = work_registry.fetch(self.instance.name, is_first)
+  end
+  if not app.current then
+    previous = {} -- All work of a new app is judged.
+  elseif not previous and not is_first then
+    -- The previous version may not have been running here yet, so the verdict is left to the first node.
+    return nil
+  end
+  return { id = rollout.id, version = rollout.version, previous = previous or {} }
+end
+
+-- Loads the new version. Rollout heartbeats continue during the load, because the old version may take a long
+-- time to stop.
+function Participant:switch(app)
+  local trial = self.trial
+  local heartbeats = core.spawn_work(function()
+    while self.trial == trial do
+      core.sleep(self:report(app.rollout, "loading"))
+    end
+  end)
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      heartbeats:cancel()
+    end,
+  })
+  trial.work = self:survey_work(app)
+  local loaded, failure = self.instance:load_candidate(app.candidate)
+  if loaded then
+    trial.loaded_ms = core.now_ms()
+  end
+  trial.failure = failure
+end
+
+-- Rejects the candidate version. The accepted version is restored even if the cluster cannot be reached.
+function Participant:reject(app)
+  self:send_once(app.rollout, "fail", { reason = format_failure(NODE, self.trial.failure) })
+  self.instance:converge(app.current)
+  return loop.RETRY_MS
+end
+
+-- Returns the time in ms for which this node still has to report "loading". Zero or less means none.
+function Participant:measure_remaining_soak(rollout)
+  local loaded_ms = self.trial.loaded_ms
+  if not loaded_ms then
+    return loop.RETRY_MS
+  end
+  local soak_ms = loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
+  -- The trial must not begin while a transfer keeps the new version's leader-only work from running.
+  if self.trial.reported_state == "loading" and host.state().is_transferring then
+    soak_ms = math.max(soak_ms, loop.RETRY_MS)
+  end
+  -- Once the deployment has succeeded, a new commit hook must not miss entries because of a crash.
+  local app = self.instance:app()
+  if app and app.has_unsaved_hooks and core.now_ms() < loaded_ms + SAVE_MAX_MS then
+    soak_ms = math.max(soak_ms, SAVE_POLL_MS)
+  end
+  return soak_ms
+end
+
+-- Reports the state of a version that has not failed. Returns the delay in ms until the next step.
+function Participant:report_progress(rollout)
+  local soak_ms = self:measure_remaining_soak(rollout)
+  if soak_ms > 0 then
+    return math.min(soak_ms, self:report(rollout, "loading"))
+  end
+  if self.trial.delay then
+    return math.min(loop.RETRY_MS, self:report(rollout, "running"))
+  end
+  local state = rollout.phase == "confirming" and "confirmed" or "running"
+  local delay_ms = self:report(rollout, state)
+  if self.trial.work then
+    return math.min(delay_ms, JUDGE_MS)
+  end
+  return delay_ms
+end
+
+-- Returns the trial of a rollout that this node has claimed. The first call discards the previous trial.
+function Participant:enter_trial(rollout)
+  if self.trial.id ~= rollout.id then
+    self.trial = { id = rollout.id, reported_state = "loading", reported_ms = core.now_ms() }
+  end
+  return self.trial
+end
+
+--- Makes and keeps this node's claim while step() is blocked by an earlier load, such as a rollback that
+--- waits for a long grace period. If the node were skipped, the version could pass its trial without having
+--- run on the leader.
+function Participant:keep_claim(rollout)
+  local node = find_self(rollout)
+  if not node.incarnation then
+    return self:seek_claim(rollout, node)
+  end
+  if node.incarnation == INCARNATION then
+    self:report(rollout, self:enter_trial(rollout).reported_state)
+  end
+end
+
+--- Performs one step of a rollout.
+---@param app table { current, candidate, rollout } from the state machine.
+---@return integer delay_ms Time until the next step is due.
+function Participant:step(app)
+  local rollout = app.rollout
+  local node = find_self(rollout)
+  if not node.incarnation then
+    self:seek_claim(rollout, node)
+    self.instance:converge(app.current)
+    return loop.RETRY_MS
+  end
+  local trial = self:enter_trial(rollout)
+  if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then
+    self:switch(app)
+  end
+  -- Whenever this task yields, keep_claim() can enter a later rollout, which makes this step obsolete.
+  if self.trial == trial and not trial.failure then
+    review_trial { instance = self.instance, trial = trial, rollout = rollout, node = node }
+  end
+  if self.trial ~= trial then
+    return 0
+  end
+  if trial.failure then
+    return self:reject(app)
+  end
+  return self:report_progress(rollout)
+end
+
+return Participant

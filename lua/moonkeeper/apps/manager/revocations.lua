@@ -1,0 +1,135 @@
+-- Revokes the leases of the locks and singletons that this node has released without a quorum.
+--
+-- Cluster time stands still while there is no quorum, so such a lease would block the next holder for most of
+-- its TTL after the outage. The list is saved in a file, because the last nodes of a cluster that shuts down
+-- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
+-- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local kept_files = require "moonkeeper.apps.manager.kept_files"
+local loop = require "moonkeeper.apps.loop"
+local task = require "moonkeeper.api.task"
+
+local FILE = ".mk-revocations"
+local EVENT = "moonkeeper.revocation" -- Its payload is a revocations.Lease, or { is_save = true }.
+local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
+local CONCURRENCY = 16
+
+---@class revocations.Lease
+---@field id integer
+---@field key string The holder's key, which is attached to the lease.
+---@field start_key string? A key of singleton/starts.lua, which has to be deleted as well.
+
+local pending = {} ---@type table<integer, revocations.Lease> By ID.
+local loaded = task.event()
+local added = task.event()
+
+local function list_pending()
+  local list = core.array {}
+  for _, lease in pairs(pending) do
+    list[#list + 1] = lease
+  end
+  table.sort(list, function(a, b)
+    return a.id < b.id
+  end)
+  return list
+end
+
+-- ---- file ----------------------------------------------------------------------------------------
+
+local function load()
+  local leases, err = kept_files.read(FILE, core.msgpack.decode)
+  if not leases then
+    if err.code ~= "not_found" then
+      error(err, 0)
+    end
+    return
+  end
+  for _, lease in ipairs(leases) do
+    lease.key = tostring(lease.key)
+    pending[assert(math.tointeger(lease.id), "invalid lease ID")] = lease
+  end
+end
+
+local function save()
+  loaded:wait()
+  local _, err = kept_files.write(FILE, core.msgpack.encode(list_pending()))
+  if err then
+    core.log("warn", "cannot save the leases to revoke", { err = tostring(err) })
+  end
+  -- Once all leases are revoked, an outdated file does no harm.
+  local cause
+  if err and next(pending) then
+    cause = "cannot save the leases to revoke: " .. tostring(err)
+  end
+  host.set_problem("history_not_saved", "revocations", cause)
+end
+
+local is_dirty = false
+
+-- The request goes to the end of the hook's queue, so that one write covers a burst of changes. During a
+-- shutdown, the node waits for that hook.
+local function queue_save()
+  is_dirty = true
+  core.emit(EVENT, { is_save = true })
+end
+
+local function on_submitted(ev)
+  if ev.payload.is_save then
+    if not is_dirty then
+      return
+    end
+    is_dirty = false
+    task.with_timeout(SAVE_MS, save) -- A stalled disk is not a failure of this hook.
+    return
+  end
+  pending[ev.payload.id] = ev.payload
+  added:set()
+  queue_save()
+end
+
+-- ---- revocation ----------------------------------------------------------------------------------
+
+-- Revokes a lease and removes it from the list. If a request fails, the lease stays pending.
+local function revoke(lease)
+  if lease.start_key then
+    local is_deleted = core.request("propose", "kv", "delete", { key = lease.start_key }, {})
+    if not is_deleted then
+      return
+    end
+  end
+  -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
+  -- assumes that the lease does not end and get granted again between the two requests.
+  local item = core.request("query", "kv", "get", { key = lease.key }, {})
+  if not item then
+    return
+  end
+  if item.lease == lease.id then
+    local is_revoked = core.request("propose", "kv", "lease_revoke", { id = lease.id }, {})
+    if not is_revoked then
+      return
+    end
+  end
+  pending[lease.id] = nil
+  queue_save()
+end
+
+local function revoke_loop()
+  local ok, err = pcall(load)
+  if not ok then
+    core.log("warn", "cannot read the leases to revoke", { err = tostring(err) })
+  end
+  loaded:set()
+  while not core.is_node_stopping() do
+    added:clear()
+    task.map(list_pending(), CONCURRENCY, revoke)
+    if next(pending) then
+      added:wait(loop.RETRY_MS)
+    else
+      added:wait()
+    end
+  end
+end
+
+core.on(EVENT, on_submitted, { name = "revocations" })
+core.spawn_work(revoke_loop)

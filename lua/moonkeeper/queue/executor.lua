@@ -1,0 +1,543 @@
+-- The executor runs the attempts of a queue on this node. Each of its steps sends at most one command,
+-- `exchange`, which delivers results and claims ready runs.
+--
+-- An attempt starts only after the reply to its claim has arrived. If the reply is lost, the next exchange
+-- voids the claim, which returns the runs to the queue.
+--
+--   slot            capacity for one attempt on this node
+--   class           the ready runs that have the same kind and need the same nodes
+--   session         a lease that attempts share
+--   worker record   the replicated record of a node's slots and load; each exchange changes its version
+--   starved         unable to start a program, because the node or the app has too many processes
+--
+-- The executor passes through these states:
+--
+--   starting   `version` is nil until the first exchange has succeeded.
+--   open       It claims runs, unless the node is draining or starved.
+--   closed     `is_closed`: the node or the app is stopping, so the executor only delivers results.
+--   ended      `has_ended`: a shutdown has stopped waiting, and saves the undelivered results in a file.
+local Attempt = require "moonkeeper.queue.attempt"
+local checked_file = require "moonkeeper.work.checked_file"
+local core = require "moonkeeper.core"
+local holder = require "moonkeeper.api.lease.holder"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local Placement = require "moonkeeper.queue.placement"
+local Session = require "moonkeeper.queue.session"
+local task = require "moonkeeper.api.task"
+
+local BATCH_MAX = 64 -- results or claims in one command
+local BATCH_BYTES = 128 * 1024 -- size beyond which a command takes no further results
+local PAGE_CLASSES = 2 * BATCH_MAX -- classes in each page of a search, except for the first
+local DEFER_MS = 100 -- polling interval during a short wait, such as for another node to claim its share
+local RESCAN_MS = 1000 -- polling interval while there are ready runs that this node has not claimed
+local CLASSES_PER_MS = 4 -- A search that finds nothing is followed by a pause of 1 ms per this many classes.
+local SPARE_CLASSES = 4 -- classes to read in addition to one for each free slot
+local STARVED_MS = 2000 -- time for which a node without a process slot claims nothing
+local DELIVER_MS = 3000 -- time at a shutdown to deliver the results
+local SAVE_MS = 2000 -- time at a shutdown to save the results that could not be delivered
+
+local me = core.info().id
+local SHUT_DOWN = { outcome = "interrupted", is_planned = true, error = me .. " was shut down" }
+local STOPPED = { outcome = "interrupted" } -- The state machine has requested the stop and adds the reason.
+
+---@class queue.Claim A request for some runs of a class.
+---@field class queue.Class
+---@field definition table This node's definition of their kind.
+---@field session queue.Session
+---@field count integer
+
+---@class queue.Executor
+---@field queue queue.Queue
+---@field store queue.Store
+---@field definitions table<string, table> This node's definitions, by kind.
+---@field placement queue.Placement
+---@field wake mk.TaskEvent Causes the next step.
+---@field progressed mk.TaskEvent Set when an attempt has ended or results have been delivered.
+---@field attempts table<integer, queue.Attempt> Attempts without a result, by their `number`.
+---@field load integer Number of those attempts.
+---@field results queue.Attempt[] Attempts whose results have not been delivered, oldest first.
+---@field sessions table<string, queue.Session> Sessions by their encoded terms.
+---@field claiming table<queue.Session, true> Sessions whose leases are named in an unanswered claim.
+---@field version integer? Version of this node's worker record after its last exchange.
+---@field void integer? The `version` of an unanswered claim, which the next exchange voids.
+---@field offered integer? Number of slots in this node's worker record.
+---@field batch_max integer Current limit on the results and claims of a command.
+---@field is_remote boolean? Whether an exchange without claims asks the leader for the reply.
+---@field search_ms integer Time before which the executor does not search for runs.
+---@field starved_ms number Time at which an attempt was last starved.
+---@field starved_since_ms integer? Time since which attempts have been starved and no program has started.
+---@field stop_ms integer Longest time that an attempt may need to stop, or -1 before the first session.
+---@field shutdown_ms integer? Time limit of the shutdown hook.
+---@field path string File for the results that a shutdown could not deliver.
+---@field has_file boolean? Whether that file has been loaded and must still be removed.
+---@field is_closed boolean?
+---@field has_ended boolean?
+local Executor = {}
+Executor.__index = Executor
+
+function Executor.new(queue)
+  return setmetatable({
+    queue = queue,
+    store = queue.store,
+    definitions = queue.kinds.definitions,
+    placement = Placement.new(),
+    wake = queue.store:listen(),
+    progressed = task.event(),
+    attempts = {},
+    load = 0,
+    results = {},
+    sessions = {},
+    claiming = {},
+    batch_max = BATCH_MAX,
+    starved_ms = -math.huge,
+    search_ms = 0,
+    stop_ms = -1,
+    path = ("queues/%s.results"):format(core.hex.encode(queue.name)),
+  }, Executor)
+end
+
+--- Must be called after a local change that can affect which runs this node claims.
+function Executor:notify()
+  self.search_ms = 0
+  self.wake:set()
+end
+
+--- Returns true if this node's settings permit the runs of a class, which is { kind, placement }.
+function Executor:allows(class)
+  local definition = self.definitions[class.kind]
+  local options = self.queue.options
+  if not definition or definition.missing_secret or options.slots == 0 then
+    return false
+  end
+  return Placement.allows(definition, class.placement, me)
+end
+
+local function is_open(self)
+  if self.is_closed or holder.is_app_stopping() then
+    return false
+  end
+  return nodes.is_synced() and not nodes.is_draining()
+end
+
+--- Returns true if the runs of a class may start here once a slot is free.
+function Executor:accepts(class)
+  return is_open(self) and self:allows(class)
+end
+
+--- Records that an attempt has given up waiting for a process.
+function Executor:record_starvation()
+  self.starved_ms = core.now_ms()
+  self.starved_since_ms = self.starved_since_ms or core.now_ms()
+end
+
+--- Ends the current period of starvation.
+function Executor:end_starvation()
+  self.starved_since_ms = nil
+end
+
+local function count_offered_slots(self)
+  if not is_open(self) or core.now_ms() < self.starved_ms + STARVED_MS then
+    return 0
+  end
+  return self.queue.options.slots
+end
+
+-- ---- results -------------------------------------------------------------------------------------
+
+--- Frees the slot of an attempt that has ended, and queues its result for delivery.
+function Executor:add_result(attempt)
+  self.attempts[attempt.number] = nil
+  self.load = self.load - 1
+  self.results[#self.results + 1] = attempt
+  self:notify()
+  self.progressed:set()
+end
+
+-- Returns as many of the oldest results as fit in one command.
+local function collect_results(self)
+  local batch = core.array {}
+  local bytes = 0
+  for i, attempt in ipairs(self.results) do
+    if i > self.batch_max or bytes > BATCH_BYTES then
+      break
+    end
+    local result = attempt.result
+    batch[i] = result
+    if result.bytes then
+      bytes = bytes + result.bytes
+    elseif result.output then
+      bytes = bytes + #result.output
+    end
+  end
+  return batch
+end
+
+-- Removes a delivered batch from `results`. Some of it may be gone already, because flush() can deliver the
+-- same results while an exchange is in progress.
+local function forget_results(self, batch)
+  for _, result in ipairs(batch) do
+    local attempt = self.results[1]
+    if attempt and attempt.result == result then
+      table.remove(self.results, 1)
+      -- A result that was loaded from the file has no session.
+      if attempt.session then
+        attempt.session:remove(attempt)
+      end
+      -- The state machine returns no notice for a success, so the executor creates it.
+      if result.outcome == "ok" then
+        attempt.run.state = "done"
+        attempt.run.outcome = "ok"
+        attempt.run.code = result.code
+        self.store.on_notice(attempt.run)
+      end
+    end
+  end
+  self.progressed:set()
+end
+
+-- Halves the size of later batches after one has exceeded a limit of the node. If a single result is too
+-- large, its data is dropped, so that it does not hold up the others.
+local function shrink_batch(self, batch)
+  if self.batch_max > 1 then
+    self.batch_max = self.batch_max // 2
+    return
+  end
+  local result = batch[1]
+  if not result then
+    return
+  end
+  if result.result ~= nil then
+    result.outcome = "failed"
+    result.error = "the result is too large to store"
+    result.result = nil
+  end
+  if result.output then
+    result.output = "(output not stored: too_large)"
+  end
+end
+
+--- Makes one attempt to deliver all results, for a task that is being canceled.
+function Executor:flush()
+  while self.results[1] and not self.has_ended do
+    local batch = collect_results(self)
+    local opts = { timeout_ms = Session.REPORT_MS }
+    if not self.store:propose("report", { results = batch }, opts) then
+      return
+    end
+    forget_results(self, batch)
+  end
+end
+
+-- Returns true if no attempt is running and the cluster has nothing more to learn from this node.
+local function is_settled(self)
+  return self.load == 0 and not self.results[1] and not self.void
+end
+
+-- The last nodes to shut down have no quorum, so they deliver their results after the next start. Otherwise,
+-- a graceful shutdown would look like a crash. The file is private, because it has the output of programs.
+local function save_results(self)
+  if is_settled(self) then
+    return
+  end
+  local saved = { void = self.void, results = {} }
+  for i, attempt in ipairs(self.results) do
+    saved.results[i] = { run = attempt.run, result = attempt.result }
+  end
+  local _, err = checked_file.write(self.path, core.msgpack.encode(saved))
+  if err then
+    core.log("warn", "cannot save the results of attempts", { err = tostring(err) })
+  end
+end
+
+local function load_results(self)
+  local data, err = checked_file.read(self.path)
+  if err and err.code ~= "not_found" then
+    core.log("warn", "cannot read the saved results of attempts", { err = tostring(err) })
+  end
+  local saved = data and core.msgpack.decode(data)
+  if type(saved) == "table" and type(saved.results) == "table" then
+    self.results = saved.results
+    self.void = saved.void
+    self.has_file = true
+  end
+end
+
+-- ---- shutdown ------------------------------------------------------------------------------------
+
+-- Lets the attempts finish for finish_ms, and then stops the rest.
+local function shut_down(self)
+  local function is_idle()
+    return self.load == 0
+  end
+  self.is_closed = true
+  self:notify()
+  -- If a lease is lost from now on, the likely cause is that the other nodes have been shut down too.
+  for _, session in pairs(self.sessions) do
+    session:begin_shutdown(SHUT_DOWN)
+  end
+  self.progressed:wait_until(is_idle, self.queue.options.finish_ms)
+  for _, attempt in pairs(self.attempts) do
+    attempt:stop(attempt.session:describe_interruption())
+  end
+  self.progressed:wait_until(is_idle, self.stop_ms + Session.REPORT_MS)
+  self.progressed:wait_until(function()
+    return is_settled(self)
+  end, DELIVER_MS)
+  self.has_ended = true
+  for _, session in pairs(self.sessions) do
+    session.wake:set()
+  end
+  save_results(self)
+end
+
+-- Registers the shutdown hook again if it needs another time limit. The node waits for the hook only up to
+-- that limit, which must therefore cover all steps of shut_down() for the attempt that is slowest to stop.
+local function extend_shutdown(self, stop_ms)
+  self.stop_ms = math.max(self.stop_ms, stop_ms)
+  local timeout_ms = self.queue.options.finish_ms
+    + self.stop_ms
+    + Session.REPORT_MS
+    + DELIVER_MS
+    + SAVE_MS
+  if timeout_ms == self.shutdown_ms or self.is_closed then
+    return
+  end
+  self.shutdown_ms = timeout_ms
+  core.on("shutdown", function()
+    shut_down(self)
+  end, { name = self.queue.name, timeout_ms = timeout_ms })
+end
+
+-- ---- claims --------------------------------------------------------------------------------------
+
+-- Returns the session for the runs of a class. A new session notifies the executor when it has its lease.
+local function find_session(self, class, definition)
+  local options = self.queue.options
+  local is_exclusive = definition.exclusive
+  if class.placement and class.placement.exclusive ~= nil then
+    is_exclusive = class.placement.exclusive -- The submission overrides the kind.
+  end
+  local terms = { is_exclusive = is_exclusive, stop_ms = definition.stop_ms or options.stop_ms }
+  if is_exclusive then
+    terms.lease_ms = definition.lease_ms
+  else
+    terms.move_after_ms = options.move_after_ms
+  end
+  local key = core.msgpack.encode(terms)
+  local previous = self.sessions[key]
+  if previous then
+    if not previous.has_ended then
+      return previous
+    end
+    self.claiming[previous] = nil
+  end
+  extend_shutdown(self, terms.stop_ms)
+  local session = Session.new(self, terms)
+  self.sessions[key] = session
+  task.spawn(Session.run, session)
+  return session
+end
+
+-- Returns this node's share of the ready runs as a list of queue.Claim for at most `free` runs, and the
+-- number of classes that it has examined.
+local function choose_claims(self, page, free)
+  local claims = {}
+  local examined = 0
+  while page do
+    for _, class in ipairs(page.classes) do
+      local definition = self.definitions[class.kind]
+      local count = 0
+      if definition and not definition.missing_secret then
+        count = self.placement:share(class, definition, free)
+      end
+      if count > 0 and self:accepts(class) then
+        local session = find_session(self, class, definition)
+        claims[#claims + 1] =
+          { class = class, definition = definition, session = session, count = count }
+        free = free - count
+      end
+      examined = examined + 1
+      if free == 0 then
+        return claims, examined
+      end
+    end
+    if not page.next then
+      break
+    end
+    page = self.store:peek("poll", { limit = PAGE_CLASSES, after = page.next })
+  end
+  return claims, examined
+end
+
+-- Stops the attempts that the state machine has asked to end. `stops` has their tokens by run ID.
+local function stop_attempts(self, stops)
+  for _, attempt in pairs(self.attempts) do
+    if stops[attempt.run.id] == attempt.run.token then
+      attempt:stop(STOPPED)
+    end
+  end
+end
+
+-- Reads this node's copy of the queue. Returns the claims to make and, if the queue must be read again even
+-- without a change, the delay until then.
+local function poll(self, slots)
+  local pause_ms = self.search_ms - core.now_ms()
+  local limit = 0
+  if pause_ms <= 0 then
+    limit = math.max(0, math.min(slots - self.load, self.batch_max)) + SPARE_CLASSES
+  end
+  local page = self.store:peek("poll", { node = me, limit = limit })
+  if not page then
+    return {}, RESCAN_MS
+  end
+  if page.stops and next(page.stops) then
+    stop_attempts(self, page.stops)
+  end
+  -- The node claims nothing until its last exchange is answered and visible in its own copy of the state. It
+  -- may be unable to apply the log, and would then not learn what it has claimed.
+  local own = page.workers[me]
+  if not own or own.version < self.version or self.void then
+    return {}
+  end
+  self.offered = own.slots -- A delayed request of an earlier process can have changed it.
+  if pause_ms > 0 then
+    return {}, pause_ms
+  end
+  own.slots = slots
+  own.load = self.load
+  self.placement:begin(page.workers)
+  -- Attempts may have ended during the query. The free slots are counted again, so that the command that
+  -- delivers their results also refills their slots.
+  local free = math.min(slots - self.load, self.batch_max)
+  if free <= 0 then
+    return {}
+  end
+  local claims, examined = choose_claims(self, page, free)
+  if not claims[1] then
+    self.search_ms = core.now_ms() + examined // CLASSES_PER_MS
+  end
+  if examined == 0 then
+    return claims
+  end
+  return claims, self.placement.is_deferring and DEFER_MS or RESCAN_MS
+end
+
+local function start_attempts(self, reply, claims)
+  local attempts = {}
+  for i, run in ipairs(reply.claimed or {}) do
+    run.token = reply.version
+    attempts[i] = Attempt.new(self, claims[run.wanted], run) -- `wanted` is the position of the claim.
+  end
+  -- Nothing yields from here on, so a drain or shutdown sees either the open request or its attempts.
+  self.version = reply.version
+  self.void = nil
+  for _, attempt in ipairs(attempts) do
+    self.attempts[attempt.number] = attempt
+    self.load = self.load + 1
+    attempt.session:add(attempt)
+  end
+end
+
+-- Publishes the number of slots, delivers a batch of results, and starts the runs that the claims obtain.
+-- Returns true, or nil and an error.
+local function exchange(self, slots, claims, opts)
+  local args = { node = me, slots = slots, results = collect_results(self), void = self.void }
+  if claims[1] then
+    args.wanted = {}
+    args.version = self.version
+    self.void = self.version -- until the reply arrives
+  end
+  for i, claim in ipairs(claims) do
+    args.wanted[i] =
+      { class = claim.class.key, count = claim.count, lease = claim.session.lease.id }
+    self.claiming[claim.session] = true
+  end
+  -- A node with a full or hung disk cannot apply its own command, so it would keep the leases of its finished
+  -- runs forever. After each failure, the executor therefore switches between its own reply and the leader's.
+  local is_remote = self.is_remote and not claims[1]
+  local reply, err = self.store:propose("exchange", args, opts, is_remote)
+  if not reply then
+    self.is_remote = not self.is_remote
+    if self.store.is_permanent(err) then
+      shrink_batch(self, args.results)
+    end
+    return nil, err
+  end
+  if claims[1] then
+    self.is_remote = false
+  end
+  self.offered = slots
+  self.batch_max = math.min(self.batch_max + 1, BATCH_MAX)
+  start_attempts(self, reply, claims)
+  -- The sessions may end only now. If a lease ended before the reply, its claimed runs would count as lost.
+  for _, session in pairs(self.sessions) do
+    if self.claiming[session] then
+      session.wake:set()
+      self.claiming[session] = nil
+    end
+  end
+  forget_results(self, args.results)
+  return true
+end
+
+-- Sends an exchange if there is anything to claim or report. Returns the delay until the next step, if any.
+local function step(self)
+  if not self.queue.kinds.limits then
+    return DEFER_MS -- The queue does not exist yet.
+  end
+  local slots = count_offered_slots(self)
+  local ready = {}
+  local claims = {}
+  local wait_ms
+  if self.version then
+    claims, wait_ms = poll(self, slots)
+  end
+  for _, claim in ipairs(claims) do
+    if claim.session:is_valid() and is_open(self) then
+      ready[#ready + 1] = claim
+    end
+  end
+  local has_news = self.results[1] or self.void or self.offered ~= slots
+  if ready[1] or has_news then
+    assert(exchange(self, slots, ready))
+    return self.wake:set()
+  end
+  -- All results have been delivered, including those from the file.
+  if self.has_file and not self.is_closed then
+    self.has_file = false
+    task.spawn(checked_file.remove, self.path)
+  end
+  if core.now_ms() < self.starved_ms + STARVED_MS then
+    return DEFER_MS
+  end
+  if self.load > 0 then
+    extend_shutdown(self, 0) -- The option finish_ms may have changed.
+  end
+  return wait_ms
+end
+
+--- Runs until the app stops.
+function Executor:run()
+  core.on("shutdown", function()
+    shut_down(self)
+  end, { name = self.queue.name })
+  load_results(self)
+  -- When this task is canceled, the sessions end before any deferred function runs. They must already find
+  -- the executor closed, so a to-be-closed variable closes it.
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      self.is_closed = true
+    end,
+  })
+  -- If only the app stops, a last exchange withdraws this node's slots.
+  core.defer(function()
+    if self.has_ended or not self.version then
+      return
+    end
+    exchange(self, 0, {}, { timeout_ms = Session.REPORT_MS })
+    save_results(self)
+  end)
+  self.store:loop(self.wake, step, self)
+end
+
+return Executor

@@ -1,0 +1,313 @@
+-- A static check that runs before an app's main chunk. It finds misspelled names that would otherwise fail
+-- only when their code runs. The arguments are the main chunk, a function that returns the app's files as a
+-- map from path to text, whether the check is strict, as in `moonkeeper lint` and `apps deploy`, and a
+-- function that receives warnings.
+--
+-- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
+-- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
+-- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
+-- requests whose outcome is ignored.
+--
+-- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the value of
+-- each expression. A position, `at`, is a byte offset in the file.
+local main, list_files, is_strict, warn = ...
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
+local walk = require "moonkeeper.runtime.lint.walker"
+local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
+
+-- Options that are accepted at run time although they are not part of the documented API.
+local READ_OPTIONS = { index = true, changed_from = true }
+local UNDOCUMENTED = {
+  ["mk.raft.query"] = READ_OPTIONS,
+  ["mk.Machine:query"] = READ_OPTIONS,
+  ["mk.lease.get"] = READ_OPTIONS,
+  ["mk.kv.get"] = READ_OPTIONS,
+  ["mk.kv.list"] = { index = true },
+  ["mk.kv.count"] = { index = true },
+  ["mk.exec.spawn"] = { timeout_ms = true, max_bytes = true },
+}
+
+-- The position of the options of each function that accepts `check`.
+local CHECKABLE =
+  { ["mk.exec.run"] = 2, ["mk.http.get"] = 2, ["mk.http.post"] = 2, ["mk.http.request"] = 1 }
+-- The fields of their results that are present even after a failure.
+local OUTPUT_FIELDS = { stdout = true, body = true }
+-- The position of each callback whose result is not examined for an exit code or a status.
+local CALLBACKS = {
+  ["mk.on"] = 2,
+  ["mk.timer.after"] = 2,
+  ["mk.timer.every"] = 2,
+  ["mk.kv.follow"] = 2,
+  ["mk.kv.subscribe"] = 3,
+  ["mk.singleton"] = 2,
+  ["mk.while_leader"] = 2,
+  ["mk.task.defer"] = 1,
+}
+
+-- In addition to the walker's literals, a value is one of:
+--   { builtin }            a global function that the rules know, such as `require`
+--   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that table;
+--                          `is_require` marks the direct result of require "moonkeeper"
+--   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
+--   { class }              an object, such as "mk.Holder"
+--   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
+local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
+
+local mistakes -- { at, message } for the current walk
+local ignored -- for the current walk, the path of each call whose outcome is ignored, by position
+---@type lint.Assignments Those that the previous walk of the file has found. Empty during the first walk.
+local assigned
+local protected_calls = 0 -- number of enclosing calls of pcall
+
+-- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
+-- resembles a known name.
+local function report(at, message)
+  if protected_calls == 0 or message:find "did you mean" then
+    mistakes[#mistakes + 1] = { at = at, message = message }
+  end
+end
+
+local function index_module(value, name, at)
+  local ok, found = pcall(function()
+    return value.part[name]
+  end)
+  if not ok then
+    return report(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+  end
+  local path = value.path .. "." .. name
+  if path == "mk.saved" or path == "mk.null" then
+    return nil
+  end
+  return { path = path, part = type(found) == "table" and found or nil }
+end
+
+local function index_object(class, name, at)
+  local path = class .. ":" .. name
+  if signatures[path] then
+    return { path = path }
+  end
+  local methods = {}
+  for other in pairs(signatures) do
+    if other:sub(1, #class + 1) == class .. ":" then
+      methods[#methods + 1] = other:sub(#class + 2)
+    end
+  end
+  table.sort(methods)
+  report(
+    at,
+    ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods))
+  )
+end
+
+-- `accepted` is the option's entry in the signature, and `word` is its value if that is a literal string.
+local function is_suspect_option(accepted, word)
+  if not accepted then
+    return true
+  end
+  local takes_words = type(accepted) == "table"
+  return takes_words and word and names.nearest(word, accepted)
+end
+
+local function check_options(path, keys, known)
+  local undocumented = UNDOCUMENTED[path] or {}
+  for _, key in ipairs(keys) do
+    local word = key.value.string
+    local is_exempt = undocumented[key.name] or assigned.fields[key.name]
+    if is_suspect_option(known[key.name], word) and not is_exempt then
+      local message = names.option_error({ [key.name] = word or true }, known)
+      if message then
+        report(key.at, path .. ": " .. message)
+      end
+    end
+  end
+end
+
+local function is_protected_call(callee)
+  return callee.builtin == "pcall" or callee.builtin == "xpcall"
+end
+
+local function find_signature(callee)
+  if not is_strict then
+    return {}
+  end
+  return signatures[callee.path] or {}
+end
+
+---@type lint.Rules
+local rules = {}
+
+function rules.global(name)
+  if BUILTINS[name] and not assigned.variables[name] then
+    return { builtin = name }
+  end
+end
+
+function rules.discard(value)
+  if value.unchecked then
+    ignored[value.at] = value.unchecked
+  end
+end
+
+-- Returns true if the options of a call are known not to contain `check`.
+local function lacks_check(options)
+  if not options then
+    return true
+  end
+  if not options.keys then
+    return false
+  end
+  for _, key in ipairs(options.keys) do
+    if key.name == "check" then
+      return false
+    end
+  end
+  return not assigned.fields.check
+end
+
+function rules.bind(value)
+  if value.unchecked then
+    return {} -- Any use of the variable may examine the outcome.
+  end
+  if is_strict or is_protected_call(value) then
+    return value
+  end
+  -- A node follows only the variable that receives the module. That variable loses the mark is_require, so
+  -- an alias of it is unknown.
+  if value.is_require then
+    return { path = value.path, part = value.part }
+  end
+  return {}
+end
+
+function rules.index(value, name, at, is_method)
+  if OUTPUT_FIELDS[name] then
+    rules.discard(value)
+  end
+  if value.class and is_method then
+    return index_object(value.class, name, at)
+  end
+  local is_covered = is_strict or not value.is_require
+  if value.part and not is_method and is_covered then
+    return index_module(value, name, at)
+  end
+end
+
+function rules.open_call(callee)
+  if is_protected_call(callee) then
+    protected_calls = protected_calls + 1
+  end
+  return find_signature(callee).callbacks
+end
+
+local function check_arguments(callee, signature, arguments)
+  local event = arguments[signature.event]
+  if event and event.string then
+    local message = core.event_name_error(event.string)
+    if message then
+      report(event.at, message)
+    end
+  end
+  for position, known in pairs(signature.options or {}) do
+    local options = arguments[position]
+    if options and options.keys then
+      check_options(callee.path, options.keys, known)
+    end
+  end
+end
+
+local function discard_callback_results(callee, arguments)
+  local callback = arguments[CALLBACKS[callee.path]]
+  if callback and callback.returns then
+    for _, value in ipairs(callback.returns) do
+      rules.discard(value)
+    end
+  end
+end
+
+function rules.close_call(callee, arguments, at)
+  if is_protected_call(callee) then
+    protected_calls = protected_calls - 1
+  end
+  if callee.builtin == "assert" then
+    return is_strict and arguments[1] or nil
+  end
+  if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
+    return { path = "mk", part = require "moonkeeper", is_require = true }
+  end
+  local signature = find_signature(callee)
+  check_arguments(callee, signature, arguments)
+  discard_callback_results(callee, arguments)
+  local options_position = CHECKABLE[callee.path]
+  if is_strict and options_position and lacks_check(arguments[options_position]) then
+    return { at = at, unchecked = callee.path }
+  end
+  return signature.result
+end
+
+local function find_line(text, at)
+  local _, newlines = text:sub(1, at):gsub("\n", "")
+  return newlines + 1
+end
+
+-- Raises an error for the first mistake in a file, or else reports its warnings.
+local function check_file(path, text)
+  mistakes = {}
+  ignored = {}
+  assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
+  assigned = walk(text, rules)
+  if #mistakes == 0 and not next(ignored) then
+    return
+  end
+  -- The first walk could not know about later assignments, which can make a suspect name valid.
+  mistakes = {}
+  ignored = {}
+  walk(text, rules, assigned)
+  table.sort(mistakes, function(a, b)
+    return a.at < b.at
+  end)
+  if #mistakes > 0 then
+    error(("%s:%d: %s"):format(path, find_line(text, mistakes[1].at), mistakes[1].message), 0)
+  end
+  local warning = "%s:%d: the outcome of %s is ignored; pass check = true to raise an error on failure, "
+    .. "or check = false if this is intended"
+  for _, at in ipairs(names.sorted_keys(ignored)) do
+    core.reset_budget()
+    warn(warning:format(path, find_line(text, at), ignored[at]))
+  end
+end
+
+local is_checked = {} -- by path
+
+local function check_new_files()
+  local files = list_files()
+  local paths = {}
+  for path, text in pairs(files) do
+    if not is_checked[path] and text:find "require%s*%(?%s*[\"']moonkeeper[\"']" then
+      paths[#paths + 1] = path
+    end
+    is_checked[path] = true
+  end
+  table.sort(paths)
+  for _, path in ipairs(paths) do
+    check_file(path, files[path])
+  end
+end
+
+check_new_files()
+if is_strict then
+  -- The modules of a local app are not known until the main chunk requires them. Loading the API now
+  -- ensures that check_file never enters a searcher.
+  require "moonkeeper"
+  for i, search in ipairs(package.searchers) do
+    package.searchers[i] = function(name)
+      local loader, data = search(name)
+      if type(loader) == "function" then
+        check_new_files()
+      end
+      return loader, data
+    end
+  end
+end
+core.reset_budget()
+return main()

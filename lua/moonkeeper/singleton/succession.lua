@@ -1,0 +1,344 @@
+-- Orders the exclusive work of two versions of a deployed app, because work that one version adds may be the
+-- other's work under a new name:
+--
+--   Work starts only if the wanted version declares it, and only beside work with which it shares a version.
+--
+-- A version declares the singletons and the leader-only work that it registers while it loads or applies
+-- settings. The wanted version is the one on trial, or else the current one. Work is identified by its title,
+-- which consists of its kind and its name, such as "singleton backup".
+--
+-- Each node stores its declarations under one key per app (apps.declarations). Work first appears there, then
+-- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
+-- one in the log therefore sees the earlier one, even with local reads. A node without declarations
+-- neither waits nor is waited for.
+local backoff = require "moonkeeper.util.backoff"
+local core = require "moonkeeper.core"
+local keys = require "moonkeeper.singleton.keys"
+local kv = require "moonkeeper.api.kv"
+local names = require "moonkeeper.util.names"
+local stored = require "moonkeeper.util.stored"
+
+local PREFIX = keys.path("mk.declared", "") -- Writing there requires the permission to run programs.
+local POLL_MIN_MS = 8
+local POLL_MAX_MS = 256
+local ASK_MS = 250
+local WARNING_MS = 2000 -- duration after which a wait is a warning
+local ERROR_MS = 90000 -- duration after which it is an error
+
+---@class succession.Declaration
+---@field version integer ID of the app's version.
+---@field work table<string, true> Set of titles.
+---@field has_ended boolean? True once the work that the node's latest version lacks has ended on that node.
+
+---@class succession.Record The key of one app and node.
+---@field app string
+---@field node string
+---@field declarations succession.Declaration[] Begins with that of the node's latest version.
+---@field key_version integer
+
+---@class succession.Leftover Work that may be running, and that this node's version lacks.
+---@field title string
+---@field node string
+---@field companions table<string, true> All work of the version to which it belongs.
+
+---@class succession.View What the rule needs to know about an app.
+---@field own table<string, true> The work in this node's latest declaration.
+---@field wanted table<string, true>? The work of the wanted version. Nil until a node has loaded it.
+---@field leftovers succession.Leftover[]
+---@field is_refreshing boolean? True once a reader has asked this node to update its declarations.
+
+---@class succession.Obstacle
+---@field reason string
+---@field node string? Node whose work must end first.
+---@field is_removed boolean? True if the wanted version lacks the work.
+
+local succession = {
+  SINGLETON = "singleton ",
+  LEADER_WORK = "leader-only work ", -- A title is one of these and a name.
+  REFRESH_TOPIC = "moonkeeper.declarations", -- makes an app manager verify what it has stored
+  LIST_TOPIC = "moonkeeper.singletons.", -- followed by the name of the app that answers
+}
+
+local me = core.info().id
+
+-- ---- replicated state ----------------------------------------------------------------------------
+
+function succession.key(app, node)
+  return ("%s%s/node=%s"):format(PREFIX, app, node)
+end
+
+--- Returns the name in a title of the given kind, or nil.
+function succession.parse_title(title, kind)
+  if title:sub(1, #kind) ~= kind then
+    return nil
+  end
+  return title:sub(#kind + 1)
+end
+
+local function is_singleton(title)
+  return succession.parse_title(title, succession.SINGLETON) ~= nil
+end
+
+local function is_title(value)
+  if type(value) ~= "string" then
+    return false
+  end
+  return is_singleton(value) or succession.parse_title(value, succession.LEADER_WORK) ~= nil
+end
+
+-- An operator can store anything under the key, so malformed parts are ignored.
+local function parse_declarations(value)
+  local declarations = {}
+  for i, element in ipairs(stored.table(value)) do
+    local fields = stored.table(element)
+    local work = {}
+    for title in pairs(stored.table(fields.work)) do
+      if is_title(title) then
+        work[title] = true
+      end
+    end
+    declarations[i] =
+      { version = stored.count(fields.version), work = work, has_ended = fields.has_ended }
+  end
+  return declarations
+end
+
+--- Returns the records of one app or, without an argument, of all apps. Returns nil if the read fails.
+---@return succession.Record[]?
+function succession.list_records(app)
+  local prefix = app and succession.key(app, "") or PREFIX
+  local items = kv.list(prefix, { read = "local" })
+  if not items then
+    return nil
+  end
+  local records = {}
+  for _, item in ipairs(items) do
+    local name, node = item.key:match("^([^/]+)/node=(.+)$", #PREFIX + 1)
+    if name then
+      table.insert(records, {
+        app = name,
+        node = node,
+        declarations = parse_declarations(item.value),
+        key_version = item.version,
+      })
+    end
+  end
+  return records
+end
+
+--- Returns false if the node is known not to have the lease that the work needs.
+function succession.may_hold(node, title)
+  local name = succession.parse_title(title, succession.SINGLETON)
+  if not name then
+    local leader_id = core.status().leader_id
+    return not leader_id or leader_id == node
+  end
+  local holder, err = kv.get(keys.path(name, "holder"), { read = "local" })
+  return err ~= nil or holder == node
+end
+
+-- ---- the rule ------------------------------------------------------------------------------------
+
+-- Asks a node to bring its declarations up to date.
+local function request_refresh(node)
+  core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
+end
+
+-- Returns the title of work in the declaration that may be running on the node and is not in `kept`, or nil.
+local function find_leftover(node, declaration, kept)
+  if declaration.has_ended then
+    return nil
+  end
+  for _, title in ipairs(names.sorted_keys(declaration.work)) do
+    if not kept[title] and succession.may_hold(node, title) then
+      -- No key shows whether leader-only work is running, so the leader has to declare that it has ended.
+      if not is_singleton(title) then
+        request_refresh(node)
+      end
+      return title
+    end
+  end
+end
+
+-- Returns the set of the work of each version, by its ID. A script can declare different work on each node,
+-- so a version has the work of all of them.
+local function index_work_by_version(records)
+  local by_version = {}
+  for _, record in ipairs(records) do
+    for _, declaration in ipairs(record.declarations) do
+      local work = by_version[declaration.version] or {}
+      for title in pairs(declaration.work) do
+        work[title] = true
+      end
+      by_version[declaration.version] = work
+    end
+  end
+  return by_version
+end
+
+local function find_own_declaration(records)
+  for _, record in ipairs(records) do
+    if record.node == me then
+      return record.declarations[1]
+    end
+  end
+  return nil
+end
+
+---@return succession.Leftover[]
+local function list_leftovers(records, by_version, own_version)
+  local leftovers = {}
+  for _, record in ipairs(records) do
+    for _, declaration in ipairs(record.declarations) do
+      local title = find_leftover(record.node, declaration, by_version[own_version])
+      if title then
+        local companions = by_version[declaration.version]
+        table.insert(leftovers, { title = title, node = record.node, companions = companions })
+      end
+    end
+  end
+  return leftovers
+end
+
+---@return succession.View? view Nil if a read fails.
+local function read_view(app)
+  local records = succession.list_records(app)
+  if not records then
+    return nil
+  end
+  local apps = core.request("query", "mk.apps", "list", nil, { read = "local" })
+  if not apps then
+    return nil
+  end
+  local by_version = index_work_by_version(records)
+  local view = { own = {}, wanted = {}, leftovers = {} }
+  local deployed = apps[app] or {} -- A removed app has no version, so none of its work is wanted.
+  local wanted = deployed.candidate or deployed.current
+  if wanted then
+    view.wanted = by_version[wanted.id]
+  end
+  local own = find_own_declaration(records)
+  if own then
+    view.own = own.work
+    view.leftovers = list_leftovers(records, by_version, own.version)
+  end
+  return view
+end
+
+---@return succession.Obstacle?
+local function find_conflict(view, title)
+  for _, leftover in ipairs(view.leftovers) do
+    if not leftover.companions[title] then
+      return {
+        node = leftover.node,
+        reason = ("%s waits until %s has ended on %s"):format(title, leftover.title, leftover.node),
+      }
+    end
+  end
+end
+
+--- Returns an obstacle if any work of an app on this node must wait for the work of another version.
+---@return succession.Obstacle?
+function succession.find_any_conflict(app)
+  local view = read_view(app)
+  if not view then
+    return nil
+  end
+  for _, title in ipairs(names.sorted_keys(view.own)) do
+    local conflict = find_conflict(view, title)
+    if conflict then
+      return conflict
+    end
+  end
+end
+
+-- ---- in the app ----------------------------------------------------------------------------------
+
+local next_read -- A task that is going to read the view, but has not begun yet.
+
+-- Concurrent callers share one read. A caller never joins a read that has already begun, because the view
+-- must include everything that the caller has written.
+local function read_shared_view()
+  if not next_read then
+    next_read = core.spawn_shared(function()
+      next_read = nil
+      return read_view(core.info().app)
+    end)
+    core.set_urgent(next_read, true)
+  end
+  return (next_read:join())
+end
+
+--- Returns what keeps declared work of this app from starting, or nil.
+---@return succession.Obstacle?
+function succession.find_obstacle(title)
+  local view = read_shared_view()
+  if not view then
+    return { reason = title .. " waits until this node can read the app's declarations" }
+  end
+  if not view.own[title] then
+    if not view.is_refreshing then -- One request serves all callers that share the view.
+      view.is_refreshing = true
+      request_refresh(me)
+    end
+    return { reason = title .. " waits until this node has loaded the app and recorded its work" }
+  end
+  if view.wanted and not view.wanted[title] then
+    return { reason = title .. " is being removed", is_removed = true }
+  end
+  return find_conflict(view, title)
+end
+
+local reporter -- title of the work whose wait is reported; one problem stands for all waits of the app
+
+local function report_wait(title, obstacle, waited_ms)
+  if reporter and reporter ~= title then
+    return
+  end
+  if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
+    reporter = title
+    core.health.report("succession", {
+      cause = obstacle.reason,
+      severity = waited_ms < ERROR_MS and "warning" or nil,
+      remedy = "Wait, or see the problems and the log of that node",
+    })
+  elseif reporter then
+    reporter = nil
+    core.health.clear "succession"
+  end
+end
+
+--- Waits until declared work of this app may start.
+---@param pause fun(ms: integer, reason: string): boolean? Sleeps. Returns true to abandon the wait.
+function succession.wait(title, pause)
+  local since_ms = core.now_ms()
+  local polls = 0
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      report_wait(title, nil)
+    end,
+  })
+  while true do
+    local obstacle = succession.find_obstacle(title)
+    if not obstacle then
+      return
+    end
+    report_wait(title, obstacle, core.now_ms() - since_ms)
+    polls = polls + 1
+    local poll_ms = backoff.delay_ms(POLL_MIN_MS, POLL_MAX_MS, polls)
+    -- All waits end at multiples of the interval, so that they share their next read.
+    if pause(poll_ms - core.now_ms() % poll_ms, obstacle.reason) then
+      return
+    end
+  end
+end
+
+--- Calls the function of declared leader-only work as soon as that work may start.
+function succession.run_leader_work(name, fn, holder)
+  succession.wait(succession.LEADER_WORK .. name, function(ms)
+    core.sleep(ms)
+  end)
+  return fn(holder)
+end
+
+return succession

@@ -1,0 +1,84 @@
+-- File access with the permissions of a job's `user`, outside the node's sandbox. The account's runner starts
+-- `moonkeeper file` for each operation, which shares its implementation with mk.fs.
+local account = require "moonkeeper.util.account"
+local core = require "moonkeeper.core"
+local exec = require "moonkeeper.api.exec"
+local program = require "moonkeeper.work.program"
+
+local REPLY_BYTES_MAX = 5 << 20 -- exceeds the encoding of the largest file
+
+local function run_as(user, operation, path, data, opts)
+  local argv = {
+    "sh",
+    "-c",
+    'exec "$MOONKEEPER_PROGRAM" file "$@"',
+    "sh",
+    operation,
+    path,
+    tostring(#(data or "")),
+    opts.mode,
+    opts.ownership,
+  }
+  local result, err = exec.run(argv, { user = user, stdin = data, max_bytes = REPLY_BYTES_MAX })
+  if not result then
+    return nil, err
+  end
+  if result.code == 0 then
+    if result.stdout == "" then
+      return true -- The operation has no result.
+    end
+    return (core.msgpack.decode(result.stdout))
+  end
+  local code, message = result.stdout:match "^([%l_]+) (.*)"
+  if code then
+    return nil, core.error(code, ("%s: %s"):format(path, message))
+  end
+  return nil,
+    core.error(
+      "io",
+      ("%s: moonkeeper file %s: %s"):format(path, program.describe_exit(result), result.stderr)
+    )
+end
+
+-- Returns { uid, gid, owner, group }, which are all strings.
+local function inspect(user, path)
+  local result, err = exec.run({ "stat", "-L", "-c", "%u:%g:%U:%G", path }, { user = user })
+  if not result then
+    return nil, core.error("io", err.message)
+  end
+  local uid, gid, owner, group = result.stdout:match "^(%d+):(%d+):(.*):(.*)\n"
+  if not uid then
+    return nil, core.error("io", ("%s: stat %s"):format(path, program.describe_exit(result)))
+  end
+  return { uid = uid, gid = gid, owner = owner, group = group }
+end
+
+--- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller must have
+--- validated the arguments. Also fails with `denied` if the host does not allow the account.
+---
+--- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]", and "inspect" returns a file's
+--- ownership. Simulated files have none.
+---@param operation "read"|"write"|"stat"|"remove"|"inspect"
+---@param path string Absolute path.
+return function(user, operation, path, data, opts)
+  local err = account.find_error(user, "moonkeeper file")
+  if err then
+    return nil, err
+  end
+  local is_real = not core.info().simulated
+  if operation == "inspect" then
+    if is_real then
+      return inspect(user, path)
+    end
+    return nil
+  end
+  opts = opts or {}
+  -- Looking up a name can block on the network, so the node leaves it to a process even without a user.
+  local needs_process = user or opts.ownership
+  if is_real and needs_process then
+    return run_as(user, operation, path, data, opts)
+  elseif operation == "write" then
+    return core.fs.write(path, data, { mode = opts.mode })
+  end
+  return core.fs[operation](path)
+end

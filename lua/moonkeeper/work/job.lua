@@ -1,0 +1,147 @@
+-- What scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
+-- mk.singleton are built on it, so each setting has the same meaning everywhere.
+--
+--   work.program      settings of a job's program, starting it, and describing its exit
+--   util.private_output  keeping the output of a program out of problems and events
+--   work.files        file access under a job's account
+--   work.slots        waiting for a process slot
+--   api.cluster.nodes        labels, drain states and placement rules
+--   work.accounts     the accounts that each host allows
+--   api.cluster.controls     the replicated records that operator commands write
+--   work.registry       the work registry: what an app defines, and how it decides a trial
+--   unstable.shutdown     stopping work before a shutdown ends the quorum
+--
+-- The commands require the following modules directly:
+--
+--   util.stored       reading records that may have been edited
+--   work.drain        whether a draining node can be stopped
+--
+-- Work that finishes runs in a queue (moonkeeper.queue). Work that does not is a singleton.
+local budget = require "moonkeeper.api.lease.budget"
+local backoff = require "moonkeeper.util.backoff"
+local core = require "moonkeeper.core"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local program = require "moonkeeper.work.program"
+local retry_while_busy = require "moonkeeper.util.retry_while_busy"
+
+local PROCESS_ID_DIGITS = 16
+local RENEWALS_PER_LEASE = 8
+
+local job = {}
+
+local shared_fields = {}
+for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
+  for name, rule in pairs(fields) do
+    shared_fields[name] = rule
+  end
+end
+
+-- The settings that apply to only some kinds of jobs, or to a whole app.
+local OPTIONAL_FIELDS = {
+  timeout_ms = { type = "integer", min = 1 },
+  overdue_ms = { type = "integer", min = 1000 },
+  retries = { type = "integer", min = 0, default = 0 },
+  lease_ms = { type = "integer", min = 1000 },
+  output_bytes = { type = "integer", min = 1 << 20, default = 128 << 20 },
+  stop_ms = { type = "integer", min = 0, default = 5000 },
+  finish_ms = { type = "integer", min = 0, default = 30000 },
+  history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
+  failed_history = { type = "integer", min = 1, default = 10000 },
+  failed_history_bytes = { type = "integer", min = 4096, default = 8 << 20 },
+  move_after_ms = { type = "integer", min = 0, default = budget.OUTAGE_MS },
+  retry_ms = { type = "integer", min = 0, default = 1000 },
+  retry_max_ms = { type = "integer", min = 0 },
+  backoff = { type = "string", one_of = { "constant", "exponential" }, default = "exponential" },
+  requeue = { type = "boolean", default = true },
+  exclusive = { type = "boolean", default = false },
+  leader = {
+    type = "string",
+    one_of = { "prefer", "equal", "overflow", "avoid" },
+    default = "overflow",
+  },
+  priority = { type = "integer", min = -1000, max = 1000, default = 0 },
+  concurrency = { type = "integer", min = 1 },
+  max_queued = { type = "integer", min = 1 },
+  -- With this setting, a job needs its references only where it may run. Elsewhere, mk.config sets it to the
+  -- reason why one is missing.
+  missing_secret = { type = "string" },
+}
+
+local function reject_setting(name)
+  error(("'%s' is not a shared job setting"):format(name), 3)
+end
+
+-- Returns the rule of an optional setting. A second argument, even nil, replaces its default.
+function job.setting(name, ...)
+  if not OPTIONAL_FIELDS[name] then
+    reject_setting(name)
+  end
+  local rule = {}
+  for attribute, value in pairs(OPTIONAL_FIELDS[name]) do
+    rule[attribute] = value
+  end
+  if select("#", ...) > 0 then
+    rule.default = ...
+  end
+  return rule
+end
+
+-- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
+function job.load_handler(handler, directory)
+  local pattern = directory and directory .. "/?.lua;"
+  if pattern and not package.path:find(pattern, 1, true) then
+    package.path = pattern .. package.path
+  end
+  local module, name = handler:match "^(.+)%.([%a_][%w_]*)$"
+  local ok, loaded = pcall(require, module or handler)
+  if not ok then
+    return nil, ("cannot load handler %s: %s"):format(handler, tostring(loaded))
+  end
+  local fn = type(loaded) == "table" and loaded[name]
+  if type(fn) == "function" then
+    return fn
+  end
+  return nil, ("cannot load handler %s: no such function"):format(handler)
+end
+
+-- Returns a schema with the selected shared settings and the script's own, which take precedence.
+function job.fields(own, selected)
+  local fields = {}
+  if selected then
+    for _, name in ipairs(selected) do
+      if not shared_fields[name] then
+        reject_setting(name)
+      end
+      fields[name] = shared_fields[name]
+    end
+  else
+    for name, rule in pairs(shared_fields) do
+      fields[name] = rule
+    end
+  end
+  for name, rule in pairs(own) do
+    fields[name] = rule
+  end
+  return fields
+end
+
+-- Returns the TTL and the renewal interval of a lease that survives an outage of lease_ms. Only a stop after
+-- a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long TTL delays failover.
+function job.lease_timing(lease_ms, grace_ms)
+  return budget.ttl_for(lease_ms, math.min(grace_ms, lease_ms)), lease_ms // RENEWALS_PER_LEASE
+end
+
+job.backoff_ms = backoff.delay_ms
+
+local process_id
+
+-- Returns a string that identifies this node process in all apps and across reloads.
+function job.process_id()
+  if not process_id then
+    local exit_hash = assert(retry_while_busy(core.request, "exit_hash"))
+    process_id = exit_hash:sub(1, PROCESS_ID_DIGITS)
+  end
+  return process_id
+end
+
+return job
