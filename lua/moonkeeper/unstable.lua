@@ -80,7 +80,8 @@ function unstable.http.user_of(token)
   return core.request("user_of", token)
 end
 
---- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see unstable/shutdown.lua.
+--- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see
+--- unstable/shutdown.lua.
 function unstable.job.quorum_guard(suspend)
   return require("moonkeeper.unstable.shutdown").new_guard(suspend)
 end

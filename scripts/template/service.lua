@@ -1,6 +1,6 @@
 -- The task of a service. It calls update.run() whenever the input may have changed; watches and hooks only
--- wake it. The update is a callback, so moonkeeper.util.callback decides when it is repeated, and when a failure,
--- a hang or a wait is reported.
+-- wake it. The update is a callback, so moonkeeper.util.callback decides when it is repeated, and when a
+-- failure, a hang or a wait is reported.
 --
 -- The state of a service is the outcome of its last update, and any of the last three can follow any other:
 --

@@ -1,7 +1,7 @@
 /* The loader of an app's settings file, which all tools share. Nodes receive only its result.
  *
- * lua/moonkeeper/runtime/settings_file.lua defines what the file can do. It runs in a child process, because
- * no Lua hook can interrupt a library function such as string.find. */
+ * lua/moonkeeper/runtime/settings_file.lua defines what the file can do. It runs in a child
+ * process, because no Lua hook can interrupt a library function such as string.find. */
 #ifndef MK_CONFIG_SETTINGS_FILE_H
 #define MK_CONFIG_SETTINGS_FILE_H
 

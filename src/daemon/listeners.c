@@ -36,8 +36,8 @@ static enum err open_local(const struct daemon_listeners_options *o, struct daem
                        : open_listener(o, &server, l, errmsg);
 }
 
-/* Opens the job socket, the endpoint of programs that run under other accounts (moonkeeper.util.account).
- * systemd creates its directory. */
+/* Opens the job socket, the endpoint of programs that run under other accounts
+ * (moonkeeper.util.account). systemd creates its directory. */
 static enum err open_jobs(const struct daemon_listeners_options *o, struct daemon_listener *l,
                           struct errmsg *errmsg)
 {

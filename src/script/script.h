@@ -346,7 +346,7 @@ struct script_call_site {
     /* The library makes the call on its own. If the stack has no line of the script, for that reason
      * or after a tail call, `line` started the task or, failing that, is in the library. */
     bool is_library;
-    char entry[32]; /* Library file that the script has called, such as "lock.lua", or "". */
+    char entry[32]; /* Library file that the script has called, such as "api/lock.lua", or "". */
 };
 /* Describes the call that the running task is making to a port or to the node. The texts are empty
  * if no task is running. */

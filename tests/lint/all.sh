@@ -72,6 +72,7 @@ shell() {
 check format tests/lint/format.sh --check
 check headers headers
 check layers tests/lint/layers.sh
+check lua-layers tests/lint/lua_layers.py
 check forbidden tests/lint/forbidden.sh
 check public-api tests/lint/public_api.py
 check results tests/lint/results.py

@@ -1,4 +1,5 @@
--- mk.command: the operator commands of an app. apps/manager/operations.lua passes requests to the handler below.
+-- mk.command: the operator commands of an app. apps/manager/operations.lua passes requests to the handler
+-- below.
 --
 -- A command runs in its own task, and only for a caller that has its permission. If it fails, the caller
 -- receives the error, and the app is not affected.

@@ -13,8 +13,8 @@
 -- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
 -- listing already reflects is skipped. All changes made by one log entry become readable together.
 --
--- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and api/watch/catch_up.lua
--- keeps the position in the history.
+-- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and
+-- api/watch/catch_up.lua keeps the position in the history.
 --
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
 local bags = require "moonkeeper.api.watch.bag"

@@ -8,8 +8,8 @@
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
 -- requests whose outcome is ignored.
 --
--- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the value of
--- each expression. A position, `at`, is a byte offset in the file.
+-- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
+-- value of each expression. A position, `at`, is a byte offset in the file.
 local main, list_files, is_strict, warn = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"

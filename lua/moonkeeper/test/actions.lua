@@ -14,7 +14,7 @@ local HTTP_ERROR_MIN = 400
 ---@class test.Action: t.Action One point of an action.
 ---@field number integer Identifies the action in its cluster.
 ---@field callers string The source lines on the stack outside `at`, separated by tabs.
----@field entry string The library file that the script has called, such as "lock.lua", or "".
+---@field entry string The library file that the script has called, such as "api/lock.lua", or "".
 ---@field is_library boolean Whether one of the library's own tasks makes the call.
 ---@field is_blocking boolean Whether the call is a blocking query.
 ---@field is_stream boolean Whether the call uses a stream socket, which can be reset.
@@ -226,7 +226,7 @@ function actions.is_internal(action)
   if not COORDINATION_KINDS[action.kind] then
     return false
   end
-  return action.is_library or action.entry:find "^lock[./]"
+  return action.is_library or action.entry:find "^api/lock[./]"
 end
 
 --- Returns a phrase such as "POST http://bank.example/pay" or "kv set order/1".

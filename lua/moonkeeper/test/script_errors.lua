@@ -78,7 +78,7 @@ local PROGRAMMING_ERRORS = {
 }
 
 -- The modules of the library that call a script's functions, and raise their errors again.
-local FORWARDING_MODULES = { "task", "lease", "lock", "singleton" }
+local FORWARDING_MODULES = { "^api/task", "^api/lease", "^api/lock", "^singleton" }
 
 ---@class script_errors.Event An uncaught error.
 ---@field node integer
@@ -221,7 +221,7 @@ local function is_programming_error(event)
     return true
   end
   -- When a module of the library rejects an argument, it raises an error that begins with its caller's line.
-  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%a+)"
+  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%S+)"
   if not raiser or matches_any(raiser, FORWARDING_MODULES) then
     return false
   end

@@ -1,4 +1,5 @@
--- The keys and fields of the control records; see api.cluster.controls. Both nodes and clients load this module.
+-- The keys and fields of the control records; see api.cluster.controls. Both nodes and clients load this
+-- module.
 --
 -- The prefix also appears in src/auth/internal.h and src/daemon/dashboard/overview.js.
 local keys = { PREFIX = "mk.control/" }

@@ -1,20 +1,16 @@
 -- What scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
 -- mk.singleton are built on it, so each setting has the same meaning everywhere.
 --
---   work.program      settings of a job's program, starting it, and describing its exit
---   util.private_output  keeping the output of a program out of problems and events
---   work.files        file access under a job's account
---   work.slots        waiting for a process slot
---   api.cluster.nodes        labels, drain states and placement rules
---   work.accounts     the accounts that each host allows
---   api.cluster.controls     the replicated records that operator commands write
---   work.registry       the work registry: what an app defines, and how it decides a trial
---   unstable.shutdown     stopping work before a shutdown ends the quorum
+-- The other modules of this directory:
 --
--- The commands require the following modules directly:
---
---   util.stored       reading records that may have been edited
---   work.drain        whether a draining node can be stopped
+--   program        settings of a job's program, starting it, and describing its exit
+--   files          file access under a job's account
+--   checked_file   private files that survive damage
+--   slots          waiting for a process slot
+--   accounts       the accounts that each host allows
+--   registry       the work that an app defines, and how it decides a trial
+--   stability      whether failing work gets anywhere
+--   drain          whether a draining node can be stopped
 --
 -- Work that finishes runs in a queue (moonkeeper.queue). Work that does not is a singleton.
 local budget = require "moonkeeper.api.lease.budget"

@@ -1,4 +1,5 @@
-/* moonkeeper file: one operation of mk.fs under another account. See lua/moonkeeper/work/files.lua. */
+/* moonkeeper file: one operation of mk.fs under another account. See
+ * lua/moonkeeper/work/files.lua. */
 #include <grp.h>
 #include <limits.h>
 #include <pwd.h>

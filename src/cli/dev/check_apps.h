@@ -7,14 +7,15 @@
 #include "config/config.h"
 #include "script/script.h"
 
-/* Calls script_check_app() for the node that moonkeeper.apps.manager.dry_run has described in `environment`,
- * a MessagePack map. If that is empty, uses a placeholder node that is the only member. */
+/* Calls script_check_app() for the node that moonkeeper.apps.manager.dry_run has described in
+ * `environment`, a MessagePack map. If that is empty, uses a placeholder node that is the only
+ * member. */
 enum err check_app(const struct script_app *app, struct bytes environment,
                    struct script_check_result *out);
 
-/* Checks a deployed app for moonkeeper.apps.manager.dry_run. Reads {name, path, files, config} and the
- * fields of an environment as one MessagePack map from stdin. Writes {policy, work, filters} from
- * script_check_result to stdout and any error to stderr, and returns the exit code. With the
+/* Checks a deployed app for moonkeeper.apps.manager.dry_run. Reads {name, path, files, config} and
+ * the fields of an environment as one MessagePack map from stdin. Writes {policy, work, filters}
+ * from script_check_result to stdout and any error to stderr, and returns the exit code. With the
  * field has_secrets, writes only the part of the error that may be published. */
 int check_bundle(const struct cli *cli);
 

@@ -1,5 +1,5 @@
-/* moonkeeper.core: process primitives for lua/moonkeeper/api/exec.lua. A process handle is a userdata
- * that holds an ID. See script/tasks/process.h for ownership rules. */
+/* moonkeeper.core: process primitives for lua/moonkeeper/api/exec.lua. A process handle is a
+ * userdata that holds an ID. See script/tasks/process.h for ownership rules. */
 #include <lauxlib.h>
 #include <signal.h>
 #include <string.h>

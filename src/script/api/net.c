@@ -1,6 +1,6 @@
-/* moonkeeper.core: socket primitives for lua/moonkeeper/api/net.lua, which validates their arguments
- * and keeps to the order of calls that port/sockets.h requires. See script/tasks/socket.h for
- * ownership rules.
+/* moonkeeper.core: socket primitives for lua/moonkeeper/api/net.lua, which validates their
+ * arguments and keeps to the order of calls that port/sockets.h requires. See script/tasks/socket.h
+ * for ownership rules.
  *
  * Times are deadlines in ms on the clock of now_ms(). `lease_ms` is the deadline of the locks and
  * singletons that govern the call, or nil. Leadership is checked here. */

@@ -1,6 +1,6 @@
 /* Entry point of `moonkeeper apps console` in an app's Lua state. The console itself is
- * lua/moonkeeper/runtime/console.lua. The app manager reaches it by a call with the topic CONSOLE_PREFIX plus
- * the name of the app, for which the app needs no handler. */
+ * lua/moonkeeper/runtime/console.lua. The app manager reaches it by a call with the topic
+ * CONSOLE_PREFIX plus the name of the app, for which the app needs no handler. */
 #ifndef MK_SCRIPT_DEBUG_CONSOLE_H
 #define MK_SCRIPT_DEBUG_CONSOLE_H
 

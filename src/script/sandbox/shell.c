@@ -1,6 +1,6 @@
 /* Entry points for os.execute and io.popen, implemented in the lazily loaded
- * lua/moonkeeper/runtime/shell.lua. Arguments are checked here so that errors point to the calling script
- * line. */
+ * lua/moonkeeper/runtime/shell.lua. Arguments are checked here so that errors point to the calling
+ * script line. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>

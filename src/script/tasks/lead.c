@@ -392,7 +392,7 @@ static bool has_running_predecessor(const struct hook *hook)
     return false;
 }
 
-/* The app manager decides whether another node should try (apps/leadership_rule.lua). */
+/* The app manager decides whether another node should try (apps/leadership/rule.lua). */
 static void note_failure(struct hook *hook, uint64_t stall_us)
 {
     struct lead *lead = &hook->lead;

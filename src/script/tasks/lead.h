@@ -10,9 +10,9 @@
  * token until the node has settled the fenced writes (node/requests/tenures.h).
  *
  * A tenure that defers commands has a cleaner: a daemon task that outlasts the tenure and ends when
- * the commands have finished (lua/moonkeeper/api/lease/leader_tenure.lua). Transfers, reloads, shutdowns
- * and the next tenure wait for it. The first tenure of an app's generation also waits for the
- * commands that earlier generations and node processes have left behind. */
+ * the commands have finished (lua/moonkeeper/api/lease/leader_tenure.lua). Transfers, reloads,
+ * shutdowns and the next tenure wait for it. The first tenure of an app's generation also waits for
+ * the commands that earlier generations and node processes have left behind. */
 #ifndef MK_SCRIPT_TASKS_LEAD_H
 #define MK_SCRIPT_TASKS_LEAD_H
 

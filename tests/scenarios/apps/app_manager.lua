@@ -148,13 +148,13 @@ local function load_module(name)
   fakes.require("moonkeeper.work.checked_file", replacements)
   local modules = {}
   for _, dependency in ipairs {
-    "kept_files",
+    "manager.kept_files",
     "loop",
-    "instance",
-    "participant",
-    "restart_loops",
-    "failing_work",
-    "transfer",
+    "manager.instance",
+    "manager.participant",
+    "leadership.restart_loops",
+    "leadership.failing_work",
+    "leadership.transfer",
     name,
   } do
     modules[dependency] = fakes.require("moonkeeper.apps." .. dependency, replacements)
@@ -208,7 +208,7 @@ end)
 
 t.describe("an accepted version", function()
   local function new_instance()
-    local node, Instance = load_module "instance"
+    local node, Instance = load_module "manager.instance"
     return node, Instance.new "app"
   end
 
@@ -333,13 +333,13 @@ end)
 
 t.describe("a participant", function()
   local function new_participant()
-    local node, Participant, modules = load_module "participant"
+    local node, Participant, modules = load_module "manager.participant"
     local app = {
       current = version(1),
       candidate = version(2, "trial"),
       rollout = { id = 2, phase = "switching", trial_ms = 5000, timeout_ms = 15000, nodes = {} },
     }
-    local participant = Participant.new(modules.instance.new "app")
+    local participant = Participant.new(modules["manager.instance"].new "app")
     participant:step(app)
     expect_calls(node, "load 1")
     return node, participant, app
@@ -441,7 +441,7 @@ end)
 
 t.describe("the list of deployments", function()
   t.it("is read again after a failed query", function()
-    local node, step = load_module "deployments"
+    local node, step = load_module "manager.deployments"
     node.state.deployments = 1
     t.eq({ step(), node.is_caught_up }, { RETRY_MS })
     node.replies.list = {}
@@ -449,7 +449,7 @@ t.describe("the list of deployments", function()
   end)
 
   t.it("marks the node as caught up only after its apps have started", function()
-    local node, step = load_module "deployments"
+    local node, step = load_module "manager.deployments"
     step()
     node.state.deployments, node.replies.list = 1, { app = { current = version(1) } }
     t.eq({ step(), step(), node.is_caught_up }, { 0, RETRY_MS })
@@ -467,7 +467,7 @@ end)
 
 t.describe("a local app", function()
   local function new_local_app(app)
-    local node, step = load_module "local_apps"
+    local node, step = load_module "manager.local_apps"
     node.configured.app, node.apps.app = { kind = "local" }, app
     return node, step
   end

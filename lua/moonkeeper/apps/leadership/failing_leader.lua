@@ -1,6 +1,6 @@
 -- Moves the leadership away from a leader on which work fails or an app is down.
 --
--- A review describes the cluster to leadership_rule.lua, and carries out its decision. That takes a request
+-- A review describes the cluster to rule.lua, and carries out its decision. That takes a request
 -- to each voter, so the leader reviews every second only while something fails, and otherwise with a backoff.
 -- The rotation (failing_work.lua) records which voters have already been tried as the leader.
 local core = require "moonkeeper.core"
