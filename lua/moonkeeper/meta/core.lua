@@ -245,15 +245,15 @@ function core.fs.write(...) end
 ---@return any ...
 function core.handle(...) end
 
--- has_tenure(cleaner) -> true until its tenure has ended, which also wakes the cleaner from park()
--- (src/script/api/lead.c)
----@return any ...
-function core.has_tenure(...) end
-
 -- has_secrets() -> true if the app's configuration contains a resolved reference
 -- (src/script/api/node.c)
 ---@return any ...
 function core.has_secrets(...) end
+
+-- has_tenure(cleaner) -> true until its tenure has ended, which also wakes the cleaner from park()
+-- (src/script/api/lead.c)
+---@return any ...
+function core.has_tenure(...) end
 
 -- health.clear(key). (src/script/api/health.c)
 ---@return any ...
@@ -625,7 +625,8 @@ function core.request_records(...) end
 ---@return any ...
 function core.reset_budget(...) end
 
--- restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended (src/script/api/lead.c)
+-- restart_tenure(cleaner, reason): cancels the cleaner's tenure unless it has ended
+-- (src/script/api/lead.c)
 ---@return any ...
 function core.restart_tenure(...) end
 
@@ -642,7 +643,7 @@ function core.saved(...) end
 ---@return any ...
 function core.schedule(...) end
 
--- set_cleaner(task, limit_ms) -> process scope of the current run (src/script/api/lead.c)
+-- set_cleaner(task, limit_ms) -> process scope of the current tenure (src/script/api/lead.c)
 ---@return any ...
 function core.set_cleaner(...) end
 
@@ -868,7 +869,7 @@ function core.watch_prefix(...) end
 ---@return any ...
 function core.while_leader(...) end
 
--- wrap_declared_leader_work(wrapper): each run of such work calls wrapper(name, fn, holder)
+-- wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder)
 -- (src/script/api/lead.c)
 ---@return any ...
 function core.wrap_declared_leader_work(...) end
