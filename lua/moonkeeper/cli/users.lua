@@ -315,7 +315,7 @@ local function limit(args, flags)
 end
 
 return {
-  synopsis = "users add|certificate|limit|list|refresh|remove|rotate|update ...",
+  synopsis = "users ACTION ...",
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {

@@ -483,21 +483,14 @@ class Apps(unittest.TestCase):
         with secured.secured_cluster(n=1) as self.cluster:
             self.node = self.cluster.nodes[0]
             self.deploy(self.write("empty.lua", ""))
-            token = secured.users(
-                self.node,
-                "add",
-                "user",
-                "--observe",
-                "--programs",
-                "--write",
-                "",
-                "--command",
-                "",
-                "--command",
-                "mk.apps",
-                "--query",
-                "mk.apps",
-            )
+            token = secured.users(self.node, "add", "user", "--observe")
+            admin_token = secured.users(self.node, "add", "boss", "--admin")
+            # The CLI refuses the grants for mk.apps, but a user of an earlier release can have them.
+            permissions = ["observe", "programs", "write", "command"]
+            permissions += ["command mk.apps", "query mk.apps"]
+            with contextlib.closing(secured.rpc(self.node, admin_token)) as client:
+                update = {"name": "user", "permissions": permissions}
+                client.call("propose", "mk.users", "update", update, timeout=TIMEOUT)
             with contextlib.closing(secured.rpc(self.node, token)) as client:
                 for method, name in (
                     ("query", "history"),

@@ -148,6 +148,7 @@ class Trials(unittest.TestCase):
         local.write_text("a syntax error")
         n2.cli("members", "update", "n1", f"127.0.0.1:{n1.peer}", "--offline", "-c", n2.config)
         (n2.path / "files/.mk-witness").write_text("false")
+        (n2.path / "files/.mk-exits").write_text("1700000000000")
         (n2.path / "files/.mk-running").write_text("an earlier boot")
         (n2.path / "files/.mk-failure-output").write_bytes(b"\x90")
         # If it had a valid checksum, this record would keep the node from applying an order.

@@ -428,7 +428,10 @@ t.it("users adds, rotates and lists users", function()
       return nil
     end,
   })
-  t.eq(require("moonkeeper.cli.users")[1].flags, { { "admin", false }, { "read", "KEY" } })
+  t.eq(
+    require("moonkeeper.cli.users")[1].flags,
+    { { "admin", false, is_repeatable = true }, { "read", "KEY", is_repeatable = true } }
+  )
   cli:run(
     "users add ann --admin --read=a/",
     "users add ann --admin",
