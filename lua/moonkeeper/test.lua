@@ -1,5 +1,5 @@
 -- The API for cluster and script tests, which `moonkeeper test FILE` runs. It is documented in
--- lua/TESTING.md and declared in lua/moonkeeper/meta/test.lua.
+-- lua/guide/testing.md and declared in lua/moonkeeper/meta/test.lua.
 local Cluster = require "moonkeeper.test.cluster"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"

@@ -164,7 +164,9 @@ def measure_audit(cluster, seconds, has_hook):
 
 
 def report_audit(options):
-    source = re.search(r"(?s)-- audit\.lua\n(.*?)```", (SOURCE / "lua/REACTING.md").read_text())[1]
+    source = re.search(
+        r"(?s)-- audit\.lua\n(.*?)```", (SOURCE / "lua/guide/reacting.md").read_text()
+    )[1]
     with tempfile.TemporaryDirectory() as directory:
         wrapper = [os.path.join(directory, "delay_syncs"), str(AUDIT_SYNC_US)]
         subprocess.run(

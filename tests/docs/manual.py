@@ -17,7 +17,7 @@ import tempfile
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 ROOT = pathlib.Path(os.environ.get("MK_MANUAL", SOURCE))
 INDEX = "MANUAL.md"
-USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/reference/")
+USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/guide/|lua/reference/")
 LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 FUNCTION = re.compile(
     r"(?m)^- \*\*`(?P<call>(?P<name>[\w.:]+)\(.*?)`\*\*(?P<results>.*)<br>\n(?P<description>(?:  .*\n)*)"

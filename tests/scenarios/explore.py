@@ -564,15 +564,15 @@ class Recipes(ScriptTest):
         self.assertEqual(result.returncode, 0, result.stdout)
 
     def test_recipes_survive_faults(self):
-        self.save_examples("RECIPES.md", "reference/events.md", "reference/kv.md")
+        self.save_examples("guide/recipes.md", "reference/events.md", "reference/kv.md")
         self.explore("explore.lua")
 
     def test_each_choice_of_mechanism_survives_faults(self):
-        self.save_examples("ONE-NODE.md", "REACTING.md")
+        self.save_examples("guide/one-node.md", "guide/reacting.md")
         self.explore("choices.lua")
 
     def test_only_the_leader_stays_promoted(self):
-        self.save_examples("REACTING.md")
+        self.save_examples("guide/reacting.md")
         self.explore("role.lua")
 
 

@@ -410,7 +410,7 @@ class Formats(Runner):
 
 
 class Readme(Runner):
-    """Runs the examples in lua/TESTING.md and lua/reference/queues.md."""
+    """Runs the examples in lua/guide/testing.md and lua/reference/queues.md."""
 
     INVOICES = """local mk = require "moonkeeper"
       mk.while_leader("%s", function(lead)
@@ -461,7 +461,7 @@ class Readme(Runner):
         self.file(self.INVOICES.replace("KEY", "count") % "invoices", "invoices_previous.lua")
         self.file(self.INVOICES.replace("KEY", counter) % "sender", "invoices.lua")
         with open(
-            os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/TESTING.md")
+            os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/guide/testing.md")
         ) as f:
             examples = re.findall(r"```lua\n(-- (\w+\.lua)\n.*?)```", f.read(), re.DOTALL)
         for text, name in examples:

@@ -1,6 +1,6 @@
 ---@meta moonkeeper.test
 -- Type declarations of `require "moonkeeper.test"`, the API for cluster and script tests. Run tests
--- with `moonkeeper test FILE`; see lua/TESTING.md. `./do reference` generates
+-- with `moonkeeper test FILE`; see lua/guide/testing.md. `./do reference` generates
 -- lua/reference/scenarios.md from this file.
 --
 -- Times are in milliseconds, and nodes are numbered from 1. Functions marked @async can yield. In

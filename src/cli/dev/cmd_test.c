@@ -391,8 +391,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "test FILE|DIR... [--seed N] [--seeds N] [--real]",
         .description =
-            "Run cluster and script tests written in Lua (see lua/TESTING.md). Simulated runs "
-            "are\n"
+            "Run cluster and script tests written in Lua (see lua/guide/testing.md). Simulated "
+            "runs are\n"
             "deterministic. A failure prints the seed, the last events and a command to reproduce "
             "it.\n\n"
             "Exit code: 0 all passed, 1 failures, 2 load error, usage error or no test for this "

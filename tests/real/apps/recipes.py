@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the examples in README.md and the guides in lua/ in order and compares their output.
+"""Runs the examples in README.md and lua/guide/ in order and compares their output.
 "..." matches any text. The scripts of the tutorial and the recipes are tested as deployed apps.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
@@ -146,7 +146,7 @@ class Recipes(unittest.TestCase):
             recipe.run()
 
     def check_recipes(self, deploys):
-        recipes = read_page("RECIPES.md").split("\n## ")[1:]
+        recipes = read_page("guide/recipes.md").split("\n## ")[1:]
         self.assertGreaterEqual(len(recipes), 4)
         for text in recipes:
             if not deploys or DEV_WITH_APP.search(text):
@@ -165,11 +165,11 @@ class Recipes(unittest.TestCase):
         self.check(text, deploys=False)
 
     def test_running_on_one_node_produces_the_documented_output(self):
-        self.check(read_page("ONE-NODE.md"), deploys=False)
+        self.check(read_page("guide/one-node.md"), deploys=False)
 
     @cpu_bound
     def test_tutorial_produces_the_documented_output(self):
-        text = read_page("TUTORIAL.md")
+        text = read_page("guide/tutorial.md")
         self.assertGreaterEqual(len(DEV_WITH_APP.findall(text)), 3)
         self.check(text, deploys=True)
 

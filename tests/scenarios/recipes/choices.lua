@@ -1,4 +1,5 @@
--- Explores the examples of lua/ONE-NODE.md and lua/REACTING.md, which ../explore.py saves beside this file.
+-- Explores the examples of lua/guide/one-node.md and lua/guide/reacting.md, which ../explore.py
+-- saves beside this file.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local Hosts = require "lib.systemd_hosts"

@@ -1,4 +1,4 @@
--- Explores role.lua from lua/REACTING.md, which ../explore.py saves in the working directory.
+-- Explores role.lua from lua/guide/reacting.md, which ../explore.py saves in the working directory.
 local t = require "moonkeeper.test"
 
 t.requires "sim"

@@ -146,7 +146,7 @@ static void documentation_examples_run(void **state)
 {
     (void)state;
     assert_int_equal(run_examples_of("README.md"), 2);
-    assert_true(run_examples_of("lua/TUTORIAL.md") >= 4);
+    assert_true(run_examples_of("lua/guide/tutorial.md") >= 4);
     glob_t pages;
     assert_int_equal(glob("lua/reference/*.md", 0, NULL, &pages), 0);
     int count = 0;
