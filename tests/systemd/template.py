@@ -34,7 +34,7 @@ def read_example(page, name):
 
 def read_script(name):
     return re.search(
-        rf"(?s)```sh\n(# {name}\.sh\n.*?)```", (SOURCE / "lua/RECIPES.md").read_text()
+        rf"(?s)```sh\n(# {name}\.sh\n.*?)```", (SOURCE / "lua/guide/recipes.md").read_text()
     )[1]
 
 
@@ -134,9 +134,9 @@ class Template(HostsTest):
         self.deploy(
             "register",
             'return { address = "10.0.0.254:8080" }',
-            read_example("lua/RECIPES.md", "register"),
+            read_example("lua/guide/recipes.md", "register"),
         )
-        self.deploy("haproxy", read_example("lua/RECIPES.md", "haproxy"))
+        self.deploy("haproxy", read_example("lua/guide/recipes.md", "haproxy"))
         self.expect(80, "checked")
         self.first.sh("moonkeeper kv set services/web/fixed 10.0.0.1:8080")
         self.expect(80, "checked", "n1")
@@ -156,7 +156,7 @@ class Template(HostsTest):
             self.hosts.deploy(
                 "haproxy",
                 "bundled:template",
-                read_example("lua/RECIPES.md", "haproxy").replace(":80", ":8080"),
+                read_example("lua/guide/recipes.md", "haproxy").replace(":80", ":8080"),
             )
         self.assertEqual(
             sum("cannot bind" in x.journal("--unit=haproxy") for x in self.hosts.nodes), 1
@@ -175,7 +175,7 @@ class Template(HostsTest):
             "moonkeeper kv delete --prefix services/; moonkeeper kv set services/web/a 10.0.0.1:8080"
         )
         self.addCleanup(self.first.sh, "moonkeeper kv delete --prefix services/")
-        self.deploy("haproxy", read_example("lua/RECIPES.md", "haproxy"))
+        self.deploy("haproxy", read_example("lua/guide/recipes.md", "haproxy"))
         self.hosts.each("! systemctl is-active haproxy")
         self.deploy(
             "lb",
@@ -322,12 +322,13 @@ class Template(HostsTest):
         self.first.sh("cd /srv\n" + read_script("credentials"))
         self.first.write("/srv/register.sh", read_script("register"))
         self.first.sh("systemd-run --unit=register --working-directory=/srv sh register.sh")
+        self.addCleanup(self.first.sh, "moonkeeper kv delete --prefix services/")
         self.addCleanup(self.first.sh, "systemctl stop register")
-        self.first.eventually("moonkeeper kv get services/web-1")
+        self.first.eventually("moonkeeper kv get services/web/web-1")
         self.first.sh("mv /srv/ca.pem /srv/away")  # Each request now fails.
-        self.first.eventually("! moonkeeper kv get services/web-1")
+        self.first.eventually("! moonkeeper kv get services/web/web-1")
         self.first.sh("mv /srv/away /srv/ca.pem")
-        self.first.eventually("moonkeeper kv get services/web-1")
+        self.first.eventually("moonkeeper kv get services/web/web-1")
 
     def test_a_bad_value_reaches_one_host_and_an_interrupted_reload_is_repeated(self):
         def list_tried(text):
