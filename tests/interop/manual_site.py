@@ -80,6 +80,13 @@ class Site(unittest.TestCase):
             f"getComputedStyle(document.querySelector('{selector}')).{name}"
         )
 
+    def search(self, query):
+        self.show("scripts/cron.html")
+        self.browser.evaluate("document.querySelector('[name=q]').focus()")
+        self.browser.call("Input.insertText", text=query)
+        self.browser.press_enter()
+        self.wait_for("!!document.querySelector('article a')")
+
     def test_every_link_and_resource_exists(self):
         pages = {path: path.read_text() for path in self.site.rglob("*.html")}
         missing = []
@@ -104,7 +111,7 @@ class Site(unittest.TestCase):
             self.assertEqual(text.count(f'id="{name}"'), 1, name)
 
     def test_tables_have_borders_and_code_has_colors(self):
-        self.show("lua/ONE-NODE.html")
+        self.show("lua/guide/one-node.html")
         self.assertEqual(self.style("td", "borderBottomStyle"), "solid")
         self.assertEqual(
             len(
@@ -139,14 +146,23 @@ class Site(unittest.TestCase):
 
     def test_a_search_for_a_function_leads_to_its_entry(self):
         for name in "mk.kv.watch", "watch:next":
-            self.show("scripts/cron.html")
-            self.browser.evaluate("document.querySelector('[name=q]').focus()")
-            self.browser.call("Input.insertText", text=name)
-            self.browser.press_enter()
-            self.wait_for("!!document.querySelector('article a')")
+            self.search(name)
             self.browser.evaluate("document.querySelector('article a').click()")
             self.wait_for(f"document.querySelector(':target')?.id === '{name}'")
             self.wait_for(IS_VISIBLE % ":target code")
+
+    def test_a_search_for_a_topic_finds_its_guide_first(self):
+        for query, page in {
+            "service discovery": "lua/guide/recipes.html",
+            "job dependency": "lua/guide/recipes.html",
+            "Slack": "scripts/notify.html",
+            "CI": "conf/guide/ci.html",
+            "staging": "conf/guide/ci.html",
+        }.items():
+            with self.subTest(query):
+                self.search(query)
+                first = self.browser.evaluate("document.querySelector('article a').pathname")
+                self.assertEqual(first, "/" + page)
 
 
 if __name__ == "__main__":
