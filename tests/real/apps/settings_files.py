@@ -157,6 +157,13 @@ class Settings(unittest.TestCase):
                     write(name, read_example(script))
                 self.assert_accepts(moonkeeper("test", "test.lua", timeout=TIMEOUT))
 
+    @cpu_bound
+    def test_the_scenario_of_the_certificate_renewal_passes(self):
+        for name in "tls.lua", "tls_test.lua":
+            [block] = [b for b in read_blocks("template") if b.startswith(f"-- {name}\n")]
+            write(name, block)
+        self.assert_accepts(moonkeeper("test", "tls_test.lua", timeout=TIMEOUT))
+
     def test_a_missing_value_leaves_only_itself_unchecked(self):
         write(
             "app.lua",
