@@ -1,15 +1,22 @@
--- Divides a lease's TTL into consecutive periods, measured from the last renewal request:
+-- The time budget of a key lease: how a TTL is divided, and which TTL some work needs.
 --
---   renewal window | grace period | cleanup reserve | drift allowance
+-- A TTL consists of four consecutive periods, counted from the sending of the last successful renewal.
+-- The example is a default singleton with one cleanup command, whose timeout is 1795 ms:
 --
--- If no renewal succeeds within the window, the work under the lease is canceled. The holder's processes are
--- killed after the grace period, and the cleanup commands run during the cleanup reserve.
+--   renewal window   12874 ms  The work runs. If no renewal succeeds by the end, it is canceled.
+--   grace period      2000 ms  The work stops. At the end, its processes are killed.
+--   cleanup reserve   2880 ms  The cleanup commands (mk.exec.defer) run: 1795 ms + TTL / 20.
+--   drift allowance   3946 ms  Unused, because the cluster's clock may be faster: TTL * 2 / 11.
+--   TTL              21700 ms
 --
--- During a planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.
--- Only the grace period that follows a failed renewal must fit in the TTL, and it is shortened until it does.
+-- The window is what the other three leave. An *outage* is a time in which no renewal can succeed. It
+-- can begin just before a renewal is due, so the work is certain to survive only the window less one
+-- renewal interval: 12874 - 1000 = 11874 ms.
 --
--- The settings of a singleton have `outlasts_election`. An election can begin just before a renewal is due,
--- so it must then fit in the renewal window together with the renewal interval.
+-- The grace period here is the one after failed renewals, and it is shortened until it fits. During a
+-- planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.
+--
+-- `cleanup_ms` is always the sum of the timeouts of the lease's cleanup commands.
 local core = require "moonkeeper.core"
 
 --- What the budget depends on. Leases and singletons both have these fields.
@@ -18,8 +25,8 @@ local core = require "moonkeeper.core"
 ---@field renew_ms integer? Renewal interval.
 ---@field grace_ms integer? Time for the work to stop.
 ---@field expiry_grace_ms integer? Limit on that time after a failed renewal.
----@field outlasts_election boolean? True if the renewal window must have room for an election.
----@field has_default_ttl boolean? True if the TTL comes from lease.defaults.
+---@field outlasts_election boolean? True if the work must survive an election, as singletons must.
+---@field has_default_ttl boolean? True if the user has not set ttl_ms.
 ---@field has_default_grace boolean? True if the user has not set grace_ms.
 
 local budget = {}
@@ -42,16 +49,17 @@ local INTERVAL_MAX_DIVISOR <const> = 10 -- longest renewal interval with a short
 local GRACE_DIVISOR <const> = 5 -- longest default grace period
 
 local RENEWALS_PER_WINDOW <const> = 3
--- With a longer grace period relative to the window, the window would fall below its minimum.
-local GRACE_PER_WINDOW_MAX <const> = 7
 
 -- The longest time for which a stall of stall_tolerance_ms can prevent renewals.
+-- By default, it is 11820 ms: 10000 for the stall, and 1820 to reconnect, elect a leader and commit.
 budget.OUTAGE_MS = core.outage_ms()
 budget.GRACE_MS = 2000 -- default of a singleton
 
 -- Bounds of the default time limit of a cleanup command.
 local TIMEOUT_MIN_MS = 200
 budget.TIMEOUT_MAX_MS = 10000
+
+-- ---- dividing a given TTL -------------------------------------------------------------------------
 
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
 -- slow and the leader's clock running 10% fast.
@@ -92,24 +100,8 @@ local function window_ms(settings, cleanup_ms)
   return usable_ms(settings, cleanup_ms) - budget.grace_ms(settings, cleanup_ms)
 end
 
--- Returns a TTL whose renewal window is at least outage_ms.
-function budget.ttl_for(outage_ms, grace_ms)
-  local renewal_ms = math.max(outage_ms, grace_ms // GRACE_PER_WINDOW_MAX + 1)
-  return (renewal_ms + grace_ms) * FAST_RATE // SLOW_RATE + 1
-end
-
--- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
--- is added twice, because the renewal window gets only about half of any additional TTL.
-function budget.scale(ttl_ms)
-  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
-end
-
--- The lease whose proportions give a default lease its cleanup timeouts and its longest grace period.
--- Taken from the actual TTL, these would grow with the tolerance.
-budget.REFERENCE = { ttl_ms = budget.scale(REFERENCE_TTL_MS) }
-
--- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
--- renewal window is renewed more often, so that most of the window remains when an outage begins.
+-- Returns the time between renewals. If a grace period or cleanup shortens the renewal window, the
+-- lease is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)
   if settings.renew_ms then
     return settings.renew_ms
@@ -133,6 +125,13 @@ local function outlasts_election(settings, cleanup_ms)
     and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
 end
 
+-- ---- choosing a TTL -------------------------------------------------------------------------------
+
+--   fit_ttl_ms()      gives the TTL of a lease for which the user has set none.
+--   suggest_ttl_ms()  gives the ttl_ms that a warning advises the user to set.
+--   ttl_for()         gives the TTL of a job for which the user has set lease_ms.
+--   scale()           adapts a fixed TTL to slow elections.
+
 -- Returns the smallest multiple of STEP_MS that satisfies a condition, by binary search. All greater
 -- values must satisfy the condition too.
 local function find_first(condition)
@@ -151,6 +150,7 @@ end
 
 -- Returns the shortest TTL with which work survives a tolerated stall, even one that begins just before
 -- a renewal is due, and still gets its whole grace period and cleanup after a longer one.
+-- In the example at the top, 21700 ms is the first TTL that survives OUTAGE_MS: 11874 >= 11820.
 ---@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
 function budget.fit_ttl_ms(needs)
   return find_first(function(ttl_ms)
@@ -161,13 +161,38 @@ function budget.fit_ttl_ms(needs)
 end
 
 -- Returns the explicit TTL that work needs to survive a tolerated stall. It exceeds the result of
--- fit_ttl_ms(), because the renewal interval grows with an explicit TTL.
+-- fit_ttl_ms(), because the renewal interval grows with an explicit TTL. The singleton in the example
+-- would be renewed every 2340 ms instead of every 1000 ms, and need 23400 ms.
 function budget.suggest_ttl_ms(grace_ms, cleanup_ms)
   return find_first(function(ttl_ms)
     local settings = { ttl_ms = ttl_ms, grace_ms = grace_ms }
     return budget.survived_outage_ms(settings, cleanup_ms) >= budget.OUTAGE_MS
   end)
 end
+
+-- A window of a seventh of the grace period is 1/8 * 9/11 of the TTL, just above its minimum of 1/10.
+local GRACE_PER_WINDOW_MAX <const> = 7
+
+-- Converts a job's explicit lease_ms, passed as outage_ms, to a TTL with a renewal window of at least
+-- that length. For 10000 ms and a grace period of 2000 ms, it is 12000 * 11 // 9 + 1 = 14667 ms.
+-- Pass a grace_ms of at most outage_ms. A longer one still yields a valid TTL, but is not granted in
+-- full, because budget.grace_ms() limits the grace period to the length of the window.
+function budget.ttl_for(outage_ms, grace_ms)
+  local wanted_window_ms = math.max(outage_ms, grace_ms // GRACE_PER_WINDOW_MAX + 1)
+  return (wanted_window_ms + grace_ms) * FAST_RATE // SLOW_RATE + 1
+end
+
+-- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
+-- is added twice, because the renewal window gets only about half of any additional TTL.
+function budget.scale(ttl_ms)
+  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
+end
+
+-- A lease with a default TTL takes its default cleanup timeouts and its longest grace period from this
+-- imaginary lease. Its own TTL grows with stall_tolerance_ms, but the time that work needs to stop does not.
+budget.REFERENCE = { ttl_ms = budget.scale(REFERENCE_TTL_MS) }
+
+-- ---- limits on cleanup, and validation ------------------------------------------------------------
 
 -- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
 local function cleanup_max_ms(settings)
@@ -178,6 +203,9 @@ end
 
 -- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
 -- which leaves most of that time to outages and to further commands.
+-- REFERENCE lasts 8181 ms locally and needs a window of 1000 ms, so the first command gets
+-- (8181 - 1000) // 4 = 1795 ms. If the work must survive an election, a command also gets at most half
+-- of the cleanup time that this requirement still allows.
 function budget.default_timeout_ms(settings, cleanup_ms)
   local basis = settings.has_default_ttl and budget.REFERENCE or settings
   local timeout_ms = (usable_ms(basis, cleanup_ms) - window_min_ms(basis)) // 4
