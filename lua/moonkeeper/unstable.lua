@@ -12,6 +12,8 @@ local nodes = require "moonkeeper.api.cluster.nodes"
 local program = require "moonkeeper.work.program"
 local trial = require "moonkeeper.api.health.trial"
 
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+
 local unstable = {
   sorted_keys = names.sorted_keys,
   callback = { retrier = callback.retrier },
@@ -117,7 +119,7 @@ end
 
 --- Lets the current task and its future children run between long computations, as lease renewals do.
 function unstable.task.set_urgent()
-  core.set_urgent(core.current(), true)
+  core.set_urgent(core.current(), URGENT)
 end
 
 --- Waits until the children of the current task have ended. Copies of bundled:template 0.6 call this.

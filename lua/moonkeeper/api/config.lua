@@ -13,6 +13,8 @@ local schemas = require "moonkeeper.api.config.schema"
 local tree = require "moonkeeper.api.config.tree"
 local validator = require "moonkeeper.api.config.validator"
 
+local PUBLIC_MESSAGES <const> = true
+
 local ERRORS_MAX = 10 -- errors reported per validation
 local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true } -- for secrets, by type
 
@@ -226,10 +228,10 @@ local function find_public_errors(copy, schema, references)
     unchecked[path] = { keys = reference.keys, is_unchecked = true }
   end
   local is_public = {}
-  for _, message in ipairs(validator.list_errors(copy, schema, {}, true)) do
+  for _, message in ipairs(validator.list_errors(copy, schema, {}, PUBLIC_MESSAGES)) do
     is_public[message] = true
   end
-  for _, message in ipairs(validator.list_errors(copy, schema, unchecked, true)) do
+  for _, message in ipairs(validator.list_errors(copy, schema, unchecked, PUBLIC_MESSAGES)) do
     is_public[message] = true
   end
   return is_public

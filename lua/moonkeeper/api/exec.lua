@@ -11,6 +11,9 @@ local names = require "moonkeeper.util.names"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
+-- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
+local PARTIAL_TEXT <const> = true
+
 local exec = {}
 
 local STOP_SIGNAL = "TERM"
@@ -642,7 +645,7 @@ local function check_result(p, result)
   end
   local hint = exec.find_sandbox_hint(p)
   local detail = hint and "; " .. hint or ""
-  core.mark_error_harmless(failure, true)
+  core.mark_error_harmless(failure, PARTIAL_TEXT)
   error(("%s failed: %s%s"):format(p.program, failure, detail), 0)
 end
 
@@ -659,7 +662,7 @@ function exec.run(argv, opts)
     start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or default_stderr })
   if not p and opts.check then
     local failure = "the program did not start"
-    core.mark_error_harmless(failure, true)
+    core.mark_error_harmless(failure, PARTIAL_TEXT)
     error(core.error(err.code, ("%s failed: %s: %s"):format(argv[1], failure, err.message)))
   elseif not p then
     return nil, err

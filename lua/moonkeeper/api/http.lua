@@ -8,6 +8,9 @@ local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
 local encode_query = require("moonkeeper.api.url").encode_query
 
+-- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
+local PARTIAL_TEXT <const> = true
+
 local http = {}
 
 local TIMEOUT_MS = 10000
@@ -205,7 +208,7 @@ end
 local function publish_failure(method, url, failure)
   local authority = url:match "^%a+://([^/?#]+)" or "an invalid URL"
   local host = authority:gsub("^.*@", "")
-  core.mark_error_harmless(failure, true)
+  core.mark_error_harmless(failure, PARTIAL_TEXT)
   return ("%s to %s failed: %s"):format(method, host, failure)
 end
 

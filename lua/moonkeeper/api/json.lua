@@ -3,6 +3,7 @@ local core = require "moonkeeper.core"
 
 local json = { decode = core.json.decode }
 
+local STRICT <const> = false -- A value that JSON cannot represent is an error.
 local INDENT_MAX = 8
 
 function json.encode(value, opts)
@@ -13,7 +14,7 @@ function json.encode(value, opts)
   if not indent or indent < 0 or indent > INDENT_MAX then
     error("indent must be between 0 and " .. INDENT_MAX, 2)
   end
-  return core.json.encode(value, indent, false, opts and opts.yield)
+  return core.json.encode(value, indent, STRICT, opts and opts.yield)
 end
 
 return json

@@ -22,6 +22,9 @@ local options = require "moonkeeper.util.options"
 local raft = require "moonkeeper.api.raft"
 local task = require "moonkeeper.api.task"
 
+local HELD <const> = true
+local NOT_HELD <const> = false
+
 local lease = { scale = budget.scale }
 
 local FOREVER_MS = 1 << 40
@@ -102,7 +105,7 @@ function Lease:set_holder(held, on_loss)
     return
   end
   self.span = core.begin_span("hold", self.description)
-  core.observe_lease(self.description, true, held.key, held.token)
+  core.observe_lease(self.description, HELD, held.key, held.token)
 end
 
 -- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
@@ -127,7 +130,7 @@ function Lease:finish(is_revoked)
     self.on_loss(self.holder)
   end
   if self.holder and not self.expired then
-    core.observe_lease(self.description, false)
+    core.observe_lease(self.description, NOT_HELD)
   end
   self.renewer:remove(self)
   self.expired = true
@@ -200,6 +203,7 @@ function Lease:environment(env)
   return merged
 end
 
+---@param self lease.Lease
 local function update_deadlines(self)
   local deadline_ms = self:deadline_ms()
   for _, process in ipairs(self.processes) do
@@ -212,6 +216,7 @@ local function update_deadlines(self)
   end
   -- The host enforces this deadline itself, because no other task can run while the work is computing.
   if self.work and not self.expired then
+    -- The last argument asks for a cancellation if the work has no grace period.
     core.set_expiry(self.work, deadline_ms, self.grace_ms, not self.grace_ms)
   end
   for _, inner in pairs(self.inner) do
@@ -226,6 +231,7 @@ function Lease:update_deadlines()
   core.call_atomic(update_deadlines, self)
 end
 
+---@param self lease.Lease
 local function bind_process(self, process)
   local running = { process }
   for _, other in ipairs(self.processes) do
@@ -244,6 +250,7 @@ end
 
 -- ---- renewal -------------------------------------------------------------------------------------
 
+---@param self lease.Lease
 local function extend(self, until_ms)
   -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
   if not self:is_valid() or core.now_ms() >= self:deadline_ms() then

@@ -2,6 +2,12 @@
 --
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
 -- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
+--
+-- A contender is "far" while at least FRONT_SIZE keys precede its ticket, then waits at the front, and
+-- finally holds the lock. Until then, its lease is on *standby*: it protects no work, and is renewed
+-- only through proposals that this node applies itself. Ending the lease deletes the ticket.
+--
+-- Queries read the local state. With `index = token`, they first wait until it includes our ticket.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
@@ -14,7 +20,9 @@ local task = require "moonkeeper.api.task"
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
 -- TTL. The others use QUEUE_TTL_MS.
 local FRONT_SIZE = 20
--- Only a seventh of this TTL may be left when its renewal is due, and that must outlast a stall.
+-- A far waiter renews after at most 2/3 of its TTL. To allow for clock drift, a lease is valid locally
+-- for only 9/11 of its TTL, which leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed. That
+-- must cover OUTAGE_MS, for which a tolerated stall can prevent renewals: 7 * 11820 = 82740 ms by default.
 local QUEUE_TTL_MS = math.max(60000, 7 * budget.OUTAGE_MS)
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
@@ -24,7 +32,9 @@ local PROGRAM_POLL_MS = 20 -- interval at which a closed lock checks whether its
 
 local lock = {}
 
---- A contender's record, called `held`. The caller receives it once its ticket is first.
+-- ---- holding and releasing ------------------------------------------------------------------------
+
+--- A contender's record. The caller receives it as the lock once its ticket is first.
 ---@class lock.Lock
 ---@field name string
 ---@field lease lease.Lease
@@ -48,22 +58,22 @@ function Lock:release()
   return self.lease:revoke()
 end
 
-local function wait_for_programs(held, process_ids)
+local function wait_for_programs(contender, process_ids)
   for _, id in ipairs(process_ids) do
-    while held:is_valid() and core.process_is_running(id) do
+    while contender:is_valid() and core.process_is_running(id) do
       task.sleep(PROGRAM_POLL_MS)
     end
   end
 end
 
 -- Runs as a daemon task. A stopping app cancels that task as soon as the holder's task has ended, so
--- the release is a deferred function.
-local function release_after_programs(held, process_ids)
+-- the release is a deferred function, which first completes the wait if it was interrupted.
+local function release_after_programs(contender, process_ids)
   core.defer(function()
-    wait_for_programs(held, process_ids)
-    held.lease:__close()
+    wait_for_programs(contender, process_ids)
+    contender.lease:__close()
   end)
-  wait_for_programs(held, process_ids)
+  wait_for_programs(contender, process_ids)
 end
 
 -- An error or a cancellation closes the lock before the task stops its programs. Releasing the lock at
@@ -81,17 +91,18 @@ function Lock:__close(err)
   core.start_daemon(release_after_programs, self, process_ids)
 end
 
-local function record_loss(held)
+-- Adds the loss of a lock to the event history. `lease.work` is the task of lock.with(), if any.
+local function record_loss(contender)
   -- A lock also expires if its task ends without releasing it, but that stops no work.
-  if not held.lease.work and held.lease.owner:is_done() then
+  if not contender.lease.work and contender.lease.owner:is_done() then
     return
   end
   submit_event {
     source = "script",
     kind = "lock_lost",
-    subject = held.name,
-    message = ("%s lost the lock %s"):format(core.info().id, held.name),
-    lapse = { renewed_ms = held.lease.renewed_ms, setting = "ttl_ms" },
+    subject = contender.name,
+    message = ("%s lost the lock %s"):format(core.info().id, contender.name),
+    lapse = { renewed_ms = contender.lease.renewed_ms, setting = "ttl_ms" },
   }
 end
 
@@ -108,6 +119,8 @@ local function check_args(name, opts, option_types, level)
   end
 end
 
+-- ---- waiting in the queue -------------------------------------------------------------------------
+
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
 local function is_ticket(key, prefix)
   return #key == #prefix + TICKET_DIGITS
@@ -115,19 +128,19 @@ end
 
 -- Scans one page of keys. Returns { ticket, cursor }, or nil and an error. `ticket` is the page's
 -- last ticket before ours, if any. `cursor` leads to the next page, and is nil once ours is reached.
-local function scan_page(held, prefix, limit, after)
+local function scan_page(contender, prefix, limit, after)
   local page, err = raft.query(
     "kv",
     "list",
     { prefix = prefix, after = after, limit = limit },
-    { read = "local", index = held.token }
+    { read = "local", index = contender.token }
   )
   if not page then
     return nil, err
   end
   local scan = {}
   for _, item in ipairs(page.items) do
-    if item.key >= held.key then
+    if item.key >= contender.key then
       return scan
     end
     if is_ticket(item.key, prefix) then
@@ -142,10 +155,10 @@ end
 
 -- Returns a ticket that was created shortly before ours, or nil. Tickets are ordered by index, so
 -- this usually finds the immediate predecessor without a scan of the whole queue.
-local function find_nearby_ticket(held, prefix)
+local function find_nearby_ticket(contender, prefix)
   for _, distance in ipairs(LOOKBACK_DISTANCES) do
-    local after = ("%s%016x"):format(prefix, math.max(0, held.token - distance))
-    local scan = scan_page(held, prefix, distance, after)
+    local after = ("%s%016x"):format(prefix, math.max(0, contender.token - distance))
+    local scan = scan_page(contender, prefix, distance, after)
     if scan and scan.ticket then
       return scan.ticket
     end
@@ -155,12 +168,12 @@ end
 
 -- Returns our place in the queue as { predecessor, is_far }, or nil and an error. `predecessor` is
 -- nil if our ticket is first. Otherwise, it is preferably the immediate one, but any earlier ticket
--- is sufficient. `is_far` is true if at least FRONT_SIZE keys precede ours. `known` is an optional
+-- is sufficient. `is_far` is true if at least FRONT_SIZE keys precede ours. `known_ticket` is an optional
 -- predecessor from an earlier call that still exists.
-local function find_place(held, prefix, known)
+local function find_place(contender, prefix, known_ticket)
   local cursor
   while true do
-    local scan, err = scan_page(held, prefix, FRONT_SIZE, cursor)
+    local scan, err = scan_page(contender, prefix, FRONT_SIZE, cursor)
     if not scan then
       return nil, err
     end
@@ -168,7 +181,7 @@ local function find_place(held, prefix, known)
       return { predecessor = scan.ticket, is_far = false }
     end
     if scan.ticket then
-      local predecessor = known or find_nearby_ticket(held, prefix) or scan.ticket
+      local predecessor = known_ticket or find_nearby_ticket(contender, prefix) or scan.ticket
       return { predecessor = predecessor, is_far = true }
     end
     cursor = scan.cursor
@@ -176,12 +189,12 @@ local function find_place(held, prefix, known)
 end
 
 -- Waits for a limited time until a ticket changes. Returns the ticket if it is known to be unchanged.
-local function watch_ticket(held, ticket, left_ms)
+local function watch_ticket(contender, ticket, left_ms)
   local _, err = raft.query("kv", "get", { key = ticket.key }, {
     read = "local",
-    index = held.token,
+    index = contender.token,
     changed_from = ticket.version,
-    timeout_ms = math.max(1, math.min(left_ms or RECHECK_MS, held:remaining_ms(), RECHECK_MS)),
+    timeout_ms = math.max(1, math.min(left_ms or RECHECK_MS, contender:remaining_ms(), RECHECK_MS)),
   })
   if err and err.code == "timeout" then
     return ticket
@@ -199,13 +212,13 @@ end
 
 -- Waits until our ticket is first. Returns true, or nil and an error. Watching only the predecessor
 -- avoids waking every waiter on each release.
-local function wait_until_first(held, prefix, ttl_ms, until_ms)
-  local known
-  while held:is_valid() do
-    local place, err = find_place(held, prefix, known)
+local function wait_until_first(contender, prefix, ttl_ms, until_ms)
+  local known_ticket
+  while contender:is_valid() do
+    local place, err = find_place(contender, prefix, known_ticket)
     if place and not place.predecessor then
-      held.lease:end_standby()
-      held.lease:set_ttl(ttl_ms)
+      contender.lease:end_standby()
+      contender.lease:set_ttl(ttl_ms)
       return true
     end
     local left_ms = time_left_ms(until_ms)
@@ -213,19 +226,21 @@ local function wait_until_first(held, prefix, ttl_ms, until_ms)
       if not place then
         return nil, err
       end
-      return nil, core.error("timeout", "timed out waiting for lock " .. held.name)
+      return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
     if place then
       local waiting_ttl_ms = place.is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms
-      held.lease:set_ttl(waiting_ttl_ms, place.is_far)
-      known = watch_ticket(held, place.predecessor, left_ms)
+      contender.lease:set_ttl(waiting_ttl_ms, place.is_far) -- A far waiter also renews less often.
+      known_ticket = watch_ticket(contender, place.predecessor, left_ms)
     else
-      known = nil
+      known_ticket = nil
       task.sleep(RETRY_MS) -- The node may still be starting.
     end
   end
   return nil, core.error("fenced", "lease expired while waiting for the lock")
 end
+
+-- ---- acquiring ------------------------------------------------------------------------------------
 
 -- Releases the lock unless ownership was transferred. A failed or canceled attempt must remove its
 -- ticket, which would otherwise block the queue.
@@ -247,8 +262,8 @@ local function acquire(name, opts)
     return nil, err
   end
   ticket_lease:begin_standby("the lock " .. name, { has_default_ttl = not opts.ttl_ms })
-  local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
-  local attempt <close> = setmetatable({ lock = held }, Attempt)
+  local contender = setmetatable({ name = name, lease = ticket_lease }, Lock)
+  local attempt <close> = setmetatable({ lock = contender }, Attempt)
   local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
     value = core.info().id,
@@ -257,16 +272,16 @@ local function acquire(name, opts)
   if not ticket then
     return nil, create_err
   end
-  held.key = ticket.key
-  held.token = ticket.index
-  local acquired, wait_err = wait_until_first(held, prefix, ticket_lease.ttl_ms, until_ms)
+  contender.key = ticket.key
+  contender.token = ticket.index
+  local acquired, wait_err = wait_until_first(contender, prefix, ticket_lease.ttl_ms, until_ms)
   if not acquired then
     return nil, wait_err
   end
-  held.process_scope = core.process_scope()
+  contender.process_scope = core.process_scope()
   attempt.transferred = true
-  ticket_lease:set_holder(held, record_loss)
-  return held
+  ticket_lease:set_holder(contender, record_loss)
+  return contender
 end
 
 -- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
@@ -275,12 +290,12 @@ function lock.acquire(name, opts)
   opts = opts or {}
   check_args(name, opts, acquire_options, 2)
   local span <close> = core.begin_span("acquire", "the lock " .. name)
-  local held, err = acquire(name, opts)
+  local contender, err = acquire(name, opts)
   core.end_span(span, err and err.code or "ok")
-  if not held then
+  if not contender then
     return nil, err
   end
-  return held
+  return contender
 end
 
 -- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
@@ -296,13 +311,13 @@ function lock.with(name, opts, fn)
   if type(fn) ~= "function" then
     error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2)
   end
-  local held, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
-  if not held then
+  local contender, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
+  if not contender then
     return nil, err
   end
-  held.lease:set_outlasts_shutdown(opts.stop_on_shutdown == false)
+  contender.lease:set_outlasts_shutdown(opts.stop_on_shutdown == false)
   local _ <close> = core.begin_span("wait", "holding the lock " .. name)
-  return held.lease:run(fn, held)
+  return contender.lease:run(fn, contender)
 end
 
 return lock

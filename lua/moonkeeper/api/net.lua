@@ -8,6 +8,9 @@ local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local new_reader = require "moonkeeper.api.net.reader"
 
+local ABORT <const> = true
+local ABORT_IF_UNFINISHED <const> = true
+
 local net = {}
 
 local TIMEOUT_MS = 10000
@@ -204,7 +207,7 @@ local Mutex = {}
 
 function Mutex:__close()
   if self.is_unfinished and self.connection.id then
-    core.socket_close(self.connection.id, true)
+    core.socket_close(self.connection.id, ABORT)
   end
   self.is_taken = false
   self.is_unfinished = false
@@ -309,7 +312,7 @@ local function connect(socket, host, port, tls)
   local connection = new_connection(socket, host, port)
   local until_ms = core.now_ms() + socket.timeout_ms
   socket.connection = connection
-  local mutex <close> = take_mutex(connection.sending, true)
+  local mutex <close> = take_mutex(connection.sending, ABORT_IF_UNFINISHED)
   local _ <close> = take_mutex(connection.receiving)
   connection.sending.verb = "connecting"
   connection.receiving.verb = "connecting"
@@ -445,7 +448,7 @@ function Tcp:starttls(opts)
   end
   check_server_name(connection.host, opts)
   local _ <close> = take_mutex(connection.receiving)
-  local mutex <close> = take_mutex(connection.sending, true)
+  local mutex <close> = take_mutex(connection.sending, ABORT_IF_UNFINISHED)
   -- Unread plaintext may come from an attacker, and would later pass for a part of the secure stream.
   if not connection.reader:is_empty() then
     return nil,

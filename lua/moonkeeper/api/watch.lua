@@ -1,6 +1,7 @@
 -- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- All watches in a script share one follower task. That task fetches the changes under the watched prefixes
+-- All watches in a script share one *follower* task, which is unrelated to the Raft role.
+-- That task fetches the changes under the watched prefixes
 -- from the node, matches the changed keys in C, and queues the changes without decoding them. Only the task
 -- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
 -- failed watch is closed and reports the error to its reader.
@@ -25,6 +26,13 @@ local names = require "moonkeeper.util.names"
 local queues = require "moonkeeper.api.watch.queue"
 local raft = require "moonkeeper.api.raft"
 local task = require "moonkeeper.api.task"
+
+-- core.changes(prefix, from, wait_ms, first_key, end_key, last, batch_bytes) reads the history of the log
+-- entries `from` through `last`. It returns a batch (a cursor over the changes), the index at which to
+-- continue, and whether the changes before that index are lost. On failure, it returns nil and an error.
+local NO_WAIT <const> = 0
+local ALL_WATCHED_PREFIXES <const> = nil
+local ANY_KEY <const> = nil
 
 local open_watches = dispatcher.watches
 local is_readable = dispatcher.is_readable
@@ -83,7 +91,15 @@ local follower -- nil while there is no watch
 -- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
 -- so that evicted changes to other keys do not count as lost.
 local function read_changes(watch, from, last, batch_bytes)
-  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last, batch_bytes)
+  return core.changes(
+    watch.prefix,
+    from,
+    NO_WAIT,
+    watch.first_key,
+    watch.end_key,
+    last,
+    batch_bytes
+  )
 end
 
 -- Returns true if the history proves that the log entries `from` through `last` have changed none of the
@@ -119,6 +135,7 @@ local FOLLOWER_FAILED =
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.
+---@param self watch.Follower
 local function fail_all(self)
   if follower ~= self then
     return
@@ -146,11 +163,12 @@ local function retire_if_idle()
   return not follower
 end
 
+---@param self watch.Follower
 local function follow(self)
   local _ <close> = self
   while not core.call_atomic(retire_if_idle) do
     local from = self.next_index
-    local batch <close>, next_index, compacted = core.changes(nil, from, WAIT_MS)
+    local batch <close>, next_index, compacted = core.changes(ALL_WATCHED_PREFIXES, from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
       if compacted then
@@ -288,7 +306,8 @@ local function read_history(watch)
   if skip > 0 then
     -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
     -- entry is therefore read without first_key and end_key.
-    batch, next_or_err, compacted = core.changes(watch.prefix, from, 0, nil, nil, from)
+    batch, next_or_err, compacted =
+      core.changes(watch.prefix, from, NO_WAIT, ANY_KEY, ANY_KEY, from)
   else
     batch, next_or_err, compacted = read_changes(watch, from, nil, catch_up.get_batch_bytes())
   end
@@ -317,7 +336,7 @@ end
 -- Returns the generation of the user table that was checked, or nil, err.
 local function authorize(prefix)
   local generation = core.users_generation()
-  local probe <close>, err = core.changes(prefix, core.next_index(), 0)
+  local probe <close>, err = core.changes(prefix, core.next_index(), NO_WAIT)
   if not probe then
     return nil, err
   end

@@ -9,7 +9,13 @@
 -- nodes with lower IDs, which count its vote and leave. They learn of that from the nodes that stay, because
 -- a stopping node answers no calls.
 --
--- On a witness, which does not load that script, the app manager takes its part.
+-- For example, if n1 and n2 of three voters stop, n2 tells n3 that it covers for n1. n1 hears that from n3,
+-- counts the votes of n2 and n3, and exits. n2 exits once n1 has returned.
+--
+-- A *unit* is a systemd unit, and a *group* is a set of units that run together. The file has two roles: a
+-- stopping node sends *inquiries* in keep_quorum(), and the other nodes answer them in new_guard().
+--
+-- On a witness, which does not load bundled:service, the app manager takes its part.
 local mk = require "moonkeeper"
 local core = require "moonkeeper.core"
 
@@ -56,7 +62,7 @@ local function is_needed(apps, should_suspend, covered)
   local covering = {}
   local leaving = {}
   local inquiry = { id = me, should_suspend = should_suspend, covered = covered }
-  mk.task.map(members, math.huge, function(member)
+  mk.task.map(members, math.huge, function(member) -- asks all members concurrently
     if member.id == me then
       return
     end

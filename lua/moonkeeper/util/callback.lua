@@ -5,11 +5,14 @@
 -- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
 local core = require "moonkeeper.core"
 
+-- set_failing(fn, cause, after_ms, for_ms) shows a problem from after_ms until for_ms from now, in place of
+-- the previous one of this task. Without arguments, it clears the problem.
 local set_failing = core.health.set_failing
 local describe_error = core.health.describe_error
 local traceback = debug.traceback
 
 local KEY_BYTES_MAX = 80
+-- retry_times(n) returns the pause after n consecutive failures, and the 10 s of the rule above.
 local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
 
 local callback = { clear = set_failing }
@@ -137,6 +140,7 @@ function Retrier.__close()
 end
 
 -- Reports the oldest failure. Returns false if there is none.
+---@param self callback.Retrier
 local function report_oldest(self)
   local list = self.list
   while list[self.oldest] and not list[self.oldest].args do
@@ -160,6 +164,7 @@ local function report_oldest(self)
 end
 
 -- Schedules a report for the case that the next call does not return in time.
+---@param self callback.Retrier
 local function report_hang(self)
   if self.set_due then
     self.set_due(core.now_ms() + ERROR_AFTER_MS)
@@ -208,6 +213,7 @@ function Retrier:call(key, ...)
 end
 
 -- Drops the resolved records, and schedules the next pass.
+---@param self callback.Retrier
 local function end_pass(self)
   local list = {}
   local due_ms = nil

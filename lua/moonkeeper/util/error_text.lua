@@ -1,6 +1,9 @@
 -- Formats a value that a script has raised or returned as an error.
 local core = require "moonkeeper.core"
 
+local NO_INDENT <const> = 0
+local LENIENT <const> = true
+
 --- Like tostring, but shows a table as JSON instead of its address. If that fails, returns the table's
 --- `message`, or else the reason. The text may contain secrets.
 ---@param err any
@@ -10,7 +13,7 @@ return function(err)
   if type(err) ~= "table" or not text:find "^%a+: 0x%x+$" then
     return text
   end
-  local ok, json = pcall(core.json.encode, err, 0, true)
+  local ok, json = pcall(core.json.encode, err, NO_INDENT, LENIENT)
   if ok then
     return json
   end

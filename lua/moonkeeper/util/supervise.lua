@@ -1,6 +1,8 @@
 -- Runs a callback of the script for library code that retries it after a failure.
 local core = require "moonkeeper.core"
 
+local WITH_TIMERS_AND_HOOKS <const> = true -- The task also owns those that its descendants create.
+
 local function stop_children()
   core.cancel_children("the work has ended")
   core.join_children()
@@ -19,7 +21,7 @@ end
 ---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
   local owner = core.spawn_named(where, call_with_cleanup, fn, ...)
-  core.set_owner(owner, true)
+  core.set_owner(owner, WITH_TIMERS_AND_HOOKS)
   core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
   local result, err = owner:join()
   if core.failed(owner) then

@@ -1,8 +1,12 @@
 -- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without raising an
 -- error, and postpone its acceptance. This module runs in that app, except for format_failure() and
 -- ask_for_delay(), which the app manager uses.
+--
+-- The *trial* is the period of a rollout in which a new version runs, but can still be rejected.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+
+local NO_ARGS <const> = nil
 
 local REASON_BYTES_MAX = 8000
 
@@ -43,7 +47,7 @@ function trial.find()
   if not info.app_version then
     return nil
   end
-  local apps = core.request("query", "mk.apps", "list", nil, { read = "local" }) or {}
+  local apps = core.request("query", "mk.apps", "list", NO_ARGS, { read = "local" }) or {}
   local app = apps[info.app]
   local is_on_trial = app and app.rollout and app.rollout.version == info.app_version
   if not is_on_trial then
@@ -115,7 +119,7 @@ end
 
 --- Returns the reason why an app on this node does not want its version to be accepted yet, or nil.
 function trial.ask_for_delay(app, timeout_ms)
-  local reason, err = core.cluster_call(core.info().id, topic_of(app), nil, timeout_ms)
+  local reason, err = core.cluster_call(core.info().id, topic_of(app), NO_ARGS, timeout_ms)
   if not err then
     return reason or nil
   end

@@ -3,9 +3,13 @@
 -- Each new watch, and each gap, starts with a listing of all keys. The script's function is called only for
 -- the differences between that listing and what it has already received. A failed call is repeated until it
 -- succeeds or its key changes again.
+--
+-- The watch emits "gap" when it has lost changes, and "synced" at the end of a listing.
+-- retrier:call(key, ...) calls fn(...), and remembers a failed call under `key`. retrier:retry() repeats at
+-- most one such call, and returns the time until it is due again, or nil if nothing has failed.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
-local watch = require "moonkeeper.api.watch"
+local open_watch = require "moonkeeper.api.watch"
 
 local RETRY_MS = 500
 local LISTING = false -- The retrier identifies the call fn(nil), which ends a listing, by this key.
@@ -22,10 +26,10 @@ local function list_deleted(versions, listed)
 end
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
----@param calls callback.Retrier
-local function deliver(prefix, calls, versions)
-  local changes <close>, err = watch(prefix, { initial = true })
-  if not changes then
+---@param retrier callback.Retrier
+local function deliver(prefix, retrier, versions)
+  local watch <close>, err = open_watch(prefix, { initial = true })
+  if not watch then
     error(err, 0)
   end
   local listed = {} -- names in the current listing; nil after the listing has ended
@@ -34,34 +38,34 @@ local function deliver(prefix, calls, versions)
       return
     end
     versions[name] = version
-    calls:call(name, name, value, version)
+    retrier:call(name, name, value, version)
   end
   while true do
     if listed then
       -- If the last listing's fn(nil) has failed, repeating it now would end this listing too early.
-      calls:forget(LISTING)
+      retrier:forget(LISTING)
     end
     -- Repetitions and changes alternate, so that neither can hold up the other.
-    local next_retry_in_ms = calls:retry()
-    local ev, failure = changes:next(next_retry_in_ms)
-    if not ev then
-      if not failure or failure.code ~= "timeout" then
+    local next_retry_in_ms = retrier:retry()
+    local event, watch_err = watch:next(next_retry_in_ms)
+    if not event then
+      if not watch_err or watch_err.code ~= "timeout" then
         return
       end
-    elseif ev.type == "gap" then
+    elseif event.type == "gap" then
       listed = {}
-    elseif ev.type == "synced" then
+    elseif event.type == "synced" then
       for _, name in ipairs(list_deleted(versions, listed)) do
-        update(name, nil, nil)
+        update(name, nil, nil) -- A deletion has no value or version.
       end
       listed = nil
-      calls:call(LISTING, nil)
+      retrier:call(LISTING, nil)
     else
-      local name = ev.key:sub(#prefix + 1)
+      local name = event.key:sub(#prefix + 1)
       if listed then
         listed[name] = true
       end
-      update(name, ev.value, ev.version)
+      update(name, event.value, event.version)
     end
   end
 end
@@ -73,9 +77,9 @@ return function(prefix, fn)
     error("follow(prefix, fn): a string and a function are required", 2)
   end
   local versions = {}
-  local calls <close> = callback.retrier("watch of " .. prefix, fn)
+  local retrier <close> = callback.retrier("watch of " .. prefix, fn)
   while true do
-    deliver(prefix, calls, versions)
+    deliver(prefix, retrier, versions)
     core.sleep(RETRY_MS)
   end
 end

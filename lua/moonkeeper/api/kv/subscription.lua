@@ -170,6 +170,7 @@ function Consumer:deliver_batch()
     if not batch then
       return nil, err
     end
+    -- The handler runs in its own task. If it fails, `result` is the error and `text` its public form.
     local ok, result, text =
       supervise("subscription " .. self.name, self.call_handler, self, batch.items)
     if ok and getmetatable(result) ~= Retry then
@@ -198,15 +199,15 @@ end
 -- Stores the subscription settings and delivers batches. Returns the error that stopped delivery.
 function Consumer:consume()
   self.id = nil
-  local done, err = self:propose(
+  local reply, err = self:propose(
     "subscribe",
     { prefix = self.prefix, max_bytes = self.settings.max_bytes, on_full = self.settings.on_full }
   )
-  if not done then
+  if not reply then
     return err
   end
-  self.id = done.id
-  self.acknowledged = done.acknowledged
+  self.id = reply.id
+  self.acknowledged = reply.acknowledged
   repeat
     self:clear_report()
     local batch
@@ -215,9 +216,9 @@ function Consumer:consume()
     if not batch then
       return err
     end
-    done, err = self:propose("acknowledge", { sequence = batch.sequence })
+    reply, err = self:propose("acknowledge", { sequence = batch.sequence })
     self.acknowledged = batch.sequence
-  until not done
+  until not reply
   return err
 end
 

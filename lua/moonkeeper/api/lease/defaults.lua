@@ -1,4 +1,5 @@
--- The terms of the leases for which the user has given neither ttl_ms nor lease_ms.
+-- The terms (TTL, renewal interval and grace period) of the leases
+-- for which the user has given neither ttl_ms nor lease_ms.
 --
 -- All of them follow one rule: the TTL is the shortest with which the work survives a stall of
 -- stall_tolerance_ms (see budget.fit_ttl_ms). The kinds of work differ only in how often they renew
@@ -12,6 +13,8 @@ local budget = require "moonkeeper.api.lease.budget"
 ---@field expiry_grace_ms integer Time for the work to stop after the renewals have failed.
 
 local RENEW_MS = 1000
+-- budget.REFERENCE is an imaginary lease, by default of 10 s, of which 8181 ms remain after allowing for
+-- clock drift. It yields a grace period of at most 4090 ms, and 1795 ms for a cleanup command.
 local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.REFERENCE.ttl_ms) // 2
 
 -- A script registers its cleanup commands after the lease has been granted, so locks and singletons
@@ -19,7 +22,7 @@ local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.REFERENCE.ttl_ms) // 2
 -- renewal with the former TTL would shorten the lease without the holder's knowledge.
 local SCRIPT_CLEANUP_MS = budget.default_timeout_ms(budget.REFERENCE, 0)
 
-local WORKER_GRACE_MS = budget.scale(4000) // 4
+local WORKER_GRACE_MS = budget.scale(4000) // 4 -- 1000 ms, or more if elections are slow
 local WORKER_RENEW_MS = WORKER_GRACE_MS // 2
 
 local RUN_RENEW_MS = 500

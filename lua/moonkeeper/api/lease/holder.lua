@@ -3,10 +3,19 @@
 -- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
 -- caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the work before the
 -- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
+--
+-- The work is killed at lease:deadline_ms(), and its cleanup must end by lease:expiry_ms(). Each renewal
+-- moves both. lease:finish() ends the lease on this node only, and the revocation ends it in the cluster.
+-- core.request waits for the reply to a revocation, whereas core.notify does not.
 local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
+
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+local NOT_URGENT <const> = false
+local ERRORS_ONLY <const> = false -- The work owns the errors of its tasks, but not their timers and hooks.
+local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descendants.
 
 --- The fields of a lease that this module maintains.
 ---@class lease.WorkFields
@@ -29,7 +38,7 @@ local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
 local claiming = {} -- leases whose holder.claim() is in progress, by ID
-local ended -- set to {at_ms, err, is_restart} when the application begins to stop
+local app_stop -- set to {at_ms, err, is_restart} when the application begins to stop
 
 local function lost_error(lease)
   return core.error("fenced", lease.description .. " was lost")
@@ -98,7 +107,7 @@ local function guard(lease)
   holder.cancel(lease)
   if lease.grace_ms and wait_for_grace(lease) then
     lease:finish()
-    core.set_expiry(lease.work, 0)
+    core.set_expiry(lease.work, KILL_NOW)
   end
 end
 
@@ -178,9 +187,9 @@ local function start(lease, fn, ...)
   lease.owner = lease.work
   lease.scope = core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
-  core.set_owner(lease.work, false)
-  core.set_urgent(lease.work, false)
-  core.set_urgent(lease.releaser, true)
+  core.set_owner(lease.work, ERRORS_ONLY)
+  core.set_urgent(lease.work, NOT_URGENT)
+  core.set_urgent(lease.releaser, URGENT)
   running[lease.id] = lease
   lease.outer = core.lookup_inherited(by_task)
   if lease.outer then
@@ -215,8 +224,8 @@ function holder.run(lease, fn, ...)
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
   -- still be used.
   local err
-  if ended and lease.granted_ms < ended.at_ms then
-    err = ended.err
+  if app_stop and lease.granted_ms < app_stop.at_ms then
+    err = app_stop.err
   elseif lease:remaining_ms() <= budget.grace_ms(lease, 0) then
     err = lost_error(lease)
   end
@@ -245,17 +254,17 @@ function holder.run(lease, fn, ...)
 end
 
 function holder.is_app_stopping()
-  return ended ~= nil
+  return app_stop ~= nil
 end
 
 -- Returns true if the application is stopping and a new generation will replace it on this node.
 function holder.is_app_restarting()
-  return ended ~= nil and ended.is_restart
+  return app_stop ~= nil and app_stop.is_restart
 end
 
 -- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
-  ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
+  app_stop = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
   -- No work can start under these, because a candidate checks is_app_stopping() after its claim.
   for _, lease in pairs(claiming) do
     lease:ensure_revocation()

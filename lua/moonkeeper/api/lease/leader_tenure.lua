@@ -9,6 +9,8 @@ local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+
 local MARGIN_MS = 1000 -- time for starting and killing processes
 
 local leader_tenure = {}
@@ -82,7 +84,7 @@ local function add(lead, proof, command)
       released = task.event(),
     }, Tenure)
     tenure.cleaner = core.start_daemon(clean, tenure, lead.key)
-    core.set_urgent(tenure.cleaner, true)
+    core.set_urgent(tenure.cleaner, URGENT)
     tenures[lead.key] = tenure
   end
   tenure.scope = core.set_cleaner(tenure.cleaner, tenure:limit_ms() + command.timeout_ms)

@@ -4,12 +4,20 @@
 -- interval is therefore renewed by the same command. Each local deadline counts from the time at which that
 -- command was sent.
 --
--- An ordinary proposal completes only when this node applies it. A full or stalled disk can prevent that, so
--- retries are also sent as remote proposals to the leader. A standby does not use remote proposals, because a
--- node that cannot apply entries would not detect that it can take over.
+-- An *ordinary* proposal completes only when this node applies it. A full or stalled disk can prevent that,
+-- so retries are also sent as *remote* proposals, which the leader answers. A *standby*, the lease of a lock
+-- or singleton that has not been acquired yet, does not use them, because a node that cannot apply entries
+-- would not detect that it can take over.
+--
+-- A *bound* lease is released early by a proof: the node's exit proof, or the cleanup proof `lease.proof`
+-- once a renewal has carried its hash. Leases of clients are not bound. A *relaxed* lease, such as that of a
+-- waiter far back in a lock's queue, is renewed after between 1/3 and 2/3 of its TTL.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
+
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+local REVOKED <const> = true -- The cluster has ended the lease.
 
 local COMBINING_KV_VERSION = 3 -- the first whose lease_keep takes a list
 local COMBINED_MAX = 256 -- leases per command; see kv.sm.lua
@@ -28,7 +36,7 @@ local can_combine = false -- true once the cluster has COMBINING_KV_VERSION
 
 --- The renewer's record of one lease.
 ---@class Renewal
----@field lease table
+---@field lease lease.Lease
 ---@field early_ms integer Time from which it joins the renewal of another lease.
 ---@field due_ms integer Time of its next renewal or retry.
 ---@field proposal mk.Task? The last ordinary proposal, until any request has succeeded.
@@ -44,6 +52,7 @@ local can_combine = false -- true once the cluster has COMBINING_KV_VERSION
 local Renewer = {}
 Renewer.__index = Renewer
 
+---@param self Renewer
 local function schedule(self, renewal, from_ms, delay_ms)
   -- An attempt at the end of the lease notices the expiry, and wakes those who wait for it.
   renewal.due_ms = math.min(from_ms + delay_ms, renewal.lease.until_ms)
@@ -53,6 +62,7 @@ local function schedule(self, renewal, from_ms, delay_ms)
   end
 end
 
+---@param self Renewer
 local function schedule_next(self, renewal, renewed_ms)
   local lease = renewal.lease
   if lease.relaxed then
@@ -64,6 +74,7 @@ local function schedule_next(self, renewal, renewed_ms)
   end
 end
 
+---@param self Renewer
 local function schedule_retry(self, renewal, sent_ms)
   schedule(self, renewal, sent_ms, math.max(RETRY_MIN_MS, renewal.lease.ttl_ms // RETRIES_PER_TTL))
 end
@@ -74,6 +85,7 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
+---@param self Renewer
 local function record_success(self, renewal, method, sent_ms, ttl_ms)
   local lease = renewal.lease
   renewal.proposal = nil
@@ -98,6 +110,7 @@ local function propose(method, batch, args)
   return core.request(method, "kv", "lease_keep", args, opts)
 end
 
+---@param self Renewer
 local function request_single(self, method, batch)
   local lease = batch[1].lease
   local sent_ms = core.now_ms()
@@ -112,12 +125,13 @@ local function request_single(self, method, batch)
     return
   end
   if reply.ended then
-    return lease:finish(true)
+    return lease:finish(REVOKED)
   end
   lease.has_cleanup_proof = lease.has_cleanup_proof or proof ~= nil
   record_success(self, batch[1], method, sent_ms, ttl_ms)
 end
 
+---@param self Renewer
 local function request_combined(self, method, batch)
   local sent_ms = core.now_ms()
   local ids = {}
@@ -165,6 +179,7 @@ local function divide_into_batches(renewals)
   return batches
 end
 
+---@param self Renewer
 local function request(self, method, batch)
   local sent_ms = core.now_ms()
   if #batch == 1 then
@@ -180,6 +195,7 @@ local function request(self, method, batch)
   end
 end
 
+---@param self Renewer
 local function send(self, method, renewals)
   for _, batch in ipairs(divide_into_batches(renewals)) do
     -- If the app has reached its limit of tasks, the leases wait for their retry.
@@ -194,6 +210,7 @@ end
 
 -- ---- the loop ------------------------------------------------------------------------------------
 
+---@param self Renewer
 local function attempt_renewals(self, now_ms)
   local ordinary = {}
   local remote = {}
@@ -220,6 +237,7 @@ local function attempt_renewals(self, now_ms)
   send(self, "propose", ordinary)
 end
 
+---@param self Renewer
 local function find_earliest_due_ms(self)
   local earliest_ms = math.maxinteger
   for _, renewal in pairs(self.renewals) do
@@ -231,6 +249,7 @@ local function find_earliest_due_ms(self)
 end
 
 -- Runs as a daemon task, so that renewal continues while the owners unwind and stop their work.
+---@param self Renewer
 local function renew_leases(self)
   while true do
     if not can_combine then
@@ -254,7 +273,7 @@ end
 function Renewer:add(lease)
   if not self.task or self.task:is_done() then
     self.task = self.start_task(renew_leases, self)
-    core.set_urgent(self.task, true)
+    core.set_urgent(self.task, URGENT)
   end
   local renewal = { lease = lease }
   schedule_next(self, renewal, lease.granted_ms)

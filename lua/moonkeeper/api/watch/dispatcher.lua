@@ -1,10 +1,18 @@
--- Distributes changes to the queues of an app's watches. Part of ../watch.lua, which declares watch.State.
+-- Distributes key changes to an app's watches (mk.kv.watch). Each watch has a key prefix, a queue, and a
+-- *reader*: the task that takes changes from the queue, and waits for `watch.ready` when there are none.
+--
+-- The entry point is dispatch_batch(). A *batch* is a cursor over changes in log order: next() moves to
+-- the next change and returns its log index, and match() returns the watches of its key, or nil.
+-- read_part() groups some changes by watch, and dispatch_part() queues them or delivers them directly.
 --
 -- All changes of one log entry become readable together. A large entry is dispatched in several
 -- *parts*, and its readers are woken after the last one. If a queue is full, or if all queues together
 -- use too much memory, a watch *falls behind*: it loses its queue and reads the key history instead.
 --
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+--
+-- core.reset_budget() keeps a long loop within the task's CPU time limit, and can yield.
+-- A *bag* is an unordered array whose items store their own position in item[bag].
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
@@ -49,6 +57,7 @@ end
 
 -- Returns the first index that a watch's queue accepts. A watch without a start index ignores the
 -- entries that the node replays after a restart.
+-- `has_start` is true if the script gave a start index. `from` is the lower bound in either case.
 local function first_wanted_index(watch)
   if watch.has_start then
     return watch.from
@@ -84,6 +93,8 @@ local function trim_queues(index)
   end
 end
 
+-- Queues a change, unless the queue is full or the reader must still fetch earlier changes from the
+-- history. fall_behind(watch, first, last) then leaves the entries `first` through `last` to the history.
 ---@param change QueuedChange
 local function enqueue(watch, change)
   if watch.closed or watch.failure or change.index < first_wanted_index(watch) then
@@ -97,6 +108,7 @@ local function enqueue(watch, change)
   end
 end
 
+-- Queues the changes of one part. `is_held` is true for the outcome "held", which is described below.
 local function enqueue_all(watch, changes, is_held)
   watch.idle_from = false
   for i = 1, #changes do
@@ -118,6 +130,9 @@ end
 --   "held"  The changes are queued, but the reader is not woken. The script must later call
 --           Watch:skip_held() or Watch:wake().
 --   nil     The changes are queued, and the reader is woken.
+--
+-- `watch.idle_from` is the first index that may be offered, or false if nothing may. `users_generation`
+-- counts changes to the users, and `watch.generation` is its value at the last permission check, if any.
 local function offer_changes(watch, changes, users_generation)
   local idle_from = watch.idle_from
   if not idle_from or changes[1].index < idle_from then
@@ -178,9 +193,9 @@ local function read_part(batch, index)
   return part, next_index
 end
 
--- Delivers or queues a part. Adds each watch whose reader must be woken to `pending`, but only once
+-- Delivers or queues a part. Adds each watch whose reader must be woken to `to_wake`, but only once
 -- per log entry.
-local function dispatch_part(part, index, pending)
+local function dispatch_part(part, index, to_wake)
   local users_generation = core.users_generation()
   for _, watch in ipairs(part) do
     core.reset_budget()
@@ -196,32 +211,32 @@ local function dispatch_part(part, index, pending)
     end
     if not outcome and watch.pending_index ~= index then
       watch.pending_index = index
-      pending[#pending + 1] = watch
+      to_wake[#to_wake + 1] = watch
     end
   end
 end
 
-local function wake_pending(pending)
-  for i = 1, #pending do
+local function wake_readers(to_wake)
+  for i = 1, #to_wake do
     core.reset_budget()
-    pending[i].ready:set()
-    pending[i] = nil
+    to_wake[i].ready:set()
+    to_wake[i] = nil
   end
 end
 
 --- Distributes a result of core.changes(). Only one task may call this function.
 function dispatcher.dispatch_batch(batch)
-  local pending = {}
+  local to_wake = {}
   local index = batch:next()
   while index do
     local part, next_index = read_part(batch, index)
     if next_index == index then -- The entry has further parts.
       partial_index = index
-      dispatch_part(part, index, pending)
+      dispatch_part(part, index, to_wake)
     else
-      dispatch_part(part, index, pending)
+      dispatch_part(part, index, to_wake)
       partial_index = nil
-      wake_pending(pending)
+      wake_readers(to_wake)
     end
     index = next_index
   end
