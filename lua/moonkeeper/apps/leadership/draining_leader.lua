@@ -1,9 +1,22 @@
--- A draining leader hands over at once. Its drain completes only when the work that was healthy here has kept
--- running on the next leader. If that work fails on all other voters, this node takes the leadership back,
--- and the drain fails.
+-- Moves the leadership off a draining node, and lets it return if the leader-only work fails everywhere else.
 --
--- A fallback is a node whose drain is not complete, and to which the leadership can therefore return. Work is
--- identified by the key "APP/NAME". failing_work.lua defines streaks and the rotation.
+-- Two nodes take part, and each has its section below. The *old leader* is the draining node. It hands over
+-- at once, but keeps its drain from completing until the work that was healthy on it has kept running
+-- elsewhere. Until the drain is complete, it is a *fallback*: a node to which the leadership can return. The
+-- *new leader* looks for fallbacks when work fails, and asks one to lead again after the other voters have
+-- been tried.
+--
+-- The states of the old leader are stored in `handover` and `agreement`:
+--
+--   idle        Neither is set. If the node is draining and leads, hand_over() enters the next state.
+--   observing   `handover` is set. The health problem drain_pending makes `moonkeeper drain` wait while the
+--               work is unproven. The node is idle again once the drain is complete or canceled.
+--   agreed      `agreement` is set, and any observation continues. The node has agreed to lead again, and
+--               no longer hands over. While it leads, the problem drain_failed makes `moonkeeper drain`
+--               fail. The next command to drain or undrain the node ends the agreement.
+--
+-- Work is identified by the key "APP/NAME". It has a *streak* from a failure until its recovery. The leader
+-- sends its streaks to all nodes, which is how the old leader learns of failures on the new one.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -12,7 +25,8 @@ local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
--- The next leader finds the awaited work in this text, because release 0.6 publishes it nowhere else.
+-- The text of the problem drain_pending. The new leader parses it to learn which work the old leader awaits,
+-- because an old leader that runs release 0.6 publishes that nowhere else.
 local PENDING_CAUSE = "leader-only work %s has yet to keep running on another node"
 local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
 
@@ -20,15 +34,17 @@ local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
 ---@field work string[] The healthy work that this node has given up.
 ---@field since_ms integer Since when another node has been the leader.
 
----@class draining_leader.Failure This node's agreement to lead despite its drain.
+---@class draining_leader.Agreement This node's agreement to lead despite its drain.
 ---@field version integer Identifies the command that has started the drain.
----@field reason string
----@field at_ms integer
+---@field reason string The failure that the new leader has reported.
+---@field at_ms integer When this node agreed.
 
 local draining_leader = {}
 
 local handover ---@type draining_leader.Handover?
-local failure ---@type draining_leader.Failure?
+local agreement ---@type draining_leader.Agreement?
+
+-- ---- on the old leader ---------------------------------------------------------------------------
 
 -- Returns the key of work that this node has handed over and that has yet to keep running, or nil.
 local function find_unproven_work()
@@ -41,15 +57,15 @@ local function find_unproven_work()
     end
   end
   if core.now_ms() - handover.since_ms < PROOF_MS then
-    return handover.work[1]
+    return handover.work[1] -- It is too early to trust any of the work, so the first stands for all.
   end
   return nil
 end
 
--- The problem holds up `moonkeeper drain`, so that the work can still return.
+-- Sets or clears the problem drain_pending, and ends the observation once the drain is over.
 local function report_handover(has_other_leader)
   if not has_other_leader then
-    handover.since_ms = core.now_ms()
+    handover.since_ms = core.now_ms() -- PROOF_MS counts only while another node leads.
   end
   local unproven = find_unproven_work()
   host.set_problem("drain_pending", "", unproven and PENDING_CAUSE:format(unproven))
@@ -58,26 +74,28 @@ local function report_handover(has_other_leader)
   end
 end
 
--- The subject tells `moonkeeper drain` which command has failed. The next command tries again.
-local function report_failure(is_leader)
-  local is_current = failure.version == nodes.drain_version()
+-- Sets or clears the problem drain_failed, and ends an agreement that belongs to an earlier drain command.
+-- The problem's subject is the version of the drain, by which `moonkeeper drain` recognizes its own failure.
+local function report_agreement(is_leader)
+  local is_current = agreement.version == nodes.drain_version()
   local cause
   if is_current and is_leader then
-    cause = "the leadership remains on this node, because " .. failure.reason
+    cause = "the leadership remains on this node, because " .. agreement.reason
   end
-  host.set_problem("drain_failed", tostring(failure.version), cause)
+  host.set_problem("drain_failed", tostring(agreement.version), cause)
   if not is_current then
-    failure = nil
+    agreement = nil
   end
 end
 
 --- Updates the problems of this node's drain, given core.status().
 function draining_leader.update(status)
-  if failure then
-    report_failure(status.leader_ready)
+  if agreement then
+    report_agreement(status.leader_ready)
   end
   if handover then
-    report_handover(status.leader_id ~= nil and status.role ~= "leader")
+    local has_other_leader = status.leader_id ~= nil and status.role ~= "leader"
+    report_handover(has_other_leader)
   end
 end
 
@@ -87,23 +105,42 @@ function draining_leader.is_observing()
 end
 
 function draining_leader.must_hand_over()
-  return nodes.is_draining() and not failure
+  return nodes.is_draining() and not agreement
 end
 
+--- Notes the healthy work, and makes one attempt to transfer the leadership.
 function draining_leader.hand_over()
   local successor = transfer.find_successor()
+  -- The search yields, so the drain may have been canceled in the meantime.
   if not successor or not nodes.is_draining() then
     return
   end
   handover = handover or { work = failing_work.list_proven() }
-  report_handover(false)
-  -- Earlier failures must delay neither the attempts on the other voters nor the return of the leadership.
+  local has_other_leader <const> = false
+  report_handover(has_other_leader)
+  -- The rotation lists the voters that were tried after earlier failures, and a transfer to one of those is
+  -- delayed. The successor gets an empty list, so that failing work can try each voter and return promptly.
   if failing_work.restart_rotation() then
     failing_work.send(successor)
   end
   transfer.hand_over { successor = successor, reason = "the node is draining", log_level = "info" }
 end
 
+-- Handles the new leader's request to take the leadership back. If the result is true, the transfer follows.
+local function agree_to_lead(reason)
+  if not nodes.is_fallback() or nodes.is_witness() or core.is_node_stopping() then
+    return false
+  end
+  if agreement and core.now_ms() - agreement.at_ms < RETURN_MS then
+    return false
+  end
+  agreement = { version = nodes.drain_version(), reason = tostring(reason), at_ms = core.now_ms() }
+  return true
+end
+
+-- ---- on the new leader ---------------------------------------------------------------------------
+
+-- Returns the key of the work for which a fallback's drain is waiting, or nil.
 local function fetch_awaited_work(id)
   local status = core.request("status", id)
   if not status then
@@ -134,17 +171,7 @@ function draining_leader.fetch_fallbacks()
   return fallbacks, awaited
 end
 
--- Answers nodes.fail_drain() of the leader.
-local function accept_failure(reason)
-  if not nodes.is_fallback() or nodes.is_witness() or core.is_node_stopping() then
-    return false
-  end
-  if failure and core.now_ms() - failure.at_ms < RETURN_MS then
-    return false
-  end
-  failure = { version = nodes.drain_version(), reason = tostring(reason), at_ms = core.now_ms() }
-  return true
-end
+-- ---- on every node -------------------------------------------------------------------------------
 
 local function update_gauge()
   local gauge =
@@ -156,7 +183,7 @@ local function update_gauge()
   end
 end
 
-core.handle(nodes.DRAIN_TOPIC, accept_failure)
+core.handle(nodes.DRAIN_TOPIC, agree_to_lead)
 nodes.watch(update_gauge)
 
 return draining_leader

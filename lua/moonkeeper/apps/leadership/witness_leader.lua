@@ -6,6 +6,8 @@ local nodes = require "moonkeeper.api.cluster.nodes"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local ERROR_MS = 10000
+-- The defects that a successor may have, at the first and at the second attempt to find one.
+local NO_DEFECTS = {}
 local LAST_RESORT = { failed_app = true, wrong_clock = true, drain = true }
 
 local witness_leader = {}
@@ -30,9 +32,10 @@ function witness_leader.update(leader_id)
 end
 
 function witness_leader.hand_over()
-  local voters = transfer.list_voters({}, {})
+  local deployed_apps = {} -- It does not matter here which apps the voters run.
+  local voters = transfer.list_voters(deployed_apps, NO_DEFECTS)
   if #voters == 0 then
-    voters = transfer.list_voters({}, LAST_RESORT)
+    voters = transfer.list_voters(deployed_apps, LAST_RESORT)
   end
   if #voters == 0 then
     return
