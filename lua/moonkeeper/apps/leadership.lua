@@ -35,10 +35,12 @@ end
 
 nodes.watch(host.notify)
 
+-- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 return function()
   local status = core.status()
   local is_leading_witness = witness_leader.update(status.leader_id)
-  local has_streaks = failing_work.update(status)
+  -- True while any leader-only work has failed and has yet to recover, or keeps restarting.
+  local has_failing_work = failing_work.update(status)
   mistimed_leader.update(status.leader_id)
   draining_leader.update(status)
   local delay_ms
@@ -47,7 +49,7 @@ return function()
   else
     failing_leader.reset()
   end
-  if has_streaks or is_leading_witness or draining_leader.is_observing() then
+  if has_failing_work or is_leading_witness or draining_leader.is_observing() then
     return POLL_MS
   end
   return delay_ms

@@ -24,6 +24,7 @@ function loop.spawn(name, step)
     while true do
       -- The revision is read first, so that a change during the step ends the following wait at once.
       local revision = host.state().revision
+      -- `result` is the step's delay or loop.STOP if `ok`, and otherwise its error.
       local ok, result = pcall(step)
       local cause
       if not ok then

@@ -98,6 +98,7 @@ local function find_requires(text)
   local protected_depth -- The depth of the arguments of the outermost open pcall or xpcall.
   local callee -- The name that precedes the token, with at most opening parentheses in between.
   local follows_parenthesis = false
+  -- A token has a kind, a start, the position after its end and, for a name or a string, a value.
   local kind, at, past, value = read_token(text, 1)
   while kind ~= "eof" do
     local is_literal = kind == "string" and value
@@ -131,6 +132,8 @@ local function find_requires(text)
   return calls, probed
 end
 
+-- Returns true if the node provides the module, possibly as its substitute for a well-known library. `source`
+-- is the text of the app's own module of that name, if it has one.
 local function is_built_in(module, source)
   return module:match "^[^.]*" == "moonkeeper"
     or names.is_one_of(module, NOT_FILES)

@@ -1,9 +1,11 @@
 -- References in the configuration of a deployed app. Each node replaces { from_file = PATH } and
 -- { from_env = NAME } with a local value, so the value is never written to the Raft log.
 --
--- A job that is restricted to some nodes may lack a value for its program. The value is then an empty string,
--- and names.MISSING_SETTING lists { keys = the path of the job, message }. mk.config rejects such a
--- configuration unless the job's schema has the setting `missing_secret`.
+-- A missing file or variable without a default is an error, with one exception. A *restricted job* is a table
+-- of settings that `nodes`, `labels` or `label` limits to some nodes, so the other nodes need not have the
+-- secrets in its `argv`, `env` or `cwd`. Such a value becomes an empty string, and is listed as { keys = the
+-- job's keys, message } in config[names.MISSING_SETTING]. mk.config, with which the app validates its
+-- settings, rejects that unless the job's schema has the setting `missing_secret`.
 --
 -- The source of a reference is a text such as "file /etc/token". Its place in the configuration is given as a
 -- path, such as "config.jobs.backup", or as a list of keys. The resolved strings count as secrets, and are
@@ -31,6 +33,8 @@ local references = {}
 
 local sources = {} -- by app name, the source of each string that this node has resolved
 local latest_texts = {} -- by app name, the text of each source at the last resolution, or false if missing
+
+-- ---- finding and reading references --------------------------------------------------------------
 
 local function raise(path, format, ...)
   error(("%s: " .. format):format(path, ...), 0)
@@ -120,6 +124,8 @@ local function convert(reference, path, text)
   return value
 end
 
+-- ---- restricted jobs -----------------------------------------------------------------------------
+
 -- If the setting at `keys` belongs to the program of a restricted job, returns that job and its keys.
 local function find_restricted_job(config, keys)
   local job = config
@@ -158,6 +164,8 @@ local function may_run(job, config, node)
   end
   return not job.label or has(job.label)
 end
+
+-- ---- for tools outside the cluster ---------------------------------------------------------------
 
 ---@class references.Entry Tells mk.config, through names.RESOLVED_SETTING, that a setting was a reference.
 ---@field keys any[]
@@ -210,6 +218,8 @@ function references.substitute(config, opts)
   table.sort(unchecked)
   return config, unchecked
 end
+
+-- ---- resolution on a node ------------------------------------------------------------------------
 
 ---@class references.Resolution The state of one call of resolve(), beginning with its arguments.
 ---@field config table
@@ -332,6 +342,8 @@ function references.mark_changed(config, changed)
     return reference
   end)
 end
+
+-- ---- concealing secrets --------------------------------------------------------------------------
 
 --- Returns the strings that have come from references of the app, including those of earlier versions.
 function references.list_values(app)

@@ -3,6 +3,9 @@
 -- recorded.
 --
 -- In such a result, an app has its accepted version in `current`, and the version on trial in `candidate`.
+--
+-- In a version, `version` is its number, `id` the log index of its deployment, and `restored` the log index
+-- of a rollback that has undone the app's removal.
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"
 
@@ -45,6 +48,7 @@ end
 
 local function record_rollback(name, from, to)
   local message = ("%s was switched from version %d to version %d"):format(name, from, to)
+  -- Without a version, the record gets no shared ID.
   record(name, "rollback", nil, message, { subject = tostring(to) })
 end
 

@@ -3,6 +3,9 @@
 --
 -- A stream consists of the records with the same source, app and user. A full journal discards records of its
 -- largest stream. README.md describes the fields of a record.
+--
+-- A record's *subject* is what it concerns, such as a node or a job. A record is *inferred* if a node other
+-- than the one concerned has created it.
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.
@@ -57,6 +60,7 @@ local function stream_name(record)
   return ("%s/%s/%s"):format(record.source, record.app or "", record.user or "")
 end
 
+---@param self history.Journal
 local function remove(self, entry)
   local id = entry.record.id
   local name = stream_name(entry.record)
@@ -102,6 +106,7 @@ end
 
 -- Discards the oldest record of the largest stream, or of its noisy subject, so that an app, a user or a job
 -- cannot displace the events of others.
+---@param self history.Journal
 local function evict(self)
   local largest
   for _, stream in pairs(self.streams) do
@@ -122,6 +127,7 @@ local function evict(self)
   remove(self, oldest)
 end
 
+---@param self history.Journal
 local function add(self, record)
   local old = self.entries[record.id]
   local name = stream_name(record)
@@ -156,6 +162,7 @@ function Journal:get(id)
   return entry and entry.record
 end
 
+---@param self history.Journal
 local function list(self, after)
   local by_revision = {}
   local revisions = {}

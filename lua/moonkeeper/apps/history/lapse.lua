@@ -1,5 +1,8 @@
 -- Explains why a lease has run out, from the stalls that the node has measured since its last renewal
 -- (src/node/health/stalls.h).
+--
+-- The request "stalls" returns `leader_lease_ms` and, in `latest`, the last stall of each cause as {
+-- duration_ms, age_ms }. A `record` is an entry of the event history, whose message gets the explanation.
 local core = require "moonkeeper.core"
 
 ---@class history.Lapse
@@ -35,6 +38,7 @@ local function select_stalls(measured, since_ms)
 end
 
 -- Returns the first of CAUSES that has lasted at least half as long as any other, or nil.
+-- For example, a pause of 3 s is preferred to 5 s without a leader, but a pause of 2 s is not.
 local function find_cause(durations_ms)
   local longest_ms = 0
   for _, duration_ms in pairs(durations_ms) do

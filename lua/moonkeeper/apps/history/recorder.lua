@@ -2,6 +2,11 @@
 --
 -- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
 -- record of it. README.md describes the fields. timeline.lua words the messages about leaders.
+--
+-- The journal is this node's set of records. store.record() adds to it and sends the record to all members,
+-- and merges frequent repetitions of a record without an ID into one with a count. store.share() sends the
+-- members what they lack. The timeline is the list of events that clients see, which is derived from the
+-- journal.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local exits = require "moonkeeper.apps.history.exits"
@@ -105,6 +110,7 @@ local function record_loss(ev, leader, cause, reason)
     reason = reason,
     message = "",
   }
+  -- If this node has handed over because work or an app has failed, the order names it in `work`.
   local order = transfer.find_order(term)
   if cause == "transfer" and order and order.work then
     record.work = order.work
@@ -276,6 +282,7 @@ local function on_control(name, value, version)
   if not name then
     return -- This call marks the end of the initial listing.
   end
+  -- `omitted` names a field that was dropped because of its type.
   local control, omitted = controls.read(type(value) == "table" and value or {})
   if omitted then
     core.log(

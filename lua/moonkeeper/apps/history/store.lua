@@ -3,6 +3,11 @@
 --
 -- A node sends its own records to all members at once, and relays those of others after a delay. A member
 -- that has joined or restarted receives the whole journal. README.md describes the fields of a record.
+--
+-- The journal is a bounded set of records with one record per ID. Its *revision* counts its changes. A
+-- recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal` 1 to 3, and
+-- the others share a fourth record whose `count` is 7. A record is *inferred* if this node reports on behalf
+-- of another, such as the release of a singleton whose holder has crashed.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.apps.history.journal"

@@ -3,6 +3,12 @@
 --
 -- Each election becomes one event, which also says why the previous leader was lost. Reports of the same
 -- problem by several nodes become one event as well. Every other record is an event of its own.
+--
+-- The records about leaders have a `term`, and name a node in `subject`. There are three kinds:
+--
+--   leader_elected   The node has won the term.
+--   leader_lost      Its leadership has ended. There is a `reason` only if it has reported that itself.
+--   first_term       A process of the node has seen its first leader. `stopped` is set at its shutdown.
 local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.apps.history.journal"
 

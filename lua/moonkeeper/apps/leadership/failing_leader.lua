@@ -3,6 +3,10 @@
 -- A review describes the cluster to rule.lua, and carries out its decision. That takes a request
 -- to each voter, so the leader reviews every second only while something fails, and otherwise with a backoff.
 -- The rotation (failing_work.lua) records which voters have already been tried as the leader.
+--
+-- Below, `deployed` has the records of the deployed apps, and `running` the apps that run on this node, both
+-- by name. A fallback is a voter whose drain is not complete, and which takes the leadership back as a last
+-- resort. `awaited` is the set of the work ("APP/NAME") that must keep running for those drains to complete.
 local core = require "moonkeeper.core"
 local draining_leader = require "moonkeeper.apps.leadership.draining_leader"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
@@ -29,7 +33,7 @@ function failing_leader.update_rotation()
   failing_work.share()
 end
 
--- Sets `lacks_app`, and `ahead_ms` of each voter.
+-- Sets `lacks_app`, and `ahead_ms` of each voter: by app, how long it has run there while it was down here.
 local function compare_apps(running, voters)
   local now_ms = core.now_ms()
   missing_apps.update(running, voters, now_ms)
@@ -48,6 +52,7 @@ local function list_failures(deployed, running, awaited)
   for _, failure in ipairs(failures) do
     local version = deployed[failure.app] and deployed[failure.app].current
     if version then
+      -- Both are log indexes: of a rollback that has undone the app's removal, and of the deployment.
       failure.deployed_index = version.restored or version.id
     end
     failure.delays_drain = awaited[failure.work]
@@ -90,6 +95,7 @@ local function prepare_successor(id, reason)
     return false
   end
   if nodes.is_draining(id) then
+    -- The successor is a fallback, and must agree to let its drain fail.
     return nodes.fail_drain(id, reason)
   end
   return true

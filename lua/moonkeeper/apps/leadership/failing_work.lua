@@ -7,6 +7,15 @@
 -- The rotation records which voters have been tried as the leader, and when a failure last moved the
 -- leadership. The leader sends its streaks and the rotation to the other nodes, so that the next leader keeps
 -- reporting the errors, and does not move the leadership again too soon.
+--
+-- A `work` is an element of host.leader_work(). These of its fields give its state on this node:
+--
+--   running_ms     the age of a tenure that is in progress
+--   done_ms        the age of a tenure whose function has returned
+--   failed_ms      when a tenure last failed; `worked_ms` is the length of that tenure
+--   has_released   the work has given up the leadership itself, which counts as a failure
+--   has_stopped    the work is not retried on this node
+--   steps_down     the work asks that its failure move the leadership
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
@@ -205,8 +214,9 @@ local function describe_error(work)
   return message:match "^[^\n]*"
 end
 
--- A futile tenure, which has achieved nothing according to work/stability.lua, continues the streak. The
--- failure of any other tenure begins a new one.
+-- A futile tenure continues the streak, and the failure of any other tenure begins a new one. A tenure is
+-- futile if it was shorter than stability.LONG_MS (10 s), or if it mostly waited and failed after about the
+-- same time as the one before. `required_ms` is then how long the next must last: 16 s after one of 8 s.
 local function count_failure(key, work)
   local previous = streaks[key] or last_tenures[key]
   local required_ms = stability.required_ms(work, previous and previous.worked_ms)
@@ -359,6 +369,7 @@ end
 
 --- Sends the streaks and the rotation to a node. Returns true if it has all of the failing work.
 function failing_work.send(id)
+  -- `turns` is the name of the rotation in the peer protocol.
   local message = { streaks = streaks, turns = rotation, now_ms = core.now_ms() }
   return core.cluster_call(id, TOPIC, message, CALL_MS) == true
 end

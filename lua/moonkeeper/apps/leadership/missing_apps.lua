@@ -1,5 +1,8 @@
 -- Measures how long an app has been down on this leader while it has kept running on another voter. An app
 -- that fails again soon after its restart has been down all the time.
+--
+-- `running` has the apps that run on this node as its keys. A voter is { id, apps }, where `apps` maps each
+-- app that runs there to its generation, a number that changes with each restart of the app.
 local names = require "moonkeeper.util.names"
 local stability = require "moonkeeper.work.stability"
 

@@ -12,6 +12,7 @@ local since_ms -- since when this node has led with a wrong wall clock
 
 --- Reports a mistimed node that remains the leader.
 function mistimed_leader.update(leader_id)
+  -- How far this clock is ahead of the majority's, or 0 if it is not known to be wrong.
   local error_ms = core.clock_error_ms(core.wall_ms())
   if error_ms == 0 then
     since_ms = nil

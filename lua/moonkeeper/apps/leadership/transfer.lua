@@ -35,6 +35,7 @@ local function index_running_apps(status, deployed)
   return apps, count
 end
 
+-- Returns the deployed apps by name, or nil if the query fails or a rollout is in progress.
 local function fetch_settled_deployments()
   if host.state().deployments == 0 then
     return {}
@@ -109,6 +110,7 @@ function transfer.find_successor()
       required[work.app] = true
     end
   end
+  -- The empty transfer.Tolerance admits only voters without any defect.
   for _, voter in ipairs(transfer.list_voters(deployed, {})) do
     if rule.runs_all(voter, required) then
       return voter.id
@@ -121,7 +123,8 @@ local function request_transfer(order)
   if not order.successor then
     return core.request "step_down"
   end
-  return core.request("transfer", order.successor, nil, order.is_urgent or false)
+  local DEFAULT_TIMEOUT <const> = nil
+  return core.request("transfer", order.successor, DEFAULT_TIMEOUT, order.is_urgent or false)
 end
 
 --- Gives up the leadership, if this node still has it, and waits for the outcome.

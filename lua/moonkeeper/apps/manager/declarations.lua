@@ -6,6 +6,10 @@
 -- The key-value store has one succession.Record per app and node, with one declaration per version. A
 -- declaration lists the work by title, such as "singleton backup". Each node writes its own records, and any
 -- node deletes those of a former member.
+--
+-- A record is { app, node, key_version, declarations }. A declaration is { version, work, has_ended }, and
+-- that of the latest load comes first. An `instance` loads the versions of one app, and its `loaded_id`
+-- identifies the loaded one. A record is *final* if it needs no further update when old work ends.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kv = require "moonkeeper.api.kv"
@@ -73,6 +77,7 @@ end
 -- Deletes a record once its work has ended. Returns false if the call must be repeated.
 local function discard_record(record)
   for _, declaration in ipairs(record.declarations) do
+    -- No work is kept, so all of it must have ended.
     if not has_ended(record, declaration, {}) then
       return false
     end
@@ -128,7 +133,8 @@ local function update_record(record, instance)
   if core.msgpack.encode(declarations) == core.msgpack.encode(record.declarations) then
     return is_final
   end
-  -- The condition keeps a write that has timed out from replacing a later one.
+  -- The condition keeps a write that has timed out from replacing a later one. `reserve` lets the
+  -- write use the part of the quota that is set aside for bookkeeping.
   local opts = { if_version = record.key_version, reserve = true }
   local is_stored = kv.set(succession.key(record.app, me), declarations, opts) ~= nil
   return is_stored and is_final

@@ -3,9 +3,12 @@
 -- The list of apps is read again whenever that state machine or the node's witness role has changed. During a
 -- rollout, the loop of an app takes the steps of participant.lua. At other times, it makes the node run the
 -- accepted version (instance.lua). It ends once the app has been removed and has stopped.
+--
+-- In host.state(), `deployments` counts the changes of that state machine, `reloads` counts the reloads of
+-- the node, and `deployed_apps` is false if this node must not run deployed apps, as on a witness.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
-local declarations = require "moonkeeper.apps.manager.declarations"
+local store_declarations = require "moonkeeper.apps.manager.declarations"
 local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.manager.job_output"
 local loop = require "moonkeeper.apps.loop"
@@ -129,7 +132,7 @@ end
 -- The loops follow a reload only after the RPC method "reload" has replied. By then, another client may have
 -- started a further reload, so each client passes the reload count that it has read beforehand.
 local function report_reloads(params)
-  local request = params[2]
+  local request = params[2] -- params[1] is the ID of the addressed member.
   local reloads = host.state().reloads
   if not request.after then
     return { reloads = reloads }
@@ -162,6 +165,7 @@ local function has_version_to_run(name)
   return app.current or app.candidate
 end
 
+-- A step of the loop that stores which singletons and leader-only work the apps have on this node.
 local function update_declarations()
   if deployments_seen == 0 then
     return nil
@@ -172,7 +176,7 @@ local function update_declarations()
       present[name] = instance
     end
   end
-  return declarations(present)
+  return store_declarations(present)
 end
 
 -- ---- the witness role ----------------------------------------------------------------------------
@@ -201,6 +205,7 @@ local function update_role()
   local is_witness = record.state ~= nil
   host.set_witness(is_witness)
   if is_witness then
+    -- Lets a shutdown of this witness wait for the systemd units of those apps to stop.
     require("moonkeeper.unstable.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps)
   end
   if is_witness ~= is_saved_as_witness and core.fs.write(WITNESS_FILE, tostring(is_witness)) then

@@ -2,6 +2,9 @@
 -- `moonkeeper lint`, so it can neither change anything nor block the script thread.
 --
 -- The check uses this node's secrets (references.lua), and the reply must not reveal them.
+--
+-- A bundle is the source (`files`) and the configuration of a version. A reference is a setting whose value
+-- each node reads from a *source*, which is a file or an environment variable. Such values are the secrets.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -62,7 +65,9 @@ local function list_obstacles(app, declared)
   if #declared == 0 then
     return obstacles
   end
-  local previous = work_registry.fetch(app, true) or {}
+  -- Asks the running version which work is exempt, as the first node of a rollout would.
+  local IS_FIRST_NODE <const> = true
+  local previous = work_registry.fetch(app, IS_FIRST_NODE) or {}
   for _, work in ipairs(declared) do
     local permitted, reason = work_registry.list_permitted(work.title, work)
     if not reason and work.user and account.find_problem(work.user) then
@@ -111,6 +116,7 @@ end
 -- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
 local function check_bundle(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
+  -- This replaces the references in place. `err` is an error only if not `ok`. `secrets` is nil without any.
   local ok, err, secrets =
     pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
   if not ok then

@@ -1,6 +1,14 @@
 -- Decides where a commit hook of a deployed app starts if it has no position. A node cannot know the hooks of
 -- a version that it has not run, so the hook starts at the first of the deployments that the node has missed
 -- in a row, but not before the node joined.
+--
+-- For example, a node runs version 3, is down while versions 4 and 5 are deployed at the log indexes 400 and
+-- 500, and then loads version 5. A hook that is new to it starts after 400, because version 4 may have had
+-- it.
+--
+-- A `history` is { versions, current } from the mk.apps state machine: the versions that it still stores,
+-- oldest first, and the accepted one. In each, `version` is its number, `id` the log index of its deployment,
+-- and `previous` the number of the version that it has replaced. A *purge* deletes an app with its history.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.manager.job_output"
@@ -76,6 +84,7 @@ end
 function hook_starts.forget(name)
   local record = state and state.apps[name]
   if not record then
+    -- Deletes the app's unused positions.
     host.retire_positions(name)
     return true
   end

@@ -6,6 +6,14 @@
 --
 -- A `version` is a record of the mk.apps state machine. Its `id` is the log index of its deployment. An
 -- outdated version was written for release 0.4 and cannot run (outdated.lua).
+--
+-- The *accepted* version has passed its trial, and the *outgoing* version is the one that a load replaces.
+-- `host` is the C runtime that runs the apps. A load passes through these layers:
+--
+--   load_accepted() or load_candidate()   the former reports the outcome as a health problem
+--   load()                                may try a second time, without the outgoing version's state
+--   try_load()                            fetches the bundle (source and configuration) and reads its secrets
+--   replace()                             has the host replace the app
 local control_keys = require "moonkeeper.util.control_keys"
 local core = require "moonkeeper.core"
 local hook_starts = require "moonkeeper.apps.manager.hook_starts"
@@ -73,6 +81,7 @@ local function build_spec(name, version, bundle, is_running)
   -- If they are running already, a failed reload leaves them and the previous values in place.
   local is_trial = version.state == "trial"
   local is_strict = is_trial or is_running
+  -- Given describe_node, this raises an error if a job that may run on this node lacks a secret.
   local config, secrets = references.resolve(
     bundle.config,
     core.fs.read,
@@ -107,6 +116,7 @@ function Instance:replace(spec)
   return host.load(self.name, spec)
 end
 
+-- Compares two results of Instance:app(). `serial` identifies a load, and `content` the source and settings.
 local function describe_change(old, new)
   if not old or not new then
     return "started"
@@ -145,6 +155,7 @@ function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
   end
+  -- The log index after which new commit hooks start, or nil if that is not known yet.
   local index = hook_starts.find(self.name, version)
   local state = host.state(self.name)
   if not index or state.is_busy then
@@ -170,7 +181,7 @@ function Instance:try_load(version, options)
   local is_running = self:is_running(self:app(), version)
   local ok, spec = pcall(build_spec, self.name, version, bundle, is_running)
   if not ok then
-    return false, tostring(spec)
+    return false, tostring(spec) -- After a failure, this is the error.
   end
   spec.restart = options.restart or self.restarts ~= state.restarts
   spec.fresh = options.fresh

@@ -33,7 +33,7 @@ local function is_valid(request)
 end
 
 core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
-  local request = params[2]
+  local request = params[2] -- params[1] is the ID of the addressed member.
   if not is_valid(request) then
     return nil,
       core.error("invalid", "job_output takes member id, {queue, kind, id, token, offset}")
@@ -96,6 +96,7 @@ local function discard_if_purged(name, dir, marker)
   end
 end
 
+-- Queries this node's copy of mk.jobs, the state machine that stores the queues.
 local function query_jobs(name, args)
   return core.request("query", "mk.jobs", name, args, { read = "local" })
 end

@@ -1,5 +1,13 @@
 -- Control loop for the apps in the node's configuration file. It saves a copy of each app that has
 -- started, retries failed apps, and runs a failed app's saved copy between retries.
+--
+-- A `spec` is the argument with which host.load() starts the configured source. An app is in one of these
+-- states, according to host.app():
+--
+--   starting   The loop waits.
+--   running    save_copy() stores its source and settings once it has started successfully.
+--   failed     recover() starts the saved copy, and retries the configured source with a backoff.
+--   fallback   The saved copy runs (`kind` is "fallback"), and the retries continue.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kept_files = require "moonkeeper.apps.manager.kept_files"
@@ -97,6 +105,7 @@ local function save_copy(name, app, record)
   if not copy or copy.content ~= app.content then
     return 0 -- The app has changed in the meantime.
   end
+  -- A copy without the version of the Lua API would be taken for one of release 0.4, and ignored.
   copy.api = outdated.API
   record.saved = copy
   record.rewrite = loop.backoff()

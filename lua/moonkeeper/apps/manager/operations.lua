@@ -35,6 +35,7 @@ local methods = {}
 local function run_command(request, is_read)
   request.args = request.args or core.array {}
   request.is_read = is_read
+  -- The whole request is also the payload that the app receives.
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
   if reply and reply.error then
     if request.is_check then
@@ -57,11 +58,13 @@ local function run_command(request, is_read)
 end
 
 function methods.app_call(request)
-  return run_command(request, false)
+  local is_read <const> = false
+  return run_command(request, is_read)
 end
 
 function methods.app_read(request)
-  return run_command(request, true)
+  local is_read <const> = true
+  return run_command(request, is_read)
 end
 
 function methods.app_console(request)
@@ -103,7 +106,7 @@ end
 
 for name, method in pairs(methods) do
   core.handle(host.INSPECT_PREFIX .. name, function(params)
-    local request = params[2]
+    local request = params[2] -- params[1] is the ID of the addressed member.
     if not accepts_app(name, request.app) then
       return fail_unknown_app(request)
     end

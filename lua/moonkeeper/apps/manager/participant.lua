@@ -1,8 +1,11 @@
 -- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
 -- and every command is idempotent, so a request with an unknown outcome is simply repeated.
 --
--- A rollout has the phases planning, switching, trial and confirming; see README.md. Within it, this node
--- passes through these states:
+-- A rollout has four phases: planning (a node proposes the order of the nodes), switching (they load the
+-- version one by one), trial (all run it for `trial_ms`) and confirming (each reports its verdict). Before a
+-- node runs the new version, it commits a *claim* that identifies its process, so that a crash is noticed.
+--
+-- Within a rollout, this node passes through these states:
 --
 --   pending     It runs the accepted version, and claims the new one when it is next in the rollout order.
 --   loading     Its claim is committed. It loads the new version and runs it for SOAK_MS.
@@ -11,6 +14,9 @@
 --
 -- The trial consists of named checks that each return pass, wait or fail. The version is rejected as soon as
 -- one of HEALTH_CHECKS fails, and is confirmed only when none of READINESS_CHECKS waits.
+--
+-- Exclusive work that the new version adds may not start until the work that it removes has ended. Such a
+-- wait is a *conflict*, and extends the trial. The entry point is Participant:step(), at the end of the file.
 local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
 local core = require "moonkeeper.core"
 local format_failure = require("moonkeeper.api.health.trial").format_failure
@@ -26,7 +32,7 @@ local SAVE_POLL_MS = 10
 local JUDGE_MS = 500 -- interval at which the app's work is judged
 local HOOKS_MAX_MS = 120000 -- limit for the first calls of state hooks, which may have no timeout
 -- The state machine rejects the version if this node is silent for the rollout's timeout. Heartbeats and
--- calls to the app therefore get only a fraction of that time.
+-- calls to the app therefore get only a fraction of that time: 3 s and 2.5 s of the default 15 s.
 local REPORTS_PER_TIMEOUT = 5
 local CALLS_PER_TIMEOUT = 6
 
@@ -345,7 +351,7 @@ function Participant:survey_work(app)
   end
   local running = self.instance:app()
   local is_first = is_first_to_switch(rollout)
-  local previous
+  local previous -- By ID of the work, "up" or "exempt" (from the trial). Nil if the app does not answer.
   if running and running.state == "running" then
     previous = work_registry.fetch(self.instance.name, is_first)
   end

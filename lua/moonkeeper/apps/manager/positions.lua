@@ -4,6 +4,11 @@
 -- A position is idle if no hook uses it. Once an app has registered all of its hooks, a review retires its
 -- idle positions, which are then ignored until the same hook returns. The review deletes those that no stored
 -- version has used, those whose hook the script has removed, and all those of a local or purged app.
+--
+-- host.retire_positions(app, oldest_version) does both the retiring and the deleting. Without a version, it
+-- deletes all idle positions of the app. A `history` is the app's record in the mk.apps state machine: its
+-- stored `versions`, oldest first, the accepted one in `current`, and any `rollout`. hook_starts.lua
+-- remembers which versions this node has run, in order to place the hooks that have no position.
 local core = require "moonkeeper.core"
 local hook_starts = require "moonkeeper.apps.manager.hook_starts"
 local host = require "moonkeeper.apps.host"
@@ -183,7 +188,8 @@ core.on("shutdown", function()
     core.sleep(STOP_POLL_MS)
   end
   if saved then
-    report(save(true))
+    local IS_EXACT <const> = true
+    report(save(IS_EXACT))
   end
 end, { name = "positions" })
 

@@ -7,6 +7,8 @@ local kept_files = require "moonkeeper.apps.manager.kept_files"
 --- needs to know repeats the call.
 return function(name)
   local is_complete = true
+  -- Deletes the positions of the app's commit hooks, and then their gaps, which are the reports of missed
+  -- entries. discard_gaps() returns true if there were any.
   host.retire_positions(name)
   if host.discard_gaps(name) then
     is_complete = false

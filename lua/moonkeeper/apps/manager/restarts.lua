@@ -1,5 +1,7 @@
 -- Requests of `moonkeeper apps restart`. The control loop of the app carries them out, so that a restart
 -- cannot overlap with a rollout or a recovery.
+--
+-- A *fresh* restart does not pass the saved state (mk.saved) of the running app to its successor.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local task = require "moonkeeper.api.task"

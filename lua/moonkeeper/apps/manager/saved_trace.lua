@@ -4,6 +4,9 @@
 -- records are appended once per second without syncing. When it has doubled in size, a new journal is written
 -- and the old one is deleted, starting with part 1. The oldest journal that has a part 1 is thus the valid
 -- one. Each file is a sequence of pages with their checksums. A page is a batch of encoded records.
+--
+-- The trace is the record of the apps' recent actions that `moonkeeper apps trace` shows. To purge an app is
+-- to delete it with its data. That also takes a new journal, because files are only appended to.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
@@ -26,7 +29,7 @@ local OUTCOME = 3 -- position of the outcome in a record, which is an array
 ---@field bytes integer Size of all parts.
 ---@field bytes_max integer? Size at which it is replaced. Nil until the initial copy is complete.
 
-local valid = 0 -- number of the valid journal, or 0 if there is none
+local valid_number = 0 -- number of the valid journal, or 0 if there is none
 local current ---@type saved_trace.Journal? Nil if the next save must begin a new journal.
 local next_save_ms = 0 -- earliest time that BYTES_PER_MS allows
 -- The files have records of a purged app while these two counters differ.
@@ -50,14 +53,14 @@ end
 
 local function delete_other_journals()
   for _, name in ipairs(list_files()) do
-    if tonumber(name:match "^%d*") ~= valid then
+    if tonumber(name:match "^%d*") ~= valid_number then
       assert(core.discard_file(DIR .. "/" .. name))
     end
   end
 end
 
 -- Restores the pages of a file up to any damage, and returns the last page restored so far.
-local function load_part(path, last)
+local function load_part(path, last_page)
   local data = assert(core.fs.read(path))
   local position = 1
   while position <= #data do
@@ -67,10 +70,10 @@ local function load_part(path, last)
       break
     end
     position = following
-    last = page
+    last_page = page
     task.checkpoint()
   end
-  return last
+  return last_page
 end
 
 -- The last page lists the actions that were still in progress. The process has ended without saving their
@@ -88,17 +91,17 @@ local function restore_pending(last_page)
 end
 
 local function load()
-  local last
+  local last_page
   for _, name in ipairs(list_files()) do
     local number = tonumber(name:match "^%d*")
-    if valid == 0 and name:find "^%d+%.0001$" then
-      valid = number
+    if valid_number == 0 and name:find "^%d+%.0001$" then
+      valid_number = number
     end
-    if number == valid then
-      last = load_part(DIR .. "/" .. name, last)
+    if number == valid_number then
+      last_page = load_part(DIR .. "/" .. name, last_page)
     end
   end
-  restore_pending(last)
+  restore_pending(last_page)
 end
 
 local function append(journal)
@@ -109,6 +112,7 @@ local function append(journal)
     assert(core.append_file(path_of(journal.number, part), frame))
     journal.after = after
     journal.bytes = journal.bytes + #frame
+    -- Each write postpones the next save, by about 4 s for 1 MiB.
     next_save_ms = math.max(next_save_ms, core.now_ms()) + #frame // BYTES_PER_MS
     if not has_more then
       return
@@ -122,9 +126,9 @@ local function save()
     return append(current)
   end
   delete_other_journals() -- An earlier attempt may have left a partial copy.
-  current = { number = valid + 1, after = 0, bytes = 0 }
+  current = { number = valid_number + 1, after = 0, bytes = 0 }
   append(current)
-  valid = current.number
+  valid_number = current.number
   current.bytes_max = 2 * current.bytes + PART_BYTES
   delete_other_journals()
   saved_purges = purges_at_start
