@@ -5,6 +5,10 @@
 --
 -- Simulated time stands still until every task of the test waits. A task that a listener wakes can therefore
 -- inject a fault at the exact point.
+--
+-- The field `at` of an action is the line that makes the call, such as "db.lua:40". If that line was reached
+-- through other files, `from` is the line in the outermost one. `subject` is the key, URL or other object of
+-- the call. The driver is the C code that runs the test and its nodes (src/scenario).
 local core = require "moonkeeper.core"
 local mocks = require "moonkeeper.test.mocks"
 local task = require "moonkeeper.api.task"
@@ -82,6 +86,7 @@ function actions.observe(c)
   listeners[c] = {}
   local pending = {} -- by number, metatables that give the later points the fields of the first
   local handler = mocks.register_inline(c, function(node, action, number)
+    -- The driver calls this function at every point. Only the first point of an action has a kind.
     if action.kind then
       complete_first_point(action, node, number)
       pending[number] = { __index = action }

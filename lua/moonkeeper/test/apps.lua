@@ -1,5 +1,9 @@
 -- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`. This
 -- module also prepares the options of local apps, which a node loads from its own configuration.
+--
+-- The driver is the C code that runs the test and its nodes (src/scenario). A bundle has the files and
+-- settings of one version. A reference is a setting whose value comes from a file or an environment
+-- variable. c.failover_ms is a time within which work has left a failed host.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.test.check"
@@ -9,6 +13,8 @@ local names = require "moonkeeper.util.names"
 local app_settings = require "moonkeeper.test.settings"
 
 local MACHINE = "mk.apps"
+local ANY_NODE <const> = nil
+local READY_LEADER <const> = true -- only a leader that has committed its no-op entry
 local POLL_MS = 50
 local ROLLOUT_FAILOVERS = 4 -- time limit of a rollout, in multiples of c.failover_ms
 local IS_TRANSIENT = {
@@ -43,6 +49,8 @@ function fs.list(path)
   return paths
 end
 
+-- ---- options of local apps ----------------------------------------------------------------------
+
 local function copy(fields)
   local result = {}
   for name, value in pairs(fields) do
@@ -51,6 +59,7 @@ local function copy(fields)
   return result
 end
 
+-- Returns the path at which the driver finds a source, which may be next to the test file.
 local function locate(path)
   if type(path) ~= "string" then
     return path
@@ -70,6 +79,7 @@ local function locate_script(script)
   located.script = locate(script.script)
   -- If the script was found next to the test file, its modules are also looked for there.
   if located.script ~= script.script and type(script.lua_path) == "string" then
+    -- If "a.lua" was found as "tests/a.lua", then "lib/?.lua" becomes "lib/?.lua;tests/lib/?.lua".
     local directory = located.script:sub(1, -#script.script - 1)
     located.lua_path = script.lua_path:gsub("[^;]+", function(template)
       if not template:find "^/" then
@@ -114,13 +124,15 @@ function apps.locate_scripts(opts)
   return opts
 end
 
+-- ---- deployments --------------------------------------------------------------------------------
+
 local function build_args(name, deployment)
   local encoded = core.msgpack.encode(deployment.bundle)
   return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
 end
 
 local function find_leader(c)
-  return c.members[core.request("cluster_leader", c.number, nil, true)]
+  return c.members[core.request("cluster_leader", c.number, ANY_NODE, READY_LEADER)]
 end
 
 -- Like c:run_until, but the time limit starts again after each period without a leader. A fault can take the
@@ -154,6 +166,7 @@ end
 
 -- Proposes a deployment until its outcome is known, because nodes may be down.
 local function commit(c, args)
+  -- This is the source of the state machine mk.apps, which must be loaded before it can take a command.
   local source = core.request("cluster_prepare_deploy", c.number)
   local opts = { idempotency_key = ("deploy %s %s"):format(args.name, core.now_ms()) }
   local result, err
@@ -182,6 +195,7 @@ local function roll_out(c, args, opts)
   return apps.wait_rollout(c, args.name, ROLLOUT_FAILOVERS * c.failover_ms + (opts.trial_ms or 0))
 end
 
+-- Tells whether an entry of the fault log comes from c:explore, and not from c:inject.
 local function is_explored(entry)
   return entry.is_explored
 end

@@ -1,4 +1,7 @@
 -- Registers test cases while a file loads, and runs the selected case.
+--
+-- The mode of a test is "sim" for simulated nodes, or "real" for processes. The driver is the C code that
+-- runs the test and its nodes (src/scenario).
 local expect = require "moonkeeper.test.expect"
 
 local MODES = { "sim", "real" }
@@ -27,7 +30,7 @@ cases.list = {}
 
 local group = { prefix = "", before_each = {}, after_each = {} } -- the innermost open group
 local is_collecting = false -- whether the test file is loading
-local running -- mode of the current test
+local current_mode -- mode of the current test
 
 -- Runs the main chunk of a test file, which adds its tests to cases.list.
 function cases.collect(chunk)
@@ -38,7 +41,7 @@ end
 
 -- Returns the mode of the current test, or nil outside a test.
 function cases.mode()
-  return running
+  return current_mode
 end
 
 -- Error object that skips a test. cases.run catches it.
@@ -100,7 +103,7 @@ for _, name in ipairs { "before_each", "after_each" } do
     if type(fn) ~= "function" then
       error(("t.%s(fn): expected a function"):format(name), 2)
     end
-    if running then
+    if current_mode then
       error(("t.%s must be called outside tests"):format(name), 2)
     end
     table.insert(group[name], fn)
@@ -111,7 +114,7 @@ function cases.it(name, fn, opts)
   local is_valid_body = fn == nil or type(fn) == "function"
   if type(name) ~= "string" or not is_valid_body then
     error("t.it(name, fn, opts): expected a name and a function", 2)
-  elseif running then
+  elseif current_mode then
     error("t.it: tests cannot be nested", 2)
   elseif not is_collecting then
     error("run tests with `moonkeeper test FILE`", 2)
@@ -136,7 +139,7 @@ end
 
 -- Defines a test that does not run yet or, inside a test, skips the rest of it.
 function cases.pending(text)
-  if running then
+  if current_mode then
     skip(text and "pending: " .. tostring(text) or "pending")
   end
   if type(text) ~= "string" then
@@ -148,9 +151,9 @@ end
 -- Restricts the current test to one mode. Outside a test, restricts the rest of the group or file.
 function cases.requires(mode)
   checked_modes { mode }
-  if not running then
+  if not current_mode then
     group.mode = mode
-  elseif running ~= mode then
+  elseif current_mode ~= mode then
     skip('needs mode "' .. mode .. '"')
   end
 end
@@ -161,7 +164,7 @@ local function call(fn)
   local ok, err = xpcall(fn, function(raised)
     trace = debug.traceback("", 2)
     return raised
-  end, running)
+  end, current_mode)
   if ok then
     return nil
   end
@@ -211,7 +214,7 @@ function cases.run(case, mode, seed)
   if not case.fn then
     return { outcome = "skipped", message = "pending" }
   end
-  running = mode
+  current_mode = mode
   math.randomseed(seed)
   local report = call_within(case.group, function()
     return call(case.fn)

@@ -1,5 +1,7 @@
 -- t.cluster: a simulated or real cluster. The methods are thin wrappers around requests to the test driver
 -- (src/scenario). Every method except `new` is public, and meta/test.lua declares it with its options.
+--
+-- The second result of a method is reserved for an error, so a further value comes third, after a nil.
 local core = require "moonkeeper.core"
 local deployment = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
@@ -16,6 +18,9 @@ local script_errors = require "moonkeeper.test.script_errors"
 local servers = require "moonkeeper.test.servers"
 
 local LEADER_TIMEOUT_MS = 5000
+-- Whether "cluster_leader" requires that the leader has committed its no-op entry.
+local READY_LEADER <const> = true
+local ANY_LEADER <const> = false
 local SIM_POLL_MS = 1
 local REAL_POLL_MS = 20
 local FAILOVER_MIN_MS = 30000
@@ -53,6 +58,7 @@ end
 local Cluster = { __name = "cluster" }
 Cluster.__index = Cluster
 
+-- Both send a request. must fails the test on any error, and try returns all errors except invalid usage.
 local must = driver.must
 local try = driver.try
 local usage_error = expect.usage_error
@@ -122,6 +128,7 @@ function Cluster:allow_errors(pattern)
   script_errors.allow(self, pattern or "")
 end
 
+-- Raises a usage error for an unknown ID, so other methods also call it just to validate one.
 function Cluster:node(id)
   local node = self.members[id]
   if not node then
@@ -218,6 +225,7 @@ local function close(c, has_failed)
     has_failed = true
   end
   c.closed = true
+  -- The last argument tells the driver whether to check the invariants.
   local _, err = core.request("cluster_close", c.number, not has_failed)
   if err and not has_failed then
     expect.raise(err.message)
@@ -456,7 +464,7 @@ end
 
 -- Returns the leader with the highest term, or nil. opts.among restricts the candidates.
 function Cluster:leader(opts)
-  local id = try("cluster_leader", self.number, check_among(self, "leader", opts), false)
+  local id = try("cluster_leader", self.number, check_among(self, "leader", opts), ANY_LEADER)
   return self.members[id]
 end
 
@@ -512,7 +520,7 @@ function Cluster:wait_leader(timeout_ms, opts)
   local end_ms = start_ms + timeout_ms
   local leader
   repeat
-    leader = self.members[try("cluster_leader", self.number, among, true)]
+    leader = self.members[try("cluster_leader", self.number, among, READY_LEADER)]
     if leader and has_settled(self, leader) then
       break
     end

@@ -8,6 +8,11 @@
 --
 -- Runs with the same seed are identical until their first fault. One process, the trunk, can therefore arm
 -- several schedules, and branch off a process for each when its first fault is due (src/scenario/branches.h).
+--
+-- A trunk calls the schedules that it has armed candidates. A branch keeps one candidate and drops the rest.
+-- A hit is a fault that has actually occurred. The survey lists the sites, which are the places in the
+-- scripts that have made calls, so that the search can aim later faults at them. The driver is the C code
+-- that runs the test and its nodes (src/scenario).
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local cases = require "moonkeeper.test.cases"
@@ -29,9 +34,9 @@ local DEFAULT_MAX_FAULTS = 4
 -- The longest permitted fault lasts at least these multiples of c.failover_ms and of each monitor's limit.
 local FAULT_FAILOVERS = 2
 local FAULT_MONITOR_LIMITS = 3
-local REACTION_MS = 1000
+local REACTION_MS = 1000 -- the time that the scripts get after the last fault has ended
 local TIME_LIMIT_FACTOR = 3 -- applies to the time for faults to end, and for the cluster to settle
-local SETTLE_ELECTIONS = 20
+local SETTLE_ELECTIONS = 20 -- election timeouts that the nodes get to catch up
 local SETTLE_POLL_MS = 10
 
 local explore = {}
@@ -67,6 +72,7 @@ local explore = {}
 local candidates
 ---@type explore.Interval[]
 local intervals = core.array {}
+-- Those two modules add to their lists while the test runs.
 local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
 local function check_options(opts)
@@ -108,8 +114,8 @@ end
 local function new_interval(c, opts)
   -- A fault can violate the limit of a monitor only by outlasting it.
   local fault_limit_ms = math.max(FAULT_FAILOVERS * c.failover_ms, opts.for_ms)
-  for _, watcher in ipairs(c.monitors) do
-    fault_limit_ms = math.max(fault_limit_ms, FAULT_MONITOR_LIMITS * watcher.limit_ms)
+  for _, work_monitor in ipairs(c.monitors) do
+    fault_limit_ms = math.max(fault_limit_ms, FAULT_MONITOR_LIMITS * work_monitor.limit_ms)
   end
   return {
     start_ms = core.now_ms(),
@@ -135,6 +141,7 @@ end
 
 -- Called when a fault of the candidate is due. Returns true in the process that injects it.
 local function take(candidate)
+  -- In a trunk, this request returns twice, like fork(): true in the new branch, and false in the trunk.
   if not core.request("scenario_branch", candidate.index) then
     return false
   end
@@ -202,6 +209,7 @@ local function run_with_faults(c, interval)
   for _, candidate in ipairs(candidates) do
     disarm_faults(candidate)
   end
+  -- If any fault has begun in this process, take() has left its schedule as the only candidate.
   for _, injection in pairs(candidates[1].injections) do
     core.wait_task(injection.task)
   end
@@ -241,6 +249,7 @@ function explore.prepare(c)
   end
 end
 
+-- Implements c:explore. Runs one interval, and then waits for the monitored work and the cluster to recover.
 function explore.explore(c, opts)
   check_options(opts)
   apps.check_settings(c, "explore", opts.settings)
@@ -258,8 +267,8 @@ function explore.explore(c, opts)
   else
     core.sleep(interval.for_ms)
   end
-  for _, watcher in ipairs(c.monitors) do
-    watcher:settle()
+  for _, work_monitor in ipairs(c.monitors) do
+    work_monitor:settle()
   end
   settle(c, settle_ms)
 end

@@ -2,6 +2,11 @@
 -- in a plain Lua state, so it must not require any other.
 --
 -- A fault affects either a node, and has a `layer`, or one call, and has a `call`.
+--
+-- A layer is the aspect of a node that the fault occupies, such as its process or its network. A mock is a
+-- simulated program, server or file system. The planner chooses the faults of c:explore, and the minimizer
+-- simplifies those that made a test fail. An action has up to three points: "before" its request is sent,
+-- its "effect", and "after" it has returned.
 
 ---@class test.FaultKind
 ---@field verb string What happened, for reports.
@@ -18,6 +23,7 @@
 ---@field is_outage boolean? Whether the minimizer may try a crash instead, which is easier to understand.
 ---@field is_unsafe boolean? Whether it violates the documented assumptions, and must be requested by name.
 
+-- A fault with these options ends after for_ms, or earlier at the action that heal_at selects.
 local PERIOD = { for_ms = true, heal_at = true }
 local DELAY = { for_ms = true }
 local RARE = { before = 1, effect = 1, after = 1 }

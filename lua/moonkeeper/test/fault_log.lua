@@ -5,6 +5,10 @@
 -- were active at some time.
 --
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
+--
+-- The driver is the C code that runs the test and its nodes (src/scenario). The aimed faults are those of
+-- c:inject and c:explore. To heal a fault is to undo it, for example by restarting a crashed node. An action
+-- has up to three points: "before" its request is sent, its "effect", and "after" it has returned.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
@@ -37,7 +41,7 @@ local followed = {} -- set of clusters
 local shown = {} -- the lines of the report: actions and strings
 local recent = {} -- the last actions, which are not in `shown`
 local has_gap = false -- whether an action lies between `shown` and `recent`
-local remaining = 0 -- number of further actions to show
+local actions_to_show = 0 -- number of further actions to show
 local notes = 0 -- number of notes in `shown`
 
 local function format_ms(ms)
@@ -67,6 +71,8 @@ local function describe_victim(entry)
   return entry.kind.hits_all and "all nodes" or tostring(entry.node)
 end
 
+-- Returns a text such as "n1 crashed after kv set a returned (pay.lua:8), for 2 s". A kind with `call`
+-- affects a single call, and any other affects a node.
 local function describe_fault(entry)
   local fault = entry.fault
   local kind = entry.kind
@@ -148,7 +154,7 @@ local function show_event(text)
   table.insert(shown, format_line(core.now_ms(), text))
   recent = {}
   has_gap = false
-  remaining = ACTIONS_AFTER
+  actions_to_show = ACTIONS_AFTER
   local lines = {}
   for i, entry in ipairs(fault_log.entries) do
     lines[i] = format_line(entry.time_ms, describe_fault(entry))
@@ -161,8 +167,8 @@ end
 local function add_line(action, failure)
   -- An entry may refer to the same action, and must not show the error, so the line is a separate table.
   local line = setmetatable({ error = failure }, { __index = action })
-  if remaining > 0 then
-    remaining = remaining - 1
+  if actions_to_show > 0 then
+    actions_to_show = actions_to_show - 1
     shown_text = nil
     table.insert(shown, line)
   else
@@ -224,6 +230,7 @@ local function on_action(action)
   if failure then
     return record_error(action, failure)
   end
+  -- Each action is listed once, at "before". Acquiring and releasing have only the point "after".
   if action.point ~= "before" and action.kind ~= "acquire" and action.kind ~= "release" then
     return
   end

@@ -1,4 +1,7 @@
 -- Causes and heals the faults that fault_kinds.lua declares. inject.lua decides when and where they occur.
+--
+-- A fault either spoils a single call (hit_call), or affects nodes until it is healed, that is, undone
+-- (hit_node). A mock is a simulated program, server or file system. `c` is always the test cluster.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local core = require "moonkeeper.core"
@@ -7,7 +10,9 @@ local KINDS = require "moonkeeper.test.fault_kinds"
 local maintenance = require "moonkeeper.test.maintenance"
 local names = require "moonkeeper.util.names"
 
-local STOPPED_CLOCK_PPM = -999999
+local STOPPED_CLOCK_PPM = -999999 -- a drift in parts per million that all but stops a clock
+local START_DRAIN <const> = true
+local END_DRAIN <const> = false
 local HTTP_ERROR_MIN = 400
 local EXIT_CODE_MAX = 255
 local SLOW_REPLY_PERCENT = 95 -- the default delay of a slow reply, relative to the timeout of the call
@@ -50,6 +55,7 @@ local function is_error_status(action, status)
   return true
 end
 
+-- Makes the simulator spoil a call that is about to be sent. `effect` says how, such as "refuse" or "slow".
 local function alter_call(c, action, effect, delay_ms, status)
   if status and not is_error_status(action, status) then
     expect.raise(
@@ -132,6 +138,7 @@ end
 -- The clocks of a suspended virtual machine stop, so its supervisors miss their deadlines.
 function hit_node.host_pause(c, node, fault, hold)
   local start_ms = core.now_ms()
+  -- skew takes an offset and a drift. Afterward, only the wall clock makes up for the lost time.
   c:skew(node.id, 0, STOPPED_CLOCK_PPM)
   hit_node.pause(c, node, fault, hold)
   c:skew(node.id, 0, 0)
@@ -173,11 +180,11 @@ function hit_node.reconfigure(c, node, fault)
 end
 
 function hit_node.drain(c, node, _, hold)
-  maintenance.force_drain(c, node, true)
+  maintenance.force_drain(c, node, START_DRAIN)
   hold "drained"
   -- If the test has drained the node in the meantime, that drain must stay in effect.
   if not node.is_drained then
-    maintenance.force_drain(c, node, false)
+    maintenance.force_drain(c, node, END_DRAIN)
   end
 end
 
@@ -187,6 +194,7 @@ end
 
 -- ---- broken hosts --------------------------------------------------------------------------------
 
+-- Chooses how one call to a broken mock fails. A hanging program exits when the fault ends, in remaining_ms.
 local function break_call(c, fault, action, remaining_ms)
   local is_hang = fault.fault == "host_hang"
   local is_datagram = action.kind == "socket" and not action.is_stream

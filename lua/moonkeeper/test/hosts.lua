@@ -2,6 +2,8 @@
 local Network = require "moonkeeper.test.hosts.network"
 local Systemd = require "moonkeeper.test.hosts.systemd"
 
+local NO_DELAY <const> = 0
+
 local Hosts = { __name = "hosts" }
 Hosts.__index = Hosts
 
@@ -10,6 +12,7 @@ function Hosts.attach(c)
   return setmetatable({ c = c, network = network, systemd = Systemd.attach(c, network) }, Hosts)
 end
 
+-- Returns the IDs of the nodes that have an address or run a unit. A suffix such as "/24" is ignored.
 function Hosts:holders(name)
   return self.network:list_holders((name:gsub("/%d+$", "")))
 end
@@ -19,7 +22,7 @@ function Hosts:start_unit(id, unit)
 end
 
 function Hosts:kill_unit(id, unit)
-  self.systemd:stop_unit(self.c:node(id).id, unit, 0)
+  self.systemd:stop_unit(self.c:node(id).id, unit, NO_DELAY)
 end
 
 function Hosts:set_broken(id, is_broken)

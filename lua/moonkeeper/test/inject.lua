@@ -6,6 +6,16 @@
 --   armed     It waits for its action. Disarming it leads directly to "finished".
 --   active    The fault is in effect.
 --   finished  The fault is healed, or will never occur.
+--
+-- Each injection has a task that waits for the action, causes the fault, waits for its end and heals
+-- (undoes) it. The entry of the fault in KINDS selects one of two paths:
+--
+--   kind.call   The fault spoils the one call that has triggered it (try_hit_call).
+--   kind.layer  The fault occupies an aspect of a node, such as its process or network (try_hit_node).
+--
+-- A kind with can_hit applies only to some calls or mocks, which are simulated programs, servers and files.
+-- A trigger counts the actions that match a filter, and its wait() returns each match from the nth on. The
+-- actor is the node that performs the action.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
@@ -18,12 +28,15 @@ local names = require "moonkeeper.util.names"
 local script_errors = require "moonkeeper.test.script_errors"
 
 local WAIT_FAILOVERS = 2 -- the default time limit of a wait, in multiples of c.failover_ms
+local MARK_START <const> = true
+local MARK_END <const> = false
 local STATUS_MAX = 599
 
 local inject = {}
 
 -- ---- validation ----------------------------------------------------------------------------------
 
+-- Each field has its type, the list of its values, or true to accept anything.
 local FILTER_FIELDS = {
   at = "string",
   from = "string",
@@ -180,13 +193,15 @@ local function find_target(c, fault, action)
   return other
 end
 
+---@param self test.Injection
 local function activate(self, node, action)
   self.state = "active"
   script_errors.on_fault(self.cluster)
   self.entry = fault_log.add(self.fault, node, action, self.schedule ~= nil)
 end
 
--- The limits of a mock apply only to c:explore, so that a test can still aim any fault at it.
+-- The option `faults` of a mock applies only to c:explore, so that a test can still aim any fault at it.
+---@param self test.Injection
 local function can_hit_dependency(self, kind, action)
   local mock = self.cluster.mocks[self.fault.mock or action.mock]
   if not kind.can_hit(action, mock) then
@@ -196,6 +211,7 @@ local function can_hit_dependency(self, kind, action)
 end
 
 -- Returns false if the fault does not apply to the call, or if the call already has one.
+---@param self test.Injection
 local function try_hit_call(self, kind, action)
   if action.has_fault or not can_hit_dependency(self, kind, action) then
     return false
@@ -207,6 +223,7 @@ local function try_hit_call(self, kind, action)
 end
 
 -- Marks the start or the end of the fault on the report page, if the fault has a label.
+---@param self test.Injection
 local function mark_victims(self, label, is_start)
   if not label then
     return
@@ -217,18 +234,19 @@ local function mark_victims(self, label, is_start)
   end
 end
 
--- Waits until the fault is to be healed: after for_ms, or earlier if `healer`, the trigger of heal_at, fires.
-local function hold(self, healer, label)
+-- Waits until the fault is to be healed: after for_ms, or earlier if the trigger of heal_at fires.
+---@param self test.Injection
+local function wait_for_healing_time(self, heal_trigger, label)
   local for_ms = self.fault.for_ms or faults.DEFAULT_FOR_MS
-  mark_victims(self, label, true)
+  mark_victims(self, label, MARK_START)
   local heal_action
-  if healer then
-    heal_action = healer:wait(for_ms)
+  if heal_trigger then
+    heal_action = heal_trigger:wait(for_ms)
   else
     core.sleep(for_ms)
   end
   fault_log.begin_healing(self.entry, heal_action)
-  mark_victims(self, label, false)
+  mark_victims(self, label, MARK_END)
 end
 
 -- Returns the target unless it is down. A fault that hits all nodes needs one only for its entry in the log.
@@ -244,7 +262,8 @@ local function choose_node(c, fault, action)
 end
 
 -- Returns false if the target does not exist, is down, or already has a fault of this layer.
-local function try_hit_node(self, kind, action, healer)
+---@param self test.Injection
+local function try_hit_node(self, kind, action, heal_trigger)
   local c = self.cluster
   local fault = self.fault
   if kind.can_hit and not can_hit_dependency(self, kind, action) then
@@ -269,8 +288,9 @@ local function try_hit_node(self, kind, action, healer)
     busy[key] = true
   end
   activate(self, node, action)
+  -- This causes the fault. If it is one that lasts, it then calls the function, and heals it afterward.
   faults.hit_node[fault.fault](c, node, fault, function(label)
-    hold(self, healer, label)
+    wait_for_healing_time(self, heal_trigger, label)
   end, action)
   for _, key in ipairs(keys) do
     busy[key] = nil
@@ -278,7 +298,8 @@ local function try_hit_node(self, kind, action, healer)
   return true
 end
 
-local function cause_fault(self, trigger, healer)
+---@param self test.Injection
+local function cause_fault(self, trigger, heal_trigger)
   local fault = self.fault
   local kind = KINDS[fault.fault]
   local has_hit
@@ -287,21 +308,23 @@ local function cause_fault(self, trigger, healer)
     if fault.delay_ms then
       core.sleep(fault.delay_ms)
     end
+    -- An exploration may fork here. take() returns true only in the process that is to have this fault.
     if self.schedule and not self.schedule:take() then
       return
     end
     if kind.call then
       has_hit = try_hit_call(self, kind, action)
     else
-      has_hit = try_hit_node(self, kind, action, healer)
+      has_hit = try_hit_node(self, kind, action, heal_trigger)
     end
   until has_hit or not trigger
 end
 
-local function run_injection(self, trigger, healer)
+---@param self test.Injection
+local function run_injection(self, trigger, heal_trigger)
   local _ <close> = trigger
-  local _ <close> = healer
-  local ok, err = pcall(cause_fault, self, trigger, healer)
+  local _ <close> = heal_trigger
+  local ok, err = pcall(cause_fault, self, trigger, heal_trigger)
   if self.state == "finished" then
     -- Disarming has canceled this task. Raising that error again would produce a costly traceback.
     return
@@ -333,14 +356,14 @@ function inject.arm(c, fault, schedule)
   local self =
     setmetatable({ cluster = c, fault = fault, schedule = schedule, state = "armed" }, Injection)
   -- The triggers begin to count now, and not when the task first runs.
-  local trigger, healer
+  local trigger, heal_trigger
   if is_aimed(fault) then
     trigger = actions.trigger(c, filter)
   end
   if fault.heal_at then
-    healer = actions.trigger(c, fault.heal_at)
+    heal_trigger = actions.trigger(c, fault.heal_at)
   end
-  self.task = core.spawn_in_scope(run_injection, self, trigger, healer)
+  self.task = core.spawn_in_scope(run_injection, self, trigger, heal_trigger)
   return self
 end
 

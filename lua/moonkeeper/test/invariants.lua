@@ -1,5 +1,8 @@
 -- The cluster methods that check common invariants of scripts. They examine what the mock programs and
 -- servers observed, and do not rely on the script's own records. See meta/test.lua for their options.
+--
+-- Here, a run is one execution of a mock program. Each check selects runs or HTTP requests, groups them by
+-- the result of the option `key`, and examines each group separately. It returns what it has selected.
 local check = require "moonkeeper.test.check"
 local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"

@@ -1,5 +1,7 @@
 -- Entry point of `moonkeeper test`. Loads a test file, reports its cases to the driver, and runs
 -- the case that the driver selects.
+--
+-- The driver is the C code that runs the test and its nodes (src/scenario).
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
@@ -53,6 +55,7 @@ local function run_case(case)
     report = expect.describe(err)
     report.outcome = "failed"
   end
+  -- An uncaught script error, or a replayed fault that never occurred, can still fail the test.
   return explore.amend(script_errors.amend(report))
 end
 

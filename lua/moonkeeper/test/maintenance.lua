@@ -5,6 +5,7 @@ local core = require "moonkeeper.core"
 local drain = require "moonkeeper.work.drain"
 local expect = require "moonkeeper.test.expect"
 
+local NOT_DRAINING <const> = false
 local POLL_MS = 100
 local NODES_PER_POLL = 6 -- A check of a drain asks every node, so it is less frequent in a large cluster.
 local DRAIN_FAILOVERS = 2 -- the default time limit of a drain, in multiples of c.failover_ms
@@ -15,6 +16,7 @@ local function name_of(c, id)
   return "n" .. c:node(id).id
 end
 
+-- Sets a control record, and returns the result of the write, whose `version` identifies it.
 local function write_control(c, kind, name, record, opts)
   record.user = "the test"
   return c:propose(
@@ -34,10 +36,16 @@ end
 
 function maintenance.undrain(c, id)
   c:node(id).is_drained = false
-  return write_control(c, "node", name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
+  return write_control(
+    c,
+    "node",
+    name_of(c, id) .. "/drain",
+    drain.record(name_of(c, id), NOT_DRAINING)
+  )
 end
 
 -- Returns the reasons why the drain of a node is not complete, and whether it has failed.
+-- This function only collects the state of all members. `check`, a result of drain.new_check, judges it.
 local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
@@ -84,7 +92,7 @@ function maintenance.drain(c, id, timeout_ms)
     return nil, err
   end
   local check = drain.new_check(written.version)
-  local completion
+  local completion -- the result of writing the second record; nil during the first step
   while true do
     local reasons, has_failed = find_obstacles(c, name, check)
     if #reasons == 0 then

@@ -12,6 +12,12 @@
 --
 -- Periodic work reports a count instead of a boolean. It is up only in a sample in which the count has
 -- changed, and one such sample ends the outage.
+--
+-- The monitor enforces up to three limits:
+--
+--   max_outage_ms      How long the work may be down while a healthy node could do it (check_progress).
+--   max_unreported_ms  How long it may be down before the status reports an error (check_status).
+--   clear_ms           How long the status may report an error after the recovery (check_status).
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
@@ -23,6 +29,9 @@ local task = require "moonkeeper.api.task"
 
 local DEFAULTS = { poll_ms = 100, stable_ms = 1000 }
 local CLEAR_FAILOVERS = 2 -- the default of clear_ms, in multiples of c.failover_ms
+local WHOLE_CLUSTER <const> = 0 -- replaces the node ID in a mark on the report page
+local OUTAGE_START <const> = true
+local OUTAGE_END <const> = false
 local STATUS_POLL_MS = 1000
 local SAMPLE_MIN_MS = 1000 -- the shortest timeout of a sample
 local SHOWN_OUTAGE_DIVISOR = 10 -- see show_outage
@@ -98,7 +107,8 @@ local function list_quorate_nodes(c)
   return quorate, #quorate == members
 end
 
--- The failure of a single call does not make a node unhealthy.
+-- Returns a node that could do the work. Only a fault with a `layer` affects the node itself; any other
+-- spoils a single call, and does not make the node unhealthy.
 function Monitor:find_healthy_node(nodes)
   for _, node in ipairs(nodes) do
     local has_fault = fault_log.is_active(self.cluster, function(entry)
@@ -167,7 +177,14 @@ function Monitor:show_outage(is_start, time_ms)
     return
   end
   self.is_shown = is_start
-  core.notify("cluster_mark", self.cluster.number, 0, self.name .. " is down", is_start, time_ms)
+  core.notify(
+    "cluster_mark",
+    self.cluster.number,
+    WHOLE_CLUSTER,
+    self.name .. " is down",
+    is_start,
+    time_ms
+  )
   if is_start then
     fault_log.add_note(("%s has been down since %.3f s"):format(self.name, time_ms / 1000))
   else
@@ -201,15 +218,16 @@ function Monitor:sample()
     self.down_ms = self.down_ms or start_ms
     self.up_ms = nil
     if now_ms - self.down_ms >= self.limit_ms / SHOWN_OUTAGE_DIVISOR then
-      self:show_outage(true, self.down_ms)
+      self:show_outage(OUTAGE_START, self.down_ms)
     end
     return
   end
   self.up_ms = self.up_ms or now_ms
   local is_stable = is_count or now_ms - self.up_ms >= self.stable_ms
   if self.down_ms and is_stable then
-    self:show_outage(false, self.up_ms)
-    -- Periodic work is idle most of the time, which must not postpone the check for stale problems.
+    self:show_outage(OUTAGE_END, self.up_ms)
+    -- clear_ms counts from recovered_ms. Periodic work looks down between any two counts, so clear_ms might
+    -- never pass if each count were a recovery. Only a gap that exceeds the limit is treated as one.
     if not is_count or now_ms - self.down_ms > self.limit_ms then
       self.recovered_ms = now_ms
     end
@@ -248,8 +266,8 @@ local function is_disturbed_since(c, time_ms)
   if fault_began_ms >= time_ms then
     return true
   end
-  local _, is_complete = list_quorate_nodes(c)
-  return not is_complete
+  local _, are_all_quorate = list_quorate_nodes(c)
+  return not are_all_quorate
 end
 
 -- The status must fail when the work has been down for max_unreported_ms, and must pass when the work has
@@ -305,8 +323,8 @@ function Monitor:step()
   if self.up_ms and not self.max_unreported_ms then
     return
   end
-  local nodes, is_complete = list_quorate_nodes(self.cluster)
-  if not is_complete then
+  local nodes, are_all_quorate = list_quorate_nodes(self.cluster)
+  if not are_all_quorate then
     self.degraded_ms = core.now_ms()
   end
   if not self.up_ms then
@@ -330,6 +348,7 @@ end
 -- ---- the test's interface ------------------------------------------------------------------------
 
 -- Without max_unreported_ms, the monitor ignores the status.
+---@param self test.Monitor
 local function is_status_clear(self)
   if not self.max_unreported_ms then
     return true
@@ -346,6 +365,7 @@ function Monitor:settle()
   if self.max_unreported_ms then
     wait_ms = wait_ms + self.clear_ms
   end
+  -- The wait must not count against the test's time limit.
   core.notify("scenario_extend", wait_ms + self.poll_ms)
   local until_ms = core.now_ms() + wait_ms
   local has_worked = false
@@ -361,8 +381,8 @@ function Monitor:settle()
       return
     end
   end
-  local nodes, is_complete = list_quorate_nodes(c)
-  if self.is_stopped or not is_complete or fault_log.is_active(c) then
+  local nodes, are_all_quorate = list_quorate_nodes(c)
+  if self.is_stopped or not are_all_quorate or fault_log.is_active(c) then
     return
   end
   if has_worked then
@@ -410,7 +430,7 @@ local function to_predicate(c, nodes)
     expect.usage_error "monitor: nodes must be a list of node numbers or a function"
   end
   for _, id in ipairs(nodes or {}) do
-    c:node(id)
+    c:node(id) -- This raises an error for an unknown node.
   end
   return function(node)
     return not nodes or names.is_one_of(node.id, nodes)

@@ -4,6 +4,13 @@
 -- Raising an error is the documented way to have work restarted, so an error is tolerated if an injected
 -- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
 -- from what happened to the app's calls, and not from the message.
+--
+-- From the first fault on, note_call records the suspect calls, which are those that may have failed. When
+-- the cluster closes, collect passes each error since that fault to find_objection, which has the rules.
+-- Finally, amend adds the first error that was not tolerated to the report.
+--
+-- The place of an error is the kind of code that raised it, such as "timer". A site is a source line on one
+-- node. Times are compared with a tolerance of 1 ms.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
@@ -105,8 +112,8 @@ local clusters = {} -- all clusters in the test, in creation order
 local allowed = {} -- allowed error patterns for each cluster
 ---@type table<test.Cluster, script_errors.Trouble>
 local troubles = {}
-local first -- the first error that was neither allowed nor tolerated
-local reason -- why it was not tolerated
+local first_error -- the first error that was neither allowed nor tolerated
+local first_objection -- why it was not tolerated
 
 --- The tolerated errors, as a list of { key, text }. Errors that differ only in numbers have one entry.
 script_errors.tolerated = core.array {}
@@ -184,6 +191,8 @@ local function had_begun(entry, time_ms)
   return entry.time_ms <= time_ms + 1
 end
 
+-- Returns true if the error is typical of faults, or if, in the AFTERMATH_MS before it, the app made a
+-- suspect call or a fault disturbed the calls of its node.
 local function is_explained(c, event)
   if matches_any(event.message, TRANSIENT_ERRORS) then
     return true
@@ -348,22 +357,23 @@ function script_errors.collect(c)
   for _, event in ipairs(list_errors(c)) do
     local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
     local location = text:match "^%S+:%d+:" or ""
+    -- Decimal and hexadecimal numbers become 0, so the location is added to keep the lines apart.
     local key = location .. text:gsub("%x*%d%x*", "0")
     -- An error before the first fault is never tolerated, and the report needs no reason for that.
     local objection = ""
     if troubles[c] and event.time_ms >= troubles[c].from_ms then
       objection = find_objection(c, event)
     end
-    if objection and not first then
-      first = event
-      reason = objection
+    if objection and not first_error then
+      first_error = event
+      first_objection = objection
     end
     if not objection and not is_listed[key] then
       table.insert(script_errors.tolerated, { key = key, text = text })
     end
     is_listed[key] = true
   end
-  return first ~= nil
+  return first_error ~= nil
 end
 
 local function describe(event)
@@ -377,7 +387,7 @@ local function describe(event)
     event.where,
     event.message,
     event.traceback ~= "" and event.traceback .. "\n" or "",
-    reason
+    first_objection
   )
 end
 
@@ -389,13 +399,13 @@ function script_errors.amend(report)
       script_errors.collect(c)
     end
   end
-  if not first then
+  if not first_error then
     return report
   end
   if report.outcome ~= "failed" then
-    return { outcome = "failed", message = describe(first) }
+    return { outcome = "failed", message = describe(first_error) }
   end
-  report.message = report.message .. "\n" .. describe(first)
+  report.message = report.message .. "\n" .. describe(first_error)
   return report
 end
 

@@ -2,6 +2,17 @@
 --
 -- The faults that tests aim at sockets are applied here. The simulator sends a message for each
 -- operation of a script on a socket, and names in it the fault that has hit the operation, if any.
+--
+-- Each message gets its own task, which starts in on_event. For TCP, the task of "connect" runs the test's
+-- function, which reads the data that later messages append to `chunks`. The faults are:
+--
+--   lose_request  The server receives nothing.
+--   lose_reply    The script receives nothing.
+--   late          The message arrives after delay_ms.
+--   slow          The reply arrives after delay_ms.
+--   refuse        The connection fails before the server receives the message.
+--   reset         The connection fails after the server has received the data.
+--   partial       The connection fails after half of the reply.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
@@ -54,7 +65,9 @@ end
 local Connection = { __name = "connection" }
 Connection.__index = Connection
 
+-- Passes "accept", "data", "end" or "fail" to the script's socket, and retries while that is busy.
 -- Returns false if the script has closed the socket.
+---@param self servers.Connection
 local function deliver(self, input, data)
   local c = self.node.cluster
   while not self.is_mute do
@@ -68,6 +81,7 @@ local function deliver(self, input, data)
   return not self.is_gone
 end
 
+---@param self servers.Connection
 local function wait_for_network(self)
   local latency_ms = self.server.latency_ms
   if type(latency_ms) == "table" then
@@ -76,12 +90,14 @@ local function wait_for_network(self)
   core.sleep(math.max(latency_ms, self.slow_until_ms - core.now_ms()))
 end
 
+---@param self servers.Connection
 local function end_input(self, err)
   self.ending = self.ending or err
   self.changed:set()
 end
 
 -- Supplies the reader. Returns a chunk, or nil, an error and whether the stream has ended normally.
+---@param self servers.Connection
 local function fetch(self)
   self.changed:wait_until(function()
     return self.chunks[1] or self.ending
@@ -100,6 +116,7 @@ function Connection:receiveany(max_bytes)
   return self.reader:read_some(max_bytes, self)
 end
 
+---@param self servers.Connection
 local function fail(self, cause)
   self.is_gone = true
   end_input(self, core.error("unreachable", "the connection was reset"))
@@ -134,6 +151,7 @@ function Connection:shutdown()
   end
 end
 
+---@param self servers.Connection
 local function serve_stream(self)
   local server = self.server
   wait_for_network(self)
@@ -152,11 +170,13 @@ local stream_events = {}
 
 stream_events.connect = serve_stream
 
+---@param self servers.Connection
 function stream_events.tls(self, server_name)
   self.server_name = server_name
   deliver(self, "accept")
 end
 
+---@param self servers.Connection
 function stream_events.data(self, data)
   if self.has_returned then
     return self:reset()
@@ -167,12 +187,14 @@ function stream_events.data(self, data)
   self.changed:set()
 end
 
+---@param self servers.Connection
 function stream_events.shutdown(self)
   end_input(self, closed_error())
 end
 
 stream_events.close = stream_events.shutdown
 
+---@param self servers.Connection
 local function on_datagram(self, message)
   if message.fault == "late" then
     core.sleep(message.delay_ms)
@@ -198,6 +220,7 @@ end
 
 -- These faults affect the rest of the connection. TCP delivers in order, so everything that follows a lost
 -- segment is stuck behind it.
+---@param self servers.Connection
 local function apply_lasting_fault(self, fault)
   if fault == "lose_request" then
     self.is_deaf = true
@@ -210,6 +233,7 @@ local function apply_lasting_fault(self, fault)
   end
 end
 
+---@param self servers.Connection
 local function on_stream_event(self, message)
   apply_lasting_fault(self, message.fault)
   local is_abandoned = self.is_deaf and message.event == "close"
@@ -240,6 +264,7 @@ local function on_stream_event(self, message)
   self:reset()
 end
 
+---@param self servers.Connection
 local function receive_in_order(self, message)
   if self.held then
     return table.insert(self.held, message)
@@ -267,27 +292,28 @@ local function on_event(network, node, message, number)
       chunks = {},
       changed = task.event(),
       slow_until_ms = 0,
+      -- The reader buffers the results of fetch. Its size limit is too high to be reached.
       reader = new_reader(fetch, math.maxinteger // 2),
     }, Connection)
   end
-  local self = network.connections[key]
+  local connection = network.connections[key]
   if message.event == "close" or message.event == "reset" then
     network.connections[key] = nil
   end
-  if not self then
+  if not connection then
     return
   end
-  if not self.server then
-    return fail(self, ("the scenario has no such server (c:%s_server)"):format(protocol))
+  if not connection.server then
+    return fail(connection, ("the scenario has no such server (c:%s_server)"):format(protocol))
   end
   if not message.is_datagram then
-    return receive_in_order(self, message)
+    return receive_in_order(connection, message)
   end
   if message.event == "connect" then
-    return deliver(self, "accept")
+    return deliver(connection, "accept")
   end
   if message.event == "data" then
-    return on_datagram(self, message)
+    return on_datagram(connection, message)
   end
 end
 

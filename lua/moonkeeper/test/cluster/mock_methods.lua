@@ -2,6 +2,9 @@
 --
 -- The behavior of a mock is either a table of options, which the driver follows by itself, or a function of
 -- the test. For a function, the driver passes each call to a handler (mocks.lua) and awaits its result.
+--
+-- The driver is the C code that runs the test and its nodes (src/scenario). It identifies each call by a
+-- `number`. A program is endless if it runs until it is stopped.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"
@@ -14,7 +17,7 @@ local mock_methods = {}
 
 -- Returns a mock's options for the driver, a handler ID if `behavior` is a function, and the option `faults`.
 local function prepare_mock(c, method, behavior, opts, handle)
-  local given = {}
+  local driver_opts = {}
   local has_handler = type(behavior) == "function"
   if has_handler then
     opts = check.options(method .. " with a function", opts)
@@ -24,14 +27,14 @@ local function prepare_mock(c, method, behavior, opts, handle)
     opts = check.options(method, behavior)
   end
   for name, value in pairs(opts or {}) do
-    given[name] = value
+    driver_opts[name] = value
   end
-  given.faults = nil
+  driver_opts.faults = nil
   local handler
   if has_handler then
     handler = mocks.register(c, handle)
   end
-  return given, handler, opts and opts.faults
+  return driver_opts, handler, opts and opts.faults
 end
 
 -- Returns the third argument of a program's function.
@@ -68,15 +71,15 @@ function mock_methods.program(c, name, behavior, opts)
       run_ms = run_ms,
     })
   end
-  local given, handler, faults = prepare_mock(c, "program", behavior, opts, handle)
-  if given.run_ms == math.huge then
-    given.run_ms = nil
+  local driver_opts, handler, faults = prepare_mock(c, "program", behavior, opts, handle)
+  if driver_opts.run_ms == math.huge then
+    driver_opts.run_ms = nil
   end
-  try("cluster_program", c.number, name, given, handler)
+  try("cluster_program", c.number, name, driver_opts, handler)
   local mock = mocks.declare(c, name, "program", faults)
-  local is_endless = not handler and not given.run_ms
+  local is_endless = not handler and not driver_opts.run_ms
   -- A definition for one node leaves the earlier definition in effect on the others.
-  local is_endless_elsewhere = given.node and mock.is_endless
+  local is_endless_elsewhere = driver_opts.node and mock.is_endless
   mocks.set_endless(c, name, is_endless_elsewhere or is_endless)
 end
 
@@ -110,14 +113,14 @@ function mock_methods.http_server(c, url, behavior, opts)
       { status = status, body = response.body, headers = response.headers }
     )
   end
-  local given, handler, faults = prepare_mock(c, "http_server", behavior, opts, handle)
-  if type(given.status) == "table" then
-    given.status = core.array(given.status)
+  local driver_opts, handler, faults = prepare_mock(c, "http_server", behavior, opts, handle)
+  if type(driver_opts.status) == "table" then
+    driver_opts.status = core.array(driver_opts.status)
   end
-  if given.blocked_nodes then
-    given.blocked_nodes = core.array(given.blocked_nodes)
+  if driver_opts.blocked_nodes then
+    driver_opts.blocked_nodes = core.array(driver_opts.blocked_nodes)
   end
-  local normalized_url = try("cluster_http_server", c.number, url, given, handler)
+  local normalized_url = try("cluster_http_server", c.number, url, driver_opts, handler)
   mocks.declare_http(c, url, normalized_url, faults)
 end
 

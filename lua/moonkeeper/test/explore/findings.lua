@@ -2,6 +2,9 @@
 --
 -- Findings are { tolerated, outages }: lists of { key, text } (script_errors.lua) and of { name, length_ms,
 -- is_cut_short } (monitor.lua). A search adds `run`, a description of the schedule, to each outage.
+--
+-- A run is one execution of a test. A tolerated error is a script error that an injected fault explains. An
+-- outage is a period in which monitored work was down; it is cut short if the test failed before it ended.
 local findings = {}
 
 -- Returns the position of the item whose field has the value, or else the position for a new item.
@@ -15,7 +18,7 @@ local function find_position(list, field, value)
 end
 
 --- Adds the findings of a run to `sum`, which keeps each distinct error and the longest outage of each work.
-function findings.merge(sum, found, run)
+function findings.merge(sum, found, run_description)
   for _, err in ipairs(found.tolerated) do
     local position = find_position(sum.tolerated, "key", err.key)
     sum.tolerated[position] = sum.tolerated[position] or err
@@ -24,7 +27,7 @@ function findings.merge(sum, found, run)
     local position = find_position(sum.outages, "name", outage.name)
     if not sum.outages[position] or sum.outages[position].length_ms < outage.length_ms then
       sum.outages[position] = outage
-      outage.run = run
+      outage.run = run_description
     end
   end
 end

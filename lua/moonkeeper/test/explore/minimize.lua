@@ -1,4 +1,12 @@
 -- Reduces a failing schedule until no simpler one that it tries causes the same failure.
+--
+-- A schedule is a list of faults, and a run is one execution of the test with it. Each step tries simpler
+-- variants of the schedule, and continues with the first that still fails. For example, the fault
+--
+--   { fault = "pause", at = "pay.lua:8", call = "POST", point = "after", nth = 3, for_ms = 1234 }
+--
+-- pauses a node for 1234 ms after the third POST from that line has returned. Its variants crash the node
+-- instead, hit the first POST, or last for the default time or for 2000 ms.
 local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
@@ -36,9 +44,9 @@ end
 -- Returns arguments for schedule.change, in which false removes a field and nil leaves it as it is.
 local function list_simplifications(fault)
   return {
-    { heal_at = false },
+    { heal_at = false }, -- End after for_ms, and not at an action.
     { delay_ms = fault.call == nil and fault.delay_ms }, -- A fault without an action needs its delay.
-    { target = false },
+    { target = false }, -- Hit the node that makes the call.
     { fault = KINDS[fault.fault].is_outage and "crash" or nil },
     { nth = false },
     { point = fault.point == "effect" and "after" or nil },

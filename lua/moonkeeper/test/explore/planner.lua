@@ -1,8 +1,26 @@
 -- Chooses the fault schedules of an exploration.
 --
--- A move is a kind of fault at a site (survey.lua). A search can afford far fewer runs than there are moves,
--- occurrences and durations, so each move has a weight, and the planner always takes the move that has been
--- tried least in proportion to its weight. This spreads the faults over the source lines.
+-- The search passes each run that has passed to learn(), and calls next() for each new schedule.
+--
+--   schedule    A list of faults.
+--   interval    The time that one call of c:explore covers.
+--   point       A moment of a script's call: "before" it is sent, its "effect", or "after" it has returned.
+--   site        One point of the calls from one place in a script, such as "after the POST in pay.lua:8".
+--   occurrence  One time that a run reaches a site. The first one after each fault is counted as a
+--               separate site, the recovery site.
+--   survey      One run's description of a site. Its `filter` has the fields that aim a fault there.
+--   source      A run that has reached a site, with the occurrences in that run.
+--   hit         The record of when, and on which node, a fault of a run occurred.
+--   move        A kind of fault at a site, such as a crash after that POST. Each use of it is a try.
+--
+-- A search can afford far fewer runs than there are moves, occurrences and durations, so each move has a
+-- weight, and the planner always takes the move that has been tried least in proportion to its weight. This
+-- spreads the faults over the source lines. To turn the move into a schedule, the planner:
+--
+--   1. picks a source of the site, and one of its occurrences;
+--   2. copies the seed of that run, and the faults that began before the occurrence;
+--   3. adds the fault of the move;
+--   4. adds the best moves at later occurrences, up to a random length of the schedule.
 --
 -- The simulation is deterministic, so a schedule that repeats the first faults of an earlier run also repeats
 -- its actions up to the next fault. That lets the planner aim at recovery code that only a fault can reach.
@@ -14,6 +32,8 @@ local schedule = require "moonkeeper.test.explore.schedule"
 
 -- The move "heal" ends an earlier fault at the action instead of adding one.
 local HEAL = { weights = { effect = 1, after = 2 } }
+-- The weight of a move is the product of the weights of its kind of call, its role and its fault. A crash
+-- after a script's HTTP call weighs 1.5 * 1 * 6, where 6 is KINDS.crash.weights.after.
 local KIND_WEIGHTS = {
   http = 1.5,
   socket = 1.5,
@@ -26,6 +46,7 @@ local KIND_WEIGHTS = {
   release = 0.5,
   time = 1,
 }
+-- The role tells who makes the call: the script, a task of the library, or moonkeeper's continual upkeep.
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
 -- has probably never been tested.
@@ -33,6 +54,7 @@ local RECOVERY_WEIGHT = 0.4
 local ERROR_HANDLING_WEIGHT = 1.5
 
 -- Successive tries of a move cycle through these targets and statuses.
+-- The actor is the node that makes the call, and "other" is a different node.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
 local HTTP_STATUSES = { 503, 429, 500, 502, 504 }
 local DELAY_MAX_MS = 5000
@@ -50,6 +72,7 @@ local EARLIER_OCCURRENCE_CHANCE = 0.6
 
 -- The lengths of faults. A length above or below a limit is the limit times a factor, to which a random part
 -- of FACTOR_SPREAD is added.
+-- For a TTL of 10 s, that is 11 to 15 s (plus the time of a failover), or 4 to 8 s.
 local ABOVE_LIMIT_FACTOR = 1.1
 local BELOW_LIMIT_FACTOR = 0.4
 local FACTOR_SPREAD = 0.4
@@ -106,6 +129,7 @@ end
 
 -- ---- learning from runs --------------------------------------------------------------------------
 
+-- The lowest rank is taken next, so twice the weight yields twice the tries. The random part breaks ties.
 local function set_rank(move)
   move.rank = (move.tries + math.random()) / move.weight
 end
@@ -116,22 +140,25 @@ end
 
 local function is_possible(name, survey, interval)
   local kind = get_kind(name)
-  -- This is the fault that moves singletons.
+  -- The fault named "move" moves singletons to another node. It is unrelated to the moves of the planner.
   if name == "move" then
     return interval.has_singletons
   end
   if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then
     return false
   end
+  -- A kind with can_hit applies only to some calls, and the survey tells whether this is one of them.
   return not kind.can_hit or survey.possible[name]
 end
 
+---@param self planner.Planner
 local function weigh_site(self, site)
   local survey = site.survey
   local weight = KIND_WEIGHTS[survey.kind] * ROLE_WEIGHTS[survey.role]
   if not survey.is_recovery then
     return weight
   end
+  -- This is the site of the same call when it is not the first after a fault.
   local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
   local occurs_without_faults = ordinary and #ordinary.sources[1].run.faults == 0
   if survey.role == "script" and not occurs_without_faults then
@@ -140,11 +167,13 @@ local function weigh_site(self, site)
   return weight * RECOVERY_WEIGHT
 end
 
+---@param self planner.Planner
 local function add_moves(self, site, interval)
   local survey = site.survey
   local weight = weigh_site(self, site)
   local point = survey.filter.point or "after"
   if survey.filter.mock then
+    -- The site stands for a whole mock (see survey_mock), and has no call.
     point = "idle"
   end
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
@@ -162,13 +191,15 @@ local function add_moves(self, site, interval)
   end
 end
 
-local function add_source(self, run, number, survey)
-  local key = number .. " " .. survey.key
+---@param self planner.Planner
+local function add_source(self, run, interval_number, survey)
+  local key = interval_number .. " " .. survey.key
   local site = self.sites[key]
   if not site then
-    site = { interval = number, survey = survey, sources = {}, sources_seen = 0, moves = {} }
+    site =
+      { interval = interval_number, survey = survey, sources = {}, sources_seen = 0, moves = {} }
     self.sites[key] = site
-    add_moves(self, site, run.intervals[number])
+    add_moves(self, site, run.intervals[interval_number])
   end
   local source = { run = run, site = site, occurrences = survey.occurrences }
   table.insert(run.sources, source)
@@ -201,8 +232,9 @@ local function survey_time(interval)
   }
 end
 
--- A mock can also break on a standby, or while it runs without further calls. The first occurrence is the
--- start of the interval, so that the other faults of a schedule find the host already broken.
+-- A mock can also break on a node that does not use it yet, or while it runs without further calls.
+-- The first occurrence is the start of the interval, so that the other faults of a schedule find the
+-- host already broken.
 local function survey_mock(interval, mock)
   local survey = survey_time(interval)
   survey.key = "mock " .. mock.name
@@ -217,7 +249,7 @@ end
 function Planner:learn(run)
   run.sources = {}
   run.hits = {}
-  for number, interval in ipairs(run.intervals) do
+  for interval_number, interval in ipairs(run.intervals) do
     for _, hit in ipairs(interval.hits or {}) do
       table.insert(run.hits, hit)
     end
@@ -228,12 +260,12 @@ function Planner:learn(run)
       self.has_limit[limit_ms] = true
     end
     for _, survey in ipairs(interval.sites or {}) do
-      add_source(self, run, number, survey)
+      add_source(self, run, interval_number, survey)
     end
     if #run.faults == 0 then
-      add_source(self, run, number, survey_time(interval))
+      add_source(self, run, interval_number, survey_time(interval))
       for _, mock in ipairs(interval.mocks or {}) do
-        add_source(self, run, number, survey_mock(interval, mock))
+        add_source(self, run, interval_number, survey_mock(interval, mock))
       end
     end
   end
@@ -259,6 +291,7 @@ end
 -- Returns the lengths that the tries of a move cycle through. A bug usually needs a fault that outlasts one
 -- limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths below
 -- a limit find the bugs that need the node to keep its lease.
+---@param self planner.Planner
 local function list_lengths(self, move, interval)
   local survey = move.site.survey
   local failover_ms = FAILOVER_ELECTIONS * interval.election_ms
@@ -287,6 +320,7 @@ local function favor_longest(move, min_ms, max_ms)
   return log_uniform(min_ms, max_ms)
 end
 
+---@param self planner.Planner
 local function choose_length(self, move, interval)
   local limit_ms = interval.fault_limit_ms
   local timeout_ms = move.site.survey.timeout_ms
@@ -298,7 +332,8 @@ local function choose_length(self, move, interval)
     return favor_longest(move, limit_ms // SLOW_REPLY_RATIO + 1, limit_ms)
   end
   local lengths = list_lengths(self, move, interval)
-  -- Only a pause depends on the order of the list. Other moves get fewer tries, so they start anywhere.
+  -- A pause starts with the first lengths, which are the most promising for it. Other moves get too few
+  -- tries to cover the list, so they start at a random position.
   if move.fault == "pause" then
     move.first_length = 0
   elseif not move.first_length then
@@ -330,6 +365,9 @@ local function aim_at_node(fault, move)
   end
 end
 
+-- Returns the argument of c:inject for the next try of a move. A kind with `call` spoils a single call, one
+-- with `hits_all` affects every node, and any other needs a target node.
+---@param self planner.Planner
 local function make_fault(self, move, occurrence, interval)
   local fault = make_filter(move.site, occurrence)
   fault.fault = move.fault
@@ -353,11 +391,13 @@ local function make_fault(self, move, occurrence, interval)
     fault.target = move.tries % interval.nodes + 1
     return fault
   elseif kind.call then
+    -- A fault of a call always applies at "before", and accepts no point.
     fault.point = nil
     return fault
   end
   aim_at_node(fault, move)
   if move.fault == "clock_step" then
+    -- The chosen length becomes the size of the step, so the duration is chosen anew.
     fault.by_ms = fault.for_ms * pick { -1, 1 }
     fault.for_ms = log_uniform(interval.election_ms, interval.fault_limit_ms)
   end
@@ -435,6 +475,7 @@ local function choose_later_occurrence(source, time_ms)
 end
 
 -- Adds faults after time_ms. Their occurrences are those of the source run, so they are only approximate.
+---@param self planner.Planner
 local function add_later_faults(self, faults, run, time_ms, count)
   while #faults < count do
     local move, source = find_later_move(run, time_ms)
@@ -463,6 +504,7 @@ local function choose_occurrence(source)
 end
 
 -- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none.
+---@param self planner.Planner
 local function plan_move(self, move)
   local site = move.site
   local source = choose_source(site)

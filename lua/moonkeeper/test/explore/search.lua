@@ -3,6 +3,15 @@
 --
 -- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
 -- ones. The outcome therefore does not depend on the number of parallel jobs.
+--
+-- A schedule is a list of faults, and a run is one execution of the test with a seed and a schedule. A run
+-- reports one interval for each call of c:explore, with its sites (the places in the scripts that made
+-- calls) and its hits (the faults that occurred). The function at the end of this file has four steps:
+--
+--   1. Run the test without faults, so that the planner learns the sites.
+--   2. Run the planner's schedules. It learns further sites from each run that passes.
+--   3. Group the failed runs by their message, and reduce each group to its simplest schedules.
+--   4. Summarize the failures, the lines that were hit, and the findings (outages and tolerated errors).
 local findings = require "moonkeeper.test.explore.findings"
 local minimize = require "moonkeeper.test.explore.minimize"
 local new_planner = require "moonkeeper.test.explore.planner"
@@ -55,6 +64,7 @@ function Search:execute(runs)
   for i, run in ipairs(runs) do
     requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) }
   end
+  -- Runs with one seed are identical until their first fault, so the driver can simulate that part once.
   local shares_prefix = #runs > 1 and #runs[1].faults > 0
   local results = self.driver.execute(requests, shares_prefix)
   local finished = {}
@@ -78,6 +88,7 @@ end
 -- ---- failures ------------------------------------------------------------------------------------
 
 -- Returns the first line of a failure without the nodes, times and values that differ between runs.
+-- For example, "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0". The location is put in front.
 local function identify(failure)
   local first_line = failure.message:match "^[^\n]*"
   local text = first_line:gsub("(:?)%d[%d.]*(:?)", function(before, after)
@@ -149,6 +160,7 @@ local function has_causes_of(run, other)
   return true
 end
 
+-- Returns a minimal run whose faults are all among the run's, which has then probably found the same bug.
 local function find_explanation(run, minimal_runs)
   for _, minimal in ipairs(minimal_runs) do
     if has_causes_of(run, minimal) then
@@ -158,6 +170,7 @@ local function find_explanation(run, minimal_runs)
 end
 
 -- Fewer faults are simpler. Among schedules of one length, crashes are the easiest to understand.
+-- The fraction stays below 1: two crashes score 2, a crash and a pause 2.33, and three crashes 3.
 local function measure_complexity(run)
   local others = 0
   for _, fault in ipairs(run.faults) do
@@ -209,18 +222,18 @@ end
 -- Returns the shortest run of each distinct failure, shortest first. Its field `others` lists further runs.
 function Search:minimize_failures()
   local failures = {}
-  local by_check = {}
+  local by_assertion = {}
   for i = 1, math.min(#self.group_list, FAILURES_MAX) do
     self.driver.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
     local runs = self:minimize_group(self.group_list[i])
     local run = table.remove(runs, 1)
     -- The messages of one assertion can differ in a name although they have the same cause.
-    local check = run.failure.where ~= "" and run.failure.where or identify(run.failure)
-    by_check[check] = by_check[check] or {}
-    if not find_explanation(run, by_check[check]) then
+    local assertion = run.failure.where ~= "" and run.failure.where or identify(run.failure)
+    by_assertion[assertion] = by_assertion[assertion] or {}
+    if not find_explanation(run, by_assertion[assertion]) then
       run.others = runs
       run.schedule = schedule.format(run.faults)
-      table.insert(by_check[check], run)
+      table.insert(by_assertion[assertion], run)
       insert_by_complexity(failures, run)
     end
   end
@@ -377,11 +390,11 @@ return function(driver)
   local budget = compute_budget(driver)
 
   -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
-  local roots = {}
+  local faultless_runs = {}
   for i = 1, math.min(driver.seeds, budget // BATCH_RUNS + 1) do
-    roots[i] = { seed = driver.first_seed + i - 1, faults = {} }
+    faultless_runs[i] = { seed = driver.first_seed + i - 1, faults = {} }
   end
-  self:run_batch(roots)
+  self:run_batch(faultless_runs)
 
   while self.runs_count < budget and not self.is_interrupted do
     driver.progress(

@@ -1,8 +1,14 @@
 -- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
 --
--- A site is one point (actions.lua) of the calls that one stack of source lines makes, and an occurrence is
+-- A site is one point of the calls that one stack of source lines makes, and an occurrence is
 -- one such call. The first occurrence after each fault belongs to a separate recovery site, because it can
 -- find the state that the fault left behind.
+--
+-- A run is one execution of the test, and an interval is the time that one call of c:explore covers. An
+-- action has up to three points: "before" its request is sent, its "effect", and "after" it has returned.
+-- Its `at` is the line that makes the call. If that line was reached through other files, `from` is the line
+-- in the outermost one. A fault selects an occurrence by a filter on such fields, and by `nth`, the number
+-- of the match.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
@@ -55,6 +61,7 @@ local function new(c)
   }, Survey)
 end
 
+-- Tells who makes a call. The planner aims fewer faults at continual upkeep and at the library's own tasks.
 local function get_role(action)
   if actions.is_background(action) then
     return "background"
@@ -66,6 +73,7 @@ local function get_role(action)
   return "script"
 end
 
+---@param self survey.Survey
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, from = action.from, call = action.call, point = action.point }
   if action.at == "" then
@@ -92,6 +100,7 @@ local function add_site(self, key, ordinary_key, action)
 end
 
 -- Keeps the first occurrence and an evenly spaced sample of the others.
+-- When the sample overflows, every second item is dropped: 1 to 9 become 1, 3, 5, 7 and 9, and 11 is next.
 local function add_occurrence(site, occurrence)
   site.count = site.count + 1
   if (site.count - 1) % site.stride ~= 0 then
@@ -107,7 +116,8 @@ local function add_occurrence(site, occurrence)
   end
 end
 
-local function count(self, filter_key)
+---@param self survey.Survey
+local function count_match(self, filter_key)
   self.counts[filter_key] = (self.counts[filter_key] or 0) + 1
   return self.counts[filter_key]
 end
@@ -117,11 +127,12 @@ function Survey:add(action)
     return
   end
   local filter_key = ("%s %s %s"):format(action.at, action.call, action.point)
-  local nth = count(self, filter_key)
+  local nth = count_match(self, filter_key)
   -- The action also matches a filter with any of these lines as `from`. Its own filter has the last one.
+  -- There is one line for each file on the stack, starting with `at`.
   local lines = actions.list_lines(action)
   for i = 2, #lines do
-    nth = count(self, filter_key .. lines[i])
+    nth = count_match(self, filter_key .. lines[i])
   end
 
   local key = ("%s %s %s %s"):format(
@@ -145,7 +156,8 @@ function Survey:add(action)
   end
 end
 
--- Without an action, considers only the faults that break a host.
+-- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only those that
+-- break the mock for a period (which have a `layer`), and not those that spoil a single call.
 local function find_possible(action, mock)
   local possible = {}
   for _, name in ipairs(faults.NAMES) do

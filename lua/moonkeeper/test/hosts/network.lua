@@ -1,5 +1,8 @@
 -- A model of `ip` and the kernel, for bundled:vip and bundled:service. It records the periods in which each
 -- node has each address. A period ends when the address is removed or its lifetime expires.
+--
+-- `node` is always a node ID. The run_ functions imitate a program, and may return { code, stdout, stderr,
+-- run_ms }, where run_ms is a duration or the bounds of a random one.
 
 ---@class hosts.Period
 ---@field node integer
@@ -91,6 +94,7 @@ function Network:list_holders(address)
   return holders
 end
 
+-- Records that a node has told its neighbors about an address, with `sh -c SCRIPT ADDRESS ...`.
 function Network:run_announce(node, argv)
   local address = argv[4]
   self.announced[address] = { node = node, at_ms = self.c:now_ms() }

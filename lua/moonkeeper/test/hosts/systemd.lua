@@ -5,7 +5,22 @@
 --
 -- A lease unit kills its units when its watchdog timer expires, unless a marker file has detached them from
 -- it. A unit with a guard can start only while a lease unit that lists it is running.
+--
+-- The model replaces these programs (see Systemd.attach):
+--
+--   systemd-run     Starts a lease unit, which this file calls a lease.
+--   systemd-notify  Resets its watchdog timer.
+--   touch, rm       Create and remove its marker file.
+--   systemctl       Starts, stops and inspects units.
+--   sh              Recognizes each script of bundled:service by a piece of its text, and imitates it.
+--
+-- The run_ functions return { code, stdout, stderr, run_ms }, or nothing for success. `node` is a node ID.
+--
+-- The model has no timers. A unit runs until the `until_ms` of its period, which is the earlier of
+-- `stops_ms`, the end of a requested stop, and the deadline of its lease unit. net:find(unit, node) returns
+-- the period only until then, and therefore tells whether the unit is running.
 local WATCHDOG_LATE_MS = 250
+local NO_DELAY <const> = 0
 local DEFAULT_STOP_MS = 5
 local STOP_POLL_MS = 500
 local SLOW_INSPECTION_MS = 1200
@@ -151,7 +166,7 @@ function Systemd:run_job(node, job, unit)
     return job.if_inactive
   end
   if job.stops then
-    self:stop_unit(node, unit, 0)
+    self:stop_unit(node, unit, NO_DELAY)
   end
   if job == JOBS.stop then
     return {}
@@ -216,6 +231,7 @@ function Systemd:run_systemd_run(node, argv)
   if self:find_lease(node, name) then
     return { code = 1, stderr = "the unit already exists" }
   end
+  -- The definition of a lease unit contains a `reset-failed` command, which lists its units.
   for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do
     units[#units + 1] = unit
   end
@@ -308,7 +324,7 @@ function Systemd:run_shell(node, argv)
   local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
   if is_kill_script and self.cannot_stop ~= node then
     for unit in script:gmatch "'(.-)'" do
-      self:stop_unit(node, unit, 0)
+      self:stop_unit(node, unit, NO_DELAY)
     end
   end
 end
