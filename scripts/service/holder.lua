@@ -1,4 +1,4 @@
--- Runs a group on the node that holds its singleton:
+-- Runs a *group*, a set of virtual IP addresses and systemd units, on the node that holds its singleton:
 --
 --   lock the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
 --
@@ -10,7 +10,9 @@
 --   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
 --      systemd for the units, so it does not depend on any process of moonkeeper.
 --
--- An address that is not exclusive has no cleanup command and a fixed lifetime; see service.nonexclusive.
+-- The units get their lifetime from the *lease unit*, an additional unit with a watchdog timer. When that
+-- timer expires, systemd kills them. An address with `exclusive = false` may be on two hosts at once, so it
+-- has no cleanup command, and its lifetime does not depend on the lease.
 --
 -- The *parts* of a group are its addresses and units; see service.group for its fields. A *tenure* is one
 -- period as the holder, and `held` is its mk.Holder. During a tenure, group.phase is one of these states:
@@ -23,6 +25,16 @@
 --                                                               unmanaged or stopping
 --   unmanaged   The parts run on their own during maintenance.  starting
 --   stopping    The tenure is ending, and the units stop.       none
+--
+-- The *check* is the user's optional health check of the service. It runs every interval_ms, and `fall`
+-- consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start in which it may
+-- still fail.
+--
+-- For *maintenance*, an operator stores an *order* to leave the group unmanaged. The holder then *pins* the
+-- group, with a record that keeps other hosts from starting it, *marks* it, with local files that keep the
+-- parts from being stopped, and *detaches* the parts by removing their lifetimes. The pin is then *complete*.
+--
+-- The entry point is holder.run(), at the end of the file.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
@@ -57,9 +69,13 @@ local ASSUME_ACTIVE_WITHOUT_CHECK_MS = 3000
 ---@field expires_ms number Earliest time at which the timer expires.
 ---@field delay_ms integer Duration of the latest request that reset it.
 
----@class service.Coprocesses Cheaper substitutes for two frequent commands; see service.coprocess.
+---@class service.Coprocesses Requests to long-running programs, which cost less than starting commands.
 ---@field extend_lease function Like systemd.extend_lease().
 ---@field assign function Like interface.assign().
+
+-- Values for the argument `must_ask`.
+local ASK_SYSTEMD <const> = true
+local ALLOW_CACHED <const> = false
 
 local holder = {}
 
@@ -86,11 +102,13 @@ local function usable_ms(held)
   return math.floor(held:remaining_ms()) - LATENESS_MS
 end
 
--- Calls extend(group, held, coprocesses) now and after each lease renewal. Sets the optional event
--- `extended` after the first call.
+-- Calls extend(group, held, coprocesses) now and after each lease renewal. `extend` is extend_addresses() or
+-- extend_units(). Sets the optional event `extended` after the first call.
 --
 -- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
--- does. If renewals stop, a final call covers most of the difference.
+-- does. If renewals stop, a final call covers most of the difference. For example, with 4 s of the lease
+-- left, 2.8 s are usable, and the address gets 2 s. The final call comes 1.7 s later, when 1.1 s are usable,
+-- and gives it 1 s. The address thus lasts for 2.7 s in all.
 local function keep_alive(extend, group, held, extended)
   mk.unstable.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
   local first_vip = group.addresses[1]
@@ -115,7 +133,9 @@ local function keep_alive(extend, group, held, extended)
   end
 end
 
--- Repeats the announcement at increasing intervals, because neighboring hosts may miss an announcement.
+-- Tells the neighboring hosts that the address is now here. They may miss that, so it is repeated after 1 s,
+-- 2 s, 4 s and so on. The series restarts after an error, and when a former holder that has also had the
+-- address sets vip.is_contested.
 local function announce(group, vip)
   local max_ms = group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
   local count = 0 -- announcements in the current series
@@ -176,6 +196,9 @@ end
 -- systemd measures the lifetime from the moment at which it gets the request, so a slow request makes the
 -- timer expire late. The lifetime is therefore shortened on the assumption that this request is as slow as
 -- the previous one. Returns false if it was much slower, in which case the timer must be set again.
+--
+-- For example, after a request that took 500 ms, the lifetime is shortened by the 200 ms that exceed
+-- NOTIFY_DELAY_MS, and this request may take up to 500 + 150 ms.
 local function reset_timer(group, timer, held, coprocesses)
   local sent_ms = mk.time.now_ms()
   local expected_ms = timer.delay_ms
@@ -191,6 +214,7 @@ local function reset_timer(group, timer, held, coprocesses)
   return timer.delay_ms <= tolerated_ms
 end
 
+-- Renews the lifetime of the units if that gains enough time, or if this is the final call of keep_alive().
 local function extend_units(group, held, coprocesses)
   local timer = group.timer
   local lifetime_ms = usable_ms(held)
@@ -257,7 +281,8 @@ end
 
 -- ---- monitoring the units ------------------------------------------------------------------------
 
--- Returns true if all units were active a short time ago, and systemd's change stamp is still the same.
+-- Returns true if all units were active a short time ago, and `stamp` is still the same. The stamp is the
+-- modification time of a directory that systemd changes when any unit starts or stops.
 local function may_assume_active(group, stamp, now_ms)
   local last = group.last_active
   if not last or last.stamp ~= stamp then
@@ -327,7 +352,7 @@ end
 
 ---@class service.Health What watch_units() remembers between its inspections.
 ---@field failures integer Consecutive failures that count toward `fall`.
----@field ready_ms number End of the warmup. It is postponed by the time for which the node was paused.
+---@field warmup_end_ms number It is postponed by the time for which the node was paused.
 ---@field restart_until_ms number? Deadline of a restart that someone else has requested.
 ---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
 
@@ -336,17 +361,17 @@ end
 local function inspect_service(group, health)
   -- If systemctl hangs, a series of failed checks waits for it only once.
   if health.failures == 0 or not group.is_unresponsive then
-    local verdict, message = judge_units(group, false)
+    local verdict, message = judge_units(group, ALLOW_CACHED)
     if verdict ~= "ok" then
       return verdict, message
     end
   end
   local failure, paused_ms = probe.find_failure(group)
-  health.ready_ms = health.ready_ms + paused_ms
+  health.warmup_end_ms = health.warmup_end_ms + paused_ms
   local verdict = "ok"
   -- The check may have failed because a restart has just begun.
   if failure and not group.is_unresponsive then
-    verdict = judge_units(group, true)
+    verdict = judge_units(group, ASK_SYSTEMD)
   end
   return verdict, failure
 end
@@ -357,14 +382,15 @@ local function allow_restart(group, health, next_ms)
   if not health.restart_until_ms then
     health.restart_until_ms = mk.time.now_ms() + group.stop_ms + group.start_ms
   end
-  health.ready_ms = math.min(health.restart_until_ms, next_ms + group.warmup_ms)
+  health.warmup_end_ms = math.min(health.restart_until_ms, next_ms + group.warmup_ms)
   group.phase = "starting"
 end
 
+-- When the warmup runs out, asks service.warmup for more time, which may be 0.
 local function extend_warmup_once(group, health)
-  if not health.extension_ms and mk.time.now_ms() >= health.ready_ms then
+  if not health.extension_ms and mk.time.now_ms() >= health.warmup_end_ms then
     health.extension_ms = warmup.extend(group)
-    health.ready_ms = health.ready_ms + health.extension_ms
+    health.warmup_end_ms = health.warmup_end_ms + health.extension_ms
   end
 end
 
@@ -382,9 +408,11 @@ local function record_success(group, health)
 end
 
 local function is_warming_up(group, health)
-  return group.phase ~= "running" and mk.time.now_ms() < health.ready_ms
+  return group.phase ~= "running" and mk.time.now_ms() < health.warmup_end_ms
 end
 
+-- Counts a failed inspection toward `fall`, unless the warmup excuses it. `verdict` and `failure` are the
+-- results of inspect_service().
 local function record_failure(group, health, verdict, failure)
   if group.phase == "starting" then
     group.singleton:set_starting(true, failure)
@@ -407,9 +435,9 @@ local function record_failure(group, health, verdict, failure)
 end
 
 -- Gives up after `fall` consecutive failures. During the warmup, which lasts until the check has passed once
--- or the time is ready_ms, only a failed unit counts.
-local function watch_units(group, ready_ms)
-  local health = { failures = 0, ready_ms = ready_ms } ---@type service.Health
+-- or the time is warmup_end_ms, only a failed unit counts.
+local function watch_units(group, warmup_end_ms)
+  local health = { failures = 0, warmup_end_ms = warmup_end_ms } ---@type service.Health
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
     local verdict, failure = inspect_service(group, health)
@@ -422,7 +450,7 @@ local function watch_units(group, ready_ms)
       record_success(group, health)
     end
     local paused_ms = probe.wait(next_ms)
-    health.ready_ms = health.ready_ms + paused_ms
+    health.warmup_end_ms = health.warmup_end_ms + paused_ms
   end
 end
 
@@ -443,12 +471,12 @@ local function start_timer(group, held)
 end
 
 local function run_units(group)
-  local ready_ms = mk.time.now_ms() + group.start_ms
+  local deadline_ms = mk.time.now_ms() + group.start_ms
   if not mk.task.with_timeout(group.start_ms, start_units, group) then
     give_up(group, ("the units did not start within %d ms"):format(group.start_ms))
   end
   mk.log.info("service: units started", { service = group.name })
-  mk.task.spawn(watch_units, group, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
+  mk.task.spawn(watch_units, group, math.min(deadline_ms, mk.time.now_ms() + group.warmup_ms))
 end
 
 -- Starts the parts or adopts those that are running. Returns when an operator has ordered maintenance, and
@@ -508,7 +536,8 @@ end
 function holder.interrupt(group)
   local held = group.tenure
   if held and held:is_valid() and mk.unstable.lease.phase(held.lease) == "active" then
-    group.singleton:resign(0, mk.info().id)
+    local pause_ms <const> = 0 -- The node competes again at once, and names itself as the successor.
+    group.singleton:resign(pause_ms, mk.info().id)
   end
 end
 
@@ -535,7 +564,8 @@ function holder.run(group, held)
   if group.kind.has_units then
     orders.loaded:wait()
   end
-  -- No units start while the quorum guard expects a shutdown of nodes to end the quorum.
+  -- No units start while so many nodes are shutting down that the quorum is about to end. The lease could not
+  -- be renewed then, and systemd would kill them.
   while group.has_units and group.kind.quorum_guard:is_suspended() do
     mk.task.sleep(RESUME_POLL_MS)
   end
@@ -548,9 +578,9 @@ function holder.run(group, held)
   end
   group.phase = "starting"
   if group.has_units then
-    parts.wait_for_leftovers(group)
+    parts.wait_for_leftovers(group) -- Other hosts may still be stopping their copies of the units.
   end
-  rollout.wait_if_rejected(group)
+  rollout.wait_if_rejected(group) -- A version that is being rolled back must start nothing.
   register_cleanup(group, held)
   -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of the
   -- previous tenure may have stopped the parts, so they are started first.
