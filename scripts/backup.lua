@@ -30,6 +30,7 @@ local settings = mk.config.declare({
   tz = { type = "string", default = "UTC", format = "time_zone" },
   keep = { type = "integer", min = 1, default = 7 },
   argv = { type = "table", min = 1, items = { type = "string" } },
+  -- Taken from the schema rule for `user` that the bundled scripts share.
   user = mk.unstable.job.fields({}, { "user" }).user,
   timeout_ms = { type = "integer", min = 1000, default = 3600000 },
   prefix = { type = "string", min = 1, default = "backup" },

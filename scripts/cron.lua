@@ -23,6 +23,7 @@ local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an att
 local JOBS_PER_CHECKPOINT = 100
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
+-- setting(name, default?) returns the schema rule of a setting that several bundled scripts share.
 local setting = mk.unstable.job.setting
 
 -- The settings that the queue takes as they are.
@@ -153,10 +154,12 @@ local function prepare(run)
   return values, env
 end
 
--- Returns how long a retry waits, after a shutdown of all nodes, for the node that may have saved a success.
+-- After a shutdown of all nodes, a run can look interrupted although its node has saved a success that it has
+-- yet to report. Returns how long the retry waits for that node to return.
 --
 -- The retry must not displace the next slot. The queue calls this function repeatedly and compares the time
--- that it has waited with the time left until that slot, so the wait ends halfway there at the latest.
+-- that it has waited with the result. If the next slot is 4 min away, the wait thus ends after 2 min, when
+-- the time waited equals the time left.
 local function patience_ms(name)
   local job = configured[name]
   local now_ms = mk.time.wall_ms()
@@ -211,6 +214,7 @@ mk.unstable.queue.set_hooks(queue, {
   examine = function(kind)
     return monitor.examine(kind, configured[kind.name])
   end,
+  -- The keys under PREFIX/ with the names in old_keys are reported as left over from release 0.4.
   old_keys = { "jobs", "runs", "requests" },
 })
 apply(settings)

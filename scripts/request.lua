@@ -85,10 +85,10 @@ local function store_named(key, value)
 end
 
 -- Stores a request with one command. Followers forward it to the leader automatically.
-local function store(req, name)
+local function store(req, idempotency_key)
   local value = { method = req.method, query = req.query, body = req.body, node = mk.info().id }
-  if name then
-    return store_named(NAMED .. name, value)
+  if idempotency_key then
+    return store_named(NAMED .. idempotency_key, value)
   end
   return mk.kv.create(STORED, value, { timeout_ms = settings.timeout_ms })
 end
@@ -108,15 +108,15 @@ local function handle_request(req)
   if req.method == "HEAD" then
     return reject_head()
   end
-  local name = req.headers["idempotency-key"]
-  if name then
-    local is_valid = #name <= NAME_BYTES_MAX and name:find "^[!-~]+$"
+  local idempotency_key = req.headers["idempotency-key"]
+  if idempotency_key then
+    local is_valid = #idempotency_key <= NAME_BYTES_MAX and idempotency_key:find "^[!-~]+$"
     if not is_valid then
       local message = "idempotency-key must be 1 to %d ASCII characters without spaces"
       return error_response(400, "invalid", message:format(NAME_BYTES_MAX))
     end
   end
-  local stored, err = store(req, name)
+  local stored, err = store(req, idempotency_key)
   if stored then
     return json_response(200, { ok = true, key = stored.key })
   end

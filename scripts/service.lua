@@ -24,6 +24,7 @@ local systemd = require "service.systemd"
 
 local KIND = { name = "service", has_units = true }
 
+-- Taken from the schema rule for `user` that the bundled scripts share.
 local check_account = mk.unstable.job.fields({}, { "user" }).user.check
 
 local function check_parts(entry)

@@ -2,8 +2,12 @@
 --
 -- mk.queue does the work. This script translates the settings. The `moonkeeper tasks` subcommands,
 -- which run in the client, are in tasks.commands.
+--
+-- A *kind* is a named class of tasks with its own program or function. `slots` limits the tasks that a node
+-- runs at once.
 local mk = require "moonkeeper"
 
+-- setting(name, default?) returns the schema rule of a setting that several bundled scripts share.
 local setting = mk.unstable.job.setting
 
 local NO_KIND = "(none)" -- the kind of the tasks that are submitted with only a command
@@ -159,6 +163,7 @@ local function apply(new)
   definitions = wanted
 end
 
+-- The keys under PREFIX/ with the names in old_keys are reported as left over from release 0.4.
 mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
 mk.config.on_change(function(new)

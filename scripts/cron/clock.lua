@@ -2,6 +2,8 @@
 --
 -- A step is a change in the offset between the wall clock and the monotonic clock. This module detects steps,
 -- and estimates when a job was really deployed if the wall clock was wrong at that time.
+--
+-- A *slot* is a time at which a job is scheduled. A job must not run for slots from before its deployment.
 local mk = require "moonkeeper"
 
 local DAY_MS = 24 * 3600 * 1000
@@ -78,7 +80,7 @@ function clock.start()
   end)
 end
 
--- Returns the current moment, for use with clock.earliest_ms().
+-- Returns a *stamp*: the current moment by the wall clock, in cluster time and as a Raft term.
 function clock.stamp()
   return {
     wall_ms = mk.time.wall_ms(),
@@ -87,8 +89,13 @@ function clock.stamp()
   }
 end
 
--- Returns an upper bound on the time that has passed since a stamp. Cluster time stands still between
--- leaders, so there is a bound only if this app has been running since the term of the stamp.
+-- Returns an upper bound on the time that has passed since a stamp, without using the wall clock:
+--
+--   age of the stamp = (time from the origin to now) - (time from the origin to the stamp)
+--
+-- The second part is measured in cluster time, which stands still between leaders. If the stamp follows the
+-- origin, that can only make the result too large. If the stamp is from an earlier term, the result could be
+-- too small by any amount, so there is no bound.
 local function max_age_ms(stamp)
   if not origin or origin.term > stamp.term then
     return math.huge
@@ -102,6 +109,10 @@ end
 --
 -- That is normally the stamp's wall-clock time. If the clock was behind then, slots from before the
 -- deployment would look as if they had been missed, so the time is computed from the stamp's age instead.
+--
+-- For example, a job is deployed while the clock shows 09:00. Five minutes later, the clock is corrected to
+-- 12:05. The result is 12:05 - 5 min - window_ms, which is 11:59 by default. window_ms is the time by which a
+-- slot may be late, and has_run tells whether any slot of the job has been processed.
 function clock.earliest_ms(stamp, now_ms, window_ms, has_run)
   local deployed_ms = now_ms - max_age_ms(stamp) - window_ms
   -- A job that has already run by the wrong clock catches up after a correction of up to a day, so that it

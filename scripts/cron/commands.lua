@@ -2,6 +2,9 @@
 --
 -- Each job is a kind of a queue. The subcommands read and change that queue directly, without calling the
 -- cron app. A slot is a time at which a job is scheduled, and the ID of its run is JOB/SLOT.
+--
+-- A *kind* is a named class of runs in a queue, with its own settings and record. queue:request() returns a
+-- reply, or nil and an error. queue:check(), queue:command() and cli.fail() end the process on an error.
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
@@ -112,7 +115,8 @@ end
 
 local function load_jobs(path)
   local jobs = {}
-  local file = cli.read_config(path, true)
+  local may_configure_node <const> = true
+  local file = cli.read_config(path, may_configure_node)
   if not file.apps then
     warn_if_invalid(path, file)
   end
@@ -463,27 +467,27 @@ end
 local function open_cursor(job, flags)
   local from_ms = flags.from and job.schedule:parse(flags.from) or cli.now_ms()
   local to_ms = flags.to and job.schedule:parse(flags.to) or from_ms + DAY_MS
-  local slots = { job = job, before_ms = from_ms - 1 } -- The start time is inclusive.
-  function slots.advance()
-    slots.before_ms = slots.next_ms or slots.before_ms
-    local next_ms = job.schedule:next(slots.before_ms)
+  local cursor = { job = job, before_ms = from_ms - 1 } -- The start time is inclusive.
+  function cursor.advance()
+    cursor.before_ms = cursor.next_ms or cursor.before_ms
+    local next_ms = job.schedule:next(cursor.before_ms)
     if next_ms and next_ms < to_ms then
-      slots.next_ms = next_ms
+      cursor.next_ms = next_ms
     else
-      slots.next_ms = nil
+      cursor.next_ms = nil
     end
   end
-  slots.advance()
-  return slots
+  cursor.advance()
+  return cursor
 end
 
 -- Returns the cursor with the earliest slot, or nil if all are at their end.
-local function find_earliest(all)
+local function find_earliest(cursors)
   local first
-  for _, slots in ipairs(all) do
-    if slots.next_ms then
-      if not first or slots.next_ms < first.next_ms then
-        first = slots
+  for _, cursor in ipairs(cursors) do
+    if cursor.next_ms then
+      if not first or cursor.next_ms < first.next_ms then
+        first = cursor
       end
     end
   end
@@ -516,34 +520,36 @@ local function simulate(args, flags)
   if args[1] then
     jobs = { require_job(jobs, args[1]) }
   end
-  local all = {}
+  local cursors = {}
   local rows = mk.array {}
   for _, job in ipairs(jobs) do
     if not job.is_unparsed then
-      all[#all + 1] = open_cursor(job, flags)
+      cursors[#cursors + 1] = open_cursor(job, flags)
     end
   end
-  local slots = find_earliest(all)
-  while slots and #rows < limit do
-    local schedule = slots.job.schedule
+  local cursor = find_earliest(cursors)
+  while cursor and #rows < limit do
+    local schedule = cursor.job.schedule
     rows[#rows + 1] = {
-      time = schedule:text(slots.next_ms),
-      time_ms = slots.next_ms,
-      tz = slots.job.tz,
-      job = slots.job.name,
-      clock_change_s = schedule:clock_change(slots.before_ms, slots.next_ms),
+      time = schedule:text(cursor.next_ms),
+      time_ms = cursor.next_ms,
+      tz = cursor.job.tz,
+      job = cursor.job.name,
+      clock_change_s = schedule:clock_change(cursor.before_ms, cursor.next_ms),
     }
-    slots.advance()
-    slots = find_earliest(all)
+    cursor.advance()
+    cursor = find_earliest(cursors)
   end
   cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
     return { row.time, row.tz, row.job, describe_change(row.clock_change_s) }
   end)
-  if slots then
+  if cursor then
     cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot")))
   end
 end
 
+-- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of its value
+-- or false if it takes none, help text, optional short name }.
 return {
   synopsis = "cron ACTION ...",
   about = "Manage the jobs of the bundled cron script.",

@@ -27,10 +27,10 @@ end
 
 -- Returns the idempotency key for a run, once no task of an earlier run is left. The key is random, because
 -- any user who may submit the kind could otherwise occupy it in advance.
----@param marker string Where the job's delegation is stored.
+---@param record_key string Where the job's delegation is stored.
 ---@param current cron.Delegation Without its `key`.
-local function reserve_key(marker, current)
-  local previous, read_err = mk.kv.get(marker)
+local function reserve_idempotency_key(record_key, current)
+  local previous, read_err = mk.kv.get(record_key)
   if read_err then
     error(read_err, 0)
   end
@@ -42,7 +42,7 @@ local function reserve_key(marker, current)
     stop_task(previous)
   end
   current.key = mk.hex.encode(mk.crypto.random_bytes(KEY_BYTES))
-  assert(mk.kv.set(marker, current, { reserve = true }))
+  assert(mk.kv.set(record_key, current, { reserve = true }))
   return current.key
 end
 
@@ -65,8 +65,11 @@ end
 return function(queue, settings)
   local target = mk.queue(settings.queue)
   return function(_, run)
-    local marker = ("%s/delegated/%s"):format(queue.name, run.kind)
-    local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
+    local record_key = ("%s/delegated/%s"):format(queue.name, run.kind)
+    local key = reserve_idempotency_key(
+      record_key,
+      { queue = target.name, kind = settings.kind, run = run.id }
+    )
     local id, err, is_duplicate =
       target:submit(settings.kind, settings.args, { idempotency_key = key })
     if not id then

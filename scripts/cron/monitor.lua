@@ -4,6 +4,18 @@
 -- In this file, `job` has the settings of a job, and `kind` has its status in the queue, including its
 -- replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. A slot is a time at which
 -- the job is scheduled, and record.cursor shows how far cron.scheduler has processed the slots.
+--
+-- The entry points are monitor.on_result() and monitor.examine(). They use these fields, among others:
+--
+--   kind.stranded             Set if the job has runs that no node accepts.
+--   kind.is_late              Whether a run has waited or run for longer than the setting overdue_ms.
+--   kind.is_overdue(left_ms)  True if no time is left and the job is not paused.
+--   record.current            The run in progress, which has a `node`, or else the next queued one.
+--   record.last               The latest finished run.
+--   record.failure            The attempt that describes the job's current failure, if there is one.
+--   cursor.deployed           When the job got its current schedule.
+--   cursor.considered_ms      The time up to which the scheduler has dealt with the slots.
+--   cursor.processed          The time intervals whose slots it has submitted or skipped, oldest first.
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 
@@ -150,6 +162,9 @@ end
 
 -- Returns the time by which the job must succeed again, which is overdue_ms after its due slot. Without that
 -- setting, the following slot also gets a chance, and has about one interval of the schedule to succeed.
+--
+-- For example, an hourly job that last succeeded at 09:01 is due at 10:00. The following slot is 11:00, so
+-- the deadline is 12:00. A daily job also gets only one hour, GRACE_MAX_MS, after the following slot.
 local function find_deadline(record, job)
   local cursor = record.cursor or {}
   local schedule = mk.cron.parse(job.schedule, { tz = job.tz })
@@ -219,6 +234,7 @@ local function has_failed_run(record)
   if not failure.is_retrying then
     return true
   end
+  -- An earlier run has failed for good, and the number of successes is still what it was then.
   return record.last_failed ~= nil and record.last_failed.successes == record.counts.ok
 end
 

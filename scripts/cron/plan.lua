@@ -5,6 +5,8 @@
 --   queue   The slot is late, or follows a late one, and runs after the earlier runs.
 --   miss    The slot is late, and the job's `missed` setting drops it.
 --   skip    The job was paused.
+--
+-- A slot is *due* once its time has come, and *late* once it is older than the job's window_ms.
 local mk = require "moonkeeper"
 local spans = require "cron.spans"
 
@@ -75,7 +77,7 @@ end
 -- Returns a decision for each due slot that has not been processed before, oldest first.
 ---@param options table Settings of the job.
 ---@param due cron.Due
----@param now { ms: integer, pause: table?, processed: table[] } `processed` is a list of cron.spans.
+---@param now { ms: integer, pause: table?, processed: table[] } `processed` has the intervals already decided.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}

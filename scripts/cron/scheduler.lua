@@ -3,7 +3,17 @@
 -- fails if another leader or a pause has come first, so no slot is submitted twice.
 --
 -- In this file, `options` are the settings of a job, `record` is its replicated record in the queue, and
--- `change` is the argument of mk.unstable.queue.advance.
+-- `change` is a cron.Change, which mk.unstable.queue.advance applies to that record.
+--
+-- Scheduler:run() starts one task per job, which repeats Job:step(): read the record, decide the due slots,
+-- commit, and sleep until the next slot. To *decide* a slot is to start or queue a run for it, or to record
+-- it as missed or skipped. A slot is *late* once it is older than window_ms (60 s by default), and the
+-- setting `missed` tells whether it still runs.
+--
+-- The wall clock can jump, which is called a *step* of the clock, so the cursor has two parts. considered_ms
+-- is where the search for due slots resumes, and moves back with the clock. `processed` lists the time
+-- intervals, or *spans*, whose slots have been submitted or skipped, and never shrinks. If an hourly job has
+-- run at 12:00 and the clock is then set to 11:30, considered_ms becomes 11:30, but 12:00 does not run again.
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local plan = require "cron.plan"
@@ -21,11 +31,20 @@ local encode = mk.msgpack.encode
 ---@field schedule string Schedule to which the cursor applies.
 ---@field tz string Time zone of that schedule.
 ---@field revivals integer? Number of times that the job has been removed and added again.
----@field deployed table? clock.stamp() of the last change to those three fields.
+---@field deployed table? When those three fields last changed: { wall_ms, cluster_ms, term }.
 ---@field considered_ms integer Time up to which slots have been decided.
 ---@field next_ms integer? First slot after that time.
 ---@field processed table[] Spans whose slots must not be decided again, even after a step of the clock.
 ---@field pause_version integer? Version of the last ended pause whose slots have been skipped.
+
+---@class cron.Change
+---@field cursor cron.Cursor The new cursor.
+---@field slots cron.Decision[] The decided slots, each with its action.
+---@field omitted table<string, integer>? By outcome, the number of older slots that are only counted.
+---@field forget_after string? Deletes the missed runs with a later slot.
+---@field expire boolean? Drops the queued run whose time to start has passed.
+---@field version integer? The version that the stored cursor must still have.
+---@field fence mk.Holder?
 
 -- ---- one job -------------------------------------------------------------------------------------
 
@@ -68,6 +87,7 @@ local function follow_clock(change, options, now_ms)
   if position_ms < cursor.considered_ms then
     change.forget_after = plan.format_slot(position_ms)
   end
+  -- Moves a cursor that is ahead back to the clock, and one that precedes the deployment forward to it.
   cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
 end
 
@@ -97,7 +117,7 @@ function Job:commit(change, record)
   change.version = record.cursor_version
   change.fence = scheduler.lead
   change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
-  scheduler.commands:send(true)
+  scheduler.commands:send(true) -- Waits while COMMANDS_MAX commands are pending.
   local _ <close> = setmetatable({}, {
     __close = function()
       scheduler.commands:recv()
@@ -174,6 +194,7 @@ function Job:step()
   if not options or not record or record.is_removed then
     return nil
   end
+  -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then woken.
   if not scheduler.clock:is_trusted() then
     return nil
   end
@@ -182,6 +203,7 @@ function Job:step()
     self.options = options
   end
   local now_ms = mk.time.wall_ms()
+  -- Nothing is scheduled while the majority of the nodes contradicts this clock.
   if mk.unstable.cluster.is_time_wrong(now_ms) then
     return RETRY_MS
   end
@@ -201,6 +223,7 @@ end
 function Job:run()
   while true do
     self.wake:clear()
+    -- As with pcall, `result` is the delay that step() has returned, or the error that it has raised.
     local ok, result = mk.task.try(self.step, self)
     if ok then
       self.wake:wait(result)

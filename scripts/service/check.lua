@@ -1,6 +1,11 @@
 -- Decides whether this node can hold a group (see service.group). A node is eligible once prepare() has
 -- succeeded, and for as long as node() does. Unless noted, functions return a true value, or nil and a
 -- message.
+--
+-- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
+-- that holds the group's singleton. `vip` is one of the addresses, and `states` has the properties of each
+-- unit from `systemctl show`. A group is *detached* while its parts run unmonitored on this host for
+-- maintenance.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local interface = require "service.interface"
@@ -14,8 +19,8 @@ local ACCOUNT_TIMEOUT_MS = 5000
 
 local check = {}
 
--- Verifies that the node may use the account of the group's `check`. Without this step, a standby would learn
--- that the account is not allowed only after it has started the units.
+-- Verifies that the node may use the account of the group's `check`. Without this step, a node would learn
+-- that the account is not allowed only after it has taken over the group and started the units.
 local function check_account(group)
   local user = group.check and group.check.user
   if not user then

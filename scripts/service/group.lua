@@ -3,6 +3,20 @@
 --
 -- The *parts* of a group are its addresses and units. A *leftover* is a part that is active on a host that
 -- does not hold the group, as after a crash. A node is eligible only after it has stopped its leftovers.
+--
+-- Other terms:
+--
+--   kind        The script that uses this module: bundled:service, or bundled:vip, whose groups are single
+--               addresses. kind.has_units tells them apart, whereas group.has_units describes one group.
+--   lifetime    The time after which the kernel or systemd ends a part unless the holder extends it.
+--   guard       A systemd drop-in file that keeps a unit from starting on a host that does not hold it.
+--   order       An operator's request to leave a group *unmanaged*: without monitoring or failover.
+--   pin         The record that reserves an unmanaged group for one host.
+--   detached    Describes the parts on that host, which run without lifetimes.
+--   placement   The settings `nodes`, `labels` and `prefer`, which select the hosts for a group.
+--
+-- A script calls groups.open() once, and then groups.start(), place() and stop() as its settings change. Each
+-- group has a singleton, which runs holder.run() on one node, and a task, watch_group(), on every node.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local check = require "service.check"
@@ -202,6 +216,7 @@ local function list_managed_units()
   return units
 end
 
+-- Brings the guards up to date, and restarts any parts that a rejected deployment has stopped.
 local function update_host(kind)
   if kind.has_units then
     guards.update(list_managed_units)
@@ -233,7 +248,7 @@ end
 
 -- Updates the group's view of its units. Returns the reason why they cannot be managed, or nil.
 local function observe_units(group)
-  local was_held = may_units_run_here(group)
+  local could_run_before = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
   if not states and not group.states then
@@ -241,9 +256,9 @@ local function observe_units(group)
   end
   if states then
     -- A tenure can begin or end during the observation, so both ends of it count.
-    local is_held = was_held or group.singleton:held() or parts.find_locked_unit(group)
+    local may_run = could_run_before or group.singleton:held() or parts.find_locked_unit(group)
     group.states = states
-    if is_held then
+    if may_run then
       group.stray_unit = nil
     else
       group.stray_unit = find_stray_unit(group, states)
@@ -282,11 +297,12 @@ end
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
   if group.kind.has_units then
-    maintenance.load(group)
+    maintenance.load(group) -- sets group.is_detached
   end
   if group.has_units and group.labels then
     has_labels:wait()
   end
+  -- Waits until a new version has been validated, because check.prepare() below stops the leftovers.
   rollout.admit(group, may_touch(group))
   local is_prepared = false
   -- Addresses need no further inspection once the host is prepared, but units are observed forever.
@@ -325,7 +341,8 @@ end
 
 -- ---- starting and stopping -----------------------------------------------------------------------
 
-local function obey_orders(name)
+-- Tells the singleton of a group whether it needs a holder, which an unmanaged group does not.
+local function update_idle(name)
   if by_name[name] then
     orders.update_idle(by_name[name])
   end
@@ -338,7 +355,8 @@ local function choose_renew_ms(group, ttl_ms)
   return math.min(RENEW_MS, ttl_ms // RENEWALS_PER_TTL_MIN)
 end
 
--- Returns the TTL and the grace period of the group's singleton.
+-- Returns the TTL of the group's singleton and its grace period, which is the time that the holder has to
+-- stop.
 local function choose_timing(group)
   if not group.is_exclusive then
     return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS
@@ -347,6 +365,7 @@ local function choose_timing(group)
     return group.ttl_ms or VIP_TTL_MS, 0
   end
   local grace_ms = group.has_units and group.stop_ms + systemd.KILL_MS or 0
+  -- The shortest TTL with which the group survives a stall of stall_tolerance_ms: about 19 s by default.
   local default = mk.unstable.lease.defaults.fit {
     renew_ms = RENEW_MS,
     grace_ms = math.min(grace_ms, EXPIRY_GRACE_MS),
@@ -433,7 +452,7 @@ function groups.start(kind, title, group)
   start_singleton(group)
   group.watcher = mk.task.spawn_daemon(watch_group, group)
   by_name[group.name] = group
-  obey_orders(group.name)
+  update_idle(group.name)
   monitor.add(group)
   if group.has_units then
     kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS)
@@ -495,7 +514,7 @@ end
 --- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
 function groups.open(kind)
   if kind.has_units then
-    orders.watch(obey_orders)
+    orders.watch(update_idle)
     mk.on_drain(orders.list_drain_reasons)
     kind.quorum_guard = mk.unstable.job.quorum_guard(suspend_units)
   end

@@ -1,6 +1,8 @@
 -- Commands that inspect and change a network interface. `vip` is a result of address.parse with the
 -- additional fields `interface` and `user`, the account that runs the commands (nil: the node's own). Unless
 -- noted, functions return a true value, or nil and a message.
+--
+-- An address can have a *lifetime*, after which the kernel removes it. `ip` calls such an address "dynamic".
 local mk = require "moonkeeper"
 local coprocess = require "service.coprocess"
 local run = require "service.command"

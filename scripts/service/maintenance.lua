@@ -25,6 +25,14 @@
 --
 -- After `manage --force`, any host without the file deletes the pin, which leaves the pinned host orphaned.
 -- Unless noted, functions return a true value, or nil and a message.
+--
+-- A *group* is one configured service. It runs on the node that holds its singleton, and `held` is that
+-- node's mk.Holder. Each part has a *lock*, a key that keeps other groups from using it. A *leftover* is a
+-- part that runs on a host without the right to it, and is normally stopped. The *marker* is a file in /run
+-- that keeps the cleanup command and the lease unit from stopping the units.
+--
+-- service.holder takes the five steps by calling wait_until_marked(), detach() and unpin(). Every host also
+-- runs watch(), which ends a maintenance that no holder can end.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"
@@ -35,10 +43,18 @@ local RETRY_MS = 200
 local UNREADABLE_MS = 3000 -- time for which other hosts wait for one that cannot read its file
 local CLAIM_MS = 5000 -- time for the pinned host to take the singleton, in addition to its health checks
 
+-- Arguments of commit_pin() and pin_here().
+local NO_HOLDER <const> = nil
+local DELETE_PIN <const> = nil
+local COMPLETE <const> = true
+local INCOMPLETE <const> = false
+
 local maintenance = {}
 
 local me = mk.info().id
 
+-- Returns the time that the pinned host has to take the singleton. It must first pass `rise` health checks,
+-- so the default is 5 s + 2 * 1 s.
 local function claim_ms(group)
   return CLAIM_MS + group.rise * group.interval_ms
 end
@@ -169,7 +185,7 @@ function maintenance.unpin(group, held)
   refuse_if_inherited(group, held)
   if group.is_detached then
     for _, vip in ipairs(group.addresses) do
-      while vip.expires_ms == 0 do
+      while vip.expires_ms == 0 do -- until the holder has given it a lifetime
         mk.task.sleep(RETRY_MS)
       end
     end
@@ -179,7 +195,7 @@ function maintenance.unpin(group, held)
     end
   end
   while orders.get_pin(group) do
-    commit_pin(group, held, nil)
+    commit_pin(group, held, DELETE_PIN)
   end
   return true
 end
@@ -207,7 +223,7 @@ function maintenance.wait_until_marked(group, held)
       return orders.is_unmanaged(group) or orders.get_pin(group)
     end)
     refuse_if_inherited(group, held)
-    if pin_here(group, held, false) then
+    if pin_here(group, held, INCOMPLETE) then
       local ok, reason = maintenance.mark(group)
       if ok then
         return
@@ -237,7 +253,7 @@ local function make_addresses_permanent(group)
 end
 
 --- Makes the parts of a marked group independent of this node, or withdraws a new order if an address cannot
---- be made permanent. After a reboot, this restores the addresses and the permits.
+--- be made permanent. After a reboot, this restores the addresses and allows the units to start.
 function maintenance.detach(group, held)
   local address_error = make_addresses_permanent(group)
   -- This is necessary even after an error, because adopting the units again starts a new lease unit.
@@ -253,7 +269,7 @@ function maintenance.detach(group, held)
   if address_error then
     refuse(group, address_error)
   else
-    pin_here(group, held, true)
+    pin_here(group, held, COMPLETE)
   end
   return true
 end
@@ -346,7 +362,7 @@ local function give_up(group)
   if group.is_detached then
     evict(group)
   else
-    commit_pin(group, nil, nil)
+    commit_pin(group, NO_HOLDER, DELETE_PIN)
   end
 end
 
@@ -366,7 +382,7 @@ function maintenance.watch(group)
     elseif state == "returning" and is_claim_late(group, claim) then
       give_up(group)
     elseif state ~= "managed" and orders.get(group).is_forced and not group.is_detached then
-      commit_pin(group, nil, nil)
+      commit_pin(group, NO_HOLDER, DELETE_PIN)
     end
     orders.update_idle(group)
     -- One more pass discards the claim, so that the next maintenance does not inherit its times.

@@ -3,6 +3,15 @@
 --
 -- This module removes the address. A cleanup command cannot do that, because it would also run when the lease
 -- has ended but no other node has taken over.
+--
+-- After the end of its lease, the former holder takes three steps:
+--
+--   1. It keeps the address until another node holds the singleton, or it is no longer eligible itself.
+--   2. It removes the address.
+--   3. It *contests* the address: it asks the new holder to announce it to the neighboring hosts again.
+--
+-- `group` has the singleton and its only address, `vip`. The kernel removes an address when its *lifetime*
+-- ends.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local parts = require "service.parts"

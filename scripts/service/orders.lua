@@ -5,6 +5,11 @@
 --                      holder writes it; see service.maintenance.
 --
 -- The pin is a record of another kind, so that the permission `operate` does not allow writing it.
+--
+-- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
+-- that holds the group's singleton. Each service is one group. A group is *unmanaged* while an operator has
+-- suspended its monitoring and failover for maintenance. Its parts are then *detached*: they keep running
+-- without the lease.
 local mk = require "moonkeeper"
 local address = require "service.address"
 
@@ -20,7 +25,7 @@ local PREFIX = mk.unstable.job.control_key("service", ""):sub(1, -2)
 ---@class service.Pin
 ---@field node string
 ---@field app string
----@field locks table<string, string> Result of parts.list_locks().
+---@field locks table<string, string> The keys that lock the parts, with their values.
 ---@field units string[]
 ---@field parts string Result of orders.format_parts().
 ---@field confirm_ms integer Time that the node may need to end the maintenance.
@@ -134,6 +139,7 @@ function orders.find_obstacle(group)
   if orders.has_other_parts(group) then
     return "its parts have changed while it is unmanaged"
   end
+  -- The parts may still be running here although the pin is gone, or this host is just stopping them.
   local is_orphaned = group.is_detached and not pin
   if group.is_evicting or is_orphaned then
     return "its unmanaged parts have not stopped"
@@ -154,7 +160,7 @@ end
 --- Calls on_change(name) whenever the orders for a service have changed.
 function orders.watch(on_change)
   mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
-    if not key then
+    if not key then -- All existing records have been delivered.
       return orders.loaded:set()
     end
     records[PREFIX .. key] = mk.unstable.job.read_control(record)

@@ -6,8 +6,13 @@
 --   * A part can be a *leftover*, which has survived a crash or has run since before the deployment. Each
 --     node stops its leftovers, and the holder of a new group waits until the units among them have stopped.
 --
--- The parts of an unmanaged group are not leftovers. Such a group is *pinned* to a host and *detached* from
--- its lease; see service.maintenance. Unless noted, functions return a true value, or nil and a message.
+-- The parts of an unmanaged group are not leftovers. Unless noted, functions return a true value, or nil and
+-- a message.
+--
+-- A *group* is the set of parts that run together under one singleton. A group is *unmanaged* while an
+-- operator has suspended its monitoring and failover for maintenance. A replicated record, the *pin*, then
+-- reserves it for one host, where its parts are *detached*: they keep running without the lease. A *trial* is
+-- the period after a deployment in which the new version can still be rolled back.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"
@@ -300,6 +305,13 @@ local function lacks_units(answer, group)
 end
 
 -- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
+--
+--   Answer                      The wait continues
+--   "stopping"                  always
+--   lacks the group or a unit   during a trial
+--   the app is not running      during a trial, until the group is ROLLOUT_MS old
+--   a timeout                   if the node has ever said "stopping", or else until TIMEOUTS_MAX
+--   all units, or other errors  never
 local function wait_for_node(node, group)
   local is_stopping = false
   local timeouts = 0
@@ -336,6 +348,7 @@ end
 
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
 function parts.for_each_host(fn)
+  -- math.huge is the limit on concurrent calls.
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
     if is_available_host(member) then
       fn(member.id)

@@ -30,6 +30,7 @@ probe.RULE = {
   fields = {
     http = { type = "string", check = find_url_error },
     argv = { type = "table", min = 1, items = { type = "string" } },
+    -- Taken from the schema rule for `user` that the bundled scripts share.
     user = mk.unstable.job.fields({}, { "user" }).user,
   },
   check = find_setting_error,

@@ -9,6 +9,13 @@
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
 --
 -- An *entry* is an element of the setting `services`, from which service.group creates a group.
+--
+-- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
+-- that holds the group's singleton. A newly deployed version is on *trial* for a while, during which a
+-- failure rejects it and brings the previous version back. A *static* address is one that the host had
+-- without a lifetime, that is, not from moonkeeper.
+--
+-- The entry points of the three stages are rollout.validate(), rollout.admit() and rollout.restore().
 local mk = require "moonkeeper"
 local check = require "service.check"
 local interface = require "service.interface"
@@ -103,8 +110,9 @@ local function find_error(entries)
   return false
 end
 
--- Nothing would ever stop a part that is taken out of an unmanaged group. A group that already differs from
--- its pin must be able to change back.
+-- Raises an error if the entries change the parts of a group that an operator has left unmanaged, because
+-- nothing would ever stop a part that is taken out. Such a group has a *pin*, a record of the parts that it
+-- had at that time. A group that already differs from its pin is exempt, so that it can change back.
 local function validate_unmanaged(entries)
   local listed = {}
   for _, entry in ipairs(entries) do
@@ -181,6 +189,7 @@ local function are_all_valid(wanted)
   return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted)
 end
 
+-- Waits until every online host has validated the version, or until the group is 10 s old.
 local function wait_for_verdicts(group)
   local wanted = { name = group.name, units = group.units }
   parts.for_each_host(function(node)
@@ -281,7 +290,7 @@ local function restore_part(part)
 end
 
 --- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
---- units must have been removed.
+--- units, the drop-in files that let them start only on a holder, must have been removed.
 function rollout.restore()
   local managed = {}
   local kept = {}

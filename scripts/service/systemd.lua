@@ -9,6 +9,14 @@
 -- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
 --
 -- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
+--
+-- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
+-- that holds the group's singleton. A group is *unmanaged* while an operator has suspended its monitoring and
+-- failover for maintenance.
+--
+-- The units can end in three ways: by stop(), by the cleanup command of defer_stop(), which does the same
+-- even if the node has died, or by the kill script, which kill() and the lease unit run. run(label, argv,
+-- opts) returns a command's output, or nil, a message and whether it has timed out.
 local mk = require "moonkeeper"
 local coprocess = require "service.coprocess"
 local run = require "service.command"
@@ -114,6 +122,8 @@ local function reverse(list)
   return reversed
 end
 
+-- ---- observing ------------------------------------------------------------------------------------
+
 ---@class service.UnitState Properties of a unit; see org.freedesktop.systemd1(5).
 ---@field Id string
 ---@field LoadState string
@@ -163,9 +173,9 @@ end
 --- costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
-  local output, _, is_late =
+  local output, _, has_timed_out =
     run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
-  if is_late then
+  if has_timed_out then
     return nil
   end
   return output == ("active\n"):rep(#group.units + 1)
@@ -197,9 +207,11 @@ function systemd.is_changing(state)
   return state.Job ~= "" and not has_crashed
 end
 
-local function stop_command(group, condition)
+-- ---- stopping and killing -------------------------------------------------------------------------
+
+local function stop_command(group, first_line)
   local script = ("# Stop the units\n%srm -df %s\n%s"):format(
-    condition or "",
+    first_line or "",
     join_units(group, systemd.permit_path),
     STOP_SCRIPT
   )
@@ -268,6 +280,8 @@ function systemd.kill(group, states)
   )
 end
 
+-- ---- starting, and the lease unit -----------------------------------------------------------------
+
 --- Verifies that systemd enforces watchdog timers.
 function systemd.check_watchdogs()
   local value, err = run(
@@ -285,7 +299,8 @@ function systemd.start(unit)
   return run("starting " .. unit, { "systemctl", "start", unit }, { user = USER })
 end
 
--- Returns the units that a reboot can stop after the node without creating an ordering cycle.
+-- Returns the units that the lease unit can be ordered after, so that a reboot stops them after the node. The
+-- lease unit starts before the node, so a unit that starts after the node would form an ordering cycle.
 local function list_earlier_units(group)
   local units = {}
   for i, state in ipairs(group.states) do
@@ -380,7 +395,7 @@ function systemd.extend_lease(pid, lifetime_ms)
   )
 end
 
---- Returns a function like extend_lease() that uses a service.coprocess.
+--- Returns a function like extend_lease() that asks a long-running program, and returns a boolean.
 function systemd.new_extender()
   local notifier =
     coprocess({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" runner notify' }, USER, NOTIFY_ENV)

@@ -10,6 +10,10 @@
 --   absent, or 0   The next attempt during a trial, or on a host that has already failed, is extended.
 --   N              N short attempts come first, because the service was fast or an extension was in vain.
 --   "slow"         The last successful attempt needed the extension, so every attempt gets it.
+--
+-- By default, a short attempt has 10 s, and an extended one 90 s, or 30 s during a trial. A newly deployed
+-- version is on *trial* for a while, during which a failure rejects it and brings the previous version back.
+-- `group` has the settings and the singleton of the service.
 local mk = require "moonkeeper"
 
 local SHORT_ATTEMPTS = 10
@@ -44,6 +48,7 @@ function warmup.extend(group)
   if has_explicit_limit(group) then
     return 0
   end
+  -- The previous holder or a draining node could take the service back.
   if mk.unstable.singleton.has_fallback(group.singleton) then
     return 0
   end
@@ -55,7 +60,8 @@ function warmup.extend(group)
   end
   local trial = mk.health.trial()
   if stored ~= "slow" then
-    -- A trial has only one attempt. Otherwise, a host gets its second one after all others have failed.
+    -- A trial has only one attempt, so that one is extended. Otherwise, only a host on which the service has
+    -- already failed (is_avoided) extends it. Such a host gets another attempt after all others have failed.
     if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then
       return 0
     end
@@ -70,7 +76,7 @@ end
 --- Records that the check has passed after a start.
 function warmup.finish(group, was_extended)
   if group.is_adopted and not was_extended then
-    return -- The units may have been warm already.
+    return -- The units were taken back after maintenance, so they may have been warm already.
   end
   if not has_explicit_limit(group) then
     store(group, was_extended and "slow" or SHORT_ATTEMPTS)

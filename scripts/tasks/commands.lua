@@ -1,4 +1,7 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.queue.
+--
+-- A *kind* is a named class of runs in a queue, with its own settings and record. queue:request() returns a
+-- reply, or nil and an error. queue:check(), queue:command() and cli.fail() end the process on an error.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"
@@ -300,6 +303,8 @@ local function make_kind_command(command, done, unchanged)
   end
 end
 
+-- The subcommands. `min` and `max` limit the number of arguments. A flag is { name, placeholder of its value
+-- or false if it takes none, help text, optional short name }.
 return {
   synopsis = "tasks ACTION ...",
   about = "Manage the task queue of the bundled tasks script, or the queue of an app.",
