@@ -4,6 +4,9 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"
 
+local NO_COMMAND <const> = nil -- makes app_read list the app's commands
+local NO_ARGUMENTS <const> = nil
+
 local function to_cell(value)
   if value == nil or value == mk.null then
     return "-"
@@ -95,10 +98,10 @@ local function print_commands(app, commands)
   end)
 end
 
--- Returns the reply and the declaration of the command, or nil and an error.
+-- Runs a command on the member `id`, or on the leader if that is nil. Returns the reply, an error and
+-- the declaration of the command. After a failure, only the error is set.
 local function call(id, app, name, arguments)
-  -- Without the name of a command, app_read lists the app's commands.
-  local listing, err = inspect.request_app("app_read", id, app, nil, nil)
+  local listing, err = inspect.request_app("app_read", id, app, NO_COMMAND, NO_ARGUMENTS)
   if not listing then
     return nil, err
   end
@@ -107,7 +110,7 @@ local function call(id, app, name, arguments)
   local method = is_read_only and "app_read" or "app_call"
   local reply, failure = inspect.request_app(method, listing.node, app, name, arguments)
   if reply then
-    return reply, command or {}
+    return reply, nil, command or {}
   end
   if failure.code == "not_found" and nearest then
     failure.message = ("%s; did you mean %s?"):format(failure.message, nearest)
@@ -118,16 +121,17 @@ end
 local function call_all(app, name, arguments)
   local replies = mk.array {}
   local exit_code = 0
+  -- Without flags, list_hosts() selects every member that runs the app or is unreachable.
   for _, id in ipairs(inspect.list_hosts(app, {})) do
-    local reply, detail = call(id, app, name, arguments)
-    replies[#replies + 1] = reply or { node = id, error = detail.message }
+    local reply, err, command = call(id, app, name, arguments)
+    replies[#replies + 1] = reply or { node = id, error = err.message }
     if not reply then
-      exit_code = inspect.report(id, detail, ("run %s on"):format(name))
+      exit_code = inspect.report(id, err, ("run %s on"):format(name))
     elseif cli.output ~= "json" then
       if cli.output == "table" then
         cli.printf("%s:", id)
       end
-      print_result(reply.result, detail)
+      print_result(reply.result, command)
     end
   end
   if cli.output == "json" then
@@ -149,15 +153,15 @@ return function(args, flags)
   if not name then
     return print_commands(
       app,
-      cli.check(inspect.request_app("app_read", flags.node, app, nil, nil)).commands
+      cli.check(inspect.request_app("app_read", flags.node, app, NO_COMMAND, NO_ARGUMENTS)).commands
     )
   end
-  local reply, detail = call(flags.node, app, name, arguments)
+  local reply, err, command = call(flags.node, app, name, arguments)
   if not reply then
-    cli.check(nil, detail)
+    cli.check(nil, err)
   end
   if cli.output == "json" then
     return cli.print(reply.result)
   end
-  print_result(reply.result, detail)
+  print_result(reply.result, command)
 end
