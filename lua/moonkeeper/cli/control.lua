@@ -29,6 +29,7 @@ function control.set(kind, name, record, if_version)
   local result, err = cli.request_machine("propose", "kv", "set", args)
   if err and err.code == "quota_exceeded" then
     -- An administrator must be able to stop work even if that work has exhausted the quota.
+    -- `reserve` asks for space beyond the quota. If that is denied, the first error is reported.
     args.reserve = true
     local reserved, reserve_err = cli.request_machine("propose", "kv", "set", args)
     if reserved or reserve_err.code ~= "denied" then

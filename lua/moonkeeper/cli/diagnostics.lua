@@ -52,6 +52,7 @@ end
 
 -- The histories of the nodes differ during a partition, so the report has their union.
 local function add_events(report, nodes)
+  -- is_new(event) is true if the event is unknown so far, has recurred or has a new cause.
   local is_new = track_changes()
   local by_id = {}
   for _, node in ipairs(nodes) do

@@ -6,6 +6,18 @@
 --             obstacle, the command writes the completion record.
 --   complete  The node takes no work back. The command succeeds when a second check finds no obstacle. If
 --             obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
+--
+-- An obstacle is a reason why the node cannot be stopped yet, such as a running job. The second
+-- check is needed because work may have returned just before the completion record.
+-- drain.COMPLETION_MS is 5 s.
+--
+-- The object `check` finds the obstacles in the members' statuses. Because the reports of apps lag,
+-- it declares the node free only after it has found nothing for 400 ms; is_confirming() is true
+-- from the start of that period. reset() discards the period, and advance(version) also ignores
+-- reports about older versions of the record.
+--
+-- control.set(kind, name, record, version) writes only if the record still has that version, where
+-- 0 means absent. It returns the new version, or nil after a conflict.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"
@@ -187,6 +199,8 @@ local function run(args, flags)
   local record, version, was_drained
   repeat
     local current, current_version = control.get("node", id .. "/drain")
+    -- The record is pending, unless an earlier drain is complete: that node may be under
+    -- maintenance.
     record = drain.first_record(id, current)
     was_drained = not record.is_pending
     version = control.set("node", id .. "/drain", record, current_version or 0)

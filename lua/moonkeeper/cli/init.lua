@@ -9,6 +9,7 @@ local mk = require "moonkeeper"
 local GRACE_NOTE_MS = 10000 -- A longer wait is announced.
 local COLORS = { warn = "\27[33m", bad = "\27[31m" }
 local RESET_COLOR = "\27[0m"
+local IS_MULTILINE <const> = true -- makes core.escape() keep line feeds
 
 local cli = setmetatable({}, { __index = core })
 
@@ -20,7 +21,7 @@ cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
 -- Subcommands print text that other users control, so the standard functions are replaced with versions that
 -- escape control characters. cli.write_data prints data that must reach a pipe unchanged.
 function io.write(...) -- luacheck: ignore 122
-  return io.stdout:write(core.escape(table.concat { ... }, true))
+  return io.stdout:write(core.escape(table.concat { ... }, IS_MULTILINE))
 end
 
 function print(...) -- luacheck: ignore 121
@@ -38,7 +39,7 @@ end
 
 -- Prints a formatted line to stdout in the style "warn" or "bad".
 function cli.alert(style, format, ...)
-  local text = core.escape(format:format(...), true)
+  local text = core.escape(format:format(...), IS_MULTILINE)
   if cli.color then
     text = COLORS[style] .. text .. RESET_COLOR
   end
@@ -48,7 +49,7 @@ end
 -- Prints a line to stderr.
 function cli.note(message)
   io.stdout:flush()
-  io.stderr:write(core.escape(message, true), "\n")
+  io.stderr:write(core.escape(message, IS_MULTILINE), "\n")
 end
 
 -- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format

@@ -1,5 +1,13 @@
 -- `cron logs` and `tasks logs`: print the output of a run's attempts, which is on the nodes that executed
 -- them. The replicated record has only the tail of the latest attempt. Remarks go to stderr.
+--
+-- The tail is the end of the output, in run.output. An attempt is identified by its fencing token,
+-- and run.token is that of the latest attempt. run.lost means that the node of that attempt has
+-- failed.
+--
+-- While an attempt runs, its output is fetched from its node. Once it has ended, the rest comes
+-- from the tail if that is the whole output, and otherwise from the node. If the node cannot supply
+-- the end, a remark and the tail follow.
 local cli = require "moonkeeper.cli"
 
 local POLL_MS = 250
@@ -132,6 +140,7 @@ function Printer:finish(run)
   if not tail then
     return err
   end
+  -- The node has supplied the end if what was printed ends with the tail.
   if not err and self.recent:sub(-#tail) == tail then
     return nil
   end

@@ -339,6 +339,8 @@ end
 local function watch(args, flags)
   local from = cli.integer_flag(flags, "from-index", "a log index")
   if not from then
+    -- The barrier brings the node up to date and returns a log index, so only later changes are
+    -- shown.
     from = cli.call("barrier", cli.timeout_ms()) + 1
   end
   if from == 0 then

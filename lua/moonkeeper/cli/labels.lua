@@ -3,6 +3,8 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
+local ADD <const> = true
+local REMOVE <const> = false
 local LABELS_MAX = 256
 local LABEL_BYTES_MAX = 128
 
@@ -91,6 +93,7 @@ local function update_record(id, names, is_added)
     if cli.to_json(labels) == cli.to_json(stored or mk.array {}) then
       return labels, false
     end
+    -- The write returns nil if the record no longer has this version. 0 stands for no record.
     if control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0) then
       return labels, true
     end
@@ -131,7 +134,7 @@ return {
     min = 2,
     max = 1 + LABELS_MAX,
     run = function(args)
-      change(args, true)
+      change(args, ADD)
     end,
     about = "Add labels to NODE. A label is a word such as ssd or zone=east.",
   },
@@ -142,7 +145,7 @@ return {
     min = 2,
     max = 1 + LABELS_MAX,
     run = function(args)
-      change(args, false)
+      change(args, REMOVE)
     end,
     about = "Remove labels from NODE. Singletons and workers that require one of them stop on the node; "
       .. "cron runs and tasks that have started finish.",

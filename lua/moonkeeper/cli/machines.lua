@@ -38,6 +38,7 @@ end
 
 local function install(args)
   local source, name, version = cli.read_machine(args[1])
+  -- The barrier brings the contacted node up to date.
   cli.call("barrier", cli.timeout_ms())
   local former = cli.find_named(cli.call "machines", name) or {}
   local installed = cli.decode(cli.call("load", source, { timeout_ms = cli.timeout_ms() }))
@@ -69,6 +70,7 @@ end
 local function remove(args)
   local name = args[1]
   local _, err = cli.request_machine("propose", name, "mk.remove")
+  -- check_deletion() returns its first argument, or nil if there was nothing to delete.
   local changed = cli.check_deletion(true, err) ~= nil
   await_end_of("removing", name)
   cli.confirm(

@@ -1,9 +1,13 @@
 -- moonkeeper members: lists and changes cluster membership.
+--
+-- The member list includes open invitations. They have the field `invited`, in which `hosts` is the
+-- number of hosts that may use the join token, or 0 if there is no token.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local token = require "moonkeeper.cli.token"
 
 local MINUTE_MS = 60000
+local DEFAULT_LIFETIME <const> = nil -- of an invitation
 
 local function vote_cell(member)
   local invited = member.invited
@@ -159,7 +163,8 @@ end
 
 local function replace(id)
   local secret, hash = cli.new_join_secret()
-  local members = cli.call("members_replace", id, cli.binary(hash), nil, cli.timeout_ms())
+  local members =
+    cli.call("members_replace", id, cli.binary(hash), DEFAULT_LIFETIME, cli.timeout_ms())
   local next_step = "To replace it, start a node with the same address and a new data directory, "
     .. "and set `id` and `cluster` in its configuration."
   local invited = find_member(members, id).invited

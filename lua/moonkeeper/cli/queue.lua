@@ -1,6 +1,9 @@
 -- The client of the mk.jobs state machine for `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status`.
 -- A queue belongs to one deployment of such a script. A kind is a cron job or a type of task, and a run is
 -- one slot of the job or one task.
+--
+-- A slot is one scheduled time of a cron job. A run is "queued" or "running" until it finishes, and
+-- "done" if it has succeeded.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -11,6 +14,7 @@ local NOTE_MS = 2000 -- A longer wait is explained.
 local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
 local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
 
+-- Converts the arguments of a task, in place, to their stored form (pack) and back (unpack).
 local arguments = require "moonkeeper.queue.arguments" {
   encode = cli.to_msgpack,
   decode = cli.from_msgpack,
@@ -176,6 +180,7 @@ function Queue:list_kinds()
 end
 
 -- Returns why a run has not finished. A submitter may not read the record of the kind.
+---@param self cli.Queue
 local function explain(self, id)
   local run, err = self:request("query", "run", { id = id }, { timeout_ms = EXPLAIN_TIMEOUT_MS })
   if not run then
@@ -240,6 +245,8 @@ function Queue:wait(id)
     if is_late then
       cli.set_timeout_ms(EXPLAIN_TIMEOUT_MS)
     end
+    -- The reason is looked up only at the deadline, or if the query has blocked for at least 1 s.
+    -- After a quicker reply, the previous reason stands.
     local reason = reported
     if err and err.code ~= "timeout" then
       reason = "the cluster does not respond: " .. err.message

@@ -4,6 +4,14 @@
 -- `unmanage` and `manage` write an order, which is the control record of the kind "service". The host of the
 -- service confirms `unmanage` by writing a pin, the record of the kind "service-pin", which keeps the service
 -- from starting elsewhere. It confirms `manage` by deleting the pin.
+--
+-- The command writes the order, and then waits for a goal: the state that the service must reach.
+-- `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of every
+-- member. A token is the fencing token of a holder. Tokens are log indexes, so a later holder has a
+-- greater one.
+--
+-- control.wait(timeout_ms, poll_ms, fn) polls until fn returns a value, and returns nil after the
+-- timeout.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local survey = require "moonkeeper.cli.survey"
@@ -18,6 +26,7 @@ local function refuse(verb, name, reason, hint)
   cli.fail("rejected", ("cannot %s %s: %s"):format(verb, name, reason), hint or "moonkeeper status")
 end
 
+-- Returns true if the node is reachable and runs an app that has the service.
 local function is_candidate(cluster, name, node)
   local entry = cli.find_named(View.merge(cluster.statuses), "service/" .. name)
   return entry and entry.states[node] ~= nil
@@ -82,6 +91,9 @@ end
 -- later, so failures count only from the current token or, without a holder, the current log index. That node
 -- may also have claimed the service already without showing it, so any holder after the latest failure counts
 -- as a success.
+-- For example, if the holder with token 40 has failed, there is no holder now, and the log is at
+-- 90, then a holder from 41 on satisfies the goal (holder_token), and a failure from 90 on fails it
+-- (token).
 local function new_goal(state, service, cluster)
   local holder_token = 0
   if service.failure then
@@ -111,8 +123,10 @@ local function run_order(verb, name, flags)
       "deploy the service again with the same parts: " .. tostring(pin.parts)
     )
   elseif not service and verb == "manage" and state then -- The order has outlasted the service.
-    manage(name, nil, cluster)
-    return view:report(verb, { { name = name, state = "removed" } }, true)
+    local NO_PIN <const> = nil
+    local HAS_CHANGED <const> = true
+    manage(name, NO_PIN, cluster)
+    return view:report(verb, { { name = name, state = "removed" } }, HAS_CHANGED)
   end
   service = view:find(verb, services, name)
   local goal, changed

@@ -5,6 +5,9 @@
 -- An entry is what all nodes together report about a singleton. An item is an entry as a view shows it. An
 -- order is a control record that stops, starts or restarts a singleton, and its goal is the state for which
 -- the command then waits. A pin is the record that keeps an unmanaged service on its host.
+--
+-- A candidate is a node whose app defines the singleton. A service is unmanaged while an operator
+-- has suspended its monitoring for maintenance.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -47,6 +50,9 @@ local ALL = { "all", false, "apply the command to all of them", "a" }
 ---@field holder_token integer? Lowest token of a holder that satisfies "running". Default: `token`.
 ---@field find_error (fun(): string?)? Returns another reason for the command to fail.
 
+---@class singleton_view.View
+---@field noun string "singleton", "worker" or "service".
+---@field script table? Adds the prefix of a bundled script to names and command lines.
 local View = {}
 View.__index = View
 
@@ -112,6 +118,9 @@ end
 
 -- ---- listing -------------------------------------------------------------------------------------
 
+-- Returns "starting", "running" or "stopping" as the holder reports it, "stopped" (by an order),
+-- "not running", "unmanaged", or "unconfirmed" if the holder does not report the work or the pin is
+-- incomplete.
 local function find_state(entry, is_stopped, pin)
   if pin then
     return pin.is_complete and "unmanaged" or "unconfirmed"
@@ -177,6 +186,7 @@ function View:find(verb, items, name)
   )
 end
 
+---@param self singleton_view.View
 local function list(self, name, flags)
   local items = self:collect(survey.collect(), flags)
   if name then
@@ -214,6 +224,7 @@ local function find_error(item, goal)
   return nil
 end
 
+---@param self singleton_view.View
 local function has_reached_goal(self, item, goal, flags)
   if item.state ~= goal.state then
     return false
@@ -230,6 +241,7 @@ end
 
 -- Adds the items that have reached their goal or have failed to `outcomes`. Returns true if the work of an
 -- awaited item is starting or stopping.
+---@param self singleton_view.View
 local function collect_outcomes(self, flags, goals, outcomes)
   local cluster = survey.try_collect()
   if not cluster then
@@ -268,6 +280,8 @@ end
 function View:wait(verb, flags, goals)
   local outcomes = {}
   local pending
+  -- control.wait() polls until the first result is not nil. A true second result restarts its time
+  -- limit.
   local is_complete = control.wait(ACCEPT_MS, POLL_MS, function()
     local is_changing = collect_outcomes(self, flags, goals, outcomes)
     pending = list_pending(goals, outcomes)
@@ -318,6 +332,7 @@ local function is_unmanaged(service)
 end
 
 -- Returns the reason why a command does not apply and the subcommand that changes that, or nil.
+---@param self singleton_view.View
 local function find_refusal(self, verb, item, flags)
   local service = self:full_name(flags, item.name):match "^service/(.*)"
   if service and is_unmanaged(service) then
@@ -334,6 +349,7 @@ end
 
 -- Gives an order if it has any effect. Returns its goal, and whether anything changes. A singleton that has
 -- been removed has no goal, because no node will start it.
+---@param self singleton_view.View
 local function give_order(self, verb, item, flags)
   local key = self:full_name(flags, item.name) .. "/order"
   local subject = self.noun .. " " .. item.name
@@ -354,6 +370,8 @@ local function give_order(self, verb, item, flags)
   end
   local version = control.set("singleton", key, { action = ("%sed the %s"):format(verb, subject) })
   if not item.removed then
+    -- The version of the order is a log index too, so only a holder that starts after it reaches
+    -- the goal.
     return { state = "running", token = version }, true
   end
   item.state = "removed"
@@ -362,6 +380,7 @@ local function give_order(self, verb, item, flags)
 end
 
 -- Carries out the verb "stop", "start" or "restart" for one singleton or, with --all, for the whole view.
+---@param self singleton_view.View
 local function run_order(self, verb, name, flags)
   if (name == nil) == (flags.all == nil) then
     cli.usage_error(

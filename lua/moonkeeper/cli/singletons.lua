@@ -3,6 +3,15 @@
 -- A move is a control record that names the token of the current holder, which then hands the singleton over.
 -- The command succeeds only when the work of the next holder has stayed up. An entry is what the nodes report
 -- about one singleton (singleton_view.Entry): its holder, its token and the state of each candidate.
+--
+-- A candidate is a node whose app defines the singleton. The holder's state is "starting",
+-- "running" or "stopping". The other states that matter here are "standby" (ready to take over),
+-- "failing" (has failed before, but fills a vacancy), "draining", "stopped" (by an operator) and
+-- "excluded" (may not run it). Each holder has a greater fencing token than the one before. Work
+-- has stayed up once it has run for long enough to count as started.
+--
+-- control.wait(timeout_ms, poll_ms, fn) polls until fn returns a value other than nil, and returns
+-- nil after the timeout. If the second result of fn is true, the timeout starts again.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
@@ -15,6 +24,7 @@ local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for th
 local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkeeper undrain`
 local READY_MS = 5000 -- time for a restarted node to start its apps and pass their checks
 local BALANCED_DIFFERENCE = 1 -- A move between nodes whose loads differ by this much would only swap them.
+local RESTART_TIMEOUT <const> = true
 local CAN_TAKE = { standby = true, failing = true }
 
 local IS_CHANGING = { starting = true, stopping = true }
@@ -150,7 +160,7 @@ local function wait_for_move(old)
         return entry
       end
       successor = entry
-      return nil, true
+      return nil, RESTART_TIMEOUT
     end
     local is_stopping = entry.states[old.holder] == "stopping"
     if is_stopping and not has_noted_stop then
@@ -267,6 +277,7 @@ local function find_best_move(statuses, is_moved, accepts)
   local entries = View.merge(statuses)
   local loads = count_loads(entries)
   local best
+  -- For example, a move turns the loads 3 and 1 into 2 and 2, but 2 and 1 only into 1 and 2.
   local best_difference = BALANCED_DIFFERENCE
   for _, entry in ipairs(entries) do
     local is_running = entry.states[entry.holder] == "running"
@@ -285,6 +296,8 @@ end
 
 -- Returns the best move to a standby, and any better one whose target has not become a standby in time.
 local function choose_move(is_moved, wait_ms)
+  -- `possible` considers the nodes that are ready now, and `ideal` also those that may become
+  -- ready, such as a node that has just restarted. The wait ends when both moves are equally good.
   local possible, ideal
   local is_ready = control.wait(wait_ms, POLL_MS, function()
     local statuses = survey.collect().statuses

@@ -18,6 +18,7 @@ local SETTLE_ATTEMPTS = 10
 local SETTLE_DELAY_MS = 100
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
+local ALL_RECORDS <const> = nil
 local NONE = { "-", "dim" }
 local UNDO_COMMANDS = {
   ["undrain"] = true,
@@ -195,6 +196,7 @@ end
 
 -- Returns true if a kind has waiting work that no reachable node executes.
 local function is_unattended(kind, is_reachable)
+  -- `workers` lists the nodes that execute the queue. It is present only if work is waiting.
   if not kind.workers or kind.pause then
     return false
   end
@@ -230,7 +232,7 @@ end
 -- a quorum. The list is empty for a user who may not read the records.
 local function list_operator_states(kinds)
   local states = mk.array {}
-  local records = control.try_list(nil, "local") or {}
+  local records = control.try_list(ALL_RECORDS, "local") or {}
   for i, kind in ipairs(kinds) do
     if kind.pause then
       records[i] = describe_pause(kind) -- An integer key cannot collide with the name of a record.

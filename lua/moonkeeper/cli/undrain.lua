@@ -3,12 +3,14 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"
 
+local NOT_DRAINING <const> = false
+
 local function run(args)
   local id = control.read_node(args[1])
   local record = control.get("node", id .. "/drain")
   local was_draining = record ~= nil and record.state ~= nil
   if was_draining then -- The node need not be a member: it may have been removed after the drain.
-    control.set("node", id .. "/drain", drain.record(id, false))
+    control.set("node", id .. "/drain", drain.record(id, NOT_DRAINING))
   else
     control.require_member("undrain", id)
   end

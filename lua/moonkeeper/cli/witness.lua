@@ -3,6 +3,9 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 
+local ADD <const> = true
+local REMOVE <const> = false
+
 local function is_witness(id)
   return control.get_state("node", id .. "/witness") ~= nil
 end
@@ -54,7 +57,7 @@ return {
     summary = "make a node a witness",
     min = 1,
     run = function(args)
-      change(args[1], true)
+      change(args[1], ADD)
     end,
     about = "Make NODE a witness. Its deployed apps stop at once, so drain it first if it is running jobs.",
   },
@@ -64,7 +67,7 @@ return {
     summary = "let a witness run work again",
     min = 1,
     run = function(args)
-      change(args[1], false)
+      change(args[1], REMOVE)
     end,
     about = "Let NODE run apps and lead again.",
   },

@@ -10,10 +10,18 @@
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
+--
+-- For example, in `local mk = require "moonkeeper"; mk.kv.lst()`, rules.global recognizes
+-- `require`, rules.close_call returns the module, and rules.bind gives it to the variable.
+-- rules.index then finds `kv` in the real module, and reports `lst`.
 local main, list_files, is_strict, warn = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local walk = require "moonkeeper.runtime.lint.walker"
+-- By the path of each API function: { event, options, callbacks, result }. `event` is the position
+-- of the argument that names an event. `options` has the accepted options, and `callbacks` the
+-- values of a callback's parameters, both by the position of the argument. `result` is the value of
+-- the first result.
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
 
 -- Options that are accepted at run time although they are not part of the documented API.
@@ -52,6 +60,8 @@ local CALLBACKS = {
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
+-- The literals are { at, string } for a string, { at, keys } for a table constructor and { returns
+-- } for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk
@@ -69,6 +79,8 @@ local function report(at, message)
 end
 
 local function index_module(value, name, at)
+  -- The tables of the API raise an error for an unknown field. It is reported without its
+  -- FILE:LINE.
   local ok, found = pcall(function()
     return value.part[name]
   end)
@@ -134,15 +146,19 @@ local function find_signature(callee)
   return signatures[callee.path] or {}
 end
 
+-- ---- the rules that the walker calls -------------------------------------------------------------
+
 ---@type lint.Rules
 local rules = {}
 
+-- Returns the value of a global variable.
 function rules.global(name)
   if BUILTINS[name] and not assigned.variables[name] then
     return { builtin = name }
   end
 end
 
+-- Receives a value whose exit code or status the script does not examine.
 function rules.discard(value)
   if value.unchecked then
     ignored[value.at] = value.unchecked
@@ -165,6 +181,7 @@ local function lacks_check(options)
   return not assigned.fields.check
 end
 
+-- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value)
   if value.unchecked then
     return {} -- Any use of the variable may examine the outcome.
@@ -180,6 +197,7 @@ function rules.bind(value)
   return {}
 end
 
+-- Returns the value of value.name or, for a method, of value:name.
 function rules.index(value, name, at, is_method)
   if OUTPUT_FIELDS[name] then
     rules.discard(value)
@@ -187,12 +205,15 @@ function rules.index(value, name, at, is_method)
   if value.class and is_method then
     return index_object(value.class, name, at)
   end
+  -- A node does not check the form require("moonkeeper").name.
   local is_covered = is_strict or not value.is_require
   if value.part and not is_method and is_covered then
     return index_module(value, name, at)
   end
 end
 
+-- Runs before the arguments of a call are read. Returns the values of the parameters of its
+-- callbacks.
 function rules.open_call(callee)
   if is_protected_call(callee) then
     protected_calls = protected_calls + 1
@@ -225,6 +246,8 @@ local function discard_callback_results(callee, arguments)
   end
 end
 
+-- Runs after the arguments of a call have been read. Checks them, and returns the value of the
+-- call.
 function rules.close_call(callee, arguments, at)
   if is_protected_call(callee) then
     protected_calls = protected_calls - 1
@@ -244,6 +267,8 @@ function rules.close_call(callee, arguments, at)
   end
   return signature.result
 end
+
+-- ---- checking the files --------------------------------------------------------------------------
 
 local function find_line(text, at)
   local _, newlines = text:sub(1, at):gsub("\n", "")

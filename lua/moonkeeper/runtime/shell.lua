@@ -6,6 +6,8 @@ local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 
 local WRITE_MAX = 1 << 20
 local NUMERAL_MAX = 200
+local KEEP_NEWLINE <const> = true
+local CALLER_LEVEL <const> = 2 -- the stack level of a method's caller
 
 local shell = {}
 
@@ -173,7 +175,7 @@ local readers = {
   a = read_all,
   l = read_line,
   L = function(f)
-    return read_line(f, true)
+    return read_line(f, KEEP_NEWLINE)
   end,
   n = read_number,
 }
@@ -212,12 +214,12 @@ end
 
 function File:read(...)
   check_open(self, "r")
-  return read(self, parse_formats(table.pack(...), 2))
+  return read(self, parse_formats(table.pack(...), CALLER_LEVEL))
 end
 
 function File:lines(...)
   check_open(self, "r")
-  local list = parse_formats(table.pack(...), 2)
+  local list = parse_formats(table.pack(...), CALLER_LEVEL)
   return function()
     check_open(self, "r")
     return read(self, list)

@@ -38,8 +38,8 @@ end
 --- Returns the first error in a bundle or nil, and whether mk.config.declare has raised it. The third
 --- result is an error that a placeholder may have caused.
 ---@param config table Settings without references.
----@param unchecked string[] The second result of references.substitute().
----@param environment table? See preview.fetch_environment().
+---@param unchecked string[] A message for each reference that has a placeholder.
+---@param environment table? A node's description of the environment in which it runs apps.
 function check.find_error(name, app, config, unchecked, environment)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
@@ -47,6 +47,7 @@ function check.find_error(name, app, config, unchecked, environment)
       return path .. ": " .. message
     end
   end
+  -- lint_app() checks the source and, if it is given settings, also runs the main chunk with them.
   local message, violates_schema = cli.lint_app(name, app.path, app.files, config, environment)
   if not message then
     return nil
@@ -71,9 +72,9 @@ end
 function check.judge(name, app)
   local config, unchecked =
     references.substitute(app.config, { read_file = check.read_reference, checks_defaults = true })
-  local message, violates_schema, doubtful = check.find_error(name, app, config, unchecked)
-  if doubtful and not message then
-    cli.note("warning: the script fails without the values of its references: " .. doubtful)
+  local message, violates_schema, uncertain_error = check.find_error(name, app, config, unchecked)
+  if uncertain_error and not message then
+    cli.note("warning: the script fails without the values of its references: " .. uncertain_error)
   end
   for _, reason in ipairs(unchecked) do
     cli.note(("warning: %s, so its value is a placeholder and is not checked"):format(reason))

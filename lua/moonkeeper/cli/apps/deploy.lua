@@ -3,6 +3,12 @@
 -- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the rollout until
 -- the version is accepted or has failed. A reference is a setting such as { from_env = "NAME" }, whose value
 -- each node supplies.
+--
+-- mk.apps is the state machine that stores the versions. A rollout passes through the phases
+-- "planning", "switching" (one node after another loads the version), "trial" (an error still
+-- causes a rollback) and "confirming" (the nodes confirm the version). The history of an app is {
+-- versions, current, rollout }. A version record has its number in `version`, and the log index of
+-- its deployment in `id`.
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
@@ -56,11 +62,12 @@ end
 --- without defaults. Exits if they are invalid.
 function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
+  local NO_NODE_DESCRIPTION <const> = nil
   local is_resolved, config =
-    pcall(references.resolve, app.config, check.read_reference, nil, script)
+    pcall(references.resolve, app.config, check.read_reference, NO_NODE_DESCRIPTION, script)
   local message
   if is_resolved then
-    message = check.find_error(script, app, config, {})
+    message = check.find_error(script, app, config, {}) -- No reference has a placeholder.
   else
     message = config -- the error from pcall()
   end

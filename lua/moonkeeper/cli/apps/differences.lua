@@ -84,6 +84,7 @@ end
 
 -- Returns the nearest positions from i and j at which the texts agree again or have both ended.
 local function find_match(old, new, i, j)
+  -- `distance` lines are skipped in total: `skipped` in the old text, and the rest in the new one.
   for distance = 0, SEARCH_LINES do
     for skipped = 0, distance do
       if old[i + skipped] == new[j + distance - skipped] then

@@ -1,5 +1,9 @@
 -- Compares the apps that the nodes report in their status replies: for `apps list`, for the warnings of
 -- `status`, and to wait until all nodes have switched to a version. `cluster` is a survey.Cluster.
+--
+-- The kind of an app is "deployed" if the cluster stores it. A node that has not loaded an app
+-- shows it as "unreachable", "outdated" (the version was written for release 0.4 and cannot run),
+-- "disabled" (the node runs no deployed apps) or "missing".
 local cli = require "moonkeeper.cli"
 local load_problem = require "moonkeeper.deploy.load_problem"
 local mk = require "moonkeeper"

@@ -1,6 +1,10 @@
 -- Compares the state machines in a version of an app with those that are installed. A state machine is never
 -- downgraded, so the two can differ, for example after a rollback. A difference that a deployment would not
 -- remove is called drift.
+--
+-- `files` maps the paths of an app's files to their text. cli.lint_machine(source) returns an error
+-- message, or nil followed by the name, version and hash of the state machine. The query
+-- "mk.status" describes the installed state machine.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"

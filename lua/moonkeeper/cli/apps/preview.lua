@@ -3,6 +3,15 @@
 -- Each node checks the new bundle, that is the app's files and settings, without starting it. A dry run also
 -- compares that bundle with the current one, and predicts the effect on the app and on each entry of its
 -- work, such as a job. `deployment` has the arguments of the "deploy" command of mk.apps.
+--
+-- The effect on the app is "start", "keep", "restart" or "reconfigure", which applies new settings
+-- to the running app. The action on an entry is "start", "stop", "restart", "update" (in place) or
+-- "move" (only the fields that select its nodes have changed).
+--
+-- A reference is a setting such as { from_env = "NAME" }, whose value each node supplies. Drift is
+-- a difference between an app's state machine and the installed one that a deployment would leave.
+-- differences.exist(a, b, ignored) tests whether two tables differ in a field that is not in the
+-- list `ignored`.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
@@ -146,6 +155,7 @@ end
 
 -- Returns what replacing the bundle `old` would do to the app. `old` has no path before the first deployment.
 local function predict_effect(old, new, has_new_source, policy)
+  -- Source code from release 0.4 cannot run, so in that case there is nothing to restart either.
   if not old.path or outdated.has_source(old) then
     return "start"
   end
@@ -314,6 +324,7 @@ function preview.run(deployment)
     -- mark_changed() modifies the settings. The report shares tables with `new`, so this needs another copy.
     local marked = cli.from_msgpack(deployment.bundle)
     if report.changed then
+      -- A reference whose value has changed on a node must count as a changed setting.
       references.mark_changed(marked.config, findings.changed_sources)
     end
     report.effect = predict_effect(old, marked, #report.files > 0, findings.policy)

@@ -1,4 +1,7 @@
 -- moonkeeper apps reload: reloads a node's scripts.
+--
+-- The generation of an app numbers its successive Lua states on a node. A local app comes from the
+-- node's configuration file, and a deployed app from the replicated state.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 

@@ -4,6 +4,14 @@
 -- Frequent actions must not hide rare ones, so the limit of --lines applies to each group of similar actions.
 -- The actions of a group have the same site and class. A site is a source line with its callers, node,
 -- version and outcome. A class is the rough form of the subject, which is a key, URL, program or name.
+--
+-- For example, a line that writes "order/17", "order/18" and "config" has the classes "order/0" and
+-- "". By default, the output has its latest 10 writes of orders and its latest 10 writes of
+-- "config".
+--
+-- Each poll reads the new records of every member in pages, keeps those that the flags select, and
+-- sorts them by time. The result is printed or, with --report, written as HTML. --follow repeats
+-- the poll.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -16,6 +24,7 @@ local REPORT_ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
 local REPORT_LIMIT_DIVISOR = 4 -- reduces the limit per group while a report is too large
 local UNLIMITED = 0 -- as a limit per group
 local LIBRARY_PATTERN = "^.*/share/lua/5%.4/"
+local ANY_TIME_US <const> = 0
 local POLL_MS = 500
 local PAGES_MAX = 256 -- per member and poll
 local KINDS = {
@@ -89,6 +98,8 @@ end
 
 -- Returns the action in a record of the member `id`, its site and its class.
 local function to_action(id, record)
+  -- The first element is the app. A record can stand for `count` repetitions of an action, and
+  -- `index` is the log index of its last write, or 0.
   local _, site, outcome, subject, time_us, duration_us, count, index = table.unpack(record)
   local version, kind, call, source, callers = table.unpack(site)
   if not utf8.len(subject) then
@@ -209,12 +220,14 @@ local function read_member(reader, id, cursor, batch)
     end
     cursor.epoch = page.epoch
     cursor.next = page.next
-    add_records(reader, batch, id, page.records, cursor.restarted_us or 0)
+    add_records(reader, batch, id, page.records, cursor.restarted_us or ANY_TIME_US)
     if #page.discarded > 0 then
+      -- The element is { app, time of the latest record that the member has discarded }.
       discarded_us = page.discarded[1][2]
     end
     if is_first and not page.more then
-      add_records(reader, batch, id, page.pending, 0)
+      -- Pending actions have not ended yet. Only the first poll shows them.
+      add_records(reader, batch, id, page.pending, ANY_TIME_US)
       if page.omitted > 0 then
         note(reader, "%s has %d more pending actions", id, page.omitted)
       end

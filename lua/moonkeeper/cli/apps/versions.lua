@@ -1,5 +1,10 @@
 -- moonkeeper apps history, show, rollback and remove, which work on the versions that mk.apps stores. A
 -- command that changes the current version succeeds only when all reachable nodes have applied the change.
+--
+-- mk.apps is a state machine. The history of an app is { versions, current, rollout }. A version
+-- record has its number in `version`, the number of the version that it replaced in `previous`, and
+-- a `state`: "trial", "accepted" or "failed". Its `id` selects its bundle, which holds the files
+-- and settings.
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
@@ -172,6 +177,8 @@ end
 local function refuse_outdated(name, version)
   local app =
     cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
+  -- Only bundles from release 0.4 lack this field. Of those, a user's own source never runs, and a
+  -- bundled script runs if its settings are still valid.
   if app.api then
     return
   end

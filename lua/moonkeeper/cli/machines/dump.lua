@@ -18,7 +18,8 @@ local function put(parent, key, element)
   return element
 end
 
--- Adds an entry of the form described in src/machine/st_tree.h.
+-- Adds an entry { keys, value, is_expanded }, where `keys` is the path from the root. The entry of an
+-- expanded table only marks that table, whose elements follow as entries of their own.
 local function add_entry(root, entry)
   local keys = entry[1]
   local json = cli.to_json(entry[2])

@@ -10,6 +10,11 @@
 --   last   The last capture so far, or nil.
 --   rules  The `run` functions of the enclosing grammar, by name.
 --   out    A list of values. It can contain nil, so its length is in the field n.
+--
+-- For example, C(C"a" * C"b") on "ab" creates the captures A, B and then the outer one, X.
+-- B.previous is A, X.inner is B, and X.previous is nil, because nothing precedes X. The children of
+-- X are found by following `previous` from X.inner until X.previous: B and then A. Evaluating X
+-- yields "ab", "a" and "b".
 local core = require "moonkeeper.core"
 
 ---@class lpeg.Pattern
@@ -25,6 +30,8 @@ local core = require "moonkeeper.core"
 ---@field inner lpeg.Capture? The nested captures are the chain from this one back to `previous`, exclusive.
 ---@field name any The name of a named group.
 
+local EMPTY <const> = true -- as a pattern, always matches and consumes nothing
+
 local byte = string.byte
 local sub = string.sub
 local unpack = table.unpack
@@ -33,6 +40,8 @@ local raise = core.usage_error
 local lpeg = require("moonkeeper.runtime.compat").unsupported("lpeg.", "pcode ptree utfR")
 local Pattern = { __name = "lpeg-pattern", __index = lpeg }
 
+-- Returns an lpeg.Pattern. The argument after the function is the fixed length of its matches, if
+-- any.
 local function new(run, size)
   return setmetatable({ run = run, size = size }, Pattern)
 end
@@ -65,7 +74,9 @@ local function new_grammar(definition)
   end)
 end
 
--- Converts any value to a pattern.
+-- Converts any value to a pattern. A string matches itself, n matches any n bytes, and -n matches if
+-- fewer than n remain. A boolean always or never matches, a table is a grammar, and a function
+-- decides during the match.
 local function P(value)
   local kind = type(value)
   if lpeg.type(value) then
@@ -75,7 +86,7 @@ local function P(value)
     return new_grammar(value)
   end
   if kind == "function" then
-    return lpeg.Cmt(true, value)
+    return lpeg.Cmt(EMPTY, value)
   end
   if kind == "boolean" then
     return value and P(0) or -P(0)
@@ -333,6 +344,7 @@ function lpeg.match(pattern, subject, init, ...)
   if not to then
     return nil
   end
+  -- The outermost captures are evaluated as the children of a capture around the whole match.
   local values = append_nested(m, { inner = last }, { n = 0 })
   if values.n == 0 then
     return to
@@ -371,14 +383,14 @@ end
 
 -- Captures the position.
 function lpeg.Cp()
-  return capture_results(true, function(_, capture)
+  return capture_results(EMPTY, function(_, capture)
     return capture.from
   end)
 end
 
 -- Captures an extra argument of lpeg.match.
 function lpeg.Carg(n)
-  return capture_results(true, function(m)
+  return capture_results(EMPTY, function(m)
     return m[n]
   end)
 end
@@ -387,9 +399,9 @@ end
 function lpeg.Cc(...)
   local values = table.pack(...)
   if values.n == 0 then
-    return P(true)
+    return P(EMPTY)
   end
-  return capture_results(true, function()
+  return capture_results(EMPTY, function()
     return expand(values)
   end)
 end
@@ -406,7 +418,7 @@ end
 
 -- Captures the values of the last group with that name.
 function lpeg.Cb(name)
-  return capture_results(true, function(m, group)
+  return capture_results(EMPTY, function(m, group)
     repeat
       group = group.previous
       if not group then

@@ -1,4 +1,9 @@
 -- The parts of OpenResty and LuaJIT that client libraries use.
+--
+-- sockets.class() returns a class with connect, send, receive and close, and its constructor.
+-- sockets.call(self, timeout, method, ...) calls a method of the wrapped mk.net socket under the
+-- "connect", "send" or "receive" timeout. unsupported(prefix, names, t) adds functions that only
+-- raise an error to the table t, or to a new one, and returns it.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local sockets = require "moonkeeper.runtime.compat.sockets"
@@ -10,6 +15,7 @@ local TIMEOUT_MS = 60000
 -- ---- sockets -------------------------------------------------------------------------------------
 
 -- A timeout that is nil or 0 selects the default.
+---@param self compat.Socket
 local function settimeouts(self, ...)
   for i, kind in ipairs { "connect", "send", "receive" } do
     local ms = tonumber(select(i, ...) or 0)
@@ -17,6 +23,7 @@ local function settimeouts(self, ...)
   end
 end
 
+---@param self compat.Socket
 local function settimeout(self, ms)
   settimeouts(self, ms, ms, ms)
 end
@@ -192,6 +199,7 @@ local function unsigned(x)
 end
 
 local function signed(x)
+  -- Extends the sign: 0xffffffff becomes 0x7fffffff - 0x80000000 = -1.
   return (unsigned(x) ~ SIGN_BIT) - SIGN_BIT
 end
 

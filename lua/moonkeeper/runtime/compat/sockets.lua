@@ -37,11 +37,13 @@ function sockets.convert(result, err, partial)
 end
 
 --- Selects the timeout for the next call. A missing timeout is unlimited.
+---@param self compat.Socket
 function sockets.use_timeout(self, kind)
   self.socket:settimeout(math.min(self.timeouts_ms[kind] or FOREVER_MS, FOREVER_MS))
 end
 
 --- Calls a method of mk.net with the given kind of timeout.
+---@param self compat.Socket
 function sockets.call(self, kind, method, ...)
   sockets.use_timeout(self, kind)
   return sockets.convert(self.socket[method](self.socket, ...))
@@ -98,6 +100,7 @@ function sockets.class(protocol, settimeout, default_ms)
 end
 
 --- Connects a new socket and returns it.
+---@param self compat.Socket
 function sockets.connect(self, host, port)
   local connected, err = self:connect(host, port)
   if not connected then

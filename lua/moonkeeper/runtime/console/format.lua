@@ -130,7 +130,7 @@ function format_value(state, value, depth)
   return text
 end
 
----@param inspector table See src/script/debug/console.h.
+---@param inspector table Lua's unrestricted debug library.
 ---@return string text
 ---@return boolean is_data True if the text shows all of the value, and the value can be serialized.
 function format.value(value, inspector)

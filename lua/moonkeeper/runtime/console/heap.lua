@@ -1,6 +1,11 @@
 -- Finds the local variables and the largest tables of a running app, by following references from Lua's
 -- registry. The app keeps running and may be short of memory, so a search yields often and visits a bounded
 -- number of objects. The variables of moonkeeper's own modules are not reported.
+--
+-- There are two breadth-first searches. Heap.scan() starts at the registry and records the upvalues
+-- and stack variables of the app's code. Heap:list_largest() starts at those variables, the globals
+-- and the modules, and counts the entries of each table that it reaches. core.checkpoint() is where
+-- a search can yield.
 local core = require "moonkeeper.core"
 local format = require "moonkeeper.runtime.console.format"
 local names = require "moonkeeper.util.names"
@@ -37,7 +42,7 @@ end
 ---@field count integer? Number of entries.
 
 ---@class heap.Heap
----@field inspector table
+---@field inspector table Lua's unrestricted debug library, and list_files() for the app's source.
 ---@field variables table<string, heap.Variable[]> By name.
 ---@field hidden heap.Variable[] Those of third-party libraries, whose names would make the app's ambiguous.
 ---@field is_partial boolean? True if a limit has kept a search from visiting some object.
@@ -74,6 +79,7 @@ end
 -- Each function calls follow(value) for the values to which an object of its type refers.
 local EXPAND = {}
 
+---@param self heap.Heap
 function EXPAND.table(self, t, follow)
   self:sample(t, function(_, value)
     follow(value)
@@ -81,6 +87,7 @@ function EXPAND.table(self, t, follow)
   follow(self.inspector.getmetatable(t))
 end
 
+---@param self heap.Heap
 function EXPAND.userdata(self, userdata, follow)
   for index = 1, math.maxinteger do
     local value, exists = self.inspector.getuservalue(userdata, index)
@@ -91,6 +98,7 @@ function EXPAND.userdata(self, userdata, follow)
   end
 end
 
+---@param self heap.Heap
 EXPAND["function"] = function(self, fn, follow, seen)
   local info = self.inspector.getinfo(fn, "Su")
   for index = 1, info.nups do
@@ -104,6 +112,7 @@ EXPAND["function"] = function(self, fn, follow, seen)
   end
 end
 
+---@param self heap.Heap
 function EXPAND.thread(self, thread, follow)
   for level = 0, FRAMES_MAX do
     local info = self.inspector.getinfo(thread, level, "Slf")
@@ -124,7 +133,7 @@ function EXPAND.thread(self, thread, follow)
   end
 end
 
----@param inspector table See src/script/debug/console.h.
+---@param inspector table Lua's unrestricted debug library.
 function Heap.scan(inspector)
   local self = setmetatable({ inspector = inspector, variables = {}, hidden = {} }, Heap)
   local queue = {}
@@ -274,6 +283,7 @@ function Heap:list_tables()
     local has_more = self:sample(entry.value, function(key, value)
       add(value, key, entry, entry.file)
     end)
+    -- Skipped entries are assumed to contain tables only if the sampled ones did.
     if has_more and #list > before then
       self.is_partial = true
     end

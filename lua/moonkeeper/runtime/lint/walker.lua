@@ -9,6 +9,10 @@
 --   UNKNOWN         anything else
 --
 -- A method that is named after a part of the grammar consumes that part.
+--
+-- The rules are the caller's functions (lint.Rules). For `local x = a.b(1)`, the walker calls
+-- global("a"), index for `b`, open_call, close_call and finally bind, whose result is the value of
+-- each later use of `x`.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.runtime.lint.lexer"
 
@@ -43,7 +47,7 @@ local BLOCK_ENDS = set_of "end else elseif until eof"
 ---@class lint.Walker
 ---@field text string
 ---@field rules lint.Rules
----@field kind string Kind of the current token; see lexer.lua.
+---@field kind string Of the current token: "name", "string", "number", "eof", a keyword or an operator.
 ---@field at integer Its position.
 ---@field past integer The position after it.
 ---@field value string? Its value.
@@ -60,7 +64,7 @@ Walker.__index = Walker
 function Walker:take()
   local value = self.value
   local at = self.at
-  core.reset_budget()
+  core.reset_budget() -- A large file must not exceed the limit on CPU time without yielding.
   self.kind, self.at, self.past, self.value = read_token(self.text, self.past)
   return value, at
 end
@@ -150,6 +154,7 @@ function Walker:table_constructor()
   return result
 end
 
+-- If the expression at position i is a function, callbacks[i] has the values of its parameters.
 function Walker:expression_list(callbacks)
   local values = {}
   repeat
@@ -297,6 +302,7 @@ function Walker:declaration()
 end
 
 -- Each function is called after its first token has been consumed.
+---@type table<string, fun(self: lint.Walker)>
 local statements = {}
 
 statements[";"] = function() end
@@ -370,7 +376,8 @@ statements["function"] = function(self)
     target = { field = (self:take()) }
   end
   self:note_assignment(target)
-  self:function_body(nil, is_method)
+  local UNKNOWN_PARAMETERS <const> = nil
+  self:function_body(UNKNOWN_PARAMETERS, is_method)
 end
 
 statements["local"] = function(self)
