@@ -1,12 +1,23 @@
 -- The etcd Watch API. Multiple watches can share one stream.
 --
--- The stream's main task handles requests in order. Each watch has a task that sends its events, and a
--- separate task reports progress. Tasks hold the stream's lock while they send a response or modify the
--- session. The most common events bypass the watch's task; see "fan-out" below.
---
 -- A *session* is the state of one stream, and a *watcher* that of one watch. A watcher reads *changes* from
--- mk.kv.watch and sends them as etcd *events*, in the order of their revisions and without omitting any.
--- `events` is usually a list of moonkeeper.protobuf, which is already encoded: #events is its size in bytes.
+-- its *feed*, an mk.kv.watch, and sends them as etcd *events*, in the order of their revisions and without
+-- omitting any. The feed yields a *gap* in place of changes that have left the node's history.
+--
+-- The stream's main task handles the requests in order, and another task reports progress. The events of a
+-- revision take one of three paths. The first handles every case, and the others are only shortcuts:
+--
+--   Path     Sender                Used when
+--   normal   the watcher's task    No shortcut applies.
+--   direct   the dispatcher        The watcher is idle, the revision is small, and the stream is writable.
+--   relay    one task per stream   The same, but the stream is locked or full, and has had many watches.
+--
+-- The *dispatcher* is the task of mk.kv.watch that distributes new changes to all feeds of the app. A watcher
+-- is *idle* while its task waits on an empty feed, so a shortcut cannot overtake an earlier event.
+--
+-- Each path records what it has sent in watcher.next_revision, watcher.is_quiet and session.revision, from
+-- which the progress reports are computed. A task holds the stream's lock while it sends. The dispatcher
+-- needs no lock, because it writes only to an unlocked stream, and does not yield while it does so.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
@@ -25,6 +36,9 @@ local RELAY_WATCHES_MIN = 16 -- number of watches at which a stream gets a relay
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- maximum number of pending progress requests per stream
 local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
+local NO_WAIT <const> = 0 -- timeout
+local AS_FRAGMENT <const> = true
+local KEEP_VALUES_ENCODED <const> = true
 -- The filter that excludes an event type has the same numeric value as the type.
 local EVENT_TYPES = { set = 0, delete = 1 }
 
@@ -48,7 +62,7 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field end_key string? Exclusive.
 ---@field variant string Format of the responses, with "+" if they contain previous values.
 ---@field excluded table<integer, true>|false Filtered event types.
----@field changes mk.Watch
+---@field feed mk.Watch
 ---@field created integer Revision at which the watch was created.
 ---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
@@ -129,12 +143,18 @@ local function skip_to(watcher, revision)
   watcher.next_revision = math.max(watcher.next_revision, revision or 0)
 end
 
--- Appends the next change to a list of events if the change matches the watch. Returns the change's revision
--- and whether it is the last change in that revision. Returns nil after a gap, or nil and an error if no
--- change is available.
+-- ---- the normal path ------------------------------------------------------------------------------
+-- `events` is a buffer of encoded events outside the Lua heap. #events is its size in bytes, and writing it
+-- to the stream empties it. If the client allows it, a large revision is split into several responses, of
+-- which all but the last are marked as *fragments*.
+
+-- Takes the next change from the feed, and appends it to `events` if it matches the watch.
+---@return integer? revision nil after an error or a gap. A gap sets watcher.is_compacted.
+---@return table? err Has the code "timeout" if the feed is merely empty.
+---@return boolean? is_last Whether the change is the last of its revision.
 local function add_next_event(watcher, events)
   local _ <close> = capacity.claim_heap()
-  local change, err = watcher.changes:next(0)
+  local change, err = watcher.feed:next(NO_WAIT)
   watcher.is_compacted = change and change.type == "gap"
   if not change or watcher.is_compacted then
     return nil, err
@@ -145,7 +165,7 @@ local function add_next_event(watcher, events)
   if matches(watcher, change) then
     messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
   end
-  return change.index, change.last
+  return change.index, nil, change.last
 end
 
 local function write_events(session, watcher, events, revision, is_fragment)
@@ -160,25 +180,26 @@ local function write_events(session, watcher, events, revision, is_fragment)
 end
 
 -- Adds the events of the next revision, all of which become available at the same time. Sends them
--- immediately if the response must be fragmented. Returns the revision. Failures are reported in the same way
--- as in add_next_event.
+-- immediately if the response must be fragmented.
+---@return integer? revision nil after an error or a gap.
+---@return table? err
 local function add_revision(session, watcher, events)
   local is_fragmented = false
   while true do
-    local revision, is_last_or_err = add_next_event(watcher, events)
+    local revision, err, is_last = add_next_event(watcher, events)
     if not revision and is_fragmented then
       messages.fail(codes.UNAVAILABLE, "cannot finish a fragmented response")
     end
     if not revision then
-      return nil, is_last_or_err
+      return nil, err
     end
-    if is_last_or_err then
+    if is_last then
       if is_fragmented then
         write_events(session, watcher, events, revision)
       end
       return revision
     elseif watcher.request.fragment and #events >= FRAGMENT_BYTES then
-      write_events(session, watcher, events, revision, true)
+      write_events(session, watcher, events, revision, AS_FRAGMENT)
       is_fragmented = true
     end
   end
@@ -200,19 +221,24 @@ local function can_batch(session, watcher, events, revision)
     and #events < BATCH_BYTES
 end
 
--- Sends a slice of the available events. The first result is true if watcher.changes can still be used. The
--- second is the error that ended the slice, if any; "timeout" only means that no more changes are available.
+-- Sends a slice of the available events, and returns the outcome:
+--
+--   "more"          The slice is full, and the feed may have further changes.
+--   "drained"       The feed is empty, and all of its events have been sent.
+--   "interrupted"   The feed has a gap, or has run empty within a revision. It cannot be used anymore.
+--   "failed"        The feed has failed. The second result is the error.
 --
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
 --
--- The lock is not released within a batch from the history. Otherwise, the batches of waiting watches could
+-- A feed that is catching up fetches old changes in batches, and has_batch() is true until one is consumed.
+-- The lock is not released within such a batch. Otherwise, the batches of the waiting watches could
 -- use up the user's memory, and the holder of the lock would wait for memory that only they can release.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
-  local latest
+  local latest -- the last revision that was added completely
   local count = 0
-  while count < REVISIONS_PER_SLICE or watcher.changes:has_batch() do
+  while count < REVISIONS_PER_SLICE or watcher.feed:has_batch() do
     local complete_bytes = #events
     local revision, err = add_revision(session, watcher, events)
     if not revision then
@@ -221,7 +247,12 @@ local function send_available(session, watcher)
       if is_complete and latest then
         flush(session, watcher, events, latest)
       end
-      return err and err.code == "timeout" and is_complete, err
+      if err and err.code ~= "timeout" then
+        return "failed", err
+      elseif err and is_complete then
+        return "drained"
+      end
+      return "interrupted"
     end
     if not can_batch(session, watcher, events, revision) then
       flush(session, watcher, events, revision)
@@ -230,13 +261,13 @@ local function send_available(session, watcher)
     count = count + 1
   end
   flush(session, watcher, events, latest)
-  return true
+  return "more"
 end
 
--- ---- fan-out -------------------------------------------------------------------------------------
+-- ---- the direct path ------------------------------------------------------------------------------
 -- When a key has thousands of watchers, waking each task and encoding each response would dominate the delay.
--- If a watch has exactly one small revision to send, the task that dispatches changes therefore writes a
--- shared response to its stream. In all other cases, the watch's own task is woken.
+-- If a watch has exactly one small revision to send, the dispatcher therefore writes a *shared response*
+-- to its stream. That response is encoded once for all watches, and each appends only its own ID.
 
 -- The dispatcher passes the same list of encoded changes, the *source*, to one watch after another. This
 -- cache has the latest `source`, its decoded `changes`, and the encoded response for each watcher.variant.
@@ -244,7 +275,7 @@ local shared = {}
 
 -- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
 local function decode_change(queued)
-  local decoded = core.decode_change(queued.encoded, true)
+  local decoded = core.decode_change(queued.encoded, KEEP_VALUES_ENCODED)
   if not decoded then
     return nil
   end
@@ -314,7 +345,11 @@ local function encode_id(format, id)
   end
 end
 
--- Never yields. Returns "sent", "blocked" if the client must read first, or nil to wake the watch's task.
+-- Tries to send one revision as a shared response. Never yields. Returns the outcome:
+--
+--   "sent"      The revision is done: its response was written, or the watch wants none of its changes.
+--   "blocked"   The stream is full until the client reads.
+--   nil         The revision must take the normal path.
 local function send_shared(session, watcher, source)
   local changes = source and decode_shared(source)
   if not changes then
@@ -343,10 +378,13 @@ local function send_shared(session, watcher, source)
   return "sent"
 end
 
--- The dispatcher calls this function for an idle watch, which has sent all earlier events. Returns "sent",
--- "held" if the relay task will send the response, or nil to wake the watch's task.
-local function deliver(changes, source)
-  local watcher = changes.watcher
+-- The dispatcher offers a revision to an idle watch by calling this function. The result selects the path:
+--
+--   "sent"   Direct. The dispatcher does not add the changes to the feed.
+--   "held"   Relay. It adds them to the feed, but does not wake the watcher's task.
+--   nil      Normal. It adds them to the feed, and wakes that task.
+local function deliver(feed, source)
+  local watcher = feed.watcher
   local session = watcher.session
   -- The holder of the lock may be in the middle of a message.
   if not session.stream.is_locked then
@@ -363,26 +401,31 @@ local function deliver(changes, source)
   return "held"
 end
 
+-- ---- the relay path -------------------------------------------------------------------------------
+
+-- Sends the revisions for which deliver() has returned "held". peek_held() returns the source of such a
+-- revision, or nil if something has happened to the feed since. skip_held() removes it from the feed, whereas
+-- wake() leaves it to the normal path.
 local function relay_waiting(session)
   local _ <close> = session.stream:lock()
   local watchers = session.relay.watchers
   session.relay.watchers = {}
   for _, watcher in ipairs(watchers) do
     core.reset_budget()
-    local outcome = send_shared(session, watcher, watcher.changes:peek_held())
+    local outcome = send_shared(session, watcher, watcher.feed:peek_held())
     if outcome == "blocked" then
       session.stream:await_window()
-      outcome = send_shared(session, watcher, watcher.changes:peek_held())
+      outcome = send_shared(session, watcher, watcher.feed:peek_held())
     end
     if outcome == "sent" then
-      watcher.changes:skip_held()
+      watcher.feed:skip_held()
     else
-      watcher.changes:wake()
+      watcher.feed:wake()
     end
   end
 end
 
--- One change can fill the window of a stream with many watches. This task sends the remaining responses.
+-- One change can fill the flow-control window of a stream with many watches. This task sends the rest.
 local function run_relay(session)
   local relay = session.relay
   local function is_finished()
@@ -404,8 +447,8 @@ local function close_watcher(session, watcher, response)
     return
   end
   session.watchers[watcher.id] = nil
-  if watcher.changes then
-    watcher.changes:close()
+  if watcher.feed then
+    watcher.feed:close()
   end
   if session.relay then
     session.relay.ready:set()
@@ -416,30 +459,29 @@ local function close_watcher(session, watcher, response)
   session.stream:write(response)
 end
 
--- Sends events until the watch is closed, fails or encounters a gap. Returns the error if the watch failed.
+-- Sends events until the watch is closed, fails or is interrupted. Returns the error if the watch failed.
 local function send_events(session, watcher)
-  local changes <close>, open_err =
+  local feed <close>, open_err =
     mk.kv.watch(prefix_of(watcher.request), { from_index = watcher.next_revision })
-  if not changes or not is_open(session, watcher) then
+  if not feed or not is_open(session, watcher) then
     return open_err
   end
-  watcher.changes = changes
-  changes.keeps_values_encoded = true
-  changes.first_key = watcher.first_key
-  changes.end_key = watcher.end_key
-  changes.watcher = watcher
-  changes.deliver = watcher.id_field and deliver
+  watcher.feed = feed
+  -- These fields are private options of mk.Watch, except for `watcher`, which only deliver() reads.
+  feed.keeps_values_encoded = true
+  feed.first_key = watcher.first_key
+  feed.end_key = watcher.end_key
+  feed.watcher = watcher
+  feed.deliver = watcher.id_field and deliver -- enables the direct path and the relay path
   while true do
-    mk.unstable.watch.wait(changes)
-    local is_intact, err = send_available(session, watcher)
-    if not is_intact then
-      if err and err.code ~= "timeout" then
-        return err
-      end
+    mk.unstable.watch.wait(feed)
+    local outcome, err = send_available(session, watcher)
+    if outcome == "failed" then
+      return err
+    elseif outcome == "interrupted" then
       return nil
-    end
-    if not err then
-      mk.task.sleep(0) -- More events are available, but other tasks may need the lock.
+    elseif outcome == "more" then
+      mk.task.sleep(0) -- Other tasks may need the lock.
     end
   end
 end
@@ -461,10 +503,12 @@ local function run_watcher(session, watcher)
 end
 
 -- ---- progress ------------------------------------------------------------------------------------
+-- A progress report is a response without events. It tells the client that it has all events up to a
+-- revision. The client can request one for the whole stream, or periodic ones for a watch that is quiet.
 
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
-  local revision = watcher.changes and mk.unstable.watch.progress(watcher.changes)
+  local revision = watcher.feed and mk.unstable.watch.progress(watcher.feed)
   if revision then
     skip_to(watcher, revision + 1)
   end
@@ -564,7 +608,7 @@ end
 
 local function new_watcher(session, request)
   local excluded = reduce_filters(request) -- The list must not stay in memory while authorize() waits.
-  local now = authorize(request)
+  local current_revision = authorize(request)
   local start = request.start_revision or 0
   local has_end = not range.is_single(request) and request.range_end ~= "\0"
   if has_end and request.key >= request.range_end then
@@ -577,9 +621,9 @@ local function new_watcher(session, request)
     id = choose_id(session, request.watch_id or 0),
     request = request,
     excluded = excluded,
-    created = now,
+    created = current_revision,
     compacted = compacted,
-    next_revision = start > 0 and start or now + 1,
+    next_revision = start > 0 and start or current_revision + 1,
     is_quiet = true,
   }
 end

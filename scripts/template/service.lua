@@ -1,6 +1,10 @@
--- The task of a service. It calls update.run() whenever the input may have changed; watches and hooks only
--- wake it. The update is a callback, so moonkeeper.util.callback decides when it is repeated, and when a
--- failure, a hang or a wait is reported.
+-- The task of a *service*: a group of templates whose files are installed and reloaded together. A `spec` is
+-- the settings of one template. The task calls update.run() whenever the input may have changed; watches and
+-- hooks only wake it. A failed update is repeated with a backoff. A failure, a hang or a wait is reported
+-- once it has lasted 10 s.
+--
+-- With the setting `serial`, only the host that has the *turn* installs new files. A host whose reload fails
+-- keeps the turn, so that the bad files reach no other host.
 --
 -- The state of a service is the outcome of its last update, and any of the last three can follow any other:
 --
@@ -20,6 +24,7 @@ local job = mk.unstable.job
 local VERIFY_MS = 60000 -- Nothing announces an edit of a file, or a new address of a member.
 local REPAIR_MS = 10000 -- longest pause of a service that is not current
 local TOPIC_DIGITS = 32
+local NO_KEY <const> = false -- A retrier can track failures by key, but a service has only one kind of call.
 
 local FAILURE_REMEDY =
   "Correct the keys, the template or the service; moonkeeper template render shows the file"
@@ -33,14 +38,15 @@ local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at f
 ---@field progress template.Progress
 ---@field changed mk.TaskEvent
 ---@field claims table<string, mk.Handler> By destination; see claim().
----@field withdrawals function[] Results of job.declare().
+---@field withdrawals function[] For each template, a function that undoes declare().
 ---@field task mk.Task
 
 local service = {}
 
 -- ---- updating ------------------------------------------------------------------------------------
 
--- Two apps would keep overwriting each other's file. A topic has only one handler on each node.
+-- Two apps would keep overwriting each other's file. A message topic has only one handler on each node, so
+-- the handler of a topic that is derived from the path serves as a lock. It replies with its owner's name.
 local function claim(spec)
   local digest = mk.hex.encode(mk.crypto.hash("sha256", files.path(spec)))
   local topic = "template." .. digest:sub(1, TOPIC_DIGITS)
@@ -54,6 +60,7 @@ local function claim(spec)
   return handler
 end
 
+---@param self template.Service
 local function release_claim(self, spec)
   if self.claims[spec.destination] then
     self.claims[spec.destination]:remove()
@@ -61,6 +68,9 @@ local function release_claim(self, spec)
   end
 end
 
+-- Updates the templates whose `nodes` and `labels` select this host. Returns the ID of the other node that
+-- keeps the turn, if there is one.
+---@param self template.Service
 local function update_placed_templates(self)
   assert(mk.cluster.labels()) -- waits until the labels are known
   local placed = {}
@@ -77,7 +87,8 @@ local function update_placed_templates(self)
   end
 end
 
--- The callback. Raises an error unless the service is current afterward.
+-- Performs one update and sets the state. Raises an error unless the service is current afterward.
+---@param self template.Service
 local function attempt(self)
   self.changed:clear() -- A change during the update causes another one.
   self.progress.step = "reading"
@@ -87,10 +98,11 @@ local function attempt(self)
   local previous_reason = self.reason
   if not ok then
     self.state = "failing"
-    self.reason = tostring(result)
+    self.reason = tostring(result) -- the error, as with pcall
   elseif result then
     self.state = "waiting"
-    self.reason = result .. " keeps the turn until its reload succeeds"
+    local keeper_id = result
+    self.reason = keeper_id .. " keeps the turn until its reload succeeds"
   else
     self.state = "current"
     self.reason = nil
@@ -103,6 +115,7 @@ local function attempt(self)
   error(self.reason, 0)
 end
 
+---@param self template.Service
 local function follow_inputs(self)
   local prefixes = {}
   for _, spec in ipairs(self.definition.templates) do
@@ -121,6 +134,7 @@ local function follow_inputs(self)
 end
 
 -- Returns true after a change and the following `delay_ms`, which further changes do not prolong.
+---@param self template.Service
 local function wait_for_change(self, timeout_ms)
   if not self.changed:wait(timeout_ms) then
     return false
@@ -134,14 +148,16 @@ local function wait_for_change(self, timeout_ms)
 end
 
 -- Repeats a failed update until there is another reason for an update.
-local function retry_until_due(self, calls)
+---@param self template.Service
+local function retry_until_due(self, retrier)
   while true do
+    -- A failed reload imposes a pause of its own, which takes the place of the backoff.
     local pause_ms = update.measure_pause_ms(self.progress)
     if pause_ms > 0 then
       wait_for_change(self, math.min(pause_ms, REPAIR_MS))
       return
     end
-    local retry_ms = calls:retry()
+    local retry_ms = retrier:retry() -- repeats attempt() if that is due; nil if no failure is left
     local has_changed = wait_for_change(self, retry_ms or VERIFY_MS)
     if has_changed or not retry_ms then
       return
@@ -149,14 +165,17 @@ local function retry_until_due(self, calls)
   end
 end
 
+---@param self template.Service
 local function run(self)
   follow_inputs(self)
-  local calls <close> = mk.unstable.callback.retrier("template", attempt, function(report_ms)
+  -- retrier:call() runs attempt(self), and remembers a failure for retrier:retry(). The last argument here
+  -- receives the time from which a problem should be reported, or nil after a success.
+  local retrier <close> = mk.unstable.callback.retrier("template", attempt, function(report_ms)
     self.report_ms = report_ms
   end)
   while true do
-    calls:call(false, self)
-    retry_until_due(self, calls)
+    retrier:call(NO_KEY, self)
+    retry_until_due(self, retrier)
   end
 end
 
@@ -170,6 +189,7 @@ local SLOW_STEPS = {
   reloading = "the reload has not finished",
 }
 
+---@param self template.Service
 local function describe(self, reason)
   local templates = self.definition.templates
   if #templates == 1 then
@@ -203,15 +223,20 @@ function service.find_problem(self)
   return nil
 end
 
+-- Adds a template to the work registry, which decides the trial period of a newly deployed version.
 -- A version is accepted once its files are current, and rejected if one is failing at the end of the trial.
+---@param self template.Service
 local function declare(self, spec)
   return job.declare {
     id = "template" .. spec.destination,
     title = "the template for " .. spec.destination,
     placement = spec,
+    -- Work that was already down under the previous version cannot fail the trial.
     is_down = function()
       return self.state == "failing" or self.state == "waiting"
     end,
+    -- Called repeatedly during the trial. The first result is a reason to reject the version, and the second
+    -- a reason to postpone the verdict. With neither, this template accepts it.
     judge = function(trial)
       if self.state == "failing" and trial.ended_ms then
         return describe(self, self.reason)
