@@ -96,8 +96,8 @@ local keys = {
   trimmed = settings.prefix .. "/trimmed",
   attempt = settings.prefix .. "/attempt",
 }
-local rejected = dead_letters.new(settings)
-forward.start(settings, rejected)
+local rejected_events = dead_letters.new(settings)
+forward.start(settings, rejected_events)
 collector.start(settings, keys)
 if is_wanted.health_change then
   incidents.start(keys)
@@ -160,14 +160,14 @@ function Sender:mark_accepted(item)
 end
 
 function Sender:mark_rejected(item, reason)
-  rejected:add(item.value, reason, self.lead)
+  rejected_events:add(item.value, reason, self.lead)
   self.outbox:close(item, "rejected")
   self.backoff:reset()
 end
 
 function Sender:give_up(item, reason)
   given_up:add()
-  report_delay(math.huge, reason)
+  report_delay(math.huge, reason) -- The event will never arrive, which is an error at once.
   mk.log.error("notify: giving up on event", { id = item.value.id, reason = reason })
   self.outbox:close(item, "given_up")
   self.backoff:reset()
@@ -220,7 +220,8 @@ function Sender:step()
   end
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
   if pause_ms > 0 then
-    if self.backoff.lost == 0 then -- Otherwise, that leader has failed, and not the receiver.
+    -- `lost` counts the attempts during which a leader has failed. The receiver is not to blame for those.
+    if self.backoff.lost == 0 then
       report_delay(mk.time.now_ms() - pending[1].since_ms + pause_ms, "the last attempt has failed")
     end
     return pause_ms
@@ -266,7 +267,7 @@ mk.while_leader("notify", function(lead)
   if settings.prefix ~= "notify" then
     assert(mk.kv.protect(settings.prefix .. "/"))
   end
-  mk.task.spawn(rejected.monitor, rejected)
+  mk.task.spawn(rejected_events.monitor, rejected_events)
   if not settings.events[1] then
     return
   end

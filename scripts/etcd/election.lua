@@ -1,6 +1,9 @@
 -- The etcd Election service. An election is a queue as in etcd.lock, whose owner is the leader. In this file,
 -- "leader" always means that client, and never the Raft leader. etcd reports the errors of this service with
 -- the status UNKNOWN.
+--
+-- Each candidate writes the key NAME/LEASE, and the oldest key leads. lock.find() returns the first selected
+-- record as `item`, and the revision of the read as `index`. A `place` describes a candidate's key.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local lock = require "etcd.lock"
@@ -104,30 +107,30 @@ local function read_leader(observer)
 end
 
 -- Returns the response to the next change, if any. Closes the watch when the leader must be read again.
-local function read_change(observer, changes)
-  local change, err = changes:next(0)
+local function read_change(observer, watch)
+  local change, err = watch:next(0)
   if not change then
     if err.code ~= "timeout" then
       messages.raise(err)
     end
   elseif change.type == "gap" then
-    changes:close()
+    watch:close()
   elseif change.key == observer.key or not observer.key then
     if change.type == "set" then
       return report(observer, change, change.index)
     end
-    changes:close()
+    watch:close()
   end
 end
 
 -- Reports each value of one leader. Without a leader, the first key that is written becomes the leader.
 local function follow_leader(observer)
-  local changes <close> =
+  local watch <close> =
     messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))
-  changes.keeps_values_encoded = true
-  while not changes.closed do
-    mk.unstable.watch.wait(changes)
-    observer.stream:send_lazily(read_change, observer, changes)
+  watch.keeps_values_encoded = true
+  while not watch.closed do
+    mk.unstable.watch.wait(watch)
+    observer.stream:send_lazily(read_change, observer, watch)
   end
 end
 

@@ -197,6 +197,7 @@ local function stream_error(err)
   return mk.json.encode { error = fields } .. "\n"
 end
 
+-- A frame function returns the texts that precede and follow each encoded response.
 local function frame_result()
   return '{"result":', "}\n"
 end
@@ -229,6 +230,8 @@ local function error_response(err, req)
   )
 end
 
+-- Returns the body as a string, or as a function(send) that streams it. Lease renewals are a streaming
+-- method, but end with their last request, so their responses are collected in one string.
 local function build_body(method, req)
   transport.admit(method, req)
   if method.unary then

@@ -3,6 +3,9 @@
 --
 -- The stream's main task collects lease IDs in batches, and each batch has a task that renews them. A batch
 -- starts when it is full or when the previous one has finished. Batches send their responses in order.
+--
+-- `batches` lists the unfinished batches, oldest first. *Capacity* is the part of the Lua heap that a user's
+-- streams may hold, in units of 1 KiB. Without spare capacity, a batch is already full at SMALL_BATCH_IDS.
 local capacity = require "etcd.capacity"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
@@ -14,6 +17,7 @@ local BATCH_IDS_MAX = 1024 -- the limit of the request renew_leases
 local BATCHES_MAX = 16
 local SMALL_BATCH_IDS = 32 -- A larger batch needs capacity in addition to that of the stream.
 local LARGE_BATCH_UNITS = 40
+local FOR_RENEWAL <const> = true -- may use the capacity that is reserved for renewals
 
 ---@class etcd.Batch
 ---@field ids integer[]
@@ -85,7 +89,7 @@ local function add_request(stream, batches, request)
     if #batches == BATCHES_MAX then
       batches[1].done:wait()
     end
-  elseif #batch.ids == SMALL_BATCH_IDS and capacity.has_room(stream.req.user, true) then
+  elseif #batch.ids == SMALL_BATCH_IDS and capacity.has_room(stream.req.user, FOR_RENEWAL) then
     batch.units = LARGE_BATCH_UNITS
     stream.claim:add(batch.units)
   elseif #batch.ids == SMALL_BATCH_IDS then

@@ -3,6 +3,11 @@
 -- A queue consists of the keys NAME/LEASE, where LEASE is hexadecimal. The key with the lowest creation
 -- revision is the owner. Client libraries use the same layout for the locks and elections that they
 -- implement themselves, so both kinds of clients can share a name.
+--
+-- A call writes its key (join), waits until no older key is left (wait_for_ownership), and confirms that its
+-- own key still exists (take_ownership). If it ends before that, it removes the key (leave). A client that
+-- repeats a call uses the same key, so calls recognize their own write by the key's `version`, which is the
+-- revision of its last write.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
@@ -160,14 +165,14 @@ end
 
 -- Returns when the key may have changed. A gap or a failure of the watch also ends the wait.
 local function wait_for_change(key, from)
-  local changes <close> = messages.check(mk.kv.watch(key, { from_index = from }))
-  changes.first_key = key
-  changes.end_key = key .. "\0"
-  changes.keeps_values_encoded = true
+  local watch <close> = messages.check(mk.kv.watch(key, { from_index = from }))
+  watch.first_key = key
+  watch.end_key = key .. "\0"
+  watch.keeps_values_encoded = true
   repeat
-    mk.unstable.watch.wait(changes)
+    mk.unstable.watch.wait(watch)
     local _ <close> = capacity.claim_heap()
-    local change, err = changes:next(0)
+    local change, err = watch:next(0)
   until change or err.code ~= "timeout"
 end
 

@@ -183,7 +183,7 @@ local function to_json(encoded)
 end
 
 -- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. A table value has the form
--- { MESSAGEPACK }.
+-- { bytes }: a list whose only element is the MessagePack encoding of the stored table.
 function messages.record(item, key)
   local value = item.value
   if type(value) == "table" then

@@ -5,6 +5,12 @@
 -- read after the commit and sees only the writes that precede the range read in the transaction. If a range
 -- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
 -- operation, so the transaction has no effect if it takes that branch.
+--
+-- A *prepared* cursor knows the size of its range, but has returned no records yet. Its first call of
+-- advance(revision, changes) selects what to read: that revision, plus that many key changes of the next.
+--
+-- try_execute() has three steps: convert the request, run the kv transaction, and build the response.
+-- `request` is always a decoded etcd message, and `req` the HTTP call that carries it.
 local codes = require "etcd.codes"
 local cursor = require "moonkeeper.util.cursor"
 local messages = require "etcd.messages"
@@ -18,6 +24,10 @@ plan.DELETE_MAX = 1000 -- maximum number of keys that one kv operation can delet
 -- The rest of the maximum response size is reserved for the results of the state machine, and for keys that
 -- other clients write between the preparation and the commit.
 local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
+
+-- Values of Plan.is_inline.
+local KEYS_INLINE <const> = true
+local KEYS_BY_CURSOR <const> = false
 
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
 -- The etcd and kv field names for each comparison target.
@@ -52,6 +62,7 @@ end
 -- ---- cursors -------------------------------------------------------------------------------------
 
 -- Estimates the encoded size of a prepared range, including the keys that the transaction adds to it.
+---@param self etcd.Plan
 local function estimate_bytes(self, args, page)
   local size = { records = page.records, bytes = page.bytes }
   if args.revision or args.count_only then -- The response cannot contain the new records.
@@ -74,6 +85,7 @@ local function estimate_bytes(self, args, page)
 end
 
 -- Prepares a cursor for a request and reserves space for its records in a field of the response.
+---@param self etcd.Plan
 local function prepare_read(self, request, args, type_name, field)
   args.prepare = true
   local read =
@@ -92,6 +104,7 @@ local function prepare_read(self, request, args, type_name, field)
 end
 
 -- Copies the records from a prepared cursor into the read's result list. Returns the list and the last page.
+---@param self etcd.Plan
 local function finish_read(self, read)
   if read.revision then -- A read of the history sees none of the transaction's changes.
     messages.check(read.cursor:advance(read.revision, 0))
@@ -224,6 +237,7 @@ local function convert_comparison(item)
   return range.bounds(item, { op = RELATIONS[item.result or 0], [field.kv] = operand })
 end
 
+---@param self etcd.Plan
 local function convert_branch(self, requests)
   local ops = mk.array {}
   for _, wrapped in ipairs(requests or {}) do
@@ -301,6 +315,7 @@ local function try_execute(request, req, is_inline)
     if range_error then
       error(range_error, 0)
     end
+    -- Free the response buffers that prepare_read() has reserved.
     for _, list in ipairs(req.lists) do
       list:clear()
     end
@@ -325,9 +340,9 @@ end
 -- the limits of the state machine, the transaction has no effect and is retried with cursors to read those
 -- keys.
 function plan.execute(request, req)
-  local response, err = try_execute(request, req, true)
+  local response, err = try_execute(request, req, KEYS_INLINE)
   if err and exceeds_machine_limits(err) then
-    response, err = try_execute(request, req, false)
+    response, err = try_execute(request, req, KEYS_BY_CURSOR)
   end
   return messages.check(response, err)
 end

@@ -6,6 +6,7 @@ local messages = require "etcd.messages"
 
 local range = {}
 
+-- The kv field for each sort target. etcd's version is `changes` in kv, and its mod_revision is `version`.
 local SORT_FIELDS = { [0] = "key", "changes", "created", "version", "value" }
 local DESCEND = 2
 local LOCAL_READ = { read = "local" }
@@ -43,6 +44,7 @@ end
 
 -- Returns true if the kv operation "get" can answer the request.
 function range.is_get(request)
+  -- The bitwise OR is 0 only if none of the four filters is set.
   local filters = (request.min_mod_revision or 0)
     | (request.max_mod_revision or 0)
     | (request.min_create_revision or 0)

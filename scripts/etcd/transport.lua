@@ -5,6 +5,15 @@
 --
 -- The protocol supplies three functions. decode(type_name, body) returns a request. frame(size) returns the
 -- texts that precede and follow an encoded message. send(chunk) writes to the client.
+--
+-- A `method` has either a handler `unary` or a handler `stream`. A unary call takes one of two paths:
+--
+--   immediate   The handler returns the response, which begin_call() encodes.
+--   waiting     The handler returns a function that waits, for example for a lock, and returns the response.
+--               That function runs as a stream with one response, so that the limits of streams apply to it.
+--
+-- A handler fails by raising a gRPC error, { grpc_code, message }. messages.fail() and messages.raise() raise
+-- one, and messages.try() turns it into the results nil and the error.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
@@ -26,6 +35,7 @@ local transport = {}
 
 local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
+local NO_REQUESTS <const> = nil -- in place of Stream.receive
 
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
@@ -68,6 +78,7 @@ end
 --- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
 --- in chunks. In that case, req.response_bytes is set to its size.
 function transport.encode(req, type_name, response, frame)
+  -- The result is a string or a spool. #spool is the number of unread bytes, and read() removes one chunk.
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
   if type(encoded) == "string" then
@@ -90,6 +101,9 @@ function transport.encode(req, type_name, response, frame)
   end
 end
 
+-- ---- unary calls ----------------------------------------------------------------------------------
+
+-- Frees the buffers in req.lists.
 local Lists = {
   __close = function(lists)
     for i = 1, #lists do
@@ -135,7 +149,7 @@ local function begin_call(method, req, decode, frame)
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(codes.UNAVAILABLE, message:format(req.committed_at, err.message))
   end
-  if type(encoded) == "table" then
+  if type(encoded) == "table" then -- the waiting path: this is a method, and not a response
     return nil, encoded
   end
   if not encoded then
@@ -301,13 +315,13 @@ end
 --- Runs a unary method and returns its response as transport.encode does. A handler sets req.committed_at
 --- after it commits a write, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
-  local encoded, rest = begin_call(method, req, decode, frame)
+  local encoded, waiting_method = begin_call(method, req, decode, frame)
   if encoded then
     return encoded
   end
   -- The wait has the limits of a stream, but sends no status: a client may take that for success.
   messages.check(core.http_defer())
-  return transport.collect_stream(rest, req, nil, frame)
+  return transport.collect_stream(waiting_method, req, NO_REQUESTS, frame)
 end
 
 return transport

@@ -13,6 +13,7 @@ local txn = {}
 local OPERATIONS_MAX = 128
 local ITEMS_MAX = 512 -- operations and comparisons in all branches; bounds the cost of validation
 local DEPTH_MAX = 10 -- maximum transaction nesting depth that kv arguments and results can represent
+local TOP_DEPTH <const> = 1
 
 -- ---- request validation -------------------------------------------------------------------------
 
@@ -92,16 +93,16 @@ local function check_duplicates(ops)
   end
   for _, op in ipairs(ops or {}) do
     if op.request_txn then
-      local success, deleted = check_duplicates(op.request_txn.success)
-      local failure, deleted_else = check_duplicates(op.request_txn.failure)
-      for key in pairs(success) do
+      local success_puts, success_deletes = check_duplicates(op.request_txn.success)
+      local failure_puts, failure_deletes = check_duplicates(op.request_txn.failure)
+      for key in pairs(success_puts) do
         add(key)
       end
-      for key in pairs(failure) do
-        add(key, success)
+      for key in pairs(failure_puts) do
+        add(key, success_puts)
       end
-      table.move(deleted, 1, #deleted, #deletes + 1, deletes)
-      table.move(deleted_else, 1, #deleted_else, #deletes + 1, deletes)
+      table.move(success_deletes, 1, #success_deletes, #deletes + 1, deletes)
+      table.move(failure_deletes, 1, #failure_deletes, #deletes + 1, deletes)
     end
   end
   for _, op in ipairs(ops or {}) do
@@ -130,6 +131,8 @@ local function delete_key(request)
   }
 end
 
+-- Opens a cursor for the records that a deletion will remove. It knows their size at once, but reads them
+-- only when advance(revision) is called after the deletion, with the revision that precedes it.
 local function prepare_previous(request, limit)
   return messages.check(
     cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit }))
@@ -178,7 +181,7 @@ function txn.delete(request, req)
 end
 
 function txn.handle(request, req)
-  check_txn(request, OPERATIONS_MAX, 1, { items = 0 })
+  check_txn(request, OPERATIONS_MAX, TOP_DEPTH, { items = 0 })
   check_duplicates(request.success)
   check_duplicates(request.failure)
   return plan.execute(request, req)

@@ -1,5 +1,13 @@
 -- Records the events that this node observes in the replicated outbox. An event that may keep the log
 -- from working is sent directly first. The leader finds all other health problems (notify.incidents).
+--
+-- The *outbox* has one key per event, and the leader delivers them to the *receiver*, a webhook or a program.
+-- There are three paths:
+--
+--   ordinary event   A hook adds it to a local queue, from which one task writes it to the outbox.
+--   loss of quorum   This node sends it, and then queues it, marked as accepted if the delivery succeeded.
+--   urgent problem   This node sends it, and then tells the leader, which later sends the resolution. A
+--                    problem is urgent if it is critical and can stop the log, as a full disk can.
 local mk = require "moonkeeper"
 local events = require "notify.events"
 local incidents = require "notify.incidents"
@@ -12,6 +20,7 @@ local FOLLOWER_DELAY_MIN_MS = 20
 local FOLLOWER_DELAY_MAX_MS = 60
 local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
 local HOOK = { name = "notify" }
+local UNRESOLVED <const> = false
 
 local collector = {}
 
@@ -132,7 +141,8 @@ local function collect_urgent_problems(settings)
     local is_delivering = delivery and not delivery:is_done()
     active[ev.code] = true
     if is_first and not is_delivering then
-      delivery = mk.task.spawn_daemon(deliver, events.describe_problem(ev, mk.info().id, false))
+      delivery =
+        mk.task.spawn_daemon(deliver, events.describe_problem(ev, mk.info().id, UNRESOLVED))
     end
   end, HOOK)
 end

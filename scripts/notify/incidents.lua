@@ -10,6 +10,9 @@
 --   open   -> quiet   no node reports the problem anymore
 --   quiet  -> open    the problem has returned
 --   quiet  -> (none)  resolve_ms has passed; sends the resolution
+--
+-- A problem *needs a person* if it is more than a routine warning, and is *confirmed* once it has lasted long
+-- enough, usually 1 s. To send a message is to add it to the *outbox*, the replicated queue of notifications.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 local events = require "notify.events"
@@ -19,6 +22,9 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
+local RESOLVED <const> = true
+local UNRESOLVED <const> = false
+local NO_INCIDENT <const> = nil
 
 ---@class notify.Report What the members currently report about one incident.
 ---@field problem table Its most important problem.
@@ -87,7 +93,7 @@ end
 
 local function add_status(survey, node, status, settings)
   for _, problem in ipairs(status.problems or {}) do
-    if problems.is_transition(problem) then
+    if problems.is_transition(problem) then -- The node is starting or stopping.
       survey.is_unknown[node] = true
     end
     -- A message about the receiver could arrive only when it is no longer true.
@@ -154,7 +160,7 @@ end
 
 function Tracker:announce(name, report, run)
   local incident = new_incident(report)
-  local event = events.describe_problem(report.problem, report.node, false)
+  local event = events.describe_problem(report.problem, report.node, UNRESOLVED)
   if run then
     incident.run = run.id
     event.details.queue = run.queue
@@ -220,7 +226,11 @@ function Tracker:on_unreported(name, incident, survey)
   end
   local now_ms = mk.time.cluster_time_ms()
   if now_ms - (incident.quiet_ms or now_ms) >= self.settings.resolve_ms then
-    self:commit(name, nil, events.describe_problem(incident.problem, incident.node, true))
+    self:commit(
+      name,
+      NO_INCIDENT,
+      events.describe_problem(incident.problem, incident.node, RESOLVED)
+    )
   elseif not incident.quiet_ms then
     incident.quiet_ms = now_ms
     self:commit(name, incident)

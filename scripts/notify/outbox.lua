@@ -18,7 +18,7 @@ local RETRY_MS = 100
 ---@class notify.Outbox
 ---@field lead mk.Holder
 ---@field settings table
----@field keys notify.Keys
+---@field keys notify.Keys `events` is a prefix; `trimmed` holds the watermark, and `attempt` the retry state.
 ---@field items table<string, notify.Item> The cache, by key.
 ---@field synced boolean Whether the cache is complete.
 local Outbox = {}
@@ -220,6 +220,7 @@ end
 
 -- Deletes the oldest finished events in batches. A watermark, which consists of a term and a log index,
 -- prevents them from being recorded again.
+-- With the default `keep` of 500, the oldest 100 are deleted once there are more than 600.
 function Outbox:trim(finished)
   local keep = self.settings.keep
   if #finished <= keep + math.min(keep, BATCH) then
@@ -233,6 +234,8 @@ function Outbox:trim(finished)
   local ops = { { op = "set", key = self.keys.trimmed, value = trimmed } }
   for i = 1, math.min(#finished - keep, BATCH) do
     local value = finished[i].value
+    -- Membership events are identified by their log index, and most others by their term. A *unique* event
+    -- is observed only once, by one node, so it needs no watermark.
     if value.details.index then
       trimmed.index = math.max(trimmed.index, value.details.index)
     elseif not is_unique[value.event] then

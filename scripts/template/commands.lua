@@ -6,6 +6,9 @@ local language = require "template.language"
 local survey = require "moonkeeper.cli.survey"
 local view = require "template.view"
 
+local DEFAULT_READ_LEVEL <const> = nil
+local STRICT <const> = true
+
 local function select_template(templates, path)
   if not path and #templates == 1 then
     return templates[1]
@@ -29,7 +32,7 @@ end
 
 ---@return template.Cluster
 local function read_cluster(node)
-  local revision = cli.query("kv", "compacted").index
+  local revision = cli.query("kv", "compacted").index -- Only the revision of the reply matters.
   local cluster = survey.collect()
   if not cluster.leader then
     cli.fail("not_leader", "cannot render the template: there is no leader")
@@ -50,7 +53,7 @@ local function read_cluster(node)
     end
   end
   local function list(prefix)
-    return cli.list(prefix, nil, revision)
+    return cli.list(prefix, DEFAULT_READ_LEVEL, revision)
   end
   for _, item in ipairs(list(control_keys.path("node", ""))) do
     controls[item.key] = item.value
@@ -65,7 +68,7 @@ local function read_cluster(node)
     end,
     json = {
       encode = function(value)
-        return cli.to_json(value, true)
+        return cli.to_json(value, STRICT)
       end,
       decode = decode_json,
     },

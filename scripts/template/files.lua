@@ -16,6 +16,10 @@
 --   reload   The unit was running when a reload began, and has not been seen running since.
 --   owner    The ownership of the last good file.
 --   kept     The hash of a destination that stays untried. If someone replaces that, the edit counts as good.
+--
+-- A *destination* is the file that a template produces, and a `set` is a list of template.File. An update
+-- calls read(), want() and stage(), and reloads the service. It then calls commit(), or restore() if the
+-- reload has failed.
 local mk = require "moonkeeper"
 
 local job = mk.unstable.job

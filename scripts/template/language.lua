@@ -22,11 +22,12 @@ local function translate_tag(kind, code)
 end
 
 -- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an open tag.
+-- For example, `port <%= n %>` becomes the statements `__write("port ");` and `__write((n));`.
 local function translate(source)
   local statements = {}
   local lines = {}
   local line = 1
-  local at = 1
+  local at = 1 -- first position of the source that has not been translated
   -- Adds the statement that stands for the source up to `last`.
   local function add(statement, last)
     local length = count_newlines(source:sub(at, last))
@@ -42,6 +43,7 @@ local function translate(source)
   end
 
   while true do
+    -- `open` and `inside` are the first and the last position of "<%", "<%=", "<%#" or "<%%".
     local open, inside, kind = source:find("<%%([=#%%]?)", at)
     if not open then
       break

@@ -13,6 +13,7 @@ local STOP_MS = 1000
 -- `systemctl reload` can return before the service has read its files, so the unit is watched afterward.
 local POLL_MS = 500
 local UNTRIED_POLLS = 4
+local NO_RESTARTS <const> = 0
 local PROPERTIES = "--property=LoadState,ActiveState,SubState,NRestarts,ConditionResult"
 local DOWN_STATES = { inactive = true, failed = true, deactivating = true }
 
@@ -123,7 +124,8 @@ local function count_polls(set)
   return 1
 end
 
--- `restarts` is the count from before the reload, which a requested start resets.
+-- Returns true if the unit runs at each poll and has not crashed in between. `restarts` is systemd's count of
+-- automatic restarts from before the reload. A requested start resets it, so a change to 0 is not a crash.
 local function stays_up(definition, restarts, polls)
   for _ = 1, polls do
     mk.task.sleep(POLL_MS)
@@ -157,11 +159,11 @@ local function reset_start_limit(definition)
 end
 
 -- Before bundled:service stops a unit, it makes a condition of the unit false (service.guards). systemd then
--- skips this start, so no check of ours can race with a move.
+-- skips this start, so no check of ours can race with a move of the unit to another host.
 local function restart_unit(definition, set)
   reset_start_limit(definition)
   run("restart", { "systemctl", "restart", definition.unit }, definition)
-  local has_survived = stays_up(definition, 0, count_polls(set))
+  local has_survived = stays_up(definition, NO_RESTARTS, count_polls(set))
   if not has_survived and not observe(definition).is_forbidden then
     raise_unit_down(definition)
   end

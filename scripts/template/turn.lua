@@ -1,4 +1,5 @@
--- The turn of a service with `serial`. All functions raise errors.
+-- The *turn* is the right of one host to install new files for a service, which is a group of templates that
+-- are reloaded together. It applies to templates with the setting `serial`. All functions raise errors.
 --
 -- A lock admits one host at a time, in order, and stops the commands of a host that loses its quorum. Because
 -- a lock ends with the app, a host also writes its ID to a key before it installs a rendering, and deletes

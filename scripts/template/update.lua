@@ -13,6 +13,16 @@
 --   Without `unit`, it fails with the old files too.        new if checked       kept
 --
 -- With unchanged files, the update still completes an earlier one whose reload failed or was interrupted.
+--
+-- A *service* is a group of templates that are reloaded together, and its `unit` is an optional systemd unit.
+-- The *turn* lets one host at a time install files. A file has three contents: `present` is on disk, `good`
+-- is what the service last accepted, and `wanted` is to be installed. A `set` lists the files that take part
+-- in the update, and template.files changes them as one:
+--
+--   stage     Saves the good contents in undo files, and installs the wanted ones.
+--   keep      The same, for files that stay in place although no reload has succeeded.
+--   restore   Installs the good contents again.
+--   commit    Removes the undo files, which makes the present contents the good ones.
 local mk = require "moonkeeper"
 local files = require "template.files"
 local programs = require "template.programs"
@@ -23,6 +33,10 @@ local turn = require "template.turn"
 local PAUSE_MS = 10000
 local OUTAGE_PAUSE_MAX_MS = 300000
 local UNWIND_MS = 2000 -- A canceled task is killed after 5 s, in which two commands may need 1 s to stop.
+
+local NO_OUTAGE <const> = false
+local NO_RELOAD <const> = false
+local NO_LOCK <const> = nil
 
 ---@class template.Rejection Contents whose reload has failed.
 ---@field digest string
@@ -49,6 +63,7 @@ local update = {}
 
 -- ---- choosing the contents -----------------------------------------------------------------------
 
+---@param self template.Update
 local function discard_renderings(self)
   for _, file in ipairs(self.files) do
     file.wanted = file.present
@@ -56,6 +71,7 @@ local function discard_renderings(self)
 end
 
 -- One invalid rendering holds back all, because the files may depend on each other.
+---@param self template.Update
 local function fail_rendering(self, file, reason)
   self.failure = tostring(reason)
   if #self.definition.templates > 1 then
@@ -64,6 +80,7 @@ local function fail_rendering(self, file, reason)
   discard_renderings(self)
 end
 
+---@param self template.Update
 local function read_and_render(self)
   self.progress.step = "reading"
   self.failure = nil
@@ -79,6 +96,7 @@ local function read_and_render(self)
   end
 end
 
+---@param self template.Update
 local function check_renderings(self)
   self.progress.step = "checking"
   for _, file in ipairs(self.files) do
@@ -103,6 +121,7 @@ end
 
 -- ---- pausing after a failed reload ---------------------------------------------------------------
 
+---@param self template.Update
 local function digest_wanted(self)
   local hashes = {}
   for i, file in ipairs(self.files) do
@@ -113,6 +132,7 @@ end
 
 -- While a bad value stays, each change of another key is a new rendering that fails too. Only the start limit
 -- of a `unit` can be reset, so any other service gets two such attempts per pause.
+-- For example, after returns to the old files at 0 s and 3 s, no contents are tried until 10 s.
 local function record_reversal(progress)
   if progress.reverted_ms then
     progress.limited_until_ms = progress.reverted_ms + PAUSE_MS
@@ -137,6 +157,7 @@ function update.measure_pause_ms(progress)
   return math.max(0, progress.rejection.until_ms - now_ms)
 end
 
+---@param self template.Update
 local function raise_if_paused(self)
   local rejection = self.progress.rejection
   if update.measure_pause_ms(self.progress) == 0 then
@@ -148,6 +169,7 @@ local function raise_if_paused(self)
 end
 
 -- Returns how often the reload of the wanted contents has failed in a row.
+---@param self template.Update
 local function count_rejections(self)
   local rejection = self.progress.rejection
   if rejection and rejection.digest == digest_wanted(self) then
@@ -158,6 +180,7 @@ end
 
 -- If the contents bring down a unit that works without them, each repetition is an outage, so the pause
 -- grows.
+---@param self template.Update
 local function record_rejection(self, reason, causes_outage)
   local rejection =
     { digest = digest_wanted(self), reason = reason, count = count_rejections(self) + 1 }
@@ -180,6 +203,7 @@ local function log_installed(set)
   end
 end
 
+---@param self template.Update
 local function try_reload(self, set)
   self.progress.step = "reloading"
   local ok, reason = mk.task.try(programs.reload, self.definition, set)
@@ -198,6 +222,7 @@ end
 
 -- A failed reload may have stopped the service, or applied a part of the files, so it is reloaded again.
 -- Returns true if the service has accepted the old files.
+---@param self template.Update
 local function fall_back(self, set)
   files.restore(set)
   if try_reload(self, set) then
@@ -214,7 +239,8 @@ local function fall_back(self, set)
   return false
 end
 
--- Reverts files that were not judged, because a write has failed or the update was canceled.
+-- Reverts files that were neither accepted nor rejected, after a failed write or a cancellation.
+---@param self template.Update
 local function abandon(self, set, needs_reload)
   files.refresh(set)
   files.restore(set)
@@ -234,6 +260,7 @@ local function is_unfinished(set)
 end
 
 -- Runs in a task of its own. If a repair fails, the next update finds the undo files.
+---@param self template.Update
 local function try_new_files(self, set)
   local needs_reload = is_unfinished(set)
   local is_accepted = false
@@ -252,7 +279,7 @@ local function try_new_files(self, set)
     mk.task.try(abandon, self, set, needs_reload)
     is_interrupted = false
     if needs_reload then
-      record_rejection(self, write_error, false)
+      record_rejection(self, write_error, NO_OUTAGE)
     end
     error(write_error, 0)
   end
@@ -260,6 +287,7 @@ local function try_new_files(self, set)
   needs_reload = true
   local is_reloaded, reason = try_reload(self, set)
   if not is_reloaded then
+    -- This marker on disk is written before the reload of a unit, and removed once the unit has survived it.
     local is_unit_down = files.has_note(set, "reload")
     local ok, has_recovered = mk.task.try(fall_back, self, set)
     is_interrupted = false
@@ -276,24 +304,29 @@ local function try_new_files(self, set)
   log_installed(set)
 end
 
--- A stopped service could start just while the old files are tried. A broken one may yet recover with them,
--- so they are still tried, but only in the attempts 1, 2, 4, 8 and so on.
+-- Returns true if a retry should only reload the new files that fall_back() has kept. The reload has failed
+-- with both versions, so the service is either stopped or broken. A stopped one could start just while the
+-- old files are in place. A broken one may yet recover with them. As a compromise, the old files are tried
+-- only in the attempts 1, 2, 4, 8 and so on.
+---@param self template.Update
 local function should_leave_files(self, set)
   local attempt = count_rejections(self) + 1
   local is_power_of_two = attempt & (attempt - 1) == 0
   return not is_power_of_two and files.are_kept(set)
 end
 
+---@param self template.Update
 local function reload_present_files(self, set)
   local is_reloaded, reason = try_reload(self, set)
   if not is_reloaded then
-    record_rejection(self, reason, false)
+    record_rejection(self, reason, NO_OUTAGE)
     error(reason, 0)
   end
   files.commit(set)
 end
 
 -- `lock` is set for a service with `serial`.
+---@param self template.Update
 local function update_running(self, lock)
   check_renderings(self)
   if lock and wants_new_text(self.files) then
@@ -322,6 +355,7 @@ local function update_running(self, lock)
 end
 
 -- If the unit starts meanwhile, it may have read the old files, so the new ones remain pending.
+---@param self template.Update
 local function update_stopped(self)
   turn.release(self.definition)
   self.progress.rejection = nil
@@ -333,7 +367,7 @@ local function update_stopped(self)
   self.progress.step = "writing"
   local is_staged, write_error = mk.task.try(files.stage, set)
   if not is_staged then
-    mk.task.try(abandon, self, set, false)
+    mk.task.try(abandon, self, set, NO_RELOAD)
     error(write_error, 0)
   end
   if programs.is_stopped(self.definition, set) then
@@ -342,6 +376,7 @@ local function update_stopped(self)
   end
 end
 
+---@param self template.Update
 local function update_in_turn(self)
   local queued_at_ms = mk.time.now_ms()
   self.progress.step = "queued"
@@ -374,7 +409,7 @@ function update.run(definition, specs, progress)
     if is_serial(specs) then
       update_in_turn(self)
     else
-      update_running(self, nil)
+      update_running(self, NO_LOCK)
     end
   end
   if self.failure then

@@ -21,6 +21,7 @@ end
 --- Returns the prefixes on which a rendering depends, apart from the records of the nodes.
 function view.list_prefixes(spec)
   local prefixes = { table.unpack(spec.prefixes or {}) }
+  -- A template that may call holder() depends on the keys that name the holders of singletons.
   if spec.template:find "holder" then
     prefixes[#prefixes + 1] = SINGLETONS
   end
