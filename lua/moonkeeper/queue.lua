@@ -2,6 +2,9 @@
 --
 -- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for them. An
 -- app executes runs only after it has called `define`, which starts the modules in queue/.
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
+-- policy of a kind is the replicated part of its definition, such as its retries.
 local add_routes = require "moonkeeper.queue.routes"
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
@@ -126,6 +129,7 @@ end
 
 -- Returns the reason why the trial of a deployment cannot end yet, if there is one. The trial waits for the
 -- queue to start, because a submission must work as soon as the deployment has succeeded.
+---@param self queue.Queue
 local function delay_acceptance(self)
   if self.kinds.published.is_set and self.executor.version then
     return nil
@@ -137,6 +141,7 @@ local function delay_acceptance(self)
 end
 
 -- Starts the parts that execute and monitor runs, unless they are running already.
+---@param self queue.Queue
 local function start(self)
   if self.executor then
     return
@@ -258,6 +263,7 @@ end
 
 -- Sends a request about a run with Store.query or Store.propose. If it is denied, it is repeated with a
 -- restriction to the user's own runs, for which the permission `submit` suffices.
+---@param self queue.Queue
 local function request_run(self, send, name, args, opts)
   local reply, err = send(self.store, name, args, opts)
   if not err or err.code ~= "denied" or args.owner then
@@ -267,6 +273,7 @@ local function request_run(self, send, name, args, opts)
   return send(self.store, name, args, opts)
 end
 
+---@param self queue.Queue
 local function query_run(self, args, opts)
   return request_run(self, Store.query, "run", args, opts)
 end
@@ -279,6 +286,7 @@ local function identify(id)
   return { id = id }
 end
 
+---@param self queue.Queue
 local function find_run(self, args)
   local run, err = query_run(self, args)
   if err and err.code ~= "not_found" then

@@ -17,6 +17,10 @@
 --   singleton.trial         whether it runs under a version on trial
 --   singleton.report        events
 --   singleton.metrics       metrics
+--
+-- `self.current` is the record of this node's tenure while it is the holder. An outage lasts from a
+-- change of the holder until the work has stayed up. A fallback is a draining node that would take the
+-- singleton back. The number that ends a call of a check function is a stack level, as in error().
 local account = require "moonkeeper.util.account"
 local accounts = require "moonkeeper.work.accounts"
 local budget = require "moonkeeper.api.lease.budget"
@@ -304,7 +308,8 @@ end
 -- Like fail(), but `restart_in_place` does not apply.
 function Singleton:fail_over(reason)
   if self.current then
-    candidate.fail(self.current, reason, true)
+    local MUST_MOVE <const> = true
+    candidate.fail(self.current, reason, MUST_MOVE)
   end
 end
 
@@ -557,7 +562,9 @@ return function(name, fn, opts)
   local self = new_singleton(name, fn, opts)
   set_placement(self, opts)
   set_lease_terms(self, opts)
-  local err = budget.find_error(self, 0)
+  -- Reject lease settings that leave too little time for a renewal.
+  local CLEANUP_MS <const> = 0
+  local err = budget.find_error(self, CLEANUP_MS)
   if err then
     error(("cannot create singleton %s: %s"):format(name, err), 2)
   end

@@ -3,6 +3,8 @@
 -- whether they are accepted. The command line passes its own functions as `codec`.
 local PLAIN_BYTES_MAX = 1024 -- Smaller arguments are cheap in any shape.
 local PACKED_BYTES_MAX = 300 * 1024 -- holds any 128 KiB of JSON, and bounds the memory for decoding
+local NO_INDENT <const> = 0
+local IS_LENIENT <const> = true -- also encodes values that JSON cannot represent
 local LEVELS_MAX = 16 -- as in jobs.sm.lua
 
 local function is_deeper(value, levels)
@@ -23,7 +25,7 @@ local function load_node_codec()
     encode = core.msgpack.encode,
     decode = core.msgpack.decode,
     to_json = function(value)
-      return core.json.encode(value, 0, true)
+      return core.json.encode(value, NO_INDENT, IS_LENIENT)
     end,
   }
 end

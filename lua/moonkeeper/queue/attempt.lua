@@ -10,6 +10,12 @@
 --   running     `started_ms` is set.
 --   ending      `ending` is set, and the work is stopping.
 --   concluded   `result` is set and has been passed to the executor.
+--
+-- The kind of a run is its named type, whose definition has the program or function. An ending is the
+-- reason why an attempt ends, such as { outcome = "timeout", error = ... }. The session holds the lease
+-- that this node's attempts share, and is lost if exclusive attempts must stop because that lease could
+-- not be renewed. A process slot is room for one more process within the limits of the node and the
+-- app.
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -58,6 +64,7 @@ function Attempt.new(executor, claim, run)
 end
 
 -- Returns the text of an error in a form that may be replicated.
+---@param self queue.Attempt
 local function describe_error(self, err)
   local text = core.public_error(self.executor.queue.hooks.describe(self.run), err)
   if #text <= ERROR_BYTES_MAX then
@@ -80,6 +87,7 @@ function Attempt:stop(ending)
   end
 end
 
+---@param self queue.Attempt
 local function may_start(self)
   if self.ending or not self.session:is_valid() then
     return false
@@ -88,6 +96,7 @@ local function may_start(self)
 end
 
 -- Calls the function of the kind, and returns the ending.
+---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
   self.started_ms = core.now_ms()
@@ -112,6 +121,7 @@ local function call_function(self, input)
 end
 
 -- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
+---@param self queue.Attempt
 local function run_program(self, input)
   local options = self.options
   -- A command in the submission overrides that of the kind.
@@ -141,6 +151,7 @@ local function run_program(self, input)
   self.is_spawning = false
   self.process = process
   if err and err.code == "busy" then
+    -- No program has started. `started_ms` is the time of the last call of should_wait().
     if self.started_ms >= give_up_ms then
       self.is_starved = true
       self.executor:record_starvation()
@@ -165,6 +176,7 @@ local function run_program(self, input)
 end
 
 -- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
+---@param self queue.Attempt
 local function run_work(self)
   local store = self.executor.store
   local input = {}
@@ -194,6 +206,7 @@ local function end_children()
 end
 
 -- The function of the child task.
+---@param self queue.Attempt
 local function work(self)
   core.defer(end_children) -- A task from core.spawn_block does not wait for its children by itself.
   local ok, ending = pcall(run_work, self)
@@ -209,6 +222,7 @@ local function work(self)
 end
 
 -- Waits for the work, and enforces the time limit.
+---@param self queue.Attempt
 local function wait_for_work(self)
   local timeout_ms = self.run.timeout_ms or self.definition.timeout_ms
   local _, err = self.work:join(timeout_ms)
@@ -288,7 +302,9 @@ function Attempt:execute()
   end)
   if not self.ending then
     self.work = core.spawn_block(work, self)
-    core.set_owner(self.work, true) -- Its errors must not fail the other attempts under the same lease.
+    -- As an owner, the task keeps its errors from failing the other attempts under the same lease.
+    local OWNS_TIMERS_AND_HOOKS <const> = true
+    core.set_owner(self.work, OWNS_TIMERS_AND_HOOKS)
     wait_for_work(self)
   end
   self:conclude()

@@ -16,6 +16,14 @@
 --   open       It claims runs, unless the node is draining or starved.
 --   closed     `is_closed`: the node or the app is stopping, so the executor only delivers results.
 --   ended      `has_ended`: a shutdown has stopped waiting, and saves the undelivered results in a file.
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. A step
+-- reads the ready runs (poll), asks queue.placement how many of each class fall to this node
+-- (choose_claims), sends the command (exchange), and passes the claimed runs to their sessions, which
+-- start them.
+--
+-- store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay that fn returns, or
+-- after an error. store:peek() and store:pages() query this node's copy of the queue.
 local Attempt = require "moonkeeper.queue.attempt"
 local checked_file = require "moonkeeper.work.checked_file"
 local core = require "moonkeeper.core"
@@ -112,6 +120,7 @@ function Executor:allows(class)
   return Placement.allows(definition, class.placement, me)
 end
 
+---@param self queue.Executor
 local function is_open(self)
   if self.is_closed or holder.is_app_stopping() then
     return false
@@ -135,6 +144,7 @@ function Executor:end_starvation()
   self.starved_since_ms = nil
 end
 
+---@param self queue.Executor
 local function count_offered_slots(self)
   if not is_open(self) or core.now_ms() < self.starved_ms + STARVED_MS then
     return 0
@@ -154,6 +164,7 @@ function Executor:add_result(attempt)
 end
 
 -- Returns as many of the oldest results as fit in one command.
+---@param self queue.Executor
 local function collect_results(self)
   local batch = core.array {}
   local bytes = 0
@@ -174,6 +185,7 @@ end
 
 -- Removes a delivered batch from `results`. Some of it may be gone already, because flush() can deliver the
 -- same results while an exchange is in progress.
+---@param self queue.Executor
 local function forget_results(self, batch)
   for _, result in ipairs(batch) do
     local attempt = self.results[1]
@@ -197,6 +209,7 @@ end
 
 -- Halves the size of later batches after one has exceeded a limit of the node. If a single result is too
 -- large, its data is dropped, so that it does not hold up the others.
+---@param self queue.Executor
 local function shrink_batch(self, batch)
   if self.batch_max > 1 then
     self.batch_max = self.batch_max // 2
@@ -229,12 +242,14 @@ function Executor:flush()
 end
 
 -- Returns true if no attempt is running and the cluster has nothing more to learn from this node.
+---@param self queue.Executor
 local function is_settled(self)
   return self.load == 0 and not self.results[1] and not self.void
 end
 
 -- The last nodes to shut down have no quorum, so they deliver their results after the next start. Otherwise,
 -- a graceful shutdown would look like a crash. The file is private, because it has the output of programs.
+---@param self queue.Executor
 local function save_results(self)
   if is_settled(self) then
     return
@@ -249,6 +264,7 @@ local function save_results(self)
   end
 end
 
+---@param self queue.Executor
 local function load_results(self)
   local data, err = checked_file.read(self.path)
   if err and err.code ~= "not_found" then
@@ -265,6 +281,7 @@ end
 -- ---- shutdown ------------------------------------------------------------------------------------
 
 -- Lets the attempts finish for finish_ms, and then stops the rest.
+---@param self queue.Executor
 local function shut_down(self)
   local function is_idle()
     return self.load == 0
@@ -292,6 +309,7 @@ end
 
 -- Registers the shutdown hook again if it needs another time limit. The node waits for the hook only up to
 -- that limit, which must therefore cover all steps of shut_down() for the attempt that is slowest to stop.
+---@param self queue.Executor
 local function extend_shutdown(self, stop_ms)
   self.stop_ms = math.max(self.stop_ms, stop_ms)
   local timeout_ms = self.queue.options.finish_ms
@@ -311,6 +329,7 @@ end
 -- ---- claims --------------------------------------------------------------------------------------
 
 -- Returns the session for the runs of a class. A new session notifies the executor when it has its lease.
+---@param self queue.Executor
 local function find_session(self, class, definition)
   local options = self.queue.options
   local is_exclusive = definition.exclusive
@@ -340,6 +359,7 @@ end
 
 -- Returns this node's share of the ready runs as a list of queue.Claim for at most `free` runs, and the
 -- number of classes that it has examined.
+---@param self queue.Executor
 local function choose_claims(self, page, free)
   local claims = {}
   local examined = 0
@@ -370,6 +390,7 @@ local function choose_claims(self, page, free)
 end
 
 -- Stops the attempts that the state machine has asked to end. `stops` has their tokens by run ID.
+---@param self queue.Executor
 local function stop_attempts(self, stops)
   for _, attempt in pairs(self.attempts) do
     if stops[attempt.run.id] == attempt.run.token then
@@ -380,8 +401,11 @@ end
 
 -- Reads this node's copy of the queue. Returns the claims to make and, if the queue must be read again even
 -- without a change, the delay until then.
+---@param self queue.Executor
 local function poll(self, slots)
   local pause_ms = self.search_ms - core.now_ms()
+  -- The number of classes to read. During a pause of the search, it is 0, but requests to stop attempts
+  -- are still read.
   local limit = 0
   if pause_ms <= 0 then
     limit = math.max(0, math.min(slots - self.load, self.batch_max)) + SPARE_CLASSES
@@ -422,6 +446,7 @@ local function poll(self, slots)
   return claims, self.placement.is_deferring and DEFER_MS or RESCAN_MS
 end
 
+---@param self queue.Executor
 local function start_attempts(self, reply, claims)
   local attempts = {}
   for i, run in ipairs(reply.claimed or {}) do
@@ -440,6 +465,7 @@ end
 
 -- Publishes the number of slots, delivers a batch of results, and starts the runs that the claims obtain.
 -- Returns true, or nil and an error.
+---@param self queue.Executor
 local function exchange(self, slots, claims, opts)
   local args = { node = me, slots = slots, results = collect_results(self), void = self.void }
   if claims[1] then
@@ -452,8 +478,9 @@ local function exchange(self, slots, claims, opts)
       { class = claim.class.key, count = claim.count, lease = claim.session.lease.id }
     self.claiming[claim.session] = true
   end
-  -- A node with a full or hung disk cannot apply its own command, so it would keep the leases of its finished
-  -- runs forever. After each failure, the executor therefore switches between its own reply and the leader's.
+  -- A node normally gets the reply by applying its own command. With a full or hung disk it cannot, so
+  -- it would keep the leases of its finished runs forever. After each failure, the executor therefore
+  -- switches between that way and asking the leader for the reply (`is_remote`).
   local is_remote = self.is_remote and not claims[1]
   local reply, err = self.store:propose("exchange", args, opts, is_remote)
   if not reply then
@@ -481,6 +508,7 @@ local function exchange(self, slots, claims, opts)
 end
 
 -- Sends an exchange if there is anything to claim or report. Returns the delay until the next step, if any.
+---@param self queue.Executor
 local function step(self)
   if not self.queue.kinds.limits then
     return DEFER_MS -- The queue does not exist yet.
@@ -511,6 +539,7 @@ local function step(self)
     return DEFER_MS
   end
   if self.load > 0 then
+    -- With 0, the time for stopping attempts stays as it is.
     extend_shutdown(self, 0) -- The option finish_ms may have changed.
   end
   return wait_ms
@@ -534,6 +563,7 @@ function Executor:run()
     if self.has_ended or not self.version then
       return
     end
+    -- Offer no slots and make no claims.
     exchange(self, 0, {}, { timeout_ms = Session.REPORT_MS })
     save_results(self)
   end)

@@ -1,8 +1,12 @@
 -- The kinds of a queue: their definitions on this node, and a copy of their replicated records.
 --
--- A definition contains code and secrets, so it stays on its node. Only the part that transitions depend on,
+-- A definition contains code and secrets, so it stays on its node. Only what the state machine needs,
 -- the policy, is replicated. Definitions differ between nodes during a rollout, so only one node, normally
 -- the leader, publishes its policies to the state machine.
+--
+-- A kind is a named type of run, such as one cron job. store:loop(wake, fn, ...) calls fn again when
+-- `wake` is set, after the delay that fn returns, or after an error. store:peek() and store:pages()
+-- query this node's copy of the queue.
 local accounts = require "moonkeeper.work.accounts"
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
@@ -94,6 +98,7 @@ function Kinds:recheck()
   self.wake:set()
 end
 
+---@param self queue.Kinds
 local function notify(self, name)
   self.unchecked[name] = true
   for _, fn in ipairs(self.listeners) do
@@ -105,6 +110,8 @@ end
 function Kinds:define(name, definition)
   local old = self.definitions[name]
   if definition then
+    -- Publish whether this host allows the kind's account, and let a trial check that some node may run
+    -- the kind. Each call returns a function that undoes it.
     definition.release_account = accounts.use(definition)
     definition.unregister_work = work_registry.add {
       id = ("queue/%s/%s"):format(self.queue.name, name),
@@ -140,6 +147,7 @@ function Kinds:update(name, record)
 end
 
 -- Discards the records that the state machine has forgotten.
+---@param self queue.Kinds
 local function retain_only(self, listed)
   for _, name in ipairs(names.sorted_keys(self.records)) do
     if not listed[name] then
@@ -150,6 +158,7 @@ local function retain_only(self, listed)
 end
 
 -- Copies the records that have changed since the last call.
+---@param self queue.Kinds
 local function refresh_records(self)
   local after = self.last
   local listed = {}
@@ -195,6 +204,7 @@ local function find_change(definition, record)
   return { policy = definition.policy }
 end
 
+---@param self queue.Kinds
 local function collect_changes(self)
   local changes = {}
   local count = 0
@@ -214,6 +224,7 @@ end
 
 -- Returns true if this node should publish its policies. That is the leader's duty, but if the leader does
 -- not run the queue, the online member with the lowest ID that does takes its place.
+---@param self queue.Kinds
 local function is_publisher(self)
   local me = core.info().id
   local leader = core.status().leader_id
@@ -226,6 +237,7 @@ local function is_publisher(self)
   for _, member in ipairs(cluster.members()) do
     local precedes_me = member.online and member.id < me
     if member.id == leader or precedes_me then
+      -- An empty inquiry. It fails with `not_found` if the member does not run the queue.
       local _, err = cluster.call(member.id, self.queue.topic, {}, CALL_MS)
       local may_run_queue = not err or err.code ~= "not_found"
       if may_run_queue then
@@ -237,6 +249,7 @@ local function is_publisher(self)
 end
 
 -- Updates the copy and publishes what differs. Returns the delay until the next step, if any.
+---@param self queue.Kinds
 local function step(self)
   refresh_records(self)
   self.is_synced = true

@@ -6,6 +6,13 @@
 --   survey        the periodic search for stranded runs
 --   serial kind   a kind with the setting `overlap`, such as a cron job
 --   starved       unable to start a program, because the node or the app has too many processes
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. Three
+-- activities share the monitor: its own task repeats survey(), the health monitor calls
+-- collect_problems(), and a drain calls list_drain_reasons().
+--
+-- store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay that fn returns, or
+-- after an error. store:peek() and store:pages() query this node's copy of the queue.
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.api.health"
@@ -106,6 +113,7 @@ end
 
 -- Updates `stranded`, and schedules the examination of the kinds whose problems may have changed with time.
 -- Returns 0 if another survey must follow, or nil if it can wait for a change.
+---@param self queue.Monitor
 local function survey(self)
   local ready = list_ready(self.queue)
   local stranded = {}
@@ -219,6 +227,7 @@ local function time_left_ms(record, overdue_ms)
 end
 
 -- Passes the status of a kind to the hook `examine`. Returns its problems by key, or nil.
+---@param self queue.Monitor
 local function examine_kind(self, name, members, quota)
   local queue = self.queue
   local record = queue.kinds.records[name]
@@ -266,6 +275,7 @@ local function request_eviction(queue, quota)
   end)
 end
 
+---@param self queue.Monitor
 local function examine_changed(self, quota)
   local queue = self.queue
   local changed = self.changed
@@ -308,6 +318,7 @@ local function check_processes(executor)
 end
 
 -- Returns all problems of the queue by key, or nil if they cannot be determined now.
+---@param self queue.Monitor
 local function collect_problems(self)
   local queue = self.queue
   local all = {}
@@ -369,11 +380,12 @@ local function list_dependents(queue)
   return reasons
 end
 
+---@param self queue.Monitor
 local function list_drain_reasons(self)
   local queue = self.queue
   local executor = self.queue.executor
   local reasons = {}
-  if not executor.version then
+  if not executor.version then -- The executor has not completed its first command yet.
     return { ("the queue %s is being read"):format(queue.name) }
   end
   -- list_dependents() yields, so it must precede the look at the attempts. If a node changes in the meantime,
@@ -388,6 +400,7 @@ local function list_drain_reasons(self)
     reasons[#reasons + 1] = queue.hooks.describe(attempt.run) .. " is running"
   end
   table.sort(reasons)
+  -- `void` is set while a claim of runs is unanswered.
   if executor.results[1] or executor.void then
     reasons[#reasons + 1] = "the results of runs are being recorded"
   end

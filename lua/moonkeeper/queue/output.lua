@@ -11,6 +11,12 @@
 -- An attempt writes to its log, which adds chunks to the backlog in memory, which that task appends to the
 -- parts. A quick success with little output needs no file, because its replicated result has all the output.
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
+-- backlog here is unrelated to that of a subscription. Files are deleted in two ways: an eviction
+-- enforces the limits on their size and number, and a sweep follows a purge, the command by which an
+-- operator deletes runs. `Store` is the store of the files, whereas `queue.store` gives access to the
+-- replicated queue.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -141,6 +147,9 @@ function Store:evict()
   -- Even a small file uses up one of FILES_MAX, so it counts as the same fraction of output_bytes.
   local min_bytes = self.queue.options.output_bytes // FILES_MAX
   -- An attempt is ranked by the space that it and the newer attempts of its group take.
+  -- The highest rank is deleted first. Three attempts of 1 MiB in one group count as 3, 2 and 1 MiB
+  -- from the oldest to the newest, so two of them go before the only attempt of 1.5 MiB in another
+  -- group.
   for i = #order, 1, -1 do
     local name = order[i]
     local parts = self.parts[name]
@@ -198,7 +207,7 @@ function Store:save(chunk)
   if #parts > PARTS_MAX then
     self:remove_part(name, 2) -- The first part stays.
   end
-  if self:exceeds(1) then
+  if self:exceeds(1) then -- the full limits
     self:evict()
   end
 end
@@ -329,6 +338,8 @@ function Store:read_part(name, part, offset)
 end
 
 -- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
+-- It searches from the oldest output to the newest: the files, the backlog, and what an open log still
+-- holds in memory. Empty data means that there is no more output at present.
 function Store:read(request)
   if not self.is_loaded then
     self.has_work:set()

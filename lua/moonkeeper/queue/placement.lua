@@ -10,6 +10,12 @@
 --   broken   describes a node whose streak is evidently its own fault; see Placement.is_broken
 --   tier     how unsuitable a worker is for a class; the runs go to the workers of the lowest tier
 --   probe    a single run that a failing worker gets in order to show whether it has recovered
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. A slot
+-- is a node's capacity for one attempt. A round is one pass over the ready runs: the executor calls
+-- begin(), and then share() for each class. share() finds the workers of the lowest tier, and gives one
+-- run after another to the best of them that has a free slot. A node that is passed over is left out of
+-- later rounds until it sends a command.
 local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.api.cluster.nodes"
 
@@ -99,6 +105,7 @@ end
 function Placement.is_broken(kind, policy, node)
   local streak = kind.failing[node] or NONE
   local failed_here = streak.runs or 0
+  -- If the node of the last success now keeps failing too, the fault probably lies with the kind.
   local other_streak = kind.failing[kind.succeeded_on] or NONE
   local failed_elsewhere = other_streak.runs or 0
   if failed_here < policy.failing_after or failed_elsewhere >= FAILING_AFTER then
@@ -145,6 +152,7 @@ function Placement:begin(workers)
 end
 
 -- A run waits for a slot on a node of the lowest tier, even if nodes of a higher tier are idle.
+-- For example, a run that has failed on n1 and then on n2 has the tiers 2 on n1, 4 on n2 and 0 on n3.
 local function compute_tier(worker, class, definition, avoid)
   if definition.leader == "avoid" and worker.is_leader then
     return TIER_EXCLUDED
@@ -173,6 +181,7 @@ end
 
 -- The interval between probes equals the time for which the node has been failing, so each failed probe
 -- doubles it.
+-- After failures at 0 s and 4 s, probes that fail at once are due at 8 s, 16 s, 32 s and so on.
 local function is_probe_due(streak)
   local interval_ms =
     math.min(math.max(streak.last_ms - streak.first_ms, PROBE_MIN_MS), PROBE_MAX_MS)
@@ -181,6 +190,7 @@ end
 
 -- Returns the eligible workers of the lowest tier, and a failing worker that may try one run. Sets `streak`
 -- in the workers on which the kind keeps failing.
+---@param self queue.Placement
 local function find_candidates(self, class, definition, wait)
   local candidates = {}
   local lowest = math.huge
@@ -233,6 +243,7 @@ local function is_better(worker, other, definition)
   if is_only_one_failing then
     return not worker.streak
   end
+  -- With "overflow", the leader gets only the runs for which no follower has a slot.
   if definition.leader == "overflow" and worker.is_leader ~= other.is_leader then
     return other.is_leader
   end
@@ -259,6 +270,7 @@ local function choose_worker(candidates, definition)
 end
 
 -- Passes over the worker that should take the first run of a class if it has not done so in time.
+---@param self queue.Placement
 local function update_wait(self, wait, worker)
   if not worker or worker.id == me then
     wait.rival = nil

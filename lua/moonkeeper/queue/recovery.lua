@@ -3,6 +3,13 @@
 --
 -- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient, because a
 -- lease is granted before its attempts are claimed, and its end is final.
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. Each
+-- attempt is claimed under a lease of its node, and its token is the log index of that claim.
+-- `store.connected_index` and `store.connected_ms` are the log index and the time at which this app
+-- connected to the queue. store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay
+-- that fn returns, or after an error. store:peek() and store:pages() query this node's copy of the
+-- queue.
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"
 
@@ -47,6 +54,7 @@ end
 --
 -- If the attempt began before this app started, all nodes may have been shut down in between. The attempt's
 -- node would then have saved the result on its disk, so it gets time to come back and to deliver it.
+---@param self queue.Recovery
 local function awaits_result(self, attempt, holds)
   if attempt.token > self.store.connected_index then
     return false
@@ -60,6 +68,7 @@ local function awaits_result(self, attempt, holds)
   return now_ms < holds[attempt.id]
 end
 
+---@param self queue.Recovery
 local function report_lost_attempts(self, lease, holds)
   for page in self.store:pages("attempts", { lease = lease }) do
     local results = {}
@@ -84,6 +93,7 @@ local function report_lost_attempts(self, lease, holds)
 end
 
 -- Checks each lease that has attempts. Returns the delay until the next check, or nil if there is no lease.
+---@param self queue.Recovery
 local function check_leases(self)
   local holds = {}
   local wait_ms
@@ -93,6 +103,7 @@ local function check_leases(self)
     if not lease.id or lease.owner ~= "" then
       report_lost_attempts(self, id, holds)
     end
+    -- A TTL of 90 s is checked every second. An ended lease has no TTL, and is checked after POLL_MS.
     wait_ms = math.min(wait_ms or math.huge, (lease.ttl_ms or 0) // POLLS_PER_TTL)
   end
   self.hold_ms = holds

@@ -4,6 +4,12 @@
 -- Problems are derived from the replicated record of a kind (see jobs.sm.lua). Its field `failure` describes
 -- the last failed attempt, `last_failed` the last task that has used up its retries, and `outage` all failed
 -- attempts since the last success.
+--
+-- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
+-- parameter `kind` is the status of a kind, with its replicated `record`, its setting `overdue_ms`, the
+-- number of `stranded` tasks that no node accepts, and the nodes on which it keeps `failing`.
+-- kind.is_overdue(left_ms) returns true if no time is left and the kind is not paused. Otherwise, the
+-- kind is examined again later. A task is evicted when a retention limit deletes it.
 local core = require "moonkeeper.core"
 local history = require "moonkeeper.api.history"
 local json = require "moonkeeper.api.json"
@@ -330,6 +336,7 @@ local function check_failing_nodes(kind)
   if not kind.failing[1] then
     return nil
   end
+  -- The record of the consecutive failures on the first such node, which names the last failed attempt.
   local streak = kind.record.failing[kind.failing[1]]
   local show_last_failure = format_command(kind, "logs --attempt " .. streak.attempt, streak.id)
   return {

@@ -5,6 +5,8 @@ local output_stream = require "moonkeeper.queue.output_stream"
 
 local WAIT_MS_MAX = 60000
 local QUOTED_BYTES_MAX = 255 -- length of an unknown field's name in an error
+local NO_INDENT <const> = 0
+local IS_LENIENT <const> = true -- also encodes values that JSON cannot represent
 local OK = 200
 local CREATED = 201
 local UNAUTHORIZED = 401
@@ -24,7 +26,7 @@ local STATUSES = {
 
 -- Unlike json.encode, this accepts binary output and any result, in the format of `tasks show`.
 local function respond(status, value)
-  local text = core.json.encode(value, 0, true)
+  local text = core.json.encode(value, NO_INDENT, IS_LENIENT)
   return {
     status = status,
     headers = { ["content-type"] = "application/json" },

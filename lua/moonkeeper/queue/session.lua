@@ -12,6 +12,11 @@
 --   ended      `has_ended`: the executor creates another session for further runs.
 --
 -- An ending is the reason why an attempt has ended, in the form of fields for its result.
+--
+-- This session is unrelated to the one that deduplicates commands. An attempt is one execution of a
+-- run. attempt:conclude() passes its result to the executor, which delivers it to the state machine;
+-- further calls have no effect. `executor.claiming[session]` is set while an unanswered claim of runs
+-- names the session's lease.
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local job = require "moonkeeper.work.job"
@@ -132,6 +137,7 @@ function Session:remove(attempt)
 end
 
 -- Returns the time for which the session is still needed, as far as is known now.
+---@param self queue.Session
 local function needed_ms(self)
   if self.executor.has_ended then
     return 0
@@ -144,6 +150,7 @@ local function needed_ms(self)
 end
 
 -- Starts attempts until the session is no longer needed or its lease is invalid.
+---@param self queue.Session
 local function serve_attempts(self)
   self.is_open = true
   self.used_ms = core.now_ms()
@@ -162,6 +169,7 @@ end
 
 -- Stops and concludes all attempts. If the stop is planned, their results are delivered before the lease is
 -- revoked, so that the other nodes do not mistake it for a failure of this node.
+---@param self queue.Session
 local function conclude_attempts(self)
   self.is_open = false
   core.cancel_children "the session has ended"
@@ -174,6 +182,7 @@ local function conclude_attempts(self)
   end
 end
 
+---@param self queue.Session
 local function grant_exclusive_lease(self)
   local grace_ms = self.terms.stop_ms + REPORT_MS
   local timing = {}
@@ -190,6 +199,7 @@ local function grant_exclusive_lease(self)
   })
 end
 
+---@param self queue.Session
 local function run_exclusive(self)
   self.lease = grant_exclusive_lease(self)
   if not self.lease then
@@ -204,6 +214,7 @@ local function run_exclusive(self)
 end
 
 -- Moves the attempts to the current lease, and stops those that have been declared lost in the meantime.
+---@param self queue.Session
 local function try_adopt(self)
   local attempts = {}
   for _, attempt in pairs(self.attempts) do
@@ -229,8 +240,10 @@ local function try_adopt(self)
   return true
 end
 
+---@param self queue.Session
 local function run_nonexclusive(self)
   -- A lease is renewed after a third of its TTL, so at least two thirds remain when a node fails.
+  -- Those two thirds must cover move_after_ms, so 60 s would require a TTL of 90 s.
   local ttl_ms = math.max(self.terms.move_after_ms * 3 // 2, TTL_MIN_MS)
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()

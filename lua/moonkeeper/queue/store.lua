@@ -97,6 +97,9 @@ local function try_install()
   return core.request("load", source, NO_OPTIONS)
 end
 
+-- Waits until this node has caught up and the state machine is installed. The request "barrier" returns
+-- a log index once the node has applied everything that was committed before the call.
+---@param self queue.Store
 local function connect(self)
   self.connected_index = core.request "barrier"
   while not self.connected_index or not try_install() do

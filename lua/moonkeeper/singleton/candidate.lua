@@ -9,6 +9,12 @@
 --
 -- Only the conditional write in claim_and_hold() and the lease make the holder exclusive. All other
 -- rules decide placement, and are based on views that may be out of date.
+--
+-- A rival is another node that could take the singleton. This node is eligible if nothing, such as a
+-- failing health check, keeps it from holding the singleton. A campaign is one attempt to obtain a
+-- lease and claim the holder key. `self.position` is this node's position in the option `prefer`.
+-- state.wait_until(self, condition, ms) waits until condition(self) is true or the optional time has
+-- passed.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
@@ -44,6 +50,7 @@ local candidate = {
 local me = core.info().id
 
 -- Returns true if this node takes the singleton from a holder that comes later in `prefer`.
+-- It does not if the work has failed here, or if it is draining and only serves as a fallback.
 local function preempts(self)
   return state.is_preferred(self) and not failures.get(self, me) and not self.is_fallback
 end
@@ -78,6 +85,7 @@ end
 local function wait_for_rivals(self)
   local deferral = { since_ms = core.now_ms() }
   while is_open(self) and not reservation.get(self.name) and rivals.should_defer(self, deferral) do
+    -- A deliberate wait must not be reported as a missing holder.
     outages.mark_active(self)
     state.wait_until(self, is_closed, rivals.RECHECK_MS)
   end
@@ -86,6 +94,7 @@ end
 
 -- Waits until no other version of the app keeps the singleton from starting, or until it is stopped.
 local function wait_for_succession(self)
+  -- Only a singleton that is part of a deployed version takes part in the succession.
   if not self.is_declared then
     return
   end
@@ -104,6 +113,9 @@ local function wait_for_succession(self)
   set_reason(nil)
 end
 
+-- Creates the holder key unless it exists, and then runs the tenure. After an early return, the caller
+-- closes the lease, which deletes the key. `predecessor` is the node that is handing the singleton
+-- over, if any.
 local function claim_and_hold(self, lease, predecessor)
   local reserved = reservation.get(self.name)
   local key = keys.path(self.name, "holder")
@@ -158,6 +170,7 @@ local function campaign(self)
   if not self.is_exclusive then
     lease:waive_exclusivity()
   end
+  -- Dedicate the lease to the singleton. It is on standby, without work, until the tenure begins.
   lease:begin_standby("the singleton " .. self.name, {
     outlasts_election = self.outlasts_election,
     has_default_grace = self.has_default_grace,
@@ -199,6 +212,7 @@ local function decline(self)
   if nodes.allows(self) then
     return reservation.remove(self.name)
   end
+  -- The maximal log index admits a node no matter when the work has failed there.
   local permitted = rivals.find_successor(self, math.maxinteger)
   for _, node in ipairs(rivals.list(self)) do
     if not permitted and nodes.allows(self, node) then
@@ -243,6 +257,8 @@ function candidate.run(self)
   end)
   -- When all nodes start together, the most preferred one becomes the first holder.
   if self.position > 1 and not self.last_holder then
+    -- With three preferred nodes and the default check interval of 1 s, the second waits for 166 ms,
+    -- the third for 333 ms, and an unlisted node for 500 ms.
     local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
     state.wait_until(self, is_reserved_or_stopped, stagger_ms * (self.position - 1) // #self.prefer)
   end

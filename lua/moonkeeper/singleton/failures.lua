@@ -5,9 +5,16 @@
 -- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
 -- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
 --
--- An attempt is one tenure of a holder. It is futile if it got nowhere; see work.stability. The
--- version of a record is the log index of its write, so it can be compared with fencing tokens. A
+-- An attempt is one tenure of a holder. It is futile if it fails within 10 s, or if it mostly waits and
+-- then fails after about the same time as the attempt before it.
+--
+-- The version of a record is the log index of its write, so it can be compared with fencing tokens. A
 -- reset voids all records that are older than the singleton's `reset_version`.
+--
+-- `self` is this node's record of one singleton. keys.get() returns the value and version of one of the
+-- singleton's keys from the view, a local copy that may be out of date. `self.stable_token` is the
+-- token of the last attempt that stayed up on any node. keys.recovery_index() is normally that token,
+-- so failures with a higher version belong to the current outage.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.api.kv"
@@ -44,7 +51,7 @@ function failures.get(self, node)
     return nil
   end
   if node == me and self.unsaved_failure then
-    return self.unsaved_failure, math.maxinteger
+    return self.unsaved_failure, math.maxinteger -- newer than any committed record
   end
   local record, version = keys.get(self.name, "failed=" .. node)
   if type(record) == "table" and version > self.reset_version then
@@ -65,8 +72,9 @@ function failures.get_recent(self)
   end
 end
 
---- Returns the version of a node's failure while other nodes should be tried first, and 0 otherwise. A rank
---- may stand for the freshness of data, so a failure overrides it only briefly.
+-- Returns the version of a node's failure while other nodes should be tried first, and 0 otherwise.
+-- That lasts for 10 minutes, but only for one if the script orders the nodes with a `rank` function:
+-- the highest rank may mark the node with the freshest data, which should not be avoided for long.
 function failures.penalty(self, node)
   local record, version = failures.get(self, node)
   local penalty_ms = self.rank and failures.RECENT_MS or AVOID_MS
@@ -109,6 +117,7 @@ end
 
 --- Returns how long the work must stay up on this node to count as working. It must clearly outlast a futile
 --- attempt on this node, and the latest failed attempt of the current outage.
+--- For example, 2 s normally suffice, but 6 s are required after an attempt that failed after 3 s.
 function failures.stable_ms(self)
   local own = failures.get(self, me)
   local own_ms = 0
@@ -149,6 +158,7 @@ function failures.add(self, held, reason)
     worked_ms = math.floor(held.worked_ms or 0),
     stall_ms = held.task and core.stall_ms(held.task) or 0,
   }
+  -- Find the preceding failed attempt on any node. This node's record may have been deleted since.
   local previous = find_latest(self, 0) or {}
   local own = self.own_failure
   if own and own.token > stored.count(previous.token) then

@@ -1,5 +1,9 @@
 -- Runs the health check of a singleton. A node becomes healthy after `rise` consecutive checks have
 -- passed, and unhealthy after `fall` consecutive checks have failed.
+--
+-- `self` is this node's record of one singleton. It has the script's options `check`, `rise`, `fall`,
+-- `interval_ms` (the period and time limit of the check) and `prepare` (a function that must succeed
+-- once before the first check).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -29,6 +33,7 @@ end
 function health.call(fn, limit_ms)
   local text
   local call = core.spawn(pcall, task.scope, function()
+    -- callback.try() is like pcall(), but an error is followed by its text.
     local ok, result, detail = callback.try(fn)
     if ok then
       return result, detail
@@ -44,7 +49,7 @@ function health.call(fn, limit_ms)
   if call:is_done() then
     return returned or false, result, text or reason
   end
-  core.set_expiry(call, 0)
+  core.set_expiry(call, 0) -- An expiry in the past kills the task.
 end
 
 local function describe_error(where, err, text)

@@ -84,6 +84,8 @@ end
 --- Starts to maintain the view. Calls on_change(name) when a key of a singleton has changed, and
 --- on_change(nil) when any key may have changed.
 function keys.watch(on_change)
+  -- follow() reports each existing key and then each change, without PREFIX. A deleted key has no
+  -- version, and a call without a key marks the end of a listing.
   local follower = core.spawn_shared(follow, PREFIX, function(key, value, version)
     if not key then
       keys.is_synced = true

@@ -67,7 +67,7 @@ function orders.watch(on_record, on_order)
     end
   end
   controls.watch("singleton", function(key, record, version)
-    if not key then
+    if not key then -- The listing of all records is complete.
       orders.is_synced = true
       return on_order(nil)
     end

@@ -12,6 +12,20 @@
 --
 -- The parameter find_obstacle(self) returns the state that keeps this node from claiming the
 -- singleton and its description, or nil.
+--
+-- `self` is this node's record of one singleton. `self.current`, also called `held`, is the record of
+-- this node's tenure while it is the holder. A token is the log index of a holder's claim, and
+-- identifies its tenure. A singleton is vacant while it has no holder, and idle while the script or an
+-- operator has declared that it needs none.
+--
+-- update() begins an outage. monitor() then calls review() every POLL_MS, which either ends the outage
+-- or chooses its problem from the holder's progress:
+--
+--   progress             meaning                      problem
+--   nil                  there is no holder           error after NO_HOLDER_MS and the first health checks
+--   no `working_ms`      it is starting or stopping   after DOWN_MS: warning if planned, otherwise error
+--   `working_ms` is set  the work is up, so far       error only if failures have kept it down for DOWN_MS
+--   `is_stable`          the work has stayed up       none; the outage ends
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
@@ -65,6 +79,7 @@ end
 
 --- Returns the time that a healthy node needs to pass its first health checks.
 function outages.rise_ms(self)
+  -- The check runs every `interval_ms`, and must pass `rise` times in a row.
   return self.check and self.rise * self.interval_ms or 0
 end
 
@@ -288,7 +303,9 @@ end
 local function find_problem(self, outage, progress, find_obstacle)
   local now_ms = core.now_ms()
   local working_ms = progress and progress.working_ms
-  -- An attempt that appears to work neither raises the error nor clears it.
+  -- The time for which the current attempt has been up is left out, so an attempt that appears to work
+  -- neither raises the error nor clears it. If the outage began 11 s ago and the work has been up for
+  -- 1.5 s, it counts as down for 9.5 s.
   local down_ms = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms
   local is_long = down_ms >= DOWN_MS
   if not progress and is_holder_overdue(self, outage, now_ms) then
@@ -302,6 +319,7 @@ local function find_problem(self, outage, progress, find_obstacle)
   if outage.cause and is_reportable then
     return describe_outage(self, outage.cause)
   end
+  -- The cases after this one concern a holder whose work is starting or stopping.
   if not progress or working_ms then
     return nil
   end
@@ -390,7 +408,7 @@ local function review(self, outage, find_obstacle)
     end_outage(self, node, token)
   elseif self.is_idle then
     self.outage = nil
-  elseif self.wait_reason then -- The wait has its own report.
+  elseif self.wait_reason then -- A wait for another version of the app has its own report.
     outage.since_ms = core.now_ms()
     outage.held_ms = core.now_ms()
   else
@@ -443,6 +461,8 @@ local function review_health(self)
   }
 end
 
+-- ---- the monitoring task -------------------------------------------------------------------------
+
 local function set_problem(key, problem)
   if problem then
     core.health.report(key, problem)
@@ -454,8 +474,8 @@ end
 --- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
 function outages.is_unsettled(self)
   return self.outage ~= nil
-    or self.unsaved_failure ~= nil
-    or failures.penalty(self, me) > 0
+    or self.unsaved_failure ~= nil -- This node's failure record has yet to be written.
+    or failures.penalty(self, me) > 0 -- The work has recently failed here.
     or find_unfit_reason(self) ~= self.reported_reason
 end
 

@@ -1,4 +1,7 @@
 -- Records the changes of a singleton's holder in the event history.
+--
+-- `self` is this node's record of one singleton. A token is the log index of a holder's claim, and
+-- identifies its tenure. `can_merge` allows the history to combine an event with its repetitions.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -56,13 +59,15 @@ function report.vacancy(self, previous)
 end
 
 --- Tells bundled:notify that the work has stayed up on this node, unless an operator has caused the move.
-function report.failover(self, previous)
-  if self.moved_by or not nodes.is_eligible(self, previous) then
+function report.failover(self, previous_node)
+  -- A previous node that is no longer eligible was drained or excluded on purpose.
+  if self.moved_by or not nodes.is_eligible(self, previous_node) then
     return
   end
-  local payload = { singleton = self.name, from = previous, to = me }
-  if failures.penalty(self, previous) > 0 then
-    payload.failure = failures.get(self, previous).reason
+  local payload = { singleton = self.name, from = previous_node, to = me }
+  -- A positive penalty means that the work has recently failed on that node.
+  if failures.penalty(self, previous_node) > 0 then
+    payload.failure = failures.get(self, previous_node).reason
   end
   core.emit("moonkeeper.singleton_failover", payload)
 end

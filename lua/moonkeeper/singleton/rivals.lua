@@ -8,6 +8,11 @@
 --   load       otherwise, if this node has its share of all singletons, nodes with fewer
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
+--
+-- `self` is this node's record of one singleton. A rival is another node that could take it. A node is
+-- a "standby" if it is ready to, and "failing" if it is ready but the work has failed there. The load
+-- of a node is the number of singletons that it holds. failures.penalty() is the log index of a node's
+-- recent failure, or 0, and nodes.drain_version() is that of the command that drains it, or nil.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -77,6 +82,7 @@ local function to_rank(result)
 end
 
 local function compute_rank(self)
+  -- `returned` is nil after a timeout. It is false after an error, which `rank` then holds.
   local returned, rank = health.call(self.rank, self.interval_ms)
   if returned and rank == nil then
     return LOWEST_RANK
@@ -311,6 +317,8 @@ end
 
 -- Returns the number of singletons per node that results from giving each vacant one to the least loaded
 -- node. `list` has the other candidates.
+-- For example, with loads of 0, 1 and 5 and three vacant singletons, the first two nodes end up with (0
+-- + 1 + 3) / 2 = 2 each. That is below 5, so the third gets none and the share is 2.
 local function fair_share(list)
   local loads = { keys.load(me) }
   for _, node in ipairs(list) do
@@ -359,6 +367,7 @@ local function is_worth_waiting(self, answer, deferral)
   if not IS_READY[answer.state] and answer.state ~= "running" then
     return false
   end
+  -- A node that has not seen the vacancy yet gets only a short time to notice it.
   local limit_ms = answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS
   return now_ms - deferral.since_ms < limit_ms
 end

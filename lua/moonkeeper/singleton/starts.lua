@@ -10,6 +10,11 @@
 --   due_ms        cluster time before which the work must not start again if the node is lost
 --
 -- The singleton's field `lasting_token` is the token up to which all keys can be deleted.
+--
+-- `self` is this node's record of one singleton. An attempt is one tenure, and `held` is its record. A
+-- token is the log index of a holder's claim, and identifies its tenure. `self.stable_token` is the
+-- token of the last attempt that stayed up, which normally takes 2 s. keys.get() returns the value and
+-- version of one of the singleton's keys from the view, a local copy that may be out of date.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local job = require "moonkeeper.work.job"
@@ -66,6 +71,7 @@ end
 --- Records the start of an attempt in the task of that attempt. A failed write does not prevent the start.
 function starts.record(self, held)
   local losses = #list_losses(self) + 1 -- if this node is lost too
+  -- The limit is 8 s after the fourth loss, then 32, 128 and 512 s, and from then on 600 s.
   local doublings = DOUBLINGS_PER_LOSS * (losses - LOSSES_MIN)
   local limit_ms = backoff.delay_ms(DELAY_MIN_MS, DELAY_MAX_MS, doublings + 1)
   -- The random part separates the culprit from other work that has been lost with the same nodes.
@@ -85,6 +91,7 @@ end
 --- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
 --- Without a quorum, apps.revocations deletes the key later, together with the lease.
 function starts.withdraw(self, held)
+  -- The attempt has lasted, and sweep() has deleted its key already.
   if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then
     return
   end
@@ -102,6 +109,7 @@ local function find_obsolete(self)
   local _, holder_token = keys.get(self.name, "holder")
   for _, token in ipairs(tokens) do
     local record = stored.table((keys.get(self.name, suffix_of(token))))
+    -- This process has written the key and has outlived the attempt, so no node was lost.
     local has_survived = token ~= holder_token and record.process == job.process_id()
     if has_survived or token <= (self.lasting_token or 0) or #tokens > KEYS_MAX then
       return token

@@ -11,6 +11,10 @@
 -- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
 -- one in the log therefore sees the earlier one, even with local reads. A node without declarations
 -- neither waits nor is waited for.
+--
+-- For example, version 1 has the singletons A and B, and version 2 has B and C. During the rollout, B
+-- may run beside either of the others. C shares no version with A, so it waits until A has ended. For a
+-- node with version 2, A is a leftover, and A and B are its companions.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
@@ -289,21 +293,21 @@ function succession.find_obstacle(title)
   return find_conflict(view, title)
 end
 
-local reporter -- title of the work whose wait is reported; one problem stands for all waits of the app
+local reported_title -- title of the work whose wait is reported; one problem stands for all waits of the app
 
 local function report_wait(title, obstacle, waited_ms)
-  if reporter and reporter ~= title then
+  if reported_title and reported_title ~= title then
     return
   end
   if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
-    reporter = title
+    reported_title = title
     core.health.report("succession", {
       cause = obstacle.reason,
       severity = waited_ms < ERROR_MS and "warning" or nil,
       remedy = "Wait, or see the problems and the log of that node",
     })
-  elseif reporter then
-    reporter = nil
+  elseif reported_title then
+    reported_title = nil
     core.health.clear "succession"
   end
 end

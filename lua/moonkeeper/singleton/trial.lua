@@ -3,6 +3,11 @@
 -- The version fails if the singleton fails twice, or once with an outage that `status` reports.
 -- After the trial period, the version also fails if no node takes the singleton, or if the start
 -- exceeds all time limits.
+--
+-- `self` is this node's record of one singleton. `self.outage` exists until the work has stayed up on
+-- some node. Its `is_error` is true while it is reported as an error, and `held_ms` is when there last
+-- was a holder. `current` is the trial in progress: its `began_ms` is set once all nodes have the
+-- version, and its `ended_ms` once the trial period is over.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local outages = require "moonkeeper.singleton.outage"
@@ -31,6 +36,7 @@ function trial.is_down(self, is_first)
   if not outage then
     return false
   end
+  -- A failure under a higher version than the running one belongs to a version that was rejected.
   local has_failed = failure.reason
     and stored.count(failure.app_version) <= (core.info().app_version or 0)
   return not is_first or outage.is_error or has_failed
@@ -64,6 +70,8 @@ local function find_refusal(self, state, current)
   local limit_ms = outages.DOWN_MS + outages.rise_ms(self)
   local vacant_ms = core.now_ms()
     - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
+  -- The limit is 10 s plus the time to pass the first health checks. The nodes are asked from half of
+  -- it on, and a node that is still running `prepare` restarts the count.
   if vacant_ms < limit_ms // 2 then
     return nil
   end
@@ -95,21 +103,23 @@ function trial.judge(self, current)
   if not self.outage then
     return nil
   end
-  local delay = ("singleton %s has not stayed up yet"):format(self.name)
+  local wait_reason = ("singleton %s has not stayed up yet"):format(self.name)
   local refusal = current.began_ms and find_refusal(self, self.trial, current)
   if not current.ended_ms then
-    return nil, delay
+    return nil, wait_reason
   end
   if refusal then
     return ("singleton %s does not run: %s"):format(self.name, refusal)
   end
+  -- Allow for the old lease to expire, the old work to stop, and the new work to start and stay up,
+  -- plus the time after which an outage is reported.
   local limit_ms = self.ttl_ms
     + self.grace_ms
     + self.start_ms
     + failures.stable_ms(self)
     + outages.DOWN_MS
   if core.now_ms() - current.ended_ms < limit_ms then
-    return nil, delay
+    return nil, wait_reason
   end
   return ("singleton %s has not started within %d s"):format(self.name, limit_ms // 1000)
 end

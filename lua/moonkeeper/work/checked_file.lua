@@ -28,9 +28,9 @@ end
 
 -- Returns the two digests and the unverified data, or nothing if the header is damaged.
 local function parse_copy(copy)
-  local ok, current, previous, check, start = pcall(string.unpack, HEADER, copy)
-  if ok and check == digest(current .. previous) then
-    return current, previous, copy:sub(start)
+  local ok, current_digest, previous_digest, check, start = pcall(string.unpack, HEADER, copy)
+  if ok and check == digest(current_digest .. previous_digest) then
+    return current_digest, previous_digest, copy:sub(start)
   end
 end
 
@@ -57,19 +57,19 @@ function checked_file.read(path)
     return plain, nil, copy_path, false
   end
 
-  local current, previous, data = parse_copy(copy)
-  if data and digest(data) == current then
+  local current_digest, previous_digest, data = parse_copy(copy)
+  if data and digest(data) == current_digest then
     if plain == data then
       return data
     end
-    local is_interrupted_write = digest(plain) == previous
+    local is_interrupted_write = digest(plain) == previous_digest
     return data, nil, path, not is_interrupted_write
   end
 
   -- The copy is damaged. If its header is lost too, the file cannot be verified, and is assumed to be
   -- intact unless it is empty.
-  local is_verified = digest(plain) == current
-  local is_assumed_intact = not current and plain ~= nil and plain ~= ""
+  local is_verified = digest(plain) == current_digest
+  local is_assumed_intact = not current_digest and plain ~= nil and plain ~= ""
   if is_verified or is_assumed_intact then
     return plain, nil, copy_path, true
   end

@@ -7,6 +7,10 @@
 --   pending     the node hands over its work, but takes back work that fails elsewhere
 --   complete    the node takes no work back
 --   undrained   the node works normally
+--
+-- The caller writes first_record(), creates a check with that record's version, and repeats
+-- find_obstacles() until it returns no reason. It then writes completion(), calls advance(), and
+-- repeats the check.
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
 -- What the apps report in a status can be this much older than the rest, such as the node's role.
@@ -162,6 +166,10 @@ local function check_leadership(reasons, cluster, node)
 end
 
 -- A singleton that is idle, or that does not work on this node anyway, does not depend on the node.
+-- `singleton` is its status on the draining node, and `successor` that on the node that now runs it, if
+-- any. In the states "standby" and "failing", the node has not noticed the drain and could still take
+-- the singleton. In "draining", it has noticed and is not the holder, but would take the singleton back
+-- while `is_fallback` is set. `is_futile` means that its last attempt failed without getting anywhere.
 local function check_singleton(reasons, singleton, successor)
   local name = singleton.name
   local state = singleton.state

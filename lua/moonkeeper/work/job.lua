@@ -123,6 +123,8 @@ end
 
 -- Returns the TTL and the renewal interval of a lease that survives an outage of lease_ms. Only a stop after
 -- a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long TTL delays failover.
+-- `grace_ms` is the time that the work needs to stop. With a lease_ms of 8 s and a grace_ms of 6 s, the
+-- TTL is 14 s plus a margin for clock drift, and the lease is renewed every second.
 function job.lease_timing(lease_ms, grace_ms)
   return budget.ttl_for(lease_ms, math.min(grace_ms, lease_ms)), lease_ms // RENEWALS_PER_LEASE
 end

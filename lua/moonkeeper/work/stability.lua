@@ -8,6 +8,10 @@
 -- Work has stayed up once it has lasted for MIN_MS, and for what required_ms() demands after a futile
 -- tenure. A singleton that fails twice on a node within RELAPSE_MS leaves that node, however long its
 -- tenures were.
+--
+-- For example, after a failure at 3 s, the next tenure must last for 6 s. If two tenures in a row wait
+-- for a timer and fail at 60 s, the next must last for 65 s. A tenure that was busy for 60 s is not
+-- futile.
 local stability = { MIN_MS = 2000, LONG_MS = 10000, RELAPSE_MS = 600000 }
 
 local TOLERANCE_MS = 5000 -- Tenures whose lengths differ by less have ended at the same point.

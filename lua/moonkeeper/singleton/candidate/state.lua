@@ -18,6 +18,12 @@
 --
 -- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
 -- node is left to try.
+--
+-- `self.current`, also called `held`, is the record of this node's tenure while it is the holder.
+-- `held.lease.stop_error` is set once the work has been told to stop. A token is the log index of a
+-- holder's claim, and identifies its tenure. keys.get() returns the value and version of one of the
+-- singleton's keys from the view, a local copy that may be out of date. A node has a penalty for up to
+-- 10 minutes after the work has failed there, during which other nodes are tried first.
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -216,6 +222,7 @@ function state.count_for_spreading(self)
 end
 
 -- Returns the time within which the health check reacts to a fault.
+-- It must fail `fall` times in a row, and the first check may be an interval away: 3 s by default.
 function state.detection_ms(self)
   return (self.fall + 1) * self.interval_ms
 end
@@ -248,6 +255,7 @@ local function reset_backoff(self)
   self.backoff_reason = nil
 end
 
+-- Applies the operator's latest order to stop, start or restart the singleton.
 local function apply_order(self, order)
   if order.version > self.order_version then
     reset_backoff(self)
@@ -260,6 +268,8 @@ local function apply_order(self, order)
   end
 end
 
+-- Returns true if this node is draining but would take the singleton back. It would not if its own last
+-- attempt was futile, which means that the work failed without getting anywhere.
 local function is_fallback(self)
   if not nodes.is_fallback() or self.is_idle or failures.is_futile_here(self) then
     return false
@@ -272,7 +282,9 @@ end
 local function review_tenure(self, held, order)
   local last = self.last_holder
   if last.token ~= held.token or last.has_ended then
-    held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
+    -- An administrator has deleted the holder key or revoked the lease.
+    local IS_REVOKED <const> = true
+    held.lease:finish(IS_REVOKED)
     return
   end
   local reason = state.find_reason_to_release(self)
@@ -293,6 +305,7 @@ function state.update(self)
   apply_order(self, order)
   track_holder(self)
   failures.update(self)
+  -- A check that detects the fault also detects the repair, so the failure record is not needed.
   if has_check_detected_failure(self) then
     failures.clear(self)
   end

@@ -6,6 +6,11 @@
 --   4. The lease is revoked. After a failure or a resignation, the node pauses before it competes again.
 --
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
+--
+-- holder.stop(lease, err) begins step 2 and sets `lease.stop_error`. The work has stayed up once it has
+-- been up for long enough, normally 2 s; `self.stable_token` then equals the tenure's token. A failed
+-- tenure is futile if it got nowhere, for example by failing within 10 s. A standby is a node that is
+-- ready to take the singleton.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -100,6 +105,7 @@ function tenure.set_pid(held, pid)
   held.pid = pid
 end
 
+-- Records whether the work is still starting or is up, as declared by its function.
 function tenure.set_starting(held, is_starting, detail)
   if not is_starting then
     held.working_since_ms = held.working_since_ms or core.now_ms()
@@ -132,6 +138,7 @@ end
 
 local function find_target(self, request)
   if not request.node then
+    -- The maximal log index admits a node no matter when the work has failed there.
     return rivals.find_successor(self, math.maxinteger)
   end
   return rivals.can_take(self, request.node) and request.node or nil
@@ -188,6 +195,7 @@ local function hand_over(self, held)
     if held.lease.stop_error then
       return
     end
+    -- The log index of the drain command. A node on which the work has failed since is no successor.
     local drain_version = nodes.drain_version()
     if is_move_requested() then
       handled = self.move_request
@@ -229,6 +237,8 @@ local function record_failure(self, held)
   if not reason then
     return
   end
+  -- `self.failures` determines the backoff. It restarts after a minute without a failure, and after a
+  -- tenure that was not futile. A relapse is a second failure on this node within 10 minutes.
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
     self.failures = 0
   end
@@ -316,6 +326,8 @@ end
 -- Runs the singleton's function until it fails, which sets held.failure, or until the lease is
 -- stopped. Returns the error with which the lease was stopped, if any.
 local function run_function(self, held, where)
+  -- lease:run() runs the function in a task that ends with the lease. It returns nil and an error if
+  -- the lease is stopped. `run_error` is meaningful only if it raises an error instead.
   local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
     local _ <close> = setmetatable({}, {
       __close = function() -- The state has become "stopping".
