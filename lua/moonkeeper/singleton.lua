@@ -183,7 +183,7 @@ local function on_drain()
   return {}
 end
 
--- Tells apps.declarations, by title, whether each singleton is part of the app's version.
+-- Tells apps.manager.declarations, by title, whether each singleton is part of the app's version.
 local function list_declared()
   local work = {}
   for _, self in pairs(by_name) do

@@ -305,6 +305,7 @@ local function lacks_units(answer, group)
 end
 
 -- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
+-- The wait ends in any case once the group is no longer new.
 --
 --   Answer                      The wait continues
 --   "stopping"                  always

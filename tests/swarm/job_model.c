@@ -296,7 +296,7 @@ static struct job_request *find_request(struct job_model *m, const char *run_nam
 }
 
 /* Returns true if the job of the run JOB/SLOT has a run that is queued or running. */
-static bool has_open_tenure(const struct job_model *m, const char *run_name)
+static bool has_open_run(const struct job_model *m, const char *run_name)
 {
     size_t prefix_size = strcspn(run_name, "/") + 1;
     for (uint32_t i = 0; i < m->records_count; i++) {
@@ -317,7 +317,7 @@ static void check_request(struct job_model *m, const struct write *w, const stru
                     run->name);
         return;
     }
-    if (request->run == NULL && !is_text(w->state, "queued") && !has_open_tenure(m, run->name)) {
+    if (request->run == NULL && !is_text(w->state, "queued") && !has_open_run(m, run->name)) {
         safety_fail(safety, w->host, "a request yields one run", "%s is %s, but its job was idle",
                     run->name, w->state);
     }

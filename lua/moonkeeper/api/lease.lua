@@ -304,7 +304,7 @@ function Lease:set_start_key(key)
 end
 
 -- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
--- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
+-- restart of the node; see apps.manager.revocations. Nothing may depend on the lease anymore.
 function Lease:ensure_revocation()
   if not (self.key and self.is_bound) then
     return

@@ -60,8 +60,8 @@ local CALLBACKS = {
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
--- The literals are { at, string } for a string, { at, keys } for a table constructor and { returns
--- } for a function. {} is an unknown value, and so is a rule's result of nil.
+-- The literals are { at, string } for a string, { at, keys } for a table constructor and { returns }
+-- for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk

@@ -44,8 +44,8 @@ end
 
 --- Reserves a singleton for a node. After a failure, any node can become the next holder.
 function reservation.make(name, node, moved_by)
-  -- `proof` makes the lease end as soon as this node process is proved to have exited. In the write
-  -- below, `reserve = true` lets a write use the reserve of the storage quota, which is unrelated to
+  -- `proof` makes the lease end as soon as this node process is proved to have exited. The option
+  -- `reserve` lets the write below use the reserve of the storage quota, which is unrelated to
   -- reservations.
   local lease = raft.propose(
     "kv",

@@ -317,8 +317,8 @@ end
 
 -- Returns the number of singletons per node that results from giving each vacant one to the least loaded
 -- node. `list` has the other candidates.
--- For example, with loads of 0, 1 and 5 and three vacant singletons, the first two nodes end up with (0
--- + 1 + 3) / 2 = 2 each. That is below 5, so the third gets none and the share is 2.
+-- For example, with loads of 0, 1 and 5 and three vacant singletons, the first two nodes end up with
+-- (0 + 1 + 3) / 2 = 2 each. That is below 5, so the third gets none and the share is 2.
 local function fair_share(list)
   local loads = { keys.load(me) }
   for _, node in ipairs(list) do

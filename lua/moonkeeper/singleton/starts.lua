@@ -89,7 +89,7 @@ function starts.record(self, held)
 end
 
 --- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
---- Without a quorum, apps.revocations deletes the key later, together with the lease.
+--- Without a quorum, apps.manager.revocations deletes the key later, together with the lease.
 function starts.withdraw(self, held)
   -- The attempt has lasted, and sweep() has deleted its key already.
   if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then

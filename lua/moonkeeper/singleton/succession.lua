@@ -7,7 +7,7 @@
 -- settings. The wanted version is the one on trial, or else the current one. Work is identified by its title,
 -- which consists of its kind and its name, such as "singleton backup".
 --
--- Each node stores its declarations under one key per app (apps.declarations). Work first appears there, then
+-- Each node's app manager stores its declarations under one key per app. Work first appears there, then
 -- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
 -- one in the log therefore sees the earlier one, even with local reads. A node without declarations
 -- neither waits nor is waited for.

@@ -7,7 +7,7 @@
 -- that is not new is also exempt while all of its nodes are offline or draining.
 --
 -- On each node, the app manager calls fetch() before it replaces the previous version, and judge() until the
--- trial ends. Both ask the app. apps.dry_run applies the rule about nodes before a rollout begins.
+-- trial ends. Both ask the app. apps.manager.dry_run applies the rule about nodes before a rollout begins.
 --
 -- A kind is a named type of run in a queue. The placement of work consists of its settings `nodes`,
 -- `labels` and `user` (its Unix account). nodes.allows() tests a node against them, and

@@ -58,8 +58,8 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg)
 {
     struct bytes key = origin->fence_key;
-    uint64_t run;
-    if (key.size == 0 || (origin->fence != 0 && fence_tenure_parse(key, &run))) {
+    uint64_t tenure;
+    if (key.size == 0 || (origin->fence != 0 && fence_tenure_parse(key, &tenure))) {
         return ERR_OK;
     }
     if (origin->fence == 0 || key.size > HOLDER_KEY_BYTES_MAX || key.size < strlen(HOLDER_PREFIX) ||

@@ -133,8 +133,8 @@ static int host_app(lua_State *L)
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
  * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for
  * each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
- * running_ms and done_ms are the age of a run that is in progress or has returned. The last three
- * describe a run that has failed during this leadership or has stopped the hook. */
+ * running_ms and done_ms are the age of a tenure that is in progress or has returned. The last
+ * three describe a tenure that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);

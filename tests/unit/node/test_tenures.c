@@ -1,5 +1,5 @@
-/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/fencing.lua
- * covers the part of the script host. */
+/* Tests that the fenced writes of a tenure cannot overlap with the next tenure.
+ * scenarios/leases/fencing.lua covers the part of the script host. */
 #include "rig.h"
 
 #include <inttypes.h>

@@ -25,7 +25,7 @@ local core = require "moonkeeper.core"
 ---@field renew_ms integer? Renewal interval.
 ---@field grace_ms integer? Time for the work to stop.
 ---@field expiry_grace_ms integer? Limit on that time after a failed renewal.
----@field outlasts_election boolean? True if the work must survive an election, as singletons must.
+---@field outlasts_election boolean? True if the work must survive an election (exclusive singletons).
 ---@field has_default_ttl boolean? True if the user has not set ttl_ms.
 ---@field has_default_grace boolean? True if the user has not set grace_ms.
 

@@ -6,8 +6,8 @@
 --
 -- mk.apps is the state machine that stores the versions. A rollout passes through the phases
 -- "planning", "switching" (one node after another loads the version), "trial" (an error still
--- causes a rollback) and "confirming" (the nodes confirm the version). The history of an app is {
--- versions, current, rollout }. A version record has its number in `version`, and the log index of
+-- causes a rollback) and "confirming" (the nodes confirm the version). The history of an app is
+-- { versions, current, rollout }. A version record has its number in `version`, and the log index of
 -- its deployment in `id`.
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"

@@ -1,8 +1,7 @@
 -- Sends the requests of the `apps` actions to individual members. The contacted node relays each request to
 -- the target member, so these commands also work through the local socket.
 --
--- `flags` are the command's flags, of which only --node matters
--- here, so {} selects all members.
+-- `flags` are the command's flags, of which only --node matters here, so {} selects all members.
 local cli = require "moonkeeper.cli"
 
 local inspect = {}

@@ -26,7 +26,7 @@ local EFFECT_SUFFIXES = { keep = " as it is", restart = " and all of its work" }
 
 local preview = {}
 
----The reason why a node may not run some work (apps.dry_run).
+---The reason why a node may not run some work (apps.manager.dry_run).
 ---@class preview.Obstacle
 ---@field id string The same on all nodes that report the obstacle.
 ---@field nodes string[] The obstacle counts only if all of these nodes report it.
