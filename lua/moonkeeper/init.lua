@@ -93,6 +93,8 @@ function mk.command(name, fn, opts)
   return require "moonkeeper.api.command"(name, fn, opts)
 end
 
+-- Each tenure of the leader-only work in a deployed app's declaration runs through this function, which
+-- receives (name, fn, holder). It makes work that a version adds wait for the work that the version removes.
 core.wrap_declared_leader_work(function(...)
   return require("moonkeeper.singleton.succession").run_leader_work(...)
 end)

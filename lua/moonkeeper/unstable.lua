@@ -99,9 +99,11 @@ function unstable.job.access_file(...)
   return require "moonkeeper.work.files"(...)
 end
 
---- Adds work that no operator can stop to the work registry, so that trials take it into account, and
---- reports a problem while the host does not allow its account. Returns a function that undoes both.
----@param work work_registry.Work Without is_stopped and has_orders.
+--- Adds work that no operator can stop to the work registry, so that it counts in the trial of a new
+--- version, and reports a problem while the host does not allow its account.
+--- Returns a function that undoes both.
+---@param work work_registry.Work This function adds is_stopped (has an operator stopped the work?) and
+--- has_orders (has the node read the operators' commands, so that it can tell?).
 function unstable.job.declare(work)
   function work.is_stopped()
     return false
@@ -133,54 +135,82 @@ function unstable.lead.check(lead)
   return lead:check()
 end
 
+--- Returns "active", "stopping" or "released".
 function unstable.lease.phase(lease)
   return lease:phase()
 end
+
+--- Clears the health problems of the lease's failed cleanup commands.
 function unstable.lease.clear_problems(lease)
   return lease:clear_problems()
 end
+
+--- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
 function unstable.lease.wait_renewal(lease, ms)
   return lease:wait_renewal(ms)
 end
 
+--- Replaces the functions that give the queue's runs their names, environment, metrics, events and problems.
 function unstable.queue.set_hooks(queue, hooks)
   return queue:set_hooks(hooks)
 end
+
+--- Returns this node's copy of the record of a *kind*, which is a named type of run, such as one cron job.
 function unstable.queue.kind(queue, name)
   return queue:kind(name)
 end
+
+--- Calls fn(name), which must not yield, when the definition or the record of a kind has changed.
 function unstable.queue.watch(queue, fn)
   return queue:watch(fn)
 end
+
+--- Moves a kind's position in its schedule, and records the runs for the times that it has passed.
 function unstable.queue.advance(queue, kind, change)
   return queue:advance(kind, change)
 end
 
+--- Returns what this node knows about the singleton, such as its holder and the last local failure.
 function unstable.singleton.state(singleton)
   return singleton:state()
 end
+
+--- Declares whether the singleton has nothing to do, so that it needs no holder.
 function unstable.singleton.set_idle(singleton, is_idle)
   return singleton:set_idle(is_idle)
 end
+
+--- Replaces the options that select nodes, if this node is the holder and they permit it.
 function unstable.singleton.place(singleton, placement)
   return singleton:place(placement)
 end
+
+--- Names the main process of the work, for `moonkeeper singletons list`.
 function unstable.singleton.set_pid(singleton, pid)
   return singleton:set_pid(pid)
 end
+
+--- Fails the work, and ignores the option `restart_in_place`.
 function unstable.singleton.fail_over(singleton, reason)
   return singleton:fail_over(reason)
 end
+
+--- Sets the name and the remedy in the warning about a node that fails the health check.
 function unstable.singleton.describe(singleton, name, remedy)
   return singleton:describe(name, remedy)
 end
+
+--- Returns true if another node, such as a draining one, could take the singleton back.
 function unstable.singleton.has_fallback(singleton)
   return singleton:has_fallback()
 end
 
+--- Waits until watch:next() has work to do.
 function unstable.watch.wait(watch)
   return watch:wait()
 end
+
+--- Returns a log index up to which the watch has returned every change, or nil while it is catching up.
 function unstable.watch.progress(watch)
   return watch:progress()
 end

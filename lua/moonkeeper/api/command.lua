@@ -97,6 +97,7 @@ local function describe_error(err)
   return error_text(err):sub(1, ERROR_BYTES_MAX)
 end
 
+-- Returns the reply, which is { result } or, for an oversized result, { error }. Raises the error of fn.
 local function call_function(fn, request)
   local result, err = fn(request.args, { user = request.user })
   if not result and err then
@@ -116,8 +117,9 @@ end
 
 -- An uncaught error would make the app fail its trial, which no caller may be able to cause. The command's
 -- own task catches the error, because the caller may have stopped waiting by then.
+-- Returns true and the reply, or false and the error.
 local function run_protected(fn, request)
-  core.begin_run(fn)
+  core.begin_run(fn) -- Records the call in the app's trace, where fail_run() marks it as failed.
   local ok, outcome = pcall(call_function, fn, request)
   if not ok or outcome.error then
     core.fail_run()
@@ -142,18 +144,19 @@ local function handle(request)
   local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
   if ok then
     if command.declaration.read_only then
-      outcome.is_concealed = true -- apps/operations.lua then hides the app's secrets in the result.
+      outcome.is_concealed = true -- The app manager then hides the app's secrets in the result.
     end
     return outcome
   end
   local text = describe_error(outcome)
   if not core.permits(request.permissions, "admin") then
-    text = core.public_error(where, text)
+    text = core.public_error(where, text) -- Withholds the text if it could contain a secret.
   end
   return { error = text }
 end
 
 -- Returns the minimum and maximum number of arguments for a synopsis. A nil maximum means no limit.
+-- For example, "NAME [KEY]" yields 1 and 2. The second result of gsub counts the words.
 local function count_arguments(synopsis)
   local required = synopsis:match "^[^[]*" -- Optional arguments start at the first bracket.
   local _, min = required:gsub("%w%S*", "")
@@ -191,6 +194,7 @@ local function find_defect(name, fn, opts)
   end
 end
 
+-- Registers fn(args, caller) as a command, in place of any command with the same name.
 return function(name, fn, opts)
   local defect = find_defect(name, fn, opts)
   if defect then

@@ -4,7 +4,12 @@
 --
 -- A *reference* is a setting that each node reads from a file or a variable, its *source*. Its value is a
 -- secret, which must not reach the cluster's state or a published error. deploy/references.lua has already
--- inserted the values, and describes them in *hidden settings* (see names.lua), which scripts never see.
+-- inserted the values, and describes them in *hidden settings* (keys such as "mk.resolved"), which
+-- scripts never see. A *job* here is a table of settings for one piece of work, such as an element of `jobs`.
+--
+-- If an app has secrets, the runtime shows the text of its errors only in the log. To *publish* a message is
+-- to exempt it from that rule with core.mark_error_harmless(text, is_partial). validate() finds the harmless
+-- messages by also validating a copy in which dummy values, the *stand-ins*, replace the secrets.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -13,6 +18,7 @@ local schemas = require "moonkeeper.api.config.schema"
 local tree = require "moonkeeper.api.config.tree"
 local validator = require "moonkeeper.api.config.validator"
 
+local NO_PATH_PREFIX <const> = ""
 local PUBLIC_MESSAGES <const> = true
 
 local ERRORS_MAX = 10 -- errors reported per validation
@@ -25,15 +31,15 @@ local config = {}
 ---@class config.Reference
 ---@field keys (string|integer)[] Keys that lead to the setting.
 ---@field source string? Description of the source, if a string was read from it.
----@field is_unchecked boolean? See api/config/validator.lua.
----@field is_placeholder boolean?
+---@field is_unchecked boolean? True if the real value is unknown, so that it cannot be validated.
+---@field is_placeholder boolean? True if the setting holds an arbitrary value of the right type instead.
 
 -- The source of each string that has come from a reference, also in an earlier configuration.
 local sources = {}
 
 -- The references of each configuration, by a path such as "config.jobs.1.env".
 ---@type table<table, table<string, config.Reference>>
-local referenced = setmetatable({}, { __mode = "k" })
+local references_of = setmetatable({}, { __mode = "k" })
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
@@ -53,7 +59,7 @@ local function strip_hidden(values)
       sources[secret] = reference.source
     end
   end
-  referenced[values] = resolved
+  references_of[values] = resolved
   return missing
 end
 
@@ -66,6 +72,7 @@ local function conceal_within(text)
   end)
   for _, secret in ipairs(secrets) do
     local escaped = secret:gsub("%p", "%%%0")
+    -- The empty captures yield the position of the match and the position after it.
     text = text:gsub("()" .. escaped .. "()", function(first, after)
       local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
       if neighbors:find "%w" then
@@ -97,7 +104,7 @@ end
 
 -- Returns true if the setting at `keys` of a configuration is or contains a reference.
 function config.has_reference(values, keys)
-  for _, reference in pairs(referenced[values]) do
+  for _, reference in pairs(references_of[values]) do
     local depth = 1
     while keys[depth] ~= nil and keys[depth] == reference.keys[depth] do
       depth = depth + 1
@@ -151,7 +158,7 @@ function config.get(path, default)
     return value
   end
   if default == nil then
-    core.mark_setting_missing()
+    core.mark_setting_missing() -- Tells the runtime that the script has read an absent setting.
   end
   return default
 end
@@ -187,7 +194,7 @@ local function check_references(values)
   if not local_settings then
     return nil
   end
-  local resolved = referenced[values] or {}
+  local resolved = references_of[values] or {}
   for _, path in ipairs(names.sorted_keys(resolved)) do
     if not is_local(resolved[path].keys) then
       local message = (
@@ -211,7 +218,7 @@ end
 -- Returns a copy of the settings with meaningless values for the references.
 local function copy_without_secrets(values)
   local copy = core.msgpack.decode(core.msgpack.encode(values))
-  for _, reference in pairs(referenced[values]) do
+  for _, reference in pairs(references_of[values]) do
     local stand_in = STAND_INS[tree.type_of(tree.descend(copy, reference.keys))]
     if stand_in then
       tree.replace(copy, reference.keys, stand_in)
@@ -222,6 +229,8 @@ end
 
 -- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in hides the
 -- errors of the enclosing tables, so a second validation leaves the stand-ins unchecked.
+-- For example, the stand-in 1 violates `min = 1024` in a job, and the list of jobs is then not checked for
+-- duplicate names. The first validation passes no references ({}), so it checks the stand-ins like any value.
 local function find_public_errors(copy, schema, references)
   local unchecked = {}
   for path, reference in pairs(references) do
@@ -263,15 +272,15 @@ end
 local function validate(values, schema)
   -- The copy is made first, because the function of a rule can store a secret in another setting.
   local has_copy, copy
-  if referenced[values] and core.has_secrets() then
+  if references_of[values] and core.has_secrets() then
     has_copy, copy = pcall(copy_without_secrets, values) -- The script may have added a function.
   end
-  local errors = validator.list_errors(values, schema, referenced[values] or {})
+  local errors = validator.list_errors(values, schema, references_of[values] or {})
   if #errors == 0 then
     return nil
   end
   if has_copy then
-    return publish_errors(errors, find_public_errors(copy, schema, referenced[values]))
+    return publish_errors(errors, find_public_errors(copy, schema, references_of[values]))
   end
   return join_errors(errors)
 end
@@ -283,7 +292,7 @@ config.validate = validate
 function config.declare(schema, opts)
   names.check_options(opts, { local_settings = "table" }, 2)
   local_settings = opts and opts.local_settings
-  local ok, problem = pcall(schemas.check, "", schema)
+  local ok, problem = pcall(schemas.check, NO_PATH_PREFIX, schema)
   if not ok then
     error(problem, 2)
   end
@@ -302,7 +311,10 @@ end
 local has_handler = false
 
 -- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a restart.
--- `policy` lets `apps deploy --dry-run` predict the effect of fn. See moonkeeper.cli.apps.preview.
+-- `policy` lets `apps deploy --dry-run` predict the effect of fn. It is empty if that is unknown, or has:
+--   setting, key  the list that fn applies, and the field that names its elements;
+--   updates       true if a changed element is updated instead of restarted;
+--   placement     the fields that select nodes, if they can change without a restart of the element.
 local function register(fn, policy)
   if has_handler then
     error("an application can call mk.config.on_change or reconcile only once", 3)
@@ -372,6 +384,7 @@ function config.reconcile(setting, actions)
   local instances = reconciler.new(actions)
   local other_settings = encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
+  -- Only a change of the list can be applied in place. Any other change restarts the app.
   local function apply_change(new, old)
     if encode_without_list_setting(new, setting) ~= other_settings then
       return false
@@ -383,7 +396,7 @@ function config.reconcile(setting, actions)
     if ok then
       return true
     end
-    instances:apply(old[setting] or {})
+    instances:apply(old[setting] or {}) -- Rolls back the partial change.
     error(err, 0)
   end
   local policy = { setting = setting, key = instances.key, updates = actions.update ~= nil }

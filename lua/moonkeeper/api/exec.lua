@@ -1,5 +1,16 @@
 -- mk.exec: child processes. A process is owned by the task that started it. When that task
 -- finishes, the process is stopped, gracefully if time permits.
+--
+-- spawn() and run() both call start(), which creates a Process (`p` throughout). Each process is served by
+-- daemon tasks, which have no parent and therefore outlive the owner:
+--   monitor()      records the exit status;
+--   log_lines()    copies a stream to the log;
+--   collect()      captures a stream, for run() only;
+--   write_input()  writes the option `stdin`, for run() only.
+--
+-- A process is running, then possibly stopping (`is_stopping`), and finally ended (`exited`). It is
+-- *abandoned* if monitor() has ended without an exit status. A process that is started under a lease is
+-- killed before that lease expires. defer() only registers a command, which runs when the work ends.
 local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local callback = require "moonkeeper.util.callback"
@@ -49,6 +60,7 @@ local option_types = {
   check = "boolean",
 }
 
+-- `level` selects the caller that an error blames, as in error().
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
     error(
@@ -107,7 +119,7 @@ Process.__name = "process"
 
 -- Running processes, indexed by owner (a task or APP) and then by start sequence number.
 local running = {}
-local APP = {}
+local APP = {} -- owner of the processes that belong to the app instead of a task
 local last_number = 0
 
 function Process:__tostring()
@@ -273,8 +285,11 @@ function Process:read_line(ms)
   end
 end
 
+-- Logging and monitoring --------------------------------------------------------------------------
+
 -- Returns a position at or before `last` that does not split a UTF-8 character.
 local function utf8_boundary(text, last)
+  -- `at` looks for the first byte of the next piece. A character has at most three continuation bytes.
   for at = last + 1, last - 2, -1 do
     local byte = text:byte(at)
     if byte < UTF8_CONTINUATION_MIN or byte > UTF8_CONTINUATION_MAX then
@@ -358,15 +373,16 @@ end
 -- Records the exit status and unregisters the process, even if no caller waits for it.
 local function monitor(p, owner)
   local _ <close> = set_on_exit(p.exited)
-  local status, leftover = retry_while_busy(core.process_wait, p.handle)
+  -- The status is an exit code, or a negated signal number.
+  local status, leftover_name = retry_while_busy(core.process_wait, p.handle)
   if status then
     if status >= 0 then
       p.status = { code = status }
     else
       p.status = { signal = core.signal_name(-status) }
     end
-    if leftover and not p.is_stopping then
-      p.status.leftovers = report_leftovers(p, leftover)
+    if leftover_name and not p.is_stopping then
+      p.status.leftovers = report_leftovers(p, leftover_name)
     end
   end
   p.exited:set()
@@ -382,6 +398,8 @@ local function monitor(p, owner)
     running[owner] = nil
   end
 end
+
+-- Ownership ---------------------------------------------------------------------------------------
 
 -- Stops all processes of an owner concurrently.
 local function stop_all(owner)
@@ -420,6 +438,13 @@ function exec.on_remove(fn)
   after_removal = fn
 end
 
+-- Runs when this instance of the app ends:
+--   is_shutdown     The node is shutting down.
+--   has_successor   A reload replaces this instance with a new one.
+--   is_suspended    The node stops its apps until the next reload, which is not a removal.
+--   is_same_script  The new instance has the same script path, which is not a removal either.
+-- holder.stop_all() stops the work under the app's leases, and waits until they are released.
+--
 -- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
 -- can use them.
 core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
@@ -436,13 +461,14 @@ end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
 
-local function register(p, is_owned)
-  local owner = is_owned and core.current() or APP
+-- Adds the process to `running`, arranges for it to stop with its owner, and starts to monitor it.
+local function register(p, is_owned_by_task)
+  local owner = is_owned_by_task and core.current() or APP
   running[owner] = running[owner] or {}
   last_number = last_number + 1
   p.number = last_number
   running[owner][p.number] = p
-  if is_owned and not deferred[owner] then
+  if is_owned_by_task and not deferred[owner] then
     deferred[owner] = true
     task.defer(function()
       stop_all(owner)
@@ -450,6 +476,8 @@ local function register(p, is_owned)
   end
   core.start_daemon(monitor, p, owner)
 end
+
+-- Starting ----------------------------------------------------------------------------------------
 
 -- Returns the options for core.process_start(). `lease` is the lease that the caller holds, if any.
 local function build_spec(opts, output, lease)
@@ -468,6 +496,8 @@ local function build_spec(opts, output, lease)
     signals_main_only = opts.stop_scope == "main",
   }
   if lease then
+    -- The process is killed at until_ms, unless that deadline is extended. The scopes are IDs that
+    -- associate the process with this lease and the enclosing ones.
     spec.until_ms = lease:deadline_ms()
     spec.scopes = lease:scopes()
   end
@@ -480,9 +510,10 @@ local function start(argv, opts, output)
   if err then
     return nil, err
   end
-  local lease = core.lookup_inherited(leases_by_task)
+  local lease = core.lookup_inherited(leases_by_task) -- of this task or its closest ancestor
+  -- process_start() returns a handle, the PID and whether the task owns the process, or nil and an error.
   local spec = build_spec(opts, output, lease)
-  local handle, pid_or_err, is_owned = core.process_start(argv, spec)
+  local handle, pid_or_err, is_owned_by_task = core.process_start(argv, spec)
   if not handle then
     return nil, pid_or_err
   end
@@ -512,7 +543,7 @@ local function start(argv, opts, output)
       core.start_daemon(log_lines, p, stream)
     end
   end
-  register(p, is_owned)
+  register(p, is_owned_by_task)
   if lease then
     lease:bind_process(p)
   end
@@ -540,6 +571,8 @@ function exec.spawn(argv, opts)
   end
   return start(argv, opts, { stdout = opts.stdout or "log", stderr = opts.stderr or "log" })
 end
+
+-- Running to completion ---------------------------------------------------------------------------
 
 -- Captures up to max bytes of a stream and discards the rest.
 local function collect(p, stream, max, result, done)
@@ -674,6 +707,8 @@ function exec.run(argv, opts)
   return result
 end
 
+-- Cleanup commands --------------------------------------------------------------------------------
+
 -- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so
 -- that the caller does not go on to make a change that would never be cleaned up.
 function exec.defer(argv, opts)
@@ -683,10 +718,10 @@ function exec.defer(argv, opts)
     { env = "table", cwd = "string", user = "string", timeout_ms = "number" },
     2
   )
-  names.check_integers(opts, { timeout_ms = 1 }, 2)
+  names.check_integers(opts, { timeout_ms = 1 }, 2) -- The minimum is 1.
   check_args(argv, opts, 2)
   local lease = core.lookup_inherited(leases_by_task)
-  local lead = core.current_lead()
+  local lead = core.current_lead() -- holder of the enclosing leader-only work, if any
   if not lease and not lead then
     error(
       "cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "
@@ -707,7 +742,7 @@ function exec.defer(argv, opts)
     timeout_ms = opts.timeout_ms,
   }
   if lease then
-    cleanup.register(lease, command, 2)
+    cleanup.register(lease, command, 2) -- 2 is the level for error().
   else
     leader_tenure.register(lead, command)
   end

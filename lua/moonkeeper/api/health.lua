@@ -24,6 +24,8 @@ local health = {
   on_trial_end = trial.on_end,
 }
 
+-- Status fields -----------------------------------------------------------------------------------
+
 -- These fields of an app's status belong to the runtime.
 local RESERVED_FIELDS = {
   "anonymous_errors",
@@ -74,6 +76,8 @@ function health.publish(field, value)
   core.publish_status(field, value)
 end
 
+-- Monitors ----------------------------------------------------------------------------------------
+
 ---@class health.Monitor
 ---@field changed table Event that causes an early check.
 ---@field since_ms table<string, integer> Time at which each problem of the last check first appeared.
@@ -87,6 +91,7 @@ function Monitor:wake()
 end
 
 -- Returns the keys of the problems that have persisted long enough, and whether any problem has after_ms set.
+---@param self health.Monitor
 local function find_due(self, problems)
   local now_ms = core.now_ms()
   local since_ms = {}
@@ -108,6 +113,7 @@ end
 
 -- Puts the reported problems first, because a problem that is displaced would appear to be resolved. Errors
 -- precede warnings, and the keys decide the rest, so that all nodes tend to report the same problems.
+---@param self health.Monitor
 local function prioritize(self, keys, problems)
   local reported = {}
   local errors = {}
@@ -153,6 +159,7 @@ local function summarize_rest(keys, problems)
 end
 
 -- Replaces the reported problems. Returns true if any problem has after_ms set.
+---@param self health.Monitor
 local function replace_problems(self, problems)
   local keys, has_delay = find_due(self, problems)
   local selected = {}
@@ -178,8 +185,11 @@ local function replace_problems(self, problems)
   return has_delay
 end
 
+---@param self health.Monitor
 local function check_loop(self, check, interval_ms)
   local wait_ms
+  -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes HANG_MS,
+  -- a problem is reported with the source line of `check`.
   local call = callback.periodic("health monitor", check, HANG_MS, function()
     local problems = callback.call(check)
     local must_recheck = true -- A check that returns nil could not determine the problems.
@@ -200,6 +210,7 @@ local function check_loop(self, check, interval_ms)
   end
 end
 
+---@param self health.Monitor
 local function watch_loop(self, prefix)
   while true do
     pcall(function() -- The periodic check covers any changes that a failed watch misses.

@@ -6,7 +6,8 @@ local summarize = require "moonkeeper.util.summarize"
 
 local KIND_BYTES_MAX = 32
 local SUBJECT_BYTES_MAX = 255
--- All apps share the recorder's queue, so a single app must not be able to fill that queue.
+-- submit() queues an event for the *recorder*, the part of the app manager that writes the history. All apps
+-- share that queue, so a single app must not be able to fill it.
 local EVENTS_PER_SECOND_MAX = 200
 local WINDOW_MS = 1000
 

@@ -3,6 +3,8 @@
 -- This module validates arguments and converts headers, which are tables for scripts, but lists of
 -- alternating names and values for the C code. A response with any status is a success, unless the request
 -- has the option `check`.
+--
+-- Such a list is called `fields`. An argument `level` selects the caller that an error blames, as in error().
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
@@ -46,6 +48,8 @@ local options = {
   check = "boolean",
 }
 local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
+
+-- Options and headers -----------------------------------------------------------------------------
 
 local function check_options(opts, level)
   if type(opts) ~= "table" then
@@ -131,6 +135,8 @@ local function index_headers(list)
   return headers
 end
 
+-- Dates, for Retry-After --------------------------------------------------------------------------
+
 local EPOCH_YEAR = 1970
 local EPOCH_DAY = 719469 -- January 1, 1970, if March 1 of the year 0 is day 1
 local MONTHS = {
@@ -156,6 +162,7 @@ local function count_days_since_epoch(year, month, day)
   local months_since_march = (month - MONTHS.Mar) % 12
   local leap_days = year // 4 - year // 100 + year // 400
   -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
+  -- Adding 2 makes the division round to the right sums: 0 for March, 31 for April, 61 for May, 92 for June.
   local days_before_month = (153 * months_since_march + 2) // 5
   return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
 end
@@ -202,6 +209,8 @@ local function retry_after(headers)
   local server_now_ms = parse_date(headers.date or "") or core.wall_ms()
   return math.max(0, at_ms - server_now_ms)
 end
+
+-- Client ------------------------------------------------------------------------------------------
 
 -- Returns the error message for the option `check`, and allows `failure` to be published. The message names
 -- only the host, because the other parts of a URL can contain credentials.
@@ -349,6 +358,7 @@ local function send_body(res, headers)
     return core.http_receive(stream)
   end
   res.body(send, receive)
+  -- The real status has already been sent by core.http_stream().
   return 200, flatten_headers(res.trailers, 1), ""
 end
 

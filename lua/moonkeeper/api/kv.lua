@@ -26,7 +26,7 @@ end
 
 -- These options are passed to the state machine as arguments. All other options apply to the proposal or read
 -- request itself.
-local arguments = {
+local machine_arguments = {
   if_version = "number",
   lease = true,
   previous = "boolean",
@@ -58,13 +58,14 @@ local function check_key(key)
   end
 end
 
--- Splits options into command arguments and proposal options.
+-- Adds the options that are meant for the state machine to `args`. Returns `args` and the remaining options,
+-- which become the last two arguments of raft.propose() or core.request().
 local function split_options(opts, args)
   local proposal = {}
   for name, value in pairs(opts or {}) do
     if name == "lease" then
       args[name] = type(value) == "table" and value.id or value
-    elseif arguments[name] then
+    elseif machine_arguments[name] then
       args[name] = value
     else
       proposal[name] = value
@@ -73,6 +74,7 @@ local function split_options(opts, args)
   return args, proposal
 end
 
+-- *Reserved space* is an allowance beyond the storage quota, intended for small bookkeeping records.
 -- Allows writes made by a subscription handler to use reserved space by default. Otherwise, a full backlog or
 -- quota would prevent the handler from finishing the batch that frees the space.
 local function allow_reserved_space(args)
@@ -234,6 +236,7 @@ end
 local function add_page(items, page)
   for _, item in ipairs(page.items) do
     if type(item.value) == "table" then
+      -- An encoded table is wrapped as { MESSAGEPACK }, which distinguishes it from a stored string.
       local value, err = core.decode_stored(item.value[1])
       if not value then
         return err
@@ -266,7 +269,7 @@ function kv.list(keys, opts)
     if err then
       return nil, err
     end
-    if not page.cursor then
+    if not page.cursor then -- This is the last page.
       break
     end
     page, err = range:advance()

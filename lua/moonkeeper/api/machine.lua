@@ -8,6 +8,8 @@ local options = require "moonkeeper.util.options"
 local raft = require "moonkeeper.api.raft"
 local task = require "moonkeeper.api.task"
 
+local NO_ARGS <const> = nil
+
 local POLL_MS = 100
 local RETRY_MS = 1000
 local WATCH_MS = 600000
@@ -89,7 +91,9 @@ local sources = {}
 local function monitor(name, version)
   local key = "machine " .. name
   while true do
-    local status, err = fetch_status(name, nil, { changed_from = version, timeout_ms = WATCH_MS })
+    -- This query blocks for up to WATCH_MS while the installed version equals `version`.
+    local status, err =
+      fetch_status(name, NO_ARGS, { changed_from = version, timeout_ms = WATCH_MS })
     if status then
       err = check_compatible(name, sources[name])
     end

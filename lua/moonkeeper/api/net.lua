@@ -1,14 +1,20 @@
 -- mk.net: outbound sockets with the methods of LuaSocket and OpenResty.
 --
 -- A socket object can be connected repeatedly. Each connection is a separate record, so that a call that
--- resumes after a reconnection cannot touch the new one. The host closes a connection when the task that
+-- resumes after a reconnection cannot touch the new one. The runtime closes a connection when the task that
 -- created the object finishes (src/script/tasks/socket.h).
+--
+-- Work under a lease must not communicate after the lease has ended, when another node may have taken over.
+-- Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the socket's timeout, and
+-- the end of the lease, which causes the error `fenced`. Leases can nest: `lease.outer` is the enclosing one,
+-- and `lease.work` is the task that runs under the lease.
 local core = require "moonkeeper.core"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local new_reader = require "moonkeeper.api.net.reader"
 
 local ABORT <const> = true
+local END_OF_STREAM <const> = true
 local ABORT_IF_UNFINISHED <const> = true
 
 local net = {}
@@ -21,7 +27,7 @@ local HOST_MAX = 255
 local PORT_MAX = 65535
 local UNIX_PORT = 0 -- marks an address as the path of a Unix socket
 
-local usage_error = core.usage_error
+local usage_error = core.usage_error -- raises an error at the calling line of the script
 
 -- ---- arguments -----------------------------------------------------------------------------------
 
@@ -136,7 +142,7 @@ local function get_deadline_ms(lease)
 end
 
 -- Returns the earliest deadline among the leases of the socket's owner and of the calling task, or nil.
-local function get_lease_ms(connection)
+local function get_lease_end_ms(connection)
   local owner_ms = get_deadline_ms(connection.lease)
   local caller_ms = get_deadline_ms(core.lookup_inherited(leases_by_task))
   if owner_ms and caller_ms then
@@ -182,12 +188,14 @@ local function closed_error(detail)
   return core.error("unreachable", "the socket is closed" .. detail)
 end
 
+-- Returns the error for the script: a timeout names the operation, and a socket that is closed after the end
+-- of its lease yields `fenced`.
 local function explain(connection, operation, err)
   if err.code == "timeout" then
     return core.error("timeout", ("cannot %s %s: timed out"):format(operation, connection.label))
   end
   if err.reason == "closed" then
-    local lease_end_ms = get_lease_ms(connection) or math.huge
+    local lease_end_ms = get_lease_end_ms(connection) or math.huge
     if lease_end_ms <= core.now_ms() then
       return core.error("fenced", "the lease has ended")
     end
@@ -226,7 +234,8 @@ end
 -- Returns a datagram, or a chunk of a stream.
 local function receive(connection, until_ms)
   while true do
-    local data, err = core.socket_receive(connection.id, until_ms, get_lease_ms(connection))
+    -- A result of false without an error means that the call must be repeated.
+    local data, err = core.socket_receive(connection.id, until_ms, get_lease_end_ms(connection))
     if data then
       return data
     end
@@ -240,17 +249,19 @@ end
 local function fetch_chunk(connection, until_ms)
   local data, err = receive(connection, until_ms)
   if data == "" then
-    return nil, closed_error(" by " .. connection.label), true
+    return nil, closed_error(" by " .. connection.label), END_OF_STREAM
   end
   return data, err
 end
 
+-- Sends all data, and returns its size. An incomplete send aborts a stream, but not a datagram socket.
 local function send(connection, data, until_ms)
   local mutex <close> = take_mutex(connection.sending, not connection.is_datagram)
   local offset = 0
   repeat
+    -- `sent` is a number of bytes, or false if the call must be repeated.
     local sent, err =
-      core.socket_send(connection.id, until_ms, get_lease_ms(connection), data, offset)
+      core.socket_send(connection.id, until_ms, get_lease_end_ms(connection), data, offset)
     if err then
       return nil, explain(connection, "send to", err)
     end
@@ -298,7 +309,8 @@ local function new_connection(socket, host, port)
   return connection
 end
 
--- Replaces the socket's connection.
+-- Replaces the socket's connection. Returns true, or nil and an error. After a failure, the release of
+-- `mutex` aborts the new connection.
 local function connect(socket, host, port, tls)
   host, port = parse_address(host, port)
   if not host then
@@ -324,7 +336,7 @@ local function connect(socket, host, port, tls)
     port,
     socket.is_datagram,
     until_ms,
-    get_lease_ms(connection)
+    get_lease_end_ms(connection)
   )
   if not connected then
     return nil, explain(connection, "connect to", err)
@@ -368,6 +380,7 @@ local function get_connection(socket)
   return nil, closed_error ""
 end
 
+-- Appends the strings and numbers of arbitrarily nested lists to `list`, and returns it.
 local function add_strings(list, data)
   if type(data) == "table" then
     for _, item in ipairs(data) do
@@ -472,9 +485,10 @@ function Tcp:peer_certificate()
   return { der = der, algorithm = algorithm }
 end
 
--- Calls the named method of the connection's net.Reader.
+-- Calls the named method of the connection's net.Reader, which buffers the stream. Returns the data, or nil,
+-- an error and the bytes that have arrived.
 local function read(socket, method, argument)
-  core.reset_budget() -- One chunk can serve thousands of calls.
+  core.reset_budget() -- Yields if necessary, because one chunk can serve thousands of calls without a wait.
   local connection, err = get_connection(socket)
   if not connection then
     return nil, err, ""

@@ -30,6 +30,7 @@ function raft.propose(machine, cmd, args, opts)
   return core.request("propose", machine, cmd, args, opts and fence.resolve(opts) or {})
 end
 
+-- Runs a read-only query of a state machine. Returns its result, or nil and an error.
 function raft.query(machine, name, args, opts)
   if type(machine) ~= "string" or type(name) ~= "string" then
     error("query(machine, name, args, opts): machine and name must be strings", 2)
@@ -38,6 +39,7 @@ function raft.query(machine, name, args, opts)
   return core.request("query", machine, name, args, opts or {})
 end
 
+-- Waits until this node has applied all entries that were committed before the call.
 function raft.barrier(ms)
   return core.request("barrier", check_ms(ms))
 end
@@ -55,7 +57,7 @@ local waits_count = 0
 -- Waits for a leader and returns its ID, or nil and a timeout error.
 function raft.wait_leader(ms)
   check_ms(ms)
-  core.check()
+  core.check() -- Raises an error if the task has been canceled.
   local leader = core.status().leader_id
   if leader then
     return leader

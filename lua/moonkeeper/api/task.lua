@@ -2,7 +2,21 @@
 --
 -- The scheduler is in src/script/tasks. This module adds blocks (scope, with_timeout and map), which return
 -- only after the tasks that were spawned in them have ended, and the means by which tasks wait for others.
+--
+-- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
+-- CPU budget or its time to unwind is *killed*, and skips them. The scheduler provides:
+--   core.check()            raises an error if the current task has been canceled;
+--   core.reset_budget()     does the same, and yields if the task has used up its time slice;
+--   core.call_atomic(fn)    calls fn, and postpones a kill until it has returned;
+--   core.spawn_block(fn)    starts a child whose error the caller will raise again;
+--   core.spawn_scope(fn)    does the same, but the child also fails if one of its children fails;
+--   core.join_children()    waits for the current task's children, and returns their first error;
+--   core.try(fn)            is pcall for an error that will be raised again;
+--   core.park(ms)           waits for core.wake(), and returns "woken", "timeout" or "canceled";
+--   child:join(ms)          waits for a task, and returns its results, or nil and an error.
 local core = require "moonkeeper.core"
+
+local NO_TIMEOUT <const> = nil
 
 local task = {
   spawn = core.spawn_work,
@@ -45,7 +59,7 @@ end
 -- is propagated.
 function task.scope(fn, ...)
   local child = core.spawn_scope(function(...)
-    core.defer(function() -- Other deferred functions may have spawned tasks.
+    core.defer(function() -- Runs after the deferred functions of fn, which may have spawned tasks.
       core.cancel_children("scope finished")
       local child_error = core.join_children()
       if child_error ~= nil then
@@ -97,6 +111,7 @@ function task.with_timeout(ms, fn, ...)
   end, ...)
   child:join(ms)
   if call.finished or child:is_done() then
+    -- fn has ended in time. The wait for its cleanup does not count against ms.
     local results = table.pack(child:join())
     if call.results and core.was_killed(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
@@ -146,9 +161,9 @@ end
 
 -- ---- synchronization ----------------------------------------------------------------------------
 
--- Waiters are {task, ticket} entries in a circular list. A ticket identifies one wait, so a late
--- wakeup cannot affect the task's next wait. A task can be killed anywhere, so shared state is
--- modified only through core.call_atomic().
+-- Waiters are {task, ticket} entries in a circular list, the *ring*, whose head is not a waiter.
+-- A ticket identifies one wait, so a late wakeup cannot affect the task's next wait.
+-- A task can be killed anywhere, so shared state is modified only through core.call_atomic().
 local function new_ring()
   local ring = {}
   ring.prev = ring
@@ -303,7 +318,7 @@ function Channel:send(value)
   end
   core.reset_budget()
   while not core.call_atomic(try_push, self, value) do
-    wait_in(self.senders, nil, is_full, self)
+    wait_in(self.senders, NO_TIMEOUT, is_full, self)
   end
   wake_one(self.receivers)
 end

@@ -25,11 +25,13 @@ function timer.every(ms, fn)
   return setmetatable({
     task = core.spawn_timer(function()
       local tick_ms = core.now_ms()
+      -- call() runs fn in a new task and waits for it. An error in fn is reported, and the timer continues.
       local call = callback.periodic("timer", fn)
       while true do
         local now_ms = core.now_ms()
         tick_ms = tick_ms + ms
         if tick_ms <= now_ms then
+          -- With ms = 100, a tick due at 200 and a call that ended at 350, the next tick is at 400.
           local missed_ticks = (now_ms - tick_ms) // ms + 1
           tick_ms = tick_ms + missed_ticks * ms
         end

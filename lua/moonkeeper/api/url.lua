@@ -3,20 +3,21 @@ local core = require "moonkeeper.core"
 
 local url = { encode = core.url.encode, decode = core.url.decode }
 
+-- Encodes { b = { 1, 2 }, a = "x" } as "a=x&b=1&b=2".
 function url.encode_query(query)
   if type(query) ~= "table" then
     error("query must be a table, got " .. type(query), 2)
   end
-  local given = {}
+  local sorted_names = {}
   local parameters = {}
   for name in pairs(query) do
     if type(name) ~= "string" then
       core.usage_error "query: names must be strings"
     end
-    given[#given + 1] = name
+    sorted_names[#sorted_names + 1] = name
   end
-  table.sort(given)
-  for _, name in ipairs(given) do
+  table.sort(sorted_names)
+  for _, name in ipairs(sorted_names) do
     local values = query[name]
     if type(values) ~= "table" then
       values = { values }

@@ -6,6 +6,10 @@
 -- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
 -- failed watch is closed and reports the error to its reader.
 --
+-- The *reader* is the task that calls Watch:next(). The *history* is the node's bounded buffer of recent
+-- changes. A *listing* reads the existing keys in pages, and delivers them as "set" events followed by one
+-- "synced" event. An *index* is always a log index, and a *bag* is an unordered list.
+--
 -- A queue is only a cache of the node's change history. A watch reads, in this order:
 --   1. the listing, if it has asked for the initial keys or has had a gap;
 --   2. the history, from `history_index` until just before `from`, if it is behind;
@@ -14,10 +18,14 @@
 -- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
 -- listing already reflects is skipped. All changes made by one log entry become readable together.
 --
+-- For example, a watch with from_index = 80 is opened when the next log entry is 100. Its `from` is 100 and
+-- its `history_index` is 80. It reads 80 through 99 from the history while its queue collects the rest.
+--
 -- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and
 -- api/watch/catch_up.lua keeps the position in the history.
 --
--- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+-- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic(), which
+-- postpones the kill. Long loops call core.reset_budget(), which yields if the task's time slice is used up.
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
@@ -33,9 +41,12 @@ local task = require "moonkeeper.api.task"
 local NO_WAIT <const> = 0
 local ALL_WATCHED_PREFIXES <const> = nil
 local ANY_KEY <const> = nil
+local NO_LAST_INDEX <const> = nil
+
+local SKIP_NO_CHANGES <const> = 0
 
 local open_watches = dispatcher.watches
-local is_readable = dispatcher.is_readable
+local is_readable = dispatcher.is_readable -- false while the change's log entry is still being dispatched
 local dequeue = queues.pop
 
 local QUEUE_MAX = 4096
@@ -51,7 +62,8 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 ---@field failure table|false Error that ends the watch.
 ---@field ready table Event that wakes the reader.
 ---@field must_retry boolean? True if the last request has failed with a temporary error.
----@field generation integer? Generation of the user table that was checked, if the reader acts for a user.
+---@field generation integer? If the reader acts for a user, the value of core.users_generation() at the
+--- last permission check. That counter changes whenever the users may have changed.
 ---@field registration userdata Result of core.watch_prefix().
 ---@field registered_index integer First index for which the follower receives the changes of the prefix.
 --- The listing:
@@ -73,8 +85,10 @@ local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission cha
 --- Private options, which bundled:etcd sets:
 ---@field first_key string? See read_changes().
 ---@field end_key string?
----@field keeps_values_encoded boolean? Argument for core.decode_change().
----@field deliver function? See offer_changes() in api/watch/dispatcher.lua.
+---@field keeps_values_encoded boolean? True to leave stored tables in MessagePack.
+---@field deliver function? Receives new changes in the follower's task while the reader is idle, which
+--- saves a task switch. It returns "sent" (do not queue them), "held" (queue them without waking the reader)
+--- or nil (queue them and wake the reader).
 local Watch = {}
 Watch.__index = Watch
 Watch.__name = "watch"
@@ -103,28 +117,29 @@ local function read_changes(watch, from, last, batch_bytes)
 end
 
 -- Returns true if the history proves that the log entries `from` through `last` have changed none of the
--- watch's keys. `answers` caches the results, because many watches can have the same keys.
-local function is_unchanged(watch, from, last, answers)
-  local question = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
-  if answers[question] == nil then
+-- watch's keys. `cache` keeps the results, because many watches can have the same keys.
+local function is_unchanged(watch, from, last, cache)
+  local cache_key = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
+  if cache[cache_key] == nil then
     local batch <close>, next_index, compacted = read_changes(watch, from, last)
-    answers[question] = batch ~= nil and not compacted and not batch:next() and next_index > last
+    cache[cache_key] = batch ~= nil and not compacted and not batch:next() and next_index > last
   end
-  return answers[question]
+  return cache[cache_key]
 end
 
 -- The follower has missed the log entries `first` through `last`. A watch that they do not concern keeps its
 -- queue, because the history may have lost the queued changes too.
 local function skip_entries(first, last)
-  local answers = {}
+  local cache = {}
   for _, watch in ipairs(core.call_atomic(bags.list, open_watches)) do
     core.reset_budget()
     local from = math.max(first, dispatcher.first_wanted_index(watch))
     local is_affected = from <= last
       and not watch.closed
-      and not is_unchanged(watch, from, last, answers)
+      and not is_unchanged(watch, from, last, cache)
     -- is_unchanged() can yield, so the watch may have been closed by now.
     if is_affected and not watch.closed then
+      -- Discards the queue. The reader turns to the history, and emits a gap if the changes are lost.
       core.call_atomic(catch_up.fall_behind, watch, from, last)
     end
   end
@@ -156,6 +171,7 @@ local Follower = {
   end,
 }
 
+-- Returns true if the follower must end, because no watch is left.
 local function retire_if_idle()
   if #open_watches == 0 then
     follower = nil
@@ -165,7 +181,7 @@ end
 
 ---@param self watch.Follower
 local function follow(self)
-  local _ <close> = self
+  local _ <close> = self -- Calls fail_all() when this task ends.
   while not core.call_atomic(retire_if_idle) do
     local from = self.next_index
     local batch <close>, next_index, compacted = core.changes(ALL_WATCHED_PREFIXES, from, WAIT_MS)
@@ -193,23 +209,25 @@ end
 
 local by_owner = {} -- bag of the open watches of each task
 
--- `from` is the option from_index, which may be nil.
+-- Connects a new watch to the follower. `from` is the option from_index, which may be nil.
 local function register_watch(watch, from)
   if not follower then
     follower = start_follower()
   end
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
+  -- The queue cannot start before the follower's next batch, nor before the follower receives this prefix.
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
-  -- The node applies entries while its local apps are loading, and their watches must not miss those.
+  -- The node applies entries while its local apps are loading, and their watches must not miss those. Such
+  -- a watch starts after the last entry that the node has replayed from before its restart.
   if not from and core.starts_with_node() then
     from = core.replay_index() + 1
   end
   -- A listing reflects every change in the history, so a watch that starts with one is not behind.
   if from and from < watch.from and not watch.must_list then
-    catch_up.start(watch, from, 0)
+    catch_up.start(watch, from, SKIP_NO_CHANGES)
   end
-  watch.owner = core.watch_exit()
+  watch.owner = core.watch_exit() -- The current task, whose end reap() will see; nil in a main chunk.
   dispatcher.add_watch(watch)
   if watch.owner then
     bags.add_by_key(by_owner, watch.owner, watch)
@@ -231,7 +249,7 @@ local function unregister_watch(watch)
   end
 end
 
--- The reaper closes the watches left open by finished tasks. The reaper does not run until this generation of
+-- The reaper closes the watches left open by finished tasks. The reaper does not run until this instance of
 -- the script becomes active, so during a reload, watches also wait for the reaper to start.
 local reaper
 local reaper_started = task.event()
@@ -309,7 +327,8 @@ local function read_history(watch)
     batch, next_or_err, compacted =
       core.changes(watch.prefix, from, NO_WAIT, ANY_KEY, ANY_KEY, from)
   else
-    batch, next_or_err, compacted = read_changes(watch, from, nil, catch_up.get_batch_bytes())
+    batch, next_or_err, compacted =
+      read_changes(watch, from, NO_LAST_INDEX, catch_up.get_batch_bytes())
   end
   if not batch then
     fail_if_permanent(watch, next_or_err)
@@ -379,8 +398,11 @@ end
 
 -- ---- reading -------------------------------------------------------------------------------------
 
+-- A *change* is { index, encoded }, as the queue holds it. An *event* is what the reader receives.
+
 -- Returns the event for an encoded change, or fails the watch and returns nil.
 local function decode(watch, queued_change)
+  -- If the decoder raises an error, `change` is that error.
   local ok, change, err =
     pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
   if not ok or not change then
@@ -401,6 +423,8 @@ function Watch:is_listed(event)
   if not pages then
     return false
   end
+  -- For example, the keys up to "m" were read at index 10, and the rest at 14. The listing then reflects a
+  -- change of "x" at 12, but not a change of "a" at 12.
   if event.index > pages[#pages].index then
     self.pages = nil -- All later events are also newer than the listing.
     return false
@@ -430,6 +454,8 @@ end
 
 -- Returns true if no further event will be delivered for the log entry at `index`.
 function Watch:is_entry_complete(index)
+  -- The entry's remaining changes are in the history batch or the queue. Those that the listing reflects
+  -- will not be delivered, so they do not count.
   while self.history and self.history.index == index do
     if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
       return false
@@ -447,8 +473,10 @@ function Watch:is_entry_complete(index)
   return not self.closed
 end
 
--- Takes the next item from the history, the listing or the queue. Returns an event of the listing, or an
--- encoded change and true, or nil if nothing is available.
+-- Takes the next item from the history, the listing or the queue. Returns one of:
+--   event         from the listing, ready for the reader;
+--   change, true  from the history or the queue, still encoded;
+--   nil           if nothing is available.
 local function take_item(watch)
   if needs_authorization(watch) then
     return nil
@@ -601,6 +629,7 @@ function Watch:skip_held()
   self.idle_from = self.from
 end
 
+-- Wakes the reader, for example to let it read the changes that `deliver` has held.
 function Watch:wake()
   self.ready:set()
 end
@@ -634,6 +663,7 @@ function Watch:progress()
   if not batch or compacted then
     return from - 1
   end
+  -- batch:next() returns the index of the first unread change, if there is one.
   return (batch:next() or next_index) - 1
 end
 

@@ -24,7 +24,7 @@ local ASK_INTERVAL_MS = 200
 local COVER_MS = 2 * ASK_MS -- time for which an inquiry shows that its sender is still waiting
 local HOOK_MARGIN_MS = 3 * ASK_MS -- time for the last round of inquiries
 local RETURN_MS = 5000 -- time for another voter to return
-local SUSPENSION_MS = 3000
+local SUSPENSION_MS = 3000 -- time for which one inquiry keeps the groups stopped
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
 local UNIT_LOCKS = "lock/singleton/unit/"
 
@@ -37,7 +37,16 @@ local limit_ms = 0 -- longest time that any units need to stop
 local hook -- the shutdown hook, whose timeout depends on limit_ms
 local covers = {} -- by waiting node, { ids, at_ms } from its last inquiry
 
+-- The stopping node -------------------------------------------------------------------------------
+
+---@class shutdown.Inquiry
+---@field id string The sender.
+---@field should_suspend boolean True if the receiver must stop its units.
+---@field covered table<string, true> Nodes that the sender covers for: it keeps voting so that they can exit.
+
 -- Returns true if the member is not shutting down. Adds the nodes that cover for this one to `covering`.
+-- A member that does not answer counts as shutting down.
+---@param inquiry shutdown.Inquiry
 local function ask(id, apps, inquiry, covering)
   local is_staying = true
   for _, app in ipairs(apps) do
@@ -92,6 +101,7 @@ local function is_needed(apps, should_suspend, covered)
   return is_voter and votes <= voters // 2, leaving
 end
 
+-- Returns true if units may still be running on any node.
 -- A node that is shutting down answers no calls, but its units stay locked until they have stopped.
 local function has_locked_units()
   local items, err = mk.kv.list(UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
@@ -100,7 +110,7 @@ local function has_locked_units()
   end
   for _, item in ipairs(items) do
     if item.lease then
-      return true -- A lock without a lease belongs to an unmanaged unit.
+      return true -- A lock without a lease, that of an unmanaged unit, needs no renewals.
     end
   end
   return false
@@ -108,10 +118,13 @@ end
 
 -- Delays the shutdown of this node for as long as units depend on its vote.
 -- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.
+--
+-- For the first 5 s (RETURN_MS), the node only asks who stays. For up to limit_ms more, its inquiries also
+-- request a suspension. It leaves early if its vote is not needed, no units run, or the quorum is lost.
 local function keep_quorum(apps)
   local began_ms = mk.time.now_ms()
   local covered = {}
-  local led_ms = began_ms -- when the cluster last had a leader
+  local leader_seen_ms = began_ms -- when the cluster last had a leader
   if #apps == 0 then
     return
   end
@@ -122,9 +135,9 @@ local function keep_quorum(apps)
       return
     end
     if mk.raft.status().leader_id then
-      led_ms = mk.time.now_ms()
+      leader_seen_ms = mk.time.now_ms()
     end
-    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - led_ms >= LEADERLESS_MS then
+    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - leader_seen_ms >= LEADERLESS_MS then
       return
     end
     covered = leaving
@@ -150,6 +163,10 @@ function shutdown.allow(stop_ms, list_apps)
   end, { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + HOOK_MARGIN_MS })
 end
 
+-- The answering nodes -----------------------------------------------------------------------------
+
+-- The object with which bundled:service declares how long its units need to stop, and learns whether they
+-- must stay stopped. Its state is that of this module.
 local Guard = {}
 Guard.__index = Guard
 Guard.__name = "quorum guard"

@@ -3,6 +3,10 @@
 -- an error is the same as to raise the error.
 --
 -- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
+--
+-- There are two ways to repeat a call. With periodic(), the caller has its own schedule, as a timer does. A
+-- retrier() remembers the failed calls, and tells its caller when to repeat them. The *public text* of an
+-- error is what `status` may show without revealing the app's secrets.
 local core = require "moonkeeper.core"
 
 -- set_failing(fn, cause, after_ms, for_ms) shows a problem from after_ms until for_ms from now, in place of
@@ -11,6 +15,7 @@ local set_failing = core.health.set_failing
 local describe_error = core.health.describe_error
 local traceback = debug.traceback
 
+local UNTIL_CLEARED <const> = nil
 local KEY_BYTES_MAX = 80
 -- retry_times(n) returns the pause after n consecutive failures, and the 10 s of the rule above.
 local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
@@ -53,7 +58,7 @@ function callback.try(fn, ...)
   local trace = ""
   local ok, result, second = xpcall(fn, function(err)
     text = describe_error(err)
-    trace = traceback(nil, 3)
+    trace = traceback(nil, 3) -- No message; omits this handler and the function that raised the error.
     return err
   end, ...)
   if ok then
@@ -68,6 +73,10 @@ end
 
 --- Returns a function that calls fn once, in a new task, and waits for it. The caller decides when to repeat
 --- the call. An error is therefore reported only when a call fails at least 10 s after the first failure.
+---
+--- For example, calls fail after 1 s each. Without hang_ms, recovery_ms is 11 s. If a later call is still
+--- running after 11 s, it has evidently passed the point of failure, and the problem ends. If that call fails
+--- after all, it counts as a first failure.
 ---@param where string Label for error reports.
 ---@param fn function The function whose line is reported.
 ---@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and one
@@ -111,7 +120,8 @@ end
 
 -- ---- calls with backoff --------------------------------------------------------------------------
 
---- The consecutive failed calls for one key. It is *resolved* when a call succeeds or the key is forgotten.
+--- The consecutive failed calls for one key, which names what the calls are for. The failure is *resolved*
+--- when a call succeeds or the key is forgotten.
 ---@class callback.Failure
 ---@field key string|false
 ---@field args table? Packed arguments of the last call, or nil once the failure is resolved.
@@ -125,7 +135,7 @@ end
 ---@class callback.Retrier
 ---@field where string
 ---@field fn function
----@field set_due function? See callback.retrier().
+---@field set_due function? If set, the caller reports problems itself, from the time that this receives.
 ---@field failed table<string|false, callback.Failure> Unresolved failures, by key.
 ---@field list callback.Failure[] Failures, oldest first. Resolved ones remain until a pass ends.
 ---@field oldest integer Position in the list before which all failures are resolved.
@@ -158,7 +168,7 @@ local function report_oldest(self)
   if self.set_due then
     self.set_due(failure.since_ms + ERROR_AFTER_MS)
   else
-    callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
+    callback.report(self.fn, failure.text, failure.since_ms, UNTIL_CLEARED, failure.key)
   end
   return true
 end
@@ -185,6 +195,7 @@ end
 --- Calls fn(...) in the current task, in place of any failed call for the same key.
 function Retrier:call(key, ...)
   local start_ms = core.now_ms()
+  -- A task has only one problem, and an existing failure takes precedence over a possible hang.
   if not report_oldest(self) then
     report_hang(self)
   end
@@ -243,7 +254,7 @@ function Retrier:retry()
       if failure.args and now_ms >= failure.due_ms then
         self.cursor = i + 1
         self:call(failure.key, table.unpack(failure.args, 1, failure.args.n))
-        return 0
+        return 0 -- The pass is not finished, so retry() is due again at once.
       end
     end
     end_pass(self)

@@ -1,5 +1,5 @@
--- The keys and fields of the control records; see api.cluster.controls. Both nodes and clients load this
--- module.
+-- The keys and fields of the control records, which hold the states that operators set. For example,
+-- mk.control/node/n1/drain has the kind "node" and the name "n1/drain". Nodes and clients load this module.
 --
 -- The prefix also appears in src/auth/internal.h and src/daemon/dashboard/overview.js.
 local keys = { PREFIX = "mk.control/" }
@@ -68,7 +68,8 @@ local FIELDS = {
 }
 
 --- Returns the record in a stored value, or nil if it is not a table. Operators can store anything, so every
---- reader calls this function. It omits each field of the wrong type, and also returns the first such name.
+--- reader calls this function. It omits each field of the wrong type, and also returns the name of the
+--- omitted field that sorts first. Undeclared fields are kept.
 function keys.read(value)
   if type(value) ~= "table" then
     return nil

@@ -20,11 +20,14 @@ function cursor.open(args, opts)
   return setmetatable({ page = page }, Cursor)
 end
 
---- Moves to the next page and returns it, or nil and an error. The arguments specify the read position and
---- are passed only in the first call on a cursor that was opened with the `prepare` option.
-function Cursor:advance(revision, changes)
+--- Moves to the next page and returns it, or nil and an error.
+---
+--- A read within a transaction is opened beforehand with the option `prepare`, which only checks and measures
+--- it. Only the first call on such a cursor has arguments. They select the state after the log entry
+--- `revision` and the first `change_count` changes of the next entry.
+function Cursor:advance(revision, change_count)
   local page, err =
-    core.request_records("range_next", self.page.cursor, self.page.offset, revision, changes)
+    core.request_records("range_next", self.page.cursor, self.page.offset, revision, change_count)
   self.page = page or self.page
   return page, err
 end

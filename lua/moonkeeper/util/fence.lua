@@ -1,5 +1,6 @@
 -- The `fence` option of proposals: a holder, or a copy of its token and key.
 --
+-- A fenced command is rejected if its holder has lost the lock, singleton or leadership in the meantime.
 -- The node checks the token of a lock or a singleton against the creation index of the holder's key, which is
 -- deleted before the next holder starts. The key of leader-only work identifies its tenure (one execution of
 -- the work), which the leader checks (src/node/requests/tenures.h).
@@ -14,6 +15,7 @@ function fence.resolve(opts)
   if holder == nil then
     return opts
   end
+  -- A holder that the C code has created is a userdata, for which getmetatable() returns "holder".
   local has_fields = type(holder) == "table" or getmetatable(holder) == "holder"
   if not has_fields or math.type(holder.token) ~= "integer" or type(holder.key) ~= "string" then
     core.usage_error(

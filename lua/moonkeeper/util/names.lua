@@ -2,6 +2,9 @@
 -- misspelled option would otherwise be ignored.
 local names = {}
 
+-- The next three names are keys that moonkeeper adds to an app's settings. A *reference* is a setting that
+-- each node reads from a file or an environment variable, its *source*.
+
 --- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any schema.
 names.HIDDEN_SETTING = "mk.revision"
 --- Another hidden setting, which lists the jobs that lack a referenced value. See deploy/references.lua.
@@ -13,6 +16,7 @@ names.RESOLVED_SETTING = "mk.resolved"
 local BYTES_PER_EDIT = 3 -- A suggestion may differ from a name in a third of its bytes.
 
 -- Returns the Levenshtein distance between two strings.
+-- After step i, row[j] is the distance between the first i bytes of a and the first j bytes of b.
 local function distance(a, b)
   local row = {}
   for j = 0, #b do

@@ -22,6 +22,7 @@ function private_output.describe(failure, output, user)
   if not output:find "%S" then
     return failure
   end
+  -- The hint explains an error that the sandbox of the node's systemd service may have caused.
   local hint = not user and core.process_sandbox_hint(output)
   if hint then
     failure = failure .. "; " .. hint

@@ -9,7 +9,7 @@ local function stop_children()
 end
 
 local function call_with_cleanup(fn, ...)
-  core.defer(stop_children) -- Other deferred functions may have spawned tasks.
+  core.defer(stop_children) -- Runs after the deferred functions of fn, which may have spawned tasks.
   return fn(...)
 end
 
@@ -21,6 +21,7 @@ end
 ---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
   local owner = core.spawn_named(where, call_with_cleanup, fn, ...)
+  -- An owner fails when any of its descendants fails.
   core.set_owner(owner, WITH_TIMERS_AND_HOOKS)
   core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
   local result, err = owner:join()

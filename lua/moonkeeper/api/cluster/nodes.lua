@@ -4,6 +4,14 @@
 --   mk.control/node/ID/drain          { state = "draining", is_pending }
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which work.accounts writes
+--
+-- The *view* is a copy of these control records, which a watch keeps current. A node has one of three states:
+--   active    Its drain record is absent or has no `state`.
+--   fallback  It is draining with `is_pending`: it hands its work over, but takes back what fails elsewhere.
+--   drained   It is draining without `is_pending`, and is safe to stop.
+--
+-- A `spec` is the placement of a job: the `nodes` that may run it, the `labels` that a node must have, and
+-- the `user`, an operating system account that the host must allow. An omitted `node` means this node.
 local controls = require "moonkeeper.api.cluster.controls"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -18,7 +26,7 @@ local SYNC_MS = 10000
 local nodes = { DRAIN_TOPIC = "moonkeeper.drain_failed" }
 
 local NAMES = { type = "table", min = 1, unique = true, items = { type = "string", min = 1 } }
-nodes.FIELDS = { nodes = NAMES, labels = NAMES }
+nodes.FIELDS = { nodes = NAMES, labels = NAMES } -- schema of these settings, for mk.config.declare
 
 local me = core.info().id
 local labels = {} -- list of labels by node ID
@@ -50,6 +58,7 @@ local function apply(name, record, version)
   end
 end
 
+-- Receives each record, with a name such as "n1/drain". A nil name means that all existing ones have arrived.
 local function on_record(name, record, version)
   if name then
     apply(name, record, version)
@@ -135,6 +144,7 @@ function nodes.fail_drain(node, reason)
     and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
 end
 
+-- Returns the name of the control record that says whether the node allows the account.
 function nodes.account_record(node, user)
   return ("%s/account=%s"):format(node, user)
 end
@@ -230,7 +240,7 @@ local function report_loop(changed)
       count = #reasons,
       reasons = table.move(reasons, 1, math.min(#reasons, REASONS_MAX), 1, core.array {}),
     })
-    changed:wait(version and REPORT_MS)
+    changed:wait(version and REPORT_MS) -- There is no timeout unless the node is draining.
   end
 end
 

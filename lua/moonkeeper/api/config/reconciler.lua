@@ -4,6 +4,9 @@
 -- is passed to `update`, if there is such an action. Otherwise, it is restarted, unless only its placement
 -- (the settings that select nodes) has changed and the action `place` accepts that.
 --
+-- An *instance* is whatever the action `start` returns. The entry point is apply(), at the end of the file.
+-- Actions run through callback.call(), which turns a failure that they return into a raised error.
+--
 -- Entries are kept and compared as MessagePack. `wanted` always maps the new names to their encoded entries.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -19,6 +22,10 @@ local ENTRIES_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit
 ---@field changed table Event that is set whenever an instance has stopped.
 ---@field err any First error of the action `stop`.
 
+---@class reconciler.Reconciler
+---@field actions mk.ReconcileActions
+---@field key string Field that contains the name of an entry.
+---@field running table<string, { encoded: string, instance: any }> Entry and instance, by name.
 local Reconciler = {}
 Reconciler.__index = Reconciler
 
@@ -106,6 +113,8 @@ end
 
 -- Starts or updates each entry as soon as possible. A restarted entry waits only for its own instance. The
 -- others wait for all removals, because a new entry may be a removed one under another name.
+---@param waiting string[] Names of the entries to handle, in the order of the list.
+---@param stops reconciler.Stops
 function Reconciler:start_wanted(waiting, wanted, stops)
   local restarts = {}
   for name in pairs(stops.pending) do

@@ -2,6 +2,9 @@
 --
 -- A schema maps the name of each setting to a *rule* (mk.ConfigRule in meta/moonkeeper.lua), whose fields
 -- are called *attributes*. An attribute that could not be enforced is an error.
+--
+-- Rules nest in three ways: `fields` is the schema of a record, `items` is the rule for the elements of a
+-- list, and `values` is the rule for the values of a map. A rule with `removed` marks a former setting.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local tree = require "moonkeeper.api.config.tree"
@@ -30,7 +33,7 @@ local function find_schedule_problem(spec, tz)
 end
 
 local function find_time_zone_problem(tz)
-  return find_schedule_problem("@daily", tz)
+  return find_schedule_problem("@daily", tz) -- The expression is valid, so only the zone can fail.
 end
 
 -- The values of the attribute `format`. find_problem(value) returns a message if the value is invalid.

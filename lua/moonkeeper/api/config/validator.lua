@@ -6,6 +6,10 @@
 -- A *reference* is a setting that each node reads from a file or a variable (deploy/references.lua). A tool
 -- outside the cluster may not know its value. The reference is then *unchecked*, and the setting contains
 -- the reference's default or else a *placeholder* of the right type.
+--
+-- A schema maps each setting to a *rule*, such as { type = "integer", min = 1 }. The entry point is
+-- list_errors(), which recurses through checks.fields(), collect_errors() and check_value(). Their argument
+-- `errors` is both the list of messages and the context of the validation (config.Errors).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
@@ -19,7 +23,8 @@ local validator = {}
 
 local may_lack_secret = setmetatable({}, { __mode = "k" }) -- set of validated tables
 
---- Returns true if the table has been validated against a schema that has the setting `missing_secret`.
+--- Returns true if the table has been validated against a schema that has the setting `missing_secret`. With
+--- that setting, a script declares that it can handle a job whose reference this node could not read.
 function validator.may_lack_secret(values)
   return may_lack_secret[values] == true
 end
@@ -47,7 +52,7 @@ local length_units = { table = "element", string = "byte" }
 function checks.bounds(path, value, rule)
   local unit = length_units[type(value)]
   local size = unit and #value or value
-  local function report(relation, bound)
+  local function fail_bound(relation, bound)
     if value == "" then
       fail(path, "must not be empty")
     end
@@ -58,10 +63,10 @@ function checks.bounds(path, value, rule)
     fail(path, "must have %s %s %s%s, got %s", relation, bound, unit, plural, size)
   end
   if rule.min and size < rule.min then
-    report("at least", rule.min)
+    fail_bound("at least", rule.min)
   end
   if rule.max and size > rule.max then
-    report("at most", rule.max)
+    fail_bound("at most", rule.max)
   end
 end
 
@@ -83,7 +88,7 @@ end
 ---@class config.Errors: string[] The messages of one validation.
 ---@field values table The settings.
 ---@field unchecked table<string, config.Reference> The unchecked references, by to_reference_path().
----@field is_public boolean? The messages may be published, and `values` has stand-ins for the secrets.
+---@field is_public boolean? The messages may be published, and `values` has dummy values for the secrets.
 
 -- Converts "jobs[1].env" to "config.jobs.1.env".
 local function to_reference_path(path)
@@ -103,7 +108,8 @@ function checks.placeholder(path, value, rule, errors, keys)
   end
 end
 
--- Calls the function in the attribute `check`.
+-- Calls the function in the attribute `check`. If some values are not the real ones, find_problem() calls it
+-- instead, and drops an objection that depends on an unchecked value or could publish a secret.
 function checks.custom(path, value, rule, errors)
   local has_real_values = not errors.is_public and not next(errors.unchecked)
   if has_real_values then
@@ -122,7 +128,7 @@ local function check_value(path, value, rule, errors)
     end
     return
   end
-  local before = #errors
+  local errors_before = #errors
   checks.type(path, value, rule)
   if rule.items then
     checks.list(path, value)
@@ -142,7 +148,7 @@ local function check_value(path, value, rule, errors)
   if rule.values then
     checks.values(path, value, rule.values, errors)
   end
-  if #errors > before then
+  if #errors > errors_before then
     return -- The remaining checks assume a valid structure.
   end
   if rule.unique then
@@ -213,6 +219,7 @@ local function reject_invalid_keys(prefix, values, schema, known, errors)
   return suggested
 end
 
+-- Checks a record against a schema, and fills in its defaults. A null counts as an absent setting.
 function checks.fields(prefix, values, schema, errors)
   keys_of_schema[schema] = keys_of_schema[schema] or list_valid_keys(schema)
   if schema.missing_secret then
@@ -266,6 +273,7 @@ function checks.unique(path, list, key, unchecked)
       value = element[key]
     end
     if next(unchecked) and unchecked[to_reference_path(path_at(i))] then
+      -- The real value is unknown, so it is not compared.
       value = nil
     end
     if first[value] then
@@ -285,6 +293,7 @@ end
 -- Checks every value of a map with arbitrary string keys.
 function checks.values(path, map, rule, errors)
   for _, key in ipairs(tree.list_key_names(map)) do
+    -- The keys have been converted to strings, so the lookup fails for a key of another type.
     if map[key] == nil then
       fail(path, "must have string keys, got %s", key)
     end

@@ -21,10 +21,13 @@ function trial.format_failure(node, reason)
   return text:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
 end
 
+-- A trial has the `version` on trial, the number of the `previous` version, its duration `period_ms`, and the
+-- `rollout_id`. Rollouts are stored in the state machine "mk.apps".
 local Trial = {}
 Trial.__index = Trial
 Trial.__name = "trial"
 
+--- Rejects the version for the whole cluster.
 function Trial:fail(reason)
   if type(reason) ~= "string" then
     error("fail(reason): reason must be a string", 2)
@@ -36,12 +39,12 @@ function Trial:fail(reason)
     "mk.apps",
     "fail",
     { name = info.app, id = self.rollout_id, reason = trial.format_failure(info.id, reason) },
-    {}
+    {} -- no options
   )
 end
 
---- Returns the trial of the calling app's version, or nil if that version is not on trial. A node has applied
---- its claim before it loads such a version, so a local read is sufficient.
+--- Returns the trial of the calling app's version, or nil if that version is not on trial. A node loads such
+--- a version only after it has applied the entry with which it joins the rollout, so a local read suffices.
 function trial.find()
   local info = core.info()
   if not info.app_version then
@@ -123,7 +126,7 @@ function trial.ask_for_delay(app, timeout_ms)
   if not err then
     return reason or nil
   end
-  if err.code ~= "not_found" then
+  if err.code ~= "not_found" then -- `not_found` means that the app has not called on_trial_end.
     return "the app has not answered: " .. err.code
   end
 end

@@ -1,8 +1,9 @@
--- Passes an event from the calling app to the recorder, which runs in the app manager's Lua state.
+-- Passes an event from the calling app to the recorder, which writes the event history and runs in the app
+-- manager's Lua state.
 local core = require "moonkeeper.core"
 
----@param event table A partial record; see README.md. If its field `lapse` is a history.Lapse, the
---- recorder appends the cause to the message.
+---@param event table A partial record; see apps/history/README.md. If its field `lapse` describes the
+--- lapse of a lease (history.Lapse), the recorder appends the cause to the message.
 return function(event)
   event.app = core.info().app
   core.emit("moonkeeper.history", event)

@@ -2,6 +2,9 @@
 --
 -- libcurl's implementation is not used, because version 7.88 neither sorts the query nor encodes the path, so
 -- that AWS rejects many of its requests. A signature that is computed here also reaches mock servers.
+--
+-- The client and AWS each reduce the request to the same *canonical* text. The signature is an HMAC over a
+-- hash of that text, with a key derived from the secret and the *scope*, DATE/REGION/SERVICE/aws4_request.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -78,6 +81,7 @@ local function canonical_path(path, service)
   return path, "/" .. table.concat(segments, "/")
 end
 
+-- Sorts and encodes the parameters: "b=x+y&a" becomes "a=&b=x%20y".
 local function canonical_query(query)
   local parameters = {}
   for parameter in query:gsub("+", " "):gmatch "[^&]+" do

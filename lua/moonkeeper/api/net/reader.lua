@@ -4,6 +4,7 @@
 -- therefore loses no data, and a long result is not copied again for each chunk.
 local core = require "moonkeeper.core"
 
+local NO_OVERLAP <const> = 0
 local CARRIAGE_RETURN = ("\r"):byte()
 
 --- The unread bytes are the `parts`, followed by `chunk` from the position `from` on.
@@ -30,7 +31,9 @@ function Reader:is_empty()
   return self.size == 0 and self.from > #self.chunk
 end
 
--- Returns the parts and the chunk up to `last`. The chunk continues at `next_from`.
+-- Consumes and returns the parts and the chunk up to `last`. Reading continues after `last`, or at
+-- `next_from` to skip a delimiter.
+---@param self net.Reader
 local function take(self, last, next_from)
   local data = self.chunk:sub(self.from, last)
   self.from = next_from or last + 1
@@ -46,6 +49,7 @@ end
 
 -- Moves the parts of an interrupted call back into the chunk, because the next call may divide them
 -- differently.
+---@param self net.Reader
 local function rewind(self)
   if self.size > 0 then
     self.chunk = take(self, #self.chunk)
@@ -54,6 +58,7 @@ local function rewind(self)
 end
 
 -- Fetches a chunk, and moves all but the last `overlap` bytes of the current one to the parts.
+---@param self net.Reader
 local function refill(self, overlap, ...)
   local data, err, is_end = self.fetch(...)
   if not data then
@@ -69,14 +74,17 @@ local function refill(self, overlap, ...)
   return true
 end
 
+---@param self net.Reader
 local function count_buffered(self)
   return self.size + #self.chunk - self.from + 1
 end
 
+---@param self net.Reader
 local function fail(self, err)
   return nil, err, take(self, #self.chunk)
 end
 
+---@param self net.Reader
 local function fail_too_large(self)
   return fail(
     self,
@@ -96,18 +104,19 @@ function Reader:read_exactly(size, ...)
   end
   rewind(self)
   while count_buffered(self) < size do
-    local filled, err = refill(self, 0, ...)
+    local filled, err = refill(self, NO_OVERLAP, ...)
     if not filled then
       return fail(self, err)
     end
   end
+  -- The parts supply self.size bytes, and the chunk the rest: for 10 bytes with 6 in the parts, from..from+3.
   return take(self, self.from + size - self.size - 1)
 end
 
 function Reader:read_some(size, ...)
   rewind(self)
   if self:is_empty() then
-    local filled, err = refill(self, 0, ...)
+    local filled, err = refill(self, NO_OVERLAP, ...)
     if not filled then
       return fail(self, err)
     end
@@ -119,6 +128,7 @@ function Reader:read_until(delimiter, ...)
   rewind(self)
   while true do
     local at = self.chunk:find(delimiter, self.from, true)
+    -- The result would consist of the parts and the `at - self.from` bytes before the delimiter.
     if at and self.size + at - self.from <= self.max_bytes then
       return take(self, at - 1, at + #delimiter)
     end
@@ -146,7 +156,7 @@ end
 
 function Reader:read_all(...)
   while count_buffered(self) <= self.max_bytes do
-    local filled, err, is_end = refill(self, 0, ...)
+    local filled, err, is_end = refill(self, NO_OVERLAP, ...)
     if is_end then
       return take(self, #self.chunk)
     end
