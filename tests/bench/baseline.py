@@ -4,10 +4,11 @@
     ./do bench baseline OTHER_BINARY [ROUNDS]       write performance, in alternating runs
     ./do bench baseline --instructions [COMMIT...]  instruction counts, which other load hardly affects
     ./do bench baseline --check [COMMIT]            fails if a write costs 3% more than in the last release
+    ./do bench baseline --scripts OTHER_BINARY      instructions per write, hook call and task of a script
     ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
 
---instructions and --check require valgrind. They build each commit with the flags of this build, and leave
-profiles for callgrind_annotate in build-bench/baseline/profiles/."""
+Counting requires valgrind. --instructions and --check build each commit with the flags of this build, and
+leave profiles for callgrind_annotate in build-bench/baseline/profiles/."""
 # Packages: valgrind
 import json
 import os
@@ -286,6 +287,52 @@ def count_scenarios(build, profiles):
     }
 
 
+SCRIPT_SCENARIO = """
+local t = require "moonkeeper.test"
+t.it("work", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.ok(c:wait_leader():eval [[%s for _ = 1, %d do %s end return true]])
+end)
+"""
+# The preparation, the operation and its count.
+SCRIPT_WORKLOADS = {
+    "Write": ("", "assert(mk.kv.set('k', 1))", 1000),
+    "Write and commit hook": (
+        "local calls = mk.task.channel() mk.on('commit', function(ev) calls:send(ev) end)",
+        "assert(mk.kv.set('k', 1)) calls:recv()",
+        1000,
+    ),
+    "Event hook": (
+        "local calls = mk.task.channel() mk.on('a.b', function(ev) calls:send(ev) end)",
+        "mk.emit 'a.b' calls:recv()",
+        5000,
+    ),
+    "Spawned task": ("", "mk.task.spawn(type, 1):join()", 5000),
+    "Task of a queue": (
+        "local q = mk.queue 'q' q:define('k', { run = function() end })",
+        "assert(q:wait((assert(q:submit 'k'))))",
+        100,
+    ),
+}
+
+
+def count_script_operations(binary):
+    """Subtracts a run in simulation from one with twice as many operations."""
+    counts = {}
+    with tempfile.TemporaryDirectory() as directory:
+        file = pathlib.Path(directory) / "scenario.lua"
+        for name, (preparation, operation, count) in SCRIPT_WORKLOADS.items():
+            totals = []
+            for repetitions in count, 2 * count:
+                file.write_text(SCRIPT_SCENARIO % (preparation, repetitions, operation))
+                totals.append(
+                    count_command(file.with_name("profiles"), binary, "test", file, "--seed", "1")
+                )
+            counts[name] = (totals[1] - totals[0]) / count
+    return counts
+
+
 def count_builds(current, commits, is_complete):
     """Returns the counts by row for each commit and for "current". Unless is_complete, only writes are counted."""
     if not shutil.which("valgrind"):
@@ -336,6 +383,11 @@ def main(current, *arguments):
         return print_counts(count_builds(current, arguments[1:], is_complete=True))
     if arguments[0] == "--check":
         return check_writes(current, *arguments[1:])
+    if arguments[0] == "--scripts":
+        binaries = [*arguments[1:], current]
+        return print_counts(
+            dict(zip([*arguments[1:], "current"], map(count_script_operations, binaries)))
+        )
     if arguments[0] == "--day":
         return compare_days(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     return compare_times(current, *arguments)
