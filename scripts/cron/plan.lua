@@ -77,7 +77,7 @@ end
 -- Returns a decision for each due slot that has not been processed before, oldest first.
 ---@param options table Settings of the job.
 ---@param due cron.Due
----@param now { ms: integer, pause: table?, processed: table[] } `processed` has the intervals already decided.
+---@param now { ms: integer, pause: table?, processed: table[] } `processed` has the decided intervals.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}
