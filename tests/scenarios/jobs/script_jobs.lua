@@ -516,6 +516,6 @@ t.it("a backup that is overdue or has failed is reported by followers", function
   local follower = unload_leader(c)
   wait_problem(c, follower, "backup/backup", "is not taking backups")
   t.ok(c:transfer(follower))
-  wait_problem(c, follower % 3 + 1, "backup/backup", "exited with code 1")
+  wait_problem(c, follower % 3 + 1, "backup/backup", "moonkeeper apps logs backup")
   t.eq(metric(c, follower % 3 + 1, 'backup_failed_total{app="backup"}'), 1)
 end, OPTIONS)
