@@ -126,7 +126,8 @@ end
 -- `grace_ms` is the time that the work needs to stop. With a lease_ms of 8 s and a grace_ms of 6 s, the
 -- TTL is 14 s plus a margin for clock drift, and the lease is renewed every second.
 function job.lease_timing(lease_ms, grace_ms)
-  return budget.ttl_for(lease_ms, math.min(grace_ms, lease_ms)), lease_ms // RENEWALS_PER_LEASE
+  local stop_ms = math.min(grace_ms, lease_ms)
+  return budget.add_drift_allowance(lease_ms + stop_ms), lease_ms // RENEWALS_PER_LEASE
 end
 
 job.backoff_ms = backoff.delay_ms

@@ -1,4 +1,4 @@
--- The time budget of a key lease: how a TTL is divided, and which TTL some work needs.
+-- The time budget of a key lease: how a given TTL is divided, and whether the work fits in it.
 --
 -- A TTL consists of four consecutive periods, counted from the sending of the last successful renewal.
 -- The example is a default singleton with one cleanup command, whose timeout is 1795 ms:
@@ -35,8 +35,7 @@ local ELECTION_MS = core.info().election_ms
 local DEFAULT_ELECTION_MS = 1200
 local FAILOVER_MS = ELECTION_MS + ELECTION_MS // 10 -- includes the votes and the first commit
 local STEP_MS = 100 -- precision of the default TTLs and of the values in error messages
-local STEPS_MAX = 1 << 32 -- upper bound of find_first()
-local REFERENCE_TTL_MS = 10000
+local STEPS_MAX = 1 << 32 -- upper bound of budget.find_shortest_ms()
 
 -- Relative rates of a clock that runs 10% slow and of one that runs 10% fast.
 local SLOW_RATE <const> = 9
@@ -59,12 +58,27 @@ budget.GRACE_MS = 2000 -- default of a singleton
 local TIMEOUT_MIN_MS = 200
 budget.TIMEOUT_MAX_MS = 10000
 
+-- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
+-- is added twice, because the renewal window gets only about half of any additional TTL.
+function budget.scale(ttl_ms)
+  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
+end
+
+-- The default time limits for stopping are fractions of the TTL. If the user has set no TTL, they are
+-- fractions of this value instead, so that they do not grow with stall_tolerance_ms as the real TTL does.
+budget.BASE_TTL_MS = budget.scale(10000)
+
 -- ---- dividing a given TTL -------------------------------------------------------------------------
 
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
 -- slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms)
   return ttl_ms * SLOW_RATE // FAST_RATE
+end
+
+-- The inverse of local_ttl_ms(): returns a TTL that lasts at least local_ms on the local clock.
+function budget.add_drift_allowance(local_ms)
+  return local_ms * FAST_RATE // SLOW_RATE + 1
 end
 
 -- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result includes
@@ -125,16 +139,11 @@ local function outlasts_election(settings, cleanup_ms)
     and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
 end
 
--- ---- choosing a TTL -------------------------------------------------------------------------------
-
---   fit_ttl_ms()      gives the TTL of a lease for which the user has set none.
---   suggest_ttl_ms()  gives the ttl_ms that a warning advises the user to set.
---   ttl_for()         gives the TTL of a job for which the user has set lease_ms.
---   scale()           adapts a fixed TTL to slow elections.
+-- ---- limits on cleanup, and validation ------------------------------------------------------------
 
 -- Returns the smallest multiple of STEP_MS that satisfies a condition, by binary search. All greater
 -- values must satisfy the condition too.
-local function find_first(condition)
+function budget.find_shortest_ms(condition)
   local low = 0
   local high = STEPS_MAX
   while low < high do
@@ -148,66 +157,23 @@ local function find_first(condition)
   return low * STEP_MS
 end
 
--- Returns the shortest TTL with which work survives a tolerated stall, even one that begins just before
--- a renewal is due, and still gets its whole grace period and cleanup after a longer one.
--- In the example at the top, 21700 ms is the first TTL that survives OUTAGE_MS: 11874 >= 11820.
----@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
-function budget.fit_ttl_ms(needs)
-  return find_first(function(ttl_ms)
-    local settings = { ttl_ms = ttl_ms, renew_ms = needs.renew_ms, grace_ms = needs.grace_ms }
-    return budget.grace_ms(settings, needs.cleanup_ms) == needs.grace_ms
-      and budget.survived_outage_ms(settings, needs.cleanup_ms) >= budget.OUTAGE_MS
-  end)
-end
-
--- Returns the explicit TTL that work needs to survive a tolerated stall. It exceeds the result of
--- fit_ttl_ms(), because the renewal interval grows with an explicit TTL. The singleton in the example
--- would be renewed every 2340 ms instead of every 1000 ms, and need 23400 ms.
-function budget.suggest_ttl_ms(grace_ms, cleanup_ms)
-  return find_first(function(ttl_ms)
-    local settings = { ttl_ms = ttl_ms, grace_ms = grace_ms }
-    return budget.survived_outage_ms(settings, cleanup_ms) >= budget.OUTAGE_MS
-  end)
-end
-
--- A window of a seventh of the grace period is 1/8 * 9/11 of the TTL, just above its minimum of 1/10.
-local GRACE_PER_WINDOW_MAX <const> = 7
-
--- Converts a job's explicit lease_ms, passed as outage_ms, to a TTL with a renewal window of at least
--- that length. For 10000 ms and a grace period of 2000 ms, it is 12000 * 11 // 9 + 1 = 14667 ms.
--- Pass a grace_ms of at most outage_ms. A longer one still yields a valid TTL, but is not granted in
--- full, because budget.grace_ms() limits the grace period to the length of the window.
-function budget.ttl_for(outage_ms, grace_ms)
-  local wanted_window_ms = math.max(outage_ms, grace_ms // GRACE_PER_WINDOW_MAX + 1)
-  return (wanted_window_ms + grace_ms) * FAST_RATE // SLOW_RATE + 1
-end
-
--- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
--- is added twice, because the renewal window gets only about half of any additional TTL.
-function budget.scale(ttl_ms)
-  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
-end
-
--- A lease with a default TTL takes its default cleanup timeouts and its longest grace period from this
--- imaginary lease. Its own TTL grows with stall_tolerance_ms, but the time that work needs to stop does not.
-budget.REFERENCE = { ttl_ms = budget.scale(REFERENCE_TTL_MS) }
-
--- ---- limits on cleanup, and validation ------------------------------------------------------------
-
 -- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
 local function cleanup_max_ms(settings)
-  return find_first(function(cleanup_ms)
+  return budget.find_shortest_ms(function(cleanup_ms)
     return not outlasts_election(settings, cleanup_ms)
   end) - STEP_MS
 end
 
 -- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
 -- which leaves most of that time to outages and to further commands.
--- REFERENCE lasts 8181 ms locally and needs a window of 1000 ms, so the first command gets
+-- A TTL of 10 s lasts 8181 ms locally and needs a window of 1000 ms, so the first command gets
 -- (8181 - 1000) // 4 = 1795 ms. If the work must survive an election, a command also gets at most half
 -- of the cleanup time that this requirement still allows.
 function budget.default_timeout_ms(settings, cleanup_ms)
-  local basis = settings.has_default_ttl and budget.REFERENCE or settings
+  local basis = settings
+  if settings.has_default_ttl then
+    basis = { ttl_ms = budget.BASE_TTL_MS }
+  end
   local timeout_ms = (usable_ms(basis, cleanup_ms) - window_min_ms(basis)) // 4
   if settings.outlasts_election then
     timeout_ms = math.min(timeout_ms, (cleanup_max_ms(settings) - cleanup_ms) // 2)
@@ -216,7 +182,7 @@ function budget.default_timeout_ms(settings, cleanup_ms)
 end
 
 local function describe_election_error(settings, cleanup_ms)
-  local ttl_ms = find_first(function(ttl_ms)
+  local ttl_ms = budget.find_shortest_ms(function(ttl_ms)
     local grace_ms = settings.grace_ms
     if settings.has_default_grace then
       grace_ms = budget.default_grace_ms(ttl_ms)

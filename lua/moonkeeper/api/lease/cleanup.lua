@@ -271,9 +271,14 @@ local function warn_if_tolerance_is_lost(lease)
   if budget.survived_outage_ms(lease, lease.cleanup_ms) >= budget.OUTAGE_MS then
     return
   end
+  local needed_ttl_ms = budget.find_shortest_ms(function(ttl_ms)
+    -- renew_ms is omitted, because the renewal interval follows from the TTL once the user sets one.
+    local settings = { ttl_ms = ttl_ms, grace_ms = lease.grace_ms }
+    return budget.survived_outage_ms(settings, lease.cleanup_ms) >= budget.OUTAGE_MS
+  end)
   core.log("warn", "slow cleanup commands shorten the stall that this work survives; set ttl_ms", {
     work = lease.description,
-    needed_ttl_ms = budget.suggest_ttl_ms(lease.grace_ms, lease.cleanup_ms),
+    needed_ttl_ms = needed_ttl_ms,
   })
 end
 

@@ -2,7 +2,7 @@
 -- for which the user has given neither ttl_ms nor lease_ms.
 --
 -- All of them follow one rule: the TTL is the shortest with which the work survives a stall of
--- stall_tolerance_ms (see budget.fit_ttl_ms). The kinds of work differ only in how often they renew
+-- stall_tolerance_ms (see defaults.fit). The kinds of work differ only in how often they renew
 -- the lease and in how long they need to stop. Those times do not depend on the tolerance, because
 -- every failover after a host failure waits for them.
 local budget = require "moonkeeper.api.lease.budget"
@@ -13,14 +13,14 @@ local budget = require "moonkeeper.api.lease.budget"
 ---@field expiry_grace_ms integer Time for the work to stop after the renewals have failed.
 
 local RENEW_MS = 1000
--- budget.REFERENCE is an imaginary lease, by default of 10 s, of which 8181 ms remain after allowing for
--- clock drift. It yields a grace period of at most 4090 ms, and 1795 ms for a cleanup command.
-local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.REFERENCE.ttl_ms) // 2
+-- The times to stop are fractions of budget.BASE_TTL_MS, by default 10 s, of which 8181 ms remain after
+-- allowing for clock drift: at most 4090 ms for the grace period, and 1795 ms for a cleanup command.
+local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.BASE_TTL_MS) // 2
 
 -- A script registers its cleanup commands after the lease has been granted, so locks and singletons
 -- always have room for one. The TTL cannot be raised when the need is known, because a delayed
 -- renewal with the former TTL would shorten the lease without the holder's knowledge.
-local SCRIPT_CLEANUP_MS = budget.default_timeout_ms(budget.REFERENCE, 0)
+local SCRIPT_CLEANUP_MS = budget.default_timeout_ms({ ttl_ms = budget.BASE_TTL_MS }, 0)
 
 local WORKER_GRACE_MS = budget.scale(4000) // 4 -- 1000 ms, or more if elections are slow
 local WORKER_RENEW_MS = WORKER_GRACE_MS // 2
@@ -35,8 +35,15 @@ local defaults = {}
 ---@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
 ---@return lease.Terms
 function defaults.fit(needs)
+  -- budget.OUTAGE_MS is the longest time for which a tolerated stall can prevent renewals.
+  local function is_long_enough(ttl_ms)
+    local settings = { ttl_ms = ttl_ms, renew_ms = needs.renew_ms, grace_ms = needs.grace_ms }
+    local has_full_grace = budget.grace_ms(settings, needs.cleanup_ms) == needs.grace_ms
+    return has_full_grace
+      and budget.survived_outage_ms(settings, needs.cleanup_ms) >= budget.OUTAGE_MS
+  end
   return {
-    ttl_ms = budget.fit_ttl_ms(needs),
+    ttl_ms = budget.find_shortest_ms(is_long_enough),
     renew_ms = needs.renew_ms,
     expiry_grace_ms = needs.grace_ms,
   }
