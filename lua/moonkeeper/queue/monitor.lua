@@ -20,6 +20,7 @@ local kv = require "moonkeeper.api.kv"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local Placement = require "moonkeeper.queue.placement"
+local streaks = require "moonkeeper.queue.streaks"
 local task = require "moonkeeper.api.task"
 
 local INTERVAL_MS = 30000 -- interval for examining all kinds
@@ -145,7 +146,7 @@ end
 local function list_failing(record, members)
   local failing = {}
   for _, member in ipairs(members) do
-    local is_broken = Placement.is_broken(record, record.policy, member.id)
+    local is_broken = streaks.is_broken(record, record.policy, member.id)
     if is_broken and core.cluster_time_ms() - record.failing[member.id].last_ms < FAILING_MS then
       failing[#failing + 1] = member.id
     end

@@ -1,50 +1,24 @@
 -- Decides which of the ready runs this node claims.
 --
--- Every node distributes the runs over all nodes in the same way, and claims its own share. Only efficiency
--- depends on their agreement: the state machine gives a run to the first node that claims it, and a node that
--- leaves its share unclaimed, for whatever reason, is passed over.
+-- Every node distributes the runs over all *workers*, the nodes that execute the queue, in the same way, and
+-- claims its own share. Only efficiency depends on their agreement, because the state machine gives a run to
+-- the first node that claims it.
 --
---   class    the ready runs that have the same kind and need the same nodes
---   worker   a node that executes the queue
---   streak   the consecutive failed attempts of a kind on one node
---   broken   describes a node whose streak is evidently its own fault; see Placement.is_broken
---   tier     how unsuitable a worker is for a class; the runs go to the workers of the lowest tier
---   probe    a single run that a failing worker gets in order to show whether it has recovered
+-- A *class* is the ready runs that have the same kind (such as one cron job) and need the same nodes. In each
+-- *round*, the executor calls begin(), and then share() for each class. share() takes three steps:
 --
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. A slot
--- is a node's capacity for one attempt. A round is one pass over the ready runs: the executor calls
--- begin(), and then share() for each class. share() finds the workers of the lowest tier, and gives one
--- run after another to the best of them that has a free slot. A node that is passed over is left out of
--- later rounds until it sends a command.
+--   1. It finds the candidates: the workers that suit the class best.
+--   2. It gives one run after another to the least busy candidate.
+--   3. If another node has not claimed the first run in time, it *passes over* that node in later rounds.
 local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local streaks = require "moonkeeper.queue.streaks"
 
 local PATIENCE_MS = 1000 -- time for another node to claim its share
 local AVOID_MS = 30000 -- longest wait of a retry for a slot on a node where it has not failed
-local FAILING_AFTER = 2 -- failed attempts in a row from which a node keeps failing
-local PROBE_MIN_MS = 1000 -- shortest interval between two probes
-local PROBE_MAX_MS = 60000
-local PROBE_SUCCESSES = 10 -- runs that succeed elsewhere between two probes, unless runs are waiting
 local NONE = {}
 
--- The tier of a worker is the sum of the penalties that apply to it.
-local TIER_NOT_PREFERRED = 1 -- The kind prefers the leader, and the worker is a follower or keeps failing.
-local TIER_AVOIDED = 2 -- The runs have failed on the worker. Multiplied by its position in `avoid`.
-local TIER_FAILING = 50 -- The worker keeps failing, and the runs have no further retry.
-local TIER_BROKEN = 100
-local TIER_EXCLUDED = 200 -- The kind avoids the leader, and the worker leads.
-
 local me = core.info().id
-
----@class queue.Streak Its times are in cluster time.
----@field count integer Number of failed attempts.
----@field runs integer? Number of those that were the first failure of their run.
----@field first_successes integer? Number of the kind's successes, on all nodes, at the first of these `runs`.
----@field last_successes integer The same number at the last of them.
----@field first_ms integer Time of the first failure.
----@field last_ms integer Time of the last failure.
----@field longest_ms integer Duration of the longest failed attempt.
----@field probe_ms integer? Start of an attempt that is now running on the node.
 
 ---@class queue.Class
 ---@field key string
@@ -56,7 +30,7 @@ local me = core.info().id
 ---@field avoid string[]? Nodes on which the runs have failed, the most recent one last.
 ---@field since_ms integer? With `avoid`, the cluster time at which the class was created.
 ---@field is_last boolean? Whether the runs are waiting for their last retry.
----@field failing table<string, queue.Streak>? Streaks of the kind, by node.
+---@field failing table<string, queue.Streak>? The kind's consecutive failures, by node.
 ---@field succeeded_on string? With `failing`, the node of the kind's last success.
 ---@field successes integer? With `failing`, the number of the kind's successes.
 
@@ -64,10 +38,9 @@ local me = core.info().id
 ---@field id string
 ---@field is_leader boolean
 ---@field version integer Changes with each command of the node's executor.
----@field slots integer
+---@field slots integer Number of runs that it can execute at a time.
 ---@field load integer Number of its attempts, including the runs that this round has assigned to it.
 ---@field last_claim integer Log index of its last claim.
----@field streak queue.Streak? Set if the kind of the current class keeps failing on it.
 
 ---@class queue.Wait The wait for another node to claim the first run of a class.
 ---@field rank string Rank of the class when the wait began.
@@ -77,7 +50,7 @@ local me = core.info().id
 
 ---@class queue.Placement
 ---@field offline table<string, boolean> Unlike in the member list, a node whose state is unknown is online.
----@field absent table<string, integer> By node, its `version` when it was passed over.
+---@field passed_versions table<string, integer> By node, its `version` when it was passed over.
 ---@field passed_ms number Time at which a node was last passed over.
 ---@field workers queue.Worker[] Workers that take part in this round.
 ---@field waits table<string, queue.Wait> Waits of this round, by the key of their class.
@@ -100,31 +73,11 @@ function Placement.allows(definition, overrides, node)
   }, node)
 end
 
---- Returns true if different runs have failed on a node while others succeeded on a node that still works.
---- `kind` is the record of a kind, or a class.
-function Placement.is_broken(kind, policy, node)
-  local streak = kind.failing[node] or NONE
-  local failed_here = streak.runs or 0
-  -- If the node of the last success now keeps failing too, the fault probably lies with the kind.
-  local other_streak = kind.failing[kind.succeeded_on] or NONE
-  local failed_elsewhere = other_streak.runs or 0
-  if failed_here < policy.failing_after or failed_elsewhere >= FAILING_AFTER then
-    return false
-  end
-  local running_ms = 0
-  if streak.probe_ms then
-    running_ms = core.cluster_time_ms() - streak.probe_ms
-  end
-  local has_succeeded_elsewhere = streak.last_successes > streak.first_successes
-  if not has_succeeded_elsewhere then
-    return false
-  end
-  -- If an attempt has been running for much longer than any of the failures, the node has probably recovered.
-  return running_ms < 2 * streak.longest_ms + PROBE_MIN_MS
-end
-
 function Placement.new()
-  return setmetatable({ offline = {}, absent = {}, passed_ms = -math.huge, waits = {} }, Placement)
+  return setmetatable(
+    { offline = {}, passed_versions = {}, passed_ms = -math.huge, waits = {} },
+    Placement
+  )
 end
 
 function Placement:set_offline(node, is_offline)
@@ -142,7 +95,7 @@ function Placement:begin(workers)
     local worker = workers[id]
     local is_online = id == me or not self.offline[id]
     -- A node that was passed over takes part again as soon as it sends a command.
-    local is_present = worker and is_online and self.absent[id] ~= worker.version
+    local is_present = worker and is_online and self.passed_versions[id] ~= worker.version
     if is_present and worker.slots > 0 and not nodes.is_draining(id) then
       worker.id = id
       worker.is_leader = member.is_leader
@@ -151,14 +104,23 @@ function Placement:begin(workers)
   end
 end
 
+-- ---- finding the candidates ------------------------------------------------------------------------
+
+-- The *tier* of a worker is the sum of the penalties that apply to it. The candidates have the lowest tier.
+local TIER_NOT_PREFERRED = 1 -- The kind prefers the leader, and the worker is a follower or keeps failing.
+local TIER_AVOIDED = 2 -- The runs have failed on the worker. Multiplied by its position in `avoid`.
+local TIER_FAILING = 50 -- The worker keeps failing, and the runs have no further retry.
+local TIER_BROKEN = 100 -- The worker keeps failing while the kind succeeds on another node.
+local TIER_EXCLUDED = 200 -- The kind avoids the leader, and the worker leads.
+
 -- A run waits for a slot on a node of the lowest tier, even if nodes of a higher tier are idle.
 -- For example, a run that has failed on n1 and then on n2 has the tiers 2 on n1, 4 on n2 and 0 on n3.
-local function compute_tier(worker, class, definition, avoid)
+local function compute_tier(worker, class, definition, avoid, keeps_failing)
   if definition.leader == "avoid" and worker.is_leader then
     return TIER_EXCLUDED
   end
   local tier = 0
-  local is_healthy_leader = worker.is_leader and not worker.streak
+  local is_healthy_leader = worker.is_leader and not keeps_failing
   if definition.leader == "prefer" and not is_healthy_leader then
     tier = TIER_NOT_PREFERRED
   end
@@ -167,10 +129,10 @@ local function compute_tier(worker, class, definition, avoid)
       tier = tier + position * TIER_AVOIDED
     end
   end
-  if not worker.streak then
+  if not keeps_failing then
     return tier
   end
-  if Placement.is_broken(class, definition.policy, worker.id) then
+  if streaks.is_broken(class, definition.policy, worker.id) then
     return tier + TIER_BROKEN
   end
   if class.is_last then
@@ -179,22 +141,14 @@ local function compute_tier(worker, class, definition, avoid)
   return tier
 end
 
--- The interval between probes equals the time for which the node has been failing, so each failed probe
--- doubles it.
--- After failures at 0 s and 4 s, probes that fail at once are due at 8 s, 16 s, 32 s and so on.
-local function is_probe_due(streak)
-  local interval_ms =
-    math.min(math.max(streak.last_ms - streak.first_ms, PROBE_MIN_MS), PROBE_MAX_MS)
-  return not streak.probe_ms and core.cluster_time_ms() >= streak.last_ms + interval_ms
-end
-
--- Returns the eligible workers of the lowest tier, and a failing worker that may try one run. Sets `streak`
--- in the workers on which the kind keeps failing.
+-- Returns the eligible workers of the lowest tier, and possibly a failing worker that is due for a *probe*: a
+-- single run that shows whether it has recovered.
+---@param failing table<string, queue.Streak> The workers on which the kind keeps failing.
 ---@param self queue.Placement
-local function find_candidates(self, class, definition, wait)
+local function find_candidates(self, class, definition, wait, failing)
   local candidates = {}
   local lowest = math.huge
-  local probe
+  local probe_worker
   -- A retry avoids the nodes of its failures only for AVOID_MS. The age of the class stands in for the wait
   -- of its runs, none of which can have waited for longer.
   local avoid = NONE
@@ -203,13 +157,8 @@ local function find_candidates(self, class, definition, wait)
   end
   for _, worker in ipairs(self.workers) do
     if not wait.passed[worker.id] and Placement.allows(definition, class.placement, worker.id) then
-      local streak = class.failing and class.failing[worker.id]
-      if streak and streak.count >= FAILING_AFTER then
-        worker.streak = streak
-      else
-        worker.streak = nil
-      end
-      local tier = compute_tier(worker, class, definition, avoid)
+      local streak = failing[worker.id]
+      local tier = compute_tier(worker, class, definition, avoid, streak ~= nil)
       if tier < lowest then
         candidates = {}
         lowest = tier
@@ -217,9 +166,9 @@ local function find_candidates(self, class, definition, wait)
       if tier == lowest then
         candidates[#candidates + 1] = worker
       end
-      local can_probe = worker.streak and tier < TIER_EXCLUDED and worker.load < worker.slots
-      if can_probe and is_probe_due(streak) then
-        probe = worker
+      local can_probe = streak and tier < TIER_EXCLUDED and worker.load < worker.slots
+      if can_probe and streaks.is_probe_due(streak) then
+        probe_worker = worker
       end
     end
   end
@@ -232,16 +181,18 @@ local function find_candidates(self, class, definition, wait)
   -- A probe is likely to fail. A run that has already failed serves as one only if it has a further retry and
   -- no longer avoids any node.
   if class.is_last or avoid[1] then
-    probe = nil
+    probe_worker = nil
   end
-  return candidates, probe
+  return candidates, probe_worker
 end
 
+-- ---- distributing the runs -------------------------------------------------------------------------
+
 -- Returns true if `worker` should get the next run rather than `other`, which has the same tier.
-local function is_better(worker, other, definition)
-  local is_only_one_failing = (worker.streak == nil) ~= (other.streak == nil)
+local function is_better(worker, other, definition, failing)
+  local is_only_one_failing = (failing[worker.id] == nil) ~= (failing[other.id] == nil)
   if is_only_one_failing then
-    return not worker.streak
+    return not failing[worker.id]
   end
   -- With "overflow", the leader gets only the runs for which no follower has a slot.
   if definition.leader == "overflow" and worker.is_leader ~= other.is_leader then
@@ -257,11 +208,11 @@ local function is_better(worker, other, definition)
 end
 
 -- Returns the best candidate that has a free slot, or nil.
-local function choose_worker(candidates, definition)
+local function choose_worker(candidates, definition, failing)
   local best
   for _, worker in ipairs(candidates) do
     if worker.load < worker.slots then
-      if not best or is_better(worker, best, definition) then
+      if not best or is_better(worker, best, definition, failing) then
         best = worker
       end
     end
@@ -269,7 +220,8 @@ local function choose_worker(candidates, definition)
   return best
 end
 
--- Passes over the worker that should take the first run of a class if it has not done so in time.
+-- Passes over the worker that should take the first run of a class if it has not done so in time. It is then
+-- left out for this run (wait.passed), and for all others until it sends a command (passed_versions).
 ---@param self queue.Placement
 local function update_wait(self, wait, worker)
   if not worker or worker.id == me then
@@ -286,7 +238,7 @@ local function update_wait(self, wait, worker)
     return
   end
   wait.passed[rival] = true
-  self.absent[rival] = worker.version
+  self.passed_versions[rival] = worker.version
   self.passed_ms = core.now_ms()
 end
 
@@ -298,21 +250,21 @@ function Placement:share(class, definition, count_max)
     wait = { rank = class.rank, passed = {} }
   end
   self.waits[class.key] = wait
-  local candidates, probe = find_candidates(self, class, definition, wait)
-  -- A probe normally takes a run for which no candidate has a slot. If the candidates are never that busy, it
-  -- takes the first run after PROBE_SUCCESSES successes.
-  local is_probe_first = false
-  if probe then
-    local successes = class.successes or 0
-    is_probe_first = successes >= probe.streak.last_successes + PROBE_SUCCESSES
+  local failing = NONE
+  if class.failing then
+    failing = streaks.select_failing(class, self.workers)
   end
+  local candidates, probe_worker = find_candidates(self, class, definition, wait, failing)
+  -- A probe normally takes a run for which no candidate has a slot. If the candidates are never that busy, it
+  -- eventually takes the first run.
+  local is_probe_first = probe_worker and streaks.is_probe_overdue(failing[probe_worker.id], class)
   local share = 0
   for i = 1, class.startable do
-    local worker = choose_worker(candidates, definition)
+    local worker = choose_worker(candidates, definition, failing)
     local may_probe = is_probe_first or not worker
-    if probe and may_probe then
-      worker = probe
-      probe = nil
+    if probe_worker and may_probe then
+      worker = probe_worker
+      probe_worker = nil
     end
     if i == 1 then
       update_wait(self, wait, worker)
