@@ -1,21 +1,20 @@
--- Makes a rejected deployment leave running whatever ran before it. There are three stages:
---
---   1. Before a node applies a new configuration, every host validates the changed groups.
---   2. Before a new group stops units that ran without moonkeeper, every host validates all of its groups.
---      This also covers the first deployment of the app, and settings that differ between hosts.
---   3. If the version is rejected later, those units are started again, and static addresses are restored.
---
--- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
--- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
---
--- An *entry* is an element of the setting `services`, from which service.group creates a group.
+-- Makes a rejected deployment leave running whatever ran before it.
 --
 -- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. A newly deployed version is on *trial* for a while, during which a
--- failure rejects it and brings the previous version back. A *static* address is one that the host had
--- without a lifetime, that is, not from moonkeeper.
+-- that holds the group's singleton. Each *entry* of the setting `services` describes one. A newly deployed
+-- version is on *trial* for a while, during which a failure rejects it and brings the previous version back.
 --
--- The entry points of the three stages are rollout.validate(), rollout.admit() and rollout.restore().
+-- When a version arrives or is rolled back, the *reconciler* (mk.config.reconcile) stops and creates groups
+-- to match the entries. After listen() at the app's start, each node calls this module in three stages:
+--
+--   1. validate(), before the reconciler changes any group. Every host checks the changed entries.
+--   2. admit(), before a new group stops units that ran without moonkeeper. Every host checks all of its
+--      groups. This also covers the first deployment of the app, and settings that differ between hosts.
+--   3. restore(), whenever a group is removed or inspects its host. If the version has been rejected, this
+--      brings back those units, and the *static* addresses: those that the host had without moonkeeper.
+--
+-- A holder locks its units and then calls wait_if_rejected(), whereas stage 3 follows the rejection and waits
+-- until the units are unlocked. A restored unit therefore never overlaps a holder.
 local mk = require "moonkeeper"
 local check = require "service.check"
 local interface = require "service.interface"
@@ -94,7 +93,7 @@ function rollout.wait_if_rejected(group)
   rollout.record_version(group)
 end
 
--- ---- stage 1 -------------------------------------------------------------------------------------
+-- ---- stage 1: checking the entries -----------------------------------------------------------------
 
 -- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or false.
 local function find_error(entries)
@@ -176,7 +175,7 @@ function rollout.validate(entries)
   end
 end
 
--- ---- stage 2 -------------------------------------------------------------------------------------
+-- ---- stage 2: admitting a new group ----------------------------------------------------------------
 
 -- Answers VERDICT_TOPIC. Returns true once this host has validated all of its groups, and has the group
 -- `wanted`, which is { name, units }. The latter shows that the new version has arrived here.
@@ -189,7 +188,8 @@ local function are_all_valid(wanted)
   return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted)
 end
 
--- Waits until every online host has validated the version, or until the group is 10 s old.
+-- Waits until every online host has validated the version. Gives up when parts.is_rolling_out() turns false,
+-- which is when the group has existed for long enough to have reached all nodes.
 local function wait_for_verdicts(group)
   local wanted = { name = group.name, units = group.units }
   parts.for_each_host(function(node)
@@ -225,6 +225,18 @@ local function adopt_parts(group, trial, states)
   end
 end
 
+-- If this host cannot run the group, keeps rejecting the version until its trial has ended.
+local function reject_if_unusable(group, states)
+  local reason = check.find_setup_error(group, states)
+  if not reason then
+    return
+  end
+  while find_strict_trial() do
+    rollout.reject(group, reason)
+    mk.task.sleep(POLL_MS)
+  end
+end
+
 --- Returns when a group that has just been created may stop its parts on this host. `is_permitted` tells
 --- whether the group's placement allows this host.
 function rollout.admit(group, is_permitted)
@@ -234,11 +246,7 @@ function rollout.admit(group, is_permitted)
     states = systemd.observe(group)
   end
   if states then
-    local reason = check.find_setup_error(group, states)
-    while reason and find_strict_trial() do
-      rollout.reject(group, reason)
-      mk.task.sleep(POLL_MS)
-    end
+    reject_if_unusable(group, states)
   end
   rollout.wait_if_rejected(group)
   group.is_valid = true
@@ -248,7 +256,7 @@ function rollout.admit(group, is_permitted)
   rollout.wait_if_rejected(group) -- Another host may have rejected the version in the meantime.
 end
 
--- ---- stage 3 -------------------------------------------------------------------------------------
+-- ---- stage 3: restoring the parts ------------------------------------------------------------------
 
 local function get_name(part)
   return part.unit or part.vip.ip
@@ -289,12 +297,9 @@ local function restore_part(part)
   )
 end
 
---- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
---- units, the drop-in files that let them start only on a holder, must have been removed.
-function rollout.restore()
+-- Returns the set of the units and addresses of all current groups.
+local function collect_managed_names()
   local managed = {}
-  local kept = {}
-  local released = {}
   for _, group in pairs(groups) do
     for _, unit in ipairs(group.units) do
       managed[unit] = true
@@ -303,6 +308,14 @@ function rollout.restore()
       managed[vip.ip] = true
     end
   end
+  return managed
+end
+
+-- Removes the parts that no group has anymore from `adopted`, and returns them.
+local function take_released_parts()
+  local managed = collect_managed_names()
+  local kept = {}
+  local released = {}
   for _, part in ipairs(adopted) do
     -- Until its group has stopped, an address can still turn out to be static.
     if was_running(part) or not part.group.is_stopped then
@@ -314,7 +327,13 @@ function rollout.restore()
     end
   end
   adopted = kept
-  for _, part in ipairs(released) do
+  return released
+end
+
+--- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
+--- units, the drop-in files that let them start only on a holder, must have been removed.
+function rollout.restore()
+  for _, part in ipairs(take_released_parts()) do
     if was_running(part) and is_rejected(part.version) then
       restore_part(part)
     end
