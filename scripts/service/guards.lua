@@ -12,9 +12,13 @@ local systemd = require "service.systemd"
 
 local TIMEOUT_MS = 30000
 
--- $0 is the name of the drop-in files. The arguments are pairs of a unit and its permit; an empty permit
--- leaves the unit as it is. Other units lose their guard, unless one is "*". The marker makes the next run
--- reload systemd if this one is interrupted.
+-- $0 is the name of the drop-in files. The arguments are pairs of a unit and its permit.
+--
+--   1. The `for` loop removes obsolete guards. ${file%.d/*} is the unit of a guard. The `case` keeps the
+--      guard if the arguments (" $* ") include that unit (first pattern) or a literal "*" (second pattern).
+--   2. The `while` loop writes the missing guards. It skips the units whose permit is empty.
+--   3. systemd is reloaded if a guard has changed. A marker file records that, so that the next update makes
+--      up for the reload if this one is interrupted.
 local SCRIPT = [[
 # Update the guards
 set -e
@@ -66,7 +70,8 @@ local function apply(wanted)
 end
 
 --- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a
---- table that maps a unit to true if it needs a guard, and to false to leave it as it is.
+--- table that maps a unit to true if it needs a guard, and to false to leave it as it is. All other units
+--- lose their guards, unless the table has the entry ["*"] = false, which leaves them as they are too.
 function guards.update(list_wanted)
   while not idle.is_set do
     idle:wait()

@@ -8,7 +8,7 @@
 --
 --   1. It keeps the address until another node holds the singleton, or it is no longer eligible itself.
 --   2. It removes the address.
---   3. It *contests* the address: it asks the new holder to announce it to the neighboring hosts again.
+--   3. It asks the new holder to announce the address to the neighboring hosts again.
 --
 -- `group` has the singleton and its only address, `vip`. The kernel removes an address when its *lifetime*
 -- ends.
@@ -20,7 +20,7 @@ local LIFETIME_MS = 3000
 local REFRESH_MS = 1000
 local POLL_MS = 200
 local ASK_MS = 250
-local CONTESTS_MAX = 25 -- attempts to reach the new holder after the removal
+local REQUESTS_MAX = 25 -- attempts to reach the new holder after the removal
 
 local nonexclusive = { LIFETIME_MS = LIFETIME_MS }
 
@@ -43,8 +43,8 @@ local function remove(vip)
   end
 end
 
--- Returns true if another node answers that it is the holder. That node also announces the address.
-local function contest(group)
+-- Asks the other nodes to announce the address if they are its holder. Returns true if one of them is.
+local function request_announcement(group)
   local is_held = false
   parts.for_each_host(function(node)
     if node ~= me and mk.cluster.call(node, TOPIC, group.name, ASK_MS) then
@@ -54,20 +54,21 @@ local function contest(group)
   return is_held
 end
 
--- Returns true if the singleton has no other holder, and this node could take it again.
-local function may_fill_vacancy(group)
+-- Returns true if the singleton has no other holder, and this node could take it again. A holder that is
+-- found by asking the other nodes also announces the address.
+local function poll_vacancy(group)
   local state = mk.unstable.singleton.state(group.singleton)
   local has_successor = state.holder and state.holder ~= me
   if not state.is_eligible or has_successor then
     return false
   end
   -- A node that cannot apply its log never sees the new holder, so the other nodes are asked as well.
-  return not contest(group)
+  return not request_announcement(group)
 end
 
 -- Keeps the address after the end of the lease, for as long as this node may become the holder again.
 local function bridge_vacancy(group, vip)
-  while may_fill_vacancy(group) do
+  while poll_vacancy(group) do
     local now_ms = mk.time.now_ms()
     local is_refresh_due = vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS
     if is_refresh_due and interface.assign(vip, LIFETIME_MS // 1000) then
@@ -81,8 +82,8 @@ end
 local function withdraw(group, vip)
   bridge_vacancy(group, vip)
   remove(vip)
-  for _ = 1, CONTESTS_MAX do
-    if contest(group) then
+  for _ = 1, REQUESTS_MAX do
+    if request_announcement(group) then
       return
     end
     mk.task.sleep(POLL_MS)
@@ -118,7 +119,7 @@ function nonexclusive.listen(find_group)
     if not (group and group.singleton:held()) then
       return false
     end
-    group.addresses[1].is_contested:set()
+    group.addresses[1].is_contested:set() -- This event makes the holder announce the address.
     return true
   end)
 end

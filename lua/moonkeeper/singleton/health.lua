@@ -27,27 +27,27 @@ end
 
 --- Calls a function of the script with a time limit. Returns one of:
 ---
----   true and its first two results   if it has returned
----   false, the error and its text    if it has failed; the error of a child task has no text
----   nothing                          if it has timed out, in which case it is killed
+---   true, result, second_result   if it has returned
+---   false, err, text              if it has failed; `text` describes `err`, unless a child task raised it
+---   nothing                       if it has timed out, in which case it is killed
 function health.call(fn, limit_ms)
   local text
   local call = core.spawn(pcall, task.scope, function()
     -- callback.try() is like pcall(), but an error is followed by its text.
-    local ok, result, detail = callback.try(fn)
+    local ok, result_or_err, second_result_or_text = callback.try(fn)
     if ok then
-      return result, detail
+      return result_or_err, second_result_or_text
     end
-    text = detail
-    error(result, 0)
+    text = second_result_or_text
+    error(result_or_err, 0)
   end)
-  local returned, result, reason
+  local returned, result_or_err, second_result
   local until_ms = unblocked_time_ms() + limit_ms
   repeat
-    returned, result, reason = call:join(math.max(0, until_ms - unblocked_time_ms()))
+    returned, result_or_err, second_result = call:join(math.max(0, until_ms - unblocked_time_ms()))
   until call:is_done() or unblocked_time_ms() >= until_ms
   if call:is_done() then
-    return returned or false, result, text or reason
+    return returned or false, result_or_err, text or second_result
   end
   core.set_expiry(call, 0) -- An expiry in the past kills the task.
 end
@@ -59,14 +59,15 @@ end
 
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
-  local returned, result, reason = health.call(self.check, self.interval_ms)
+  -- A check passes by returning a true value. Otherwise, its second result may give the reason.
+  local returned, verdict_or_err, reason = health.call(self.check, self.interval_ms)
   if returned == nil then
     return "the health check timed out"
   end
   if not returned then
-    return "the health check raised an error: " .. describe_error("check", result, reason)
+    return "the health check raised an error: " .. describe_error("check", verdict_or_err, reason)
   end
-  if not result then
+  if not verdict_or_err then
     return error_text(reason or "the health check failed")
   end
 end

@@ -6,7 +6,7 @@
 --
 -- `self` is this node's record of one singleton. `self.outage` exists until the work has stayed up on
 -- some node. Its `is_error` is true while it is reported as an error, and `held_ms` is when there last
--- was a holder. `current` is the trial in progress: its `began_ms` is set once all nodes have the
+-- was a holder. `deployment` is the one on trial: its `began_ms` is set once all nodes have the
 -- version, and its `ended_ms` once the trial period is over.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -14,8 +14,8 @@ local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local stored = require "moonkeeper.util.stored"
 
---- What a singleton has observed during one trial. It is kept in the singleton's field `trial`.
----@class singleton.TrialState
+--- What a singleton has observed during one trial. It is kept in the singleton's field `trial_observations`.
+---@class singleton.TrialObservations
 ---@field id integer Log index of the deployment.
 ---@field tokens table<integer, true> Failed attempts that have been seen.
 ---@field nodes table<string, true> Nodes of those attempts.
@@ -42,34 +42,37 @@ function trial.is_down(self, is_first)
   return not is_first or outage.is_error or has_failed
 end
 
--- Returns the number of attempts that have failed under the version, and a description of the last one. A
+-- Adds the version's new failed attempts to `observed`. Returns their total and a description of the last. A
 -- node keeps only its latest failure, so they are collected over time. Until all nodes have the version, the
 -- work may have nowhere else to go, so each node counts only once.
-local function count_failures(self, state, current)
+local function collect_failures(self, observed, deployment)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
-    local is_from_trial = record and record.app_version == current.version and index > current.id
-    if is_from_trial and record.token and not state.tokens[record.token] then
-      if current.began_ms or not state.nodes[member.id] then
-        state.count = state.count + 1
+    local is_from_trial = record
+      and record.app_version == deployment.version
+      and index > deployment.id
+    if is_from_trial and record.token and not observed.tokens[record.token] then
+      if deployment.began_ms or not observed.nodes[member.id] then
+        observed.count = observed.count + 1
       end
-      state.tokens[record.token] = true
-      state.nodes[member.id] = true
-      state.failure = ("singleton %s has failed on %s: %s"):format(
+      observed.tokens[record.token] = true
+      observed.nodes[member.id] = true
+      observed.failure = ("singleton %s has failed on %s: %s"):format(
         self.name,
         member.id,
         record.reason
       )
     end
   end
-  return state.count, state.failure
+  return observed.count, observed.failure
 end
 
--- Returns why no node takes the singleton, once they have all had the time to.
-local function find_refusal(self, state, current)
+-- Asks the nodes why none takes the singleton, and returns the reason once they have all had the time to.
+-- Updates observed.preparing_ms.
+local function poll_for_refusal(self, observed, deployment)
   local limit_ms = outages.DOWN_MS + outages.rise_ms(self)
   local vacant_ms = core.now_ms()
-    - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
+    - math.max(self.outage.held_ms, deployment.began_ms, observed.preparing_ms)
   -- The limit is 10 s plus the time to pass the first health checks. The nodes are asked from half of
   -- it on, and a node that is still running `prepare` restarts the count.
   if vacant_ms < limit_ms // 2 then
@@ -79,7 +82,7 @@ local function find_refusal(self, state, current)
   for _, member in ipairs(core.members()) do
     local answer = member.online and rivals.ask(self, member.id) or {}
     if answer.is_preparing then
-      state.preparing_ms = core.now_ms()
+      observed.preparing_ms = core.now_ms()
       return nil
     end
     if answer.check_failure then
@@ -90,12 +93,13 @@ local function find_refusal(self, state, current)
 end
 
 --- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
----@param current work_registry.Trial
-function trial.judge(self, current)
-  if not self.trial or self.trial.id ~= current.id then
-    self.trial = { id = current.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
+---@param deployment work_registry.Trial
+function trial.judge(self, deployment)
+  if not self.trial_observations or self.trial_observations.id ~= deployment.id then
+    self.trial_observations =
+      { id = deployment.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
   end
-  local count, failure = count_failures(self, self.trial, current)
+  local count, failure = collect_failures(self, self.trial_observations, deployment)
   local has_reported_failure = failure and self.outage and self.outage.is_error
   if count >= FAILURES_MAX or has_reported_failure then
     return failure
@@ -104,8 +108,9 @@ function trial.judge(self, current)
     return nil
   end
   local wait_reason = ("singleton %s has not stayed up yet"):format(self.name)
-  local refusal = current.began_ms and find_refusal(self, self.trial, current)
-  if not current.ended_ms then
+  local refusal = deployment.began_ms
+    and poll_for_refusal(self, self.trial_observations, deployment)
+  if not deployment.ended_ms then
     return nil, wait_reason
   end
   if refusal then
@@ -118,7 +123,7 @@ function trial.judge(self, current)
     + self.start_ms
     + failures.stable_ms(self)
     + outages.DOWN_MS
-  if core.now_ms() - current.ended_ms < limit_ms then
+  if core.now_ms() - deployment.ended_ms < limit_ms then
     return nil, wait_reason
   end
   return ("singleton %s has not started within %d s"):format(self.name, limit_ms // 1000)

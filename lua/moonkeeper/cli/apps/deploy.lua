@@ -8,7 +8,7 @@
 -- "planning", "switching" (one node after another loads the version), "trial" (an error still
 -- causes a rollback) and "confirming" (the nodes confirm the version). The history of an app is
 -- { versions, current, rollout }. A version record has its number in `version`, and the log index of
--- its deployment in `id`.
+-- its deployment in `id`. Below, `record` is such a record, and `app` is an app's files and configuration.
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
@@ -34,16 +34,16 @@ local commands = {}
 -- ---- preparation ---------------------------------------------------------------------------------
 
 local function fetch_current_config(name)
-  local app, err = cli.request_machine("query", MACHINE, "history", { name = name })
+  local history, err = cli.request_machine("query", MACHINE, "history", { name = name })
   if err and err.code == "not_found" then
     return {}
   end
-  if not cli.check(app, err).current then
+  if not cli.check(history, err).current then
     return {}
   end
-  local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = app.current.id })).config
+  local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = history.current.id })).config
   if next(config) then
-    cli.note(("%s: keeping the configuration of version %d"):format(name, app.current.version))
+    cli.note(("%s: keeping the configuration of version %d"):format(name, history.current.version))
   end
   return config
 end
@@ -62,9 +62,9 @@ end
 --- without defaults. Exits if they are invalid.
 function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
-  local NO_NODE_DESCRIPTION <const> = nil
+  local ANY_NODE <const> = nil -- The settings are not checked against the ID and labels of a node.
   local is_resolved, config =
-    pcall(references.resolve, app.config, check.read_reference, NO_NODE_DESCRIPTION, script)
+    pcall(references.resolve, app.config, check.read_reference, ANY_NODE, script)
   local message
   if is_resolved then
     message = check.find_error(script, app, config, {}) -- No reference has a placeholder.
@@ -92,8 +92,8 @@ end
 
 local function check_name_is_free(name)
   for _, status in ipairs(survey.collect().statuses) do
-    local app = inventory.find(status, name)
-    if app and app.kind ~= "deployed" then
+    local namesake = inventory.find(status, name)
+    if namesake and namesake.kind ~= "deployed" then
       cli.fail(
         "rejected",
         ('cannot deploy "%s": a local app on %s has the same name'):format(name, status.id),
@@ -158,7 +158,7 @@ local function print_progress(rollout, printed, is_overdue)
 end
 
 local function fetch_history(name)
-  local app, err = versions.request("query", "history", { name = name })
+  local history, err = versions.request("query", "history", { name = name })
   if err and err.code ~= "not_found" then
     cli.fail(
       "timeout",
@@ -166,25 +166,25 @@ local function fetch_history(name)
       "moonkeeper apps history " .. name
     )
   end
-  return app or { versions = {} }
+  return history or { versions = {} }
 end
 
 -- Waits for a rollout to end. Returns the version record for that rollout and the app's version history.
 local function follow(name, id)
   local printed = {}
-  local app = fetch_history(name)
+  local history = fetch_history(name)
   local due_ms = math.huge
-  while app.rollout and app.rollout.id == id do
-    if app.rollout.phase == "confirming" then
+  while history.rollout and history.rollout.id == id do
+    if history.rollout.phase == "confirming" then
       due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS)
     end
-    print_progress(app.rollout, printed, cli.now_ms() >= due_ms)
+    print_progress(history.rollout, printed, cli.now_ms() >= due_ms)
     cli.sleep(POLL_MS)
-    app = fetch_history(name)
+    history = fetch_history(name)
   end
-  for _, version in ipairs(app.versions) do
-    if version.id == id then
-      return version, app
+  for _, record in ipairs(history.versions) do
+    if record.id == id then
+      return record, history
     end
   end
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
@@ -254,10 +254,10 @@ local function note_remains(name, history, files)
 end
 
 -- Explains why a version has failed, waits for the rollback, and exits.
-local function fail_deployment(name, version, history, files)
+local function fail_deployment(name, record, history, files)
   local current = history.current and history.current.version
-  cli.note(version.failure)
-  print_failed_output(name, version)
+  cli.note(record.failure)
+  print_failed_output(name, record)
   inventory.await_version(name, current)
   note_remains(name, history, files)
   local outcome = "rolled back, so the app is not running"
@@ -266,18 +266,18 @@ local function fail_deployment(name, version, history, files)
   end
   cli.fail(
     "rejected",
-    ('version %d of "%s" failed; %s'):format(version.version, name, outcome),
+    ('version %d of "%s" failed; %s'):format(record.version, name, outcome),
     "fixing the error and deploying again"
   )
 end
 
 -- Exits unless an accepted version is still current, and all reachable nodes run it.
-local function require_current(name, version, history)
+local function require_current(name, record, history)
   local current = history.current and history.current.version
-  if current ~= version.version then
+  if current ~= record.version then
     cli.fail(
       "conflict",
-      ('version %d of "%s" has already been replaced'):format(version.version, name),
+      ('version %d of "%s" has already been replaced'):format(record.version, name),
       "moonkeeper apps history " .. name
     )
   end
@@ -302,24 +302,24 @@ function commands.deploy(args, flags)
   elseif not stored.unchanged then
     cli.note(("%s: rolling out version %d (%s)"):format(name, stored.version, deployment.hash))
   end
-  local version, history = follow(name, stored.id)
-  if version.failure then
-    fail_deployment(name, version, history, files)
+  local record, history = follow(name, stored.id)
+  if record.failure then
+    fail_deployment(name, record, history, files)
   end
-  require_current(name, version, history)
+  require_current(name, record, history)
   note_remains(name, history, files)
-  version.changed = not stored.unchanged and not stored.joined
+  record.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then
     cli.printf(
       "%s: version %d is %sdeployed",
       name,
-      version.version,
+      record.version,
       stored.unchanged and "already " or ""
     )
   else
-    cli.print(cli.output == "json" and version or version.version)
+    cli.print(cli.output == "json" and record or record.version)
   end
-  warn_about_problems(name, version.version, history)
+  warn_about_problems(name, record.version, history)
 end
 
 return commands
