@@ -226,6 +226,7 @@ local function adopt_parts(group, trial, states)
 end
 
 -- If this host cannot run the group, keeps rejecting the version until its trial has ended.
+-- A deployment with --trial 0 is not rejected.
 local function reject_if_unusable(group, states)
   local reason = check.find_setup_error(group, states)
   if not reason then
@@ -312,6 +313,7 @@ local function collect_managed_names()
 end
 
 -- Removes the parts that no group has anymore from `adopted`, and returns them.
+-- Also forgets the addresses that have turned out not to be static, because they need no restoring.
 local function take_released_parts()
   local managed = collect_managed_names()
   local kept = {}

@@ -8,7 +8,7 @@
 -- *round*, the executor calls begin(), and then share() for each class. share() takes three steps:
 --
 --   1. It finds the candidates: the workers that suit the class best.
---   2. It gives one run after another to the least busy candidate.
+--   2. It gives one run after another to a candidate with a free slot, normally the least busy one.
 --   3. If another node has not claimed the first run in time, it *passes over* that node in later rounds.
 local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -143,8 +143,8 @@ end
 
 -- Returns the eligible workers of the lowest tier, and possibly a failing worker that is due for a *probe*: a
 -- single run that shows whether it has recovered.
----@param failing table<string, queue.Streak> The workers on which the kind keeps failing.
 ---@param self queue.Placement
+---@param failing table<string, queue.Streak> The workers on which the kind keeps failing.
 local function find_candidates(self, class, definition, wait, failing)
   local candidates = {}
   local lowest = math.huge

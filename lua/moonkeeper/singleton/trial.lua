@@ -42,7 +42,7 @@ function trial.is_down(self, is_first)
   return not is_first or outage.is_error or has_failed
 end
 
--- Adds the version's new failed attempts to `observed`. Returns their total and a description of the last. A
+-- Adds the version's new failed attempts to `observed`. Returns the count so far and the last failure. A
 -- node keeps only its latest failure, so they are collected over time. Until all nodes have the version, the
 -- work may have nowhere else to go, so each node counts only once.
 local function collect_failures(self, observed, deployment)
