@@ -52,12 +52,12 @@ foreach(source ${unit_tests})
 endforeach()
 target_link_libraries(unit_sim_test_liveness PRIVATE mk_swarm)
 
-# Failing every allocation in turn takes about 40 seconds of CPU time, so the suite "slow" samples them.
+# Failing every allocation in turn takes several minutes of CPU time, so the suite "slow" samples them.
 # To check all of them for leaks, run: ./do test --preset asan --long host_memory
-set_property(TEST unit/script/test_host_memory PROPERTY ENVIRONMENT MK_STRIDE=7)
+set_property(TEST unit/script/test_host_memory PROPERTY ENVIRONMENT MK_STRIDE=17)
 add_test(NAME unit/script/test_host_memory_exhaustive COMMAND unit_script_test_host_memory
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-math(EXPR memory_timeout "3 * ${unit_timeout}")
+math(EXPR memory_timeout "8 * ${unit_timeout}")
 set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${memory_timeout} LABELS long)
 
 set_tests_properties(
