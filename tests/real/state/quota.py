@@ -37,9 +37,9 @@ class Quota(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def cli(self, *args):
+    def cli(self, *args, code=0):
         done = moonkeeper(*args, env={"MOONKEEPER_DATA_DIR": self.node.data})
-        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(done.returncode, code, done.stderr)
         return done.stdout.strip()
 
     def login(self, name, *permissions):
@@ -57,7 +57,7 @@ class Quota(unittest.TestCase):
         self.assertEqual(propose(user, "lease_grant", ttl_ms=1000), "quota_exceeded")
         self.assertEqual(propose(user, "set", key="a/1", value=1, reserve=True), "denied")
         self.assertEqual(propose(user, "set", "mk.quota", bytes=1 << 30), "denied")
-        self.assertIn("of its quota", self.cli("status"))
+        self.assertIn("of its quota, and writes are refused", self.cli("status", code=1))
         self.cli("lock", "deploy", "--", "true")
         self.assertEqual(propose(user, "delete", key="a/large"), "ok")
         self.assertEqual(propose(user, "set", key="a/1", value=1), "ok")
