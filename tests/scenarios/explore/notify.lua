@@ -4,11 +4,18 @@ local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 local wait_healthy = require "lib.wait_healthy"
 
+-- With the default events, a schedule without a failover would send nothing.
+local EVENTS = { "leader_elected", "quorum_lost", "quorum_regained", "health_change" }
+
 local function explore(mode, faults)
-  local c = notices.cluster(
-    mode,
-    { retry_ms = 100, retry_max_ms = 1000, timeout_ms = 300, rate_limit = 20, window_ms = 10000 }
-  )
+  local c = notices.cluster(mode, {
+    events = EVENTS,
+    retry_ms = 100,
+    retry_max_ms = 1000,
+    timeout_ms = 300,
+    rate_limit = 20,
+    window_ms = 10000,
+  })
   c:http_server(notices.URL, { failure_rate = 0.2, latency_ms = { 1, 50 } })
   c:start()
   -- The checks take the arrival of a request for the time at which it was sent.
