@@ -253,9 +253,10 @@ class Search(ScriptTest):
     def test_invalid_schedules_are_rejected(self):
         body = "c:explore { for_ms = 1 }"
         self.assertIn("--schedule:1: ", self.run_test(body, "--schedule", "{", code=1))
-        self.assertIn(
-            "expected faults such as", self.run_test(body, "--schedule", 'fault="crash"', code=1)
-        )
+        for schedule in 'fault="crash"', '"crash"', 'first={fault="crash"}':
+            self.assertIn(
+                "expected faults such as", self.run_test(body, "--schedule", schedule, code=1)
+            )
         self.assertIn(
             "did you mean 'crash'", self.run_test(body, "--schedule", '{fault="crush"}', code=1)
         )

@@ -507,3 +507,24 @@ $ members remove n2 --output=simple
 n1
 ]]
 end)
+
+t.it("drain does not count a voter that stops storing entries after the drain record", function()
+  local drain = require "moonkeeper.work.drain"
+  local cluster = { nodes = {}, draining = { n3 = true }, apps = {} }
+  for i, id in ipairs { "n1", "n2", "n3" } do
+    cluster.nodes[i] = { id = id, voter = true, status = status(id, { commit_index = 11 }) }
+  end
+  local stalled = cluster.nodes[2].status
+  local drained = cluster.nodes[3]
+  local check = drain.new_check(10)
+  stalled.durable_index = 10
+  check:find_obstacles(cluster, drained, 0)
+  t.ok(check:is_confirming())
+  t.eq(
+    check:find_obstacles(cluster, drained, 1000),
+    { "the cluster would lose its quorum of 2: n2 is not ready" }
+  )
+  stalled.durable_index = 11
+  check:find_obstacles(cluster, drained, 2000)
+  t.eq(check:find_obstacles(cluster, drained, 3000), {})
+end)

@@ -181,6 +181,9 @@ t.it("invalid options are rejected", function()
     ["either working or program"] = function()
       c:monitor { max_outage_ms = 1 }
     end,
+    ['address must be "host:port"'] = function()
+      c:tcp_server("db.example", function() end)
+    end,
     ["poll_ms must be"] = function()
       c:monitor { program = "dump", poll_ms = 0 }
     end,

@@ -420,3 +420,25 @@ t.describe("locks", function()
     )
   end, { seeds = 20, modes = { "sim" } })
 end)
+
+t.it("a contender retries a failed read of the queue until its timeout", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local outcomes = c:wait_leader():eval [[
+    local raft = require "moonkeeper.api.raft"
+    local query = raft.query
+    local function acquire(failures)
+      function raft.query(machine, name, ...)
+        if name == "list" and failures > 0 then
+          failures = failures - 1
+          return nil, require("moonkeeper.core").error("busy", "too many requests")
+        end
+        return query(machine, name, ...)
+      end
+      local lock <close>, err = mk.lock.acquire("job", { timeout_ms = 1000 })
+      return lock and "held" or err.code
+    end
+    return { acquire(2), acquire(math.huge) }
+  ]]
+  t.eq(outcomes, { "held", "busy" })
+end, { modes = { "sim" } })

@@ -256,3 +256,14 @@ t.describe("mk.exec.run in simulation", function()
     { modes = { "sim" }, seeds = 5 }
   )
 end)
+
+t.it("wait returns an error if the stopping app has abandoned the process", function()
+  local c <close> =
+    t.cluster { n = 1, scripts = { "tests/scenarios/scripts/waits_in_cleanup.lua" } }
+  c:program "job"
+  c:start()
+  c:run_for(2000)
+  t.ok(c:reload(1, { force = true }))
+  c:run_for(2000)
+  t.eq(c:events({ name = "job.waited" })[1].payload, { code = "canceled" })
+end, { modes = { "sim" } })

@@ -244,3 +244,26 @@ for leader = 1, 2 do
     end
   )
 end
+
+t.it("is renewed at most once per second after its lease has ended", function()
+  local net <close>, c = start { nodes = { "n1" }, ttl_ms = 1000 }
+  c:isolate(1)
+  c:run_for(5000)
+  c:disk(1, "stall", { ms = 60000 }) -- The node learns that its lease has ended, but cannot claim.
+  c:heal()
+  c:run_until(function()
+    c:run_for(250)
+    return net:metric(1, "running", A) == 0
+  end, 5000, "the end of the lease")
+  local period = net:find(A, 1)
+  local renewals = 0
+  for _ = 1, 30 do
+    local until_ms = period.until_ms
+    c:run_for(100)
+    if period.until_ms ~= until_ms then
+      renewals = renewals + 1
+    end
+  end
+  t.le(renewals, 3)
+  expect_uninterrupted(net)
+end)
