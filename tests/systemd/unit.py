@@ -333,8 +333,9 @@ class Unit(HostsTest):
             "(moonkeeper status || true) | grep 'touch /etc/a.*sandbox.*ReadWritePaths'"
         )
         self.host.eventually(
-            "(moonkeeper status || true) | grep 'cat /tmp/a.*No such file' | grep -v sandbox"
+            "(moonkeeper status || true) | grep 'cat /tmp/a.*apps logs' | grep -v sandbox"
         )
+        self.host.sh("moonkeeper apps logs undo | grep '/tmp/a.*No such file'")
 
     def test_failed_start_names_the_sandbox(self):
         self.addCleanup(
