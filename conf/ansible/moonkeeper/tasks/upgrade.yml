@@ -22,7 +22,8 @@
         echo "$node"
       register: moonkeeper_node
 
-    # Queued tasks that only this node can run block the drain, but they only wait during the restart.
+    # A cron job or a queued task that no other node can run keeps the drain from completing. The upgrade
+    # continues, because such work waits for the node to return.
     # Fewer than three nodes lose their quorum in any case.
     - name: Drain the node
       ansible.builtin.command: moonkeeper drain {{ moonkeeper_node.stdout | quote }} --deadline 20s
@@ -36,7 +37,7 @@
       when: groups[moonkeeper_group] | length > 2
       vars:
         # Release 0.6 labels its hints with "try".
-        moonkeeper_only_queued: 'after 20s:\n(  a queued task.* has no other eligible node\n)+  (hint|try):'
+        moonkeeper_only_queued: 'after 20s:\n(  (a queued task|cron job).* has no other eligible node\n)+  (hint|try):'
 
     - name: Install the package, which restarts the node
       ansible.builtin.apt:
