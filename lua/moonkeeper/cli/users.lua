@@ -150,10 +150,14 @@ local function load_machine()
   )
 end
 
+local function fail_unknown_user(name)
+  cli.fail("not_found", "no such user: " .. name, "To see the users, run moonkeeper users list")
+end
+
 local function require_user(name)
   local user = cli.find_named(fetch_users(), name)
   if not user then
-    cli.fail("not_found", "no such user: " .. name, "To see the users, run moonkeeper users list")
+    fail_unknown_user(name)
   end
   return user
 end
@@ -197,7 +201,11 @@ local function rotate(args, flags)
     cli.usage_error(('cannot parse --grace "%s": use a time such as 0, 30s or 10m'):format(grace))
   end
   local text = issue_token(rotation)
-  cli.propose(MACHINE, "rotate", rotation)
+  local result, err = cli.request_machine("propose", MACHINE, "rotate", rotation)
+  if err and err.code == "not_found" then
+    fail_unknown_user(rotation.name) -- Before the first user, the error names the state machine.
+  end
+  cli.check(result, err)
   print_token(rotation.name, text)
   if cli.output == "table" and rotation.grace_ms > 0 then
     cli.note(("The old token stays valid for %s."):format(grace))

@@ -115,6 +115,9 @@ class Apps(unittest.TestCase):
             self.assertIn(text, shown)
         self.assertNotIn("swordfish", shown)
         self.assertIn("is not stored", self.cli("apps", "show", "app", "2", code=1).stderr)
+        refusal = self.cli("apps", "rollback", "app", "2", code=1).stderr
+        self.assertIn("moonkeeper apps history app", refusal)
+        self.assertNotIn("apps list", refusal)
         backup = os.path.join(self.cluster.directory, "backup")
         self.cli("backup", backup)
         with open(backup, "rb") as f:

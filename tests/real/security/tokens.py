@@ -66,6 +66,11 @@ class TokenTest(unittest.TestCase):
 
 
 class Rotation(TokenTest):
+    def test_unknown_user_is_reported_in_a_cluster_without_users(self):
+        done = moonkeeper("users", "rotate", "app", env={"MOONKEEPER_DATA_DIR": self.node.data})
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("no such user: app", done.stderr)
+
     def test_old_token_is_valid_only_during_the_grace_period(self):
         first = self.cli("users", "add", "app", "--write", "a/")
         second = self.cli("users", "rotate", "app")

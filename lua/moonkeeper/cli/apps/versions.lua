@@ -210,7 +210,7 @@ function versions.rollback(args)
     end
   end
   local result =
-    check(name, versions.request("propose", "rollback", { name = name, version = number }))
+    cli.check(versions.request("propose", "rollback", { name = name, version = number }))
   -- Version 1 of the state machine does not report `unchanged`, and a rollback must not depend on an upgrade.
   if former and former.version == number and not result.canceled then
     result.unchanged = true
