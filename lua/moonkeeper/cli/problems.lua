@@ -28,10 +28,11 @@ local function identify(problem)
   return ("%s\n%s\n%s"):format(problem.code, subject, problem.remedy)
 end
 
--- Each node measures its own durations and counts its own errors, so these numbers do not make a different
+-- Each node has its own durations, backlogs and error counts, so these numbers do not make a different
 -- cause. Any other number does, because it can be an exit code or an address.
 local function identify_cause(problem)
   local text = problem.cause:gsub(" [%d.]+ m?s%f[%W]", " DURATION")
+  text = text:gsub("%d+ entries", "entries")
   text = text:gsub("total errors: %d+", "total errors")
   return problem.severity .. " " .. text
 end

@@ -14,10 +14,10 @@ const CONTROL_PREFIX = "mk.control/"; // as in lua/moonkeeper/util/control_keys.
 const SEVERITIES = ["critical", "error", "warning"];
 const RANGES = new Map([["15m", 900e3], ["1h", 3600e3], ["24h", 86400e3], ["all", Infinity]]);
 
-// Adds a node's report to a map of { text, nodes, varies }. Each node measures its own durations and counts
-// its own errors, so these numbers do not make a different cause.
+// Adds a node's report to a map of { text, nodes, varies }. Each node has its own durations, backlogs and
+// error counts, so these numbers do not make a different cause.
 function addCause(causes, node, { severity, cause: text }) {
-  const key = `${severity} ${text.replace(/ [\d.]+ m?s\b|total errors: \d+/g, " N")}`;
+  const key = `${severity} ${text.replace(/ [\d.]+ m?s\b|\d+ entries|total errors: \d+/g, " N")}`;
   if (!causes.has(key)) causes.set(key, { text, nodes: [], varies: false });
   const cause = causes.get(key);
   if (!cause.nodes.includes(node)) cause.nodes.push(node);

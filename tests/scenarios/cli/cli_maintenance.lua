@@ -471,15 +471,16 @@ t.it("status shows a problem of several nodes once, with each different cause", 
     end
     return status(id, { problems = problems })
   end
-  cli.replies.status = report("n1", "warning", "a is 59 s behind", "only 900 MiB")
-  cli.replies["status n2"] = report("n2", "warning", "a is 61 s behind", "only 5 MiB")
-  cli.replies["status n3"] = report("n3", "error", "a is 900 s behind")
+  cli.replies.status = report("n1", "warning", "a is 59 s and 70 entries behind", "only 900 MiB")
+  cli.replies["status n2"] =
+    report("n2", "warning", "a is 61 s and 73 entries behind", "only 5 MiB")
+  cli.replies["status n3"] = report("n3", "error", "a is 900 s and 800 entries behind")
   cli:run "status"
   t.eq(
     table.concat(cli.out.parts):match "quorum is 2\n(.*)",
     [[
-n1, n2: a is 59 s behind (as seen by n1)
-n3: a is 900 s behind
+n1, n2: a is 59 s and 70 entries behind (as seen by n1)
+n3: a is 900 s and 800 entries behind
   error (lag): Wait
 n1: only 900 MiB
   warning (disk): Free
