@@ -167,6 +167,7 @@ static void set_command(const struct builder *b, const struct entry *entry)
     struct reader r = reader_of(entry_command(entry->payload, &origin));
     set_bytes(b, FIELD_USER, origin.user);
     uint32_t count = read_array(&r);
+    struct reader name = r;
     if (count > 0) {
         set_decoded(b, FIELD_CMD, read_raw(&r));
     }
@@ -174,9 +175,10 @@ static void set_command(const struct builder *b, const struct entry *entry)
         return;
     }
     const bool has_map = count > 1 && reader_peek(&r) == WIRE_MAP;
-    if (!has_map && bytes_is(entry->machine, "kv")) {
-        /* The command "wake" has no arguments. It is so rare that a hook which reads ev.args.key
-         * would pass its tests, and then be stuck in production. */
+    const bool is_wake = bytes_is(read_str_or_bin(&name, SIZE_MAX), "wake");
+    if (bytes_is(entry->machine, "kv") && (is_wake || !has_map)) {
+        /* The command "wake" needs no arguments, and does not validate any that a client sends. A
+         * hook that uses ev.args.key would pass its tests, and then be stuck in production. */
         begin_field(b, FIELD_ARGS);
         lua_newtable(b->L);
         lua_rawset(b->L, -3);

@@ -27,17 +27,19 @@ local function it_returns(name, source, expected)
 end
 
 it_returns(
-  "kv commands have a table of arguments, even the one that expires a lease",
+  "the kv command that expires a lease always has an empty table of arguments",
   [[
     local wakes = mk.task.channel(1)
-    mk.on("commit", function(ev) wakes:send(type(ev.args)) end, { machine = "kv", cmd = "wake" })
+    mk.on("commit", function(ev) wakes:send(ev.args) end, { machine = "kv", cmd = "wake" })
     assert(mk.raft.propose("kv", "lease_grant", { ttl_ms = 1000 }))
     local of_leader = wakes:recv()
     assert(mk.raft.propose("kv", "wake", 5))
-    local of_client = wakes:recv()
-    return { of_leader, of_client }
+    local with_number = wakes:recv()
+    assert(mk.raft.propose("kv", "wake", { key = 5 }))
+    local with_table = wakes:recv()
+    return { of_leader, with_number, with_table }
   ]],
-  { "table", "table" }
+  { {}, {}, {} }
 )
 
 t.describe("a commit filter", function()
