@@ -40,12 +40,11 @@ end
 -- that node is the leader.
 local function run_rounds(network, o)
   local c <close> = lab.cluster(3, network, snapshots)
-  local leader = lab.check_one_leader(c).id
   -- Force a snapshot, because the kv source alone exceeds LOG_BYTES_MAX.
   for _ = 1, EVERY do
-    c:node(leader):submit(next_command())
+    lab.commit(c, next_command(), 3)
   end
-  lab.commit(c, next_command(), 3)
+  local leader = lab.check_one_leader(c).id
   for i = 0, 29 do
     local victim, sender = lab.after(c, leader, 1), leader
     if i % 3 == 1 then
