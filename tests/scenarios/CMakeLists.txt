@@ -11,9 +11,11 @@ foreach(file ${lua_files})
 endforeach()
 
 math(EXPR scenarios_timeout "1200 * ${MK_TIMEOUT_FACTOR}")
+# For a test that runs the scenarios of all subjects.
+math(EXPR all_scenarios_timeout "3600 * ${MK_TIMEOUT_FACTOR}")
 add_test(NAME scenarios/simulated COMMAND moonkeeper test ${scenario_directories}
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
+set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${all_scenarios_timeout} PROCESSORS 2)
 # Checks invariants under random faults with a few seeds each. Pass --seeds 500 for a longer run.
 add_test(NAME scenarios/chaos COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/chaos
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
@@ -21,7 +23,7 @@ set_tests_properties(scenarios/chaos PROPERTIES TIMEOUT ${scenarios_timeout} PRO
 add_test(NAME scenarios/same_seed_same_trace
          COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/same_trace.sh $<TARGET_FILE:moonkeeper>
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-set_tests_properties(scenarios/same_seed_same_trace PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
+set_tests_properties(scenarios/same_seed_same_trace PROPERTIES TIMEOUT ${all_scenarios_timeout} PROCESSORS 2)
 
 # Checks the arguments, output and exit codes of `moonkeeper test`.
 add_test(NAME scenarios/runner
