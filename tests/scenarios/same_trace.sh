@@ -7,7 +7,8 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # Skip the slow cron scenarios. explore/cron.lua covers the same script. A search writes no trace.
 # The console, which is not in the scenario API, walks the Lua heap in an order that depends on addresses.
-set -- "$here/explore/cron.lua" --filter-out "despite any one fault" --filter-out "the console cannot" \
+set -- "$here/explore/cron.lua" --filter-out "despite any fault of one node" \
+    --filter-out "the console cannot" \
     --schedule '{fault="power_loss", kind="program", point="effect"},
     {fault="pause", kind="write", nth=5, for_ms=20000}, {fault="partition", kind="write", nth=10}'
 while read -r subject; do
