@@ -4,14 +4,15 @@ local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 
 -- Overlapping runs are detected independently of the script. The simulator records every process.
--- Real processes take a file lock and exit with status 99 if the lock is already held.
-local FILES = { "basics", "figure2", "locks", "members", "paper", "programs" }
+-- Real processes take a lock and exit with status 99 if it is already held. Each task locks a directory of
+-- the source tree, because flock would create a missing file there.
+local DIRECTORIES = { "apps", "cli", "hooks", "jobs", "leases", "raft" }
 
 local function submit(c, mode, i)
   local argv = { "works", "{id}" }
   if mode == "real" then
     argv =
-      { "flock", "-n", "-E", "99", ("tests/scenarios/%s.lua"):format(FILES[i]), "sleep", "2.5" }
+      { "flock", "-n", "-E", "99", ("tests/scenarios/%s/."):format(DIRECTORIES[i]), "sleep", "2.5" }
   end
   return tasks.submit(c, { argv = argv, exclusive = true })
 end
@@ -101,7 +102,7 @@ t.describe("a controller and its followers", function()
 
     -- The tasks of a stopped follower are reassigned.
     local ids, follower = {}, controller.id % 3 + 1
-    for i = 1, #FILES do
+    for i = 1, #DIRECTORIES do
       ids[i] = submit(c, mode, i)
     end
     c:run_until(function()
@@ -120,7 +121,7 @@ t.describe("a controller and its followers", function()
     -- Tasks continue under a new controller after a crash.
     for _ = 1, 2 do
       controller = wait_for_controller(c, { 1, 2, 3 })
-      for i = 1, #FILES do
+      for i = 1, #DIRECTORIES do
         ids[i] = submit(c, mode, i)
       end
       c:run_until(function()
