@@ -218,6 +218,13 @@ t.describe("a cleanup command that does not succeed [slow]", function()
     t.eq(find_failure_after_crash(c), nil)
   end, { timeout_ms = 20 * 60000 })
 
+  t.it("is reported by a restarted node that no longer runs the work", function()
+    local c <close>, id = start(deployed, 3, { undo = { run_ms = UNDO_MS, code = 3 } })
+    c:crash(id, { auto_restart = true })
+    t.ne(wait_run(c, "work", 2).node, id)
+    t.match(wait_problem(c, id, "cleanup_failed").cause, "`undo` failed")
+  end)
+
   t.it("is reported after a graceful restart, but not after a reboot", function()
     local c <close> = start(deployed, 1, { undo = { run_ms = 10, code = 3 } })
     c:stop(1)
