@@ -50,7 +50,7 @@ Usage: ./do COMMAND
   package               Build a Debian package in build/package/
       --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
   release-check         Run the checks for a release that have no result for this commit yet;
-                        requires root, and takes about three hours
+                        requires root, and takes several hours
       STEP...           Run only these steps, even if they have a result
       --status          Only print the results
   clean                 Remove all build directories
