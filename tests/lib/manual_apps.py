@@ -15,10 +15,10 @@ from releases import NEWEST, extract_release, read_examples
 # The examples by page. The caller deploys the other bundled scripts, with programs that record their execution.
 PAGES = {
     "README.md": ["pay", "hooks"],
-    "lua/TUTORIAL.md": ["hello", "count", "tick", "report"],
-    "lua/ONE-NODE.md": ["programs", "primary", "sweep", "compact"],
-    "lua/REACTING.md": ["follow", "role", "audit", "changes", "banner", "ship", "alerts"],
-    "lua/RECIPES.md": ["register", "haproxy"],
+    "lua/guide/tutorial.md": ["hello", "count", "tick", "report"],
+    "lua/guide/one-node.md": ["programs", "primary", "sweep", "compact"],
+    "lua/guide/reacting.md": ["follow", "role", "audit", "changes", "banner", "ship", "alerts"],
+    "lua/guide/recipes.md": ["register", "haproxy"],
     "lua/reference/events.md": ["leader_name", "proxy"],
     "lua/reference/kv.md": ["journal"],
     "scripts/request.md": ["inbox"],
@@ -65,6 +65,7 @@ def install(host):
         "/etc/systemd/system/haproxy.service.d/network.conf", "[Service]\nPrivateNetwork=yes\n"
     )
     host.sh("apt-get install -qy --no-install-recommends " + " ".join(DOWNLOADS))
+    host.sh("systemctl enable --now haproxy")  # The recipe reloads only a running unit.
     host.sh(
         "echo 10.0.0.254 bank.example chat.example shop.example >>/etc/hosts; systemctl enable --now backend"
     )

@@ -20,9 +20,9 @@ DIFFERENCES = {}
 
 # The scenario files in tests/scenarios/recipes/, with the pages in lua/ whose examples they test.
 PAGES = {
-    "explore.lua": ["RECIPES.md", "reference/events.md", "reference/kv.md"],
-    "choices.lua": ["ONE-NODE.md", "REACTING.md"],
-    "role.lua": ["REACTING.md"],
+    "explore.lua": ["guide/recipes.md", "reference/events.md", "reference/kv.md"],
+    "choices.lua": ["guide/one-node.md", "guide/reacting.md"],
+    "role.lua": ["guide/reacting.md"],
 }
 # One fault takes the place of each search, which would run for minutes.
 ONE_RUN = "--seed", "1", "--jobs", "1", "--schedule", "{fault='crash', delay_ms=1000}"
