@@ -329,6 +329,10 @@ class Release06(Release05):
         self.assert_nothing_is_lost(self.hosts.nodes[0])
 
 
+class Release07(Release06):
+    archive = "0.7.0.tar.xz"
+
+
 class Release04(Release05):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True
