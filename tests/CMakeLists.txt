@@ -60,8 +60,8 @@ target_link_libraries(unit_sim_test_liveness PRIVATE mk_swarm)
 set_property(TEST unit/script/test_host_memory PROPERTY ENVIRONMENT MK_STRIDE=17)
 add_test(NAME unit/script/test_host_memory_exhaustive COMMAND unit_script_test_host_memory
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-math(EXPR memory_timeout "8 * ${unit_timeout}")
-set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${memory_timeout} LABELS long)
+math(EXPR exhaustive_timeout "8 * ${unit_timeout}")
+set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${exhaustive_timeout} LABELS long)
 
 set_tests_properties(
     unit/machine/test_conformance unit/machine/test_kv_permissions unit/machine/test_machine
@@ -90,6 +90,7 @@ endif()
 
 # Sanitizer builds run only a sample of the exhaustive fault-injection points.
 set(snapshot_tests unit/sim/test_snapshot_faults unit/sim/test_snapshot_transfer unit/store/test_snapshot_crash)
+set_tests_properties(${snapshot_tests} PROPERTIES TIMEOUT ${exhaustive_timeout})
 if(MK_SANITIZE)
     set_property(TEST unit/sim/test_snapshot_faults PROPERTY ENVIRONMENT MK_STRIDE=4)
     set_property(TEST unit/store/test_snapshot_crash PROPERTY ENVIRONMENT SEEDS=50)
