@@ -350,7 +350,9 @@ void host_crash(struct host *h, const struct target_crash *how, node_reply_fn re
         h->restarting = how->auto_restart;
     }
     if (h->pid > 0) {
-        kill(h->pid, SIGKILL);
+        /* A host crash completes when the guardian exits. By then, the node must have released
+         * its data directory and its ports. */
+        process_kill_and_wait(h->pid);
     }
 }
 

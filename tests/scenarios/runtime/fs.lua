@@ -224,6 +224,17 @@ t.describe("a test", function()
     end
   end, { modes = { "sim", "real" } })
 
+  t.it("can end immediately after a host crash", function(mode)
+    -- Closing a cluster reads its logs, so the killed node must have released its data directory.
+    for _ = 1, 5 do
+      local c <close> = t.cluster { n = 1, mode = mode }
+      c:start()
+      -- A process frees its memory before its locks, so a large heap delays their release.
+      t.ok(c:node(1):eval "ballast = ('x'):rep(16 << 20) return true")
+      c:crash(1, { host = true })
+    end
+  end, { modes = { "real" } })
+
   t.it("moves a file in a mock, regardless of disk faults", function()
     local c <close> = t.cluster { n = 1 }
     c:program("mv", function(node, argv)
