@@ -98,9 +98,17 @@ struct client {
     struct rpc_message last;
 };
 
+/* Connects without waiting for the server to accept the connection. */
+static struct client connect_client(void)
+{
+    return (struct client){.fd = connect_raw(rpc_server_address(server)->port)};
+}
+
+/* Connects and waits for the number of connections to grow. Use connect_client() if the server may
+ * evict another client in the meantime. */
 static struct client open_client(void)
 {
-    struct client c = {.fd = connect_raw(rpc_server_address(server)->port)};
+    struct client c = connect_client();
     uint32_t before = rpc_server_connections(server);
     run_until(loop, rpc_server_connections(server) > before);
     return c;
@@ -477,7 +485,7 @@ static void global_output_limit_blocks_only_stalled_clients(void **state)
         rejected += call != NULL && !rpc_call_can_reply(call);
     }
     assert_true(rejected >= 4);
-    struct client good = open_client();
+    struct client good = connect_client();
     for (uint32_t i = 0; i < 30; i++) {
         good.used = 0;
         buffer_clear(&good.in);
@@ -527,7 +535,7 @@ static void stalled_clients_are_dropped_to_bound_total_output(void **state)
     assert_int_equal(replied, 2);
     /* Closing one connection brings the account below its soft limit. */
     run_until(loop, rpc_server_connections(server) == STALLED - 1);
-    struct client good = open_client();
+    struct client good = connect_client();
     request(&good, 1, "big");
     run_until(loop, try_receive(&good));
     assert_true(rpc_is_nil(good.last.error));
