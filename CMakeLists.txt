@@ -33,6 +33,13 @@ add_compile_options(-Wall -Wextra -Wconversion -Wshadow -fno-omit-frame-pointer 
 if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 1[2-4]|Clang 14)\\.")
     add_compile_options(-Werror)
 endif()
+# Since GCC 15, {0} clears only the first member of a union. The code that protobuf-c generates
+# expects it to clear all of them.
+include(CheckCCompilerFlag)
+check_c_compiler_flag(-fzero-init-padding-bits=unions MK_HAVE_ZERO_INIT_UNIONS)
+if(MK_HAVE_ZERO_INIT_UNIONS)
+    add_compile_options(-fzero-init-padding-bits=unions)
+endif()
 if(CMAKE_BUILD_TYPE STREQUAL "Release")
     add_compile_options(-O2 -g1)
 endif()
@@ -60,10 +67,14 @@ pkg_search_module(LUA REQUIRED IMPORTED_TARGET lua5.4 lua-5.4 lua)
 if(NOT LUA_VERSION MATCHES "^5\\.4")
     message(FATAL_ERROR "found Lua ${LUA_VERSION}; install the development files for Lua 5.4")
 endif()
+# The include directory of another library may contain the headers of another Lua.
+include_directories(BEFORE SYSTEM ${LUA_INCLUDE_DIRS})
 # Link Lua statically if possible: state machines run 6% to 8% faster without PLT calls.
-find_library(LUA_ARCHIVE NAMES liblua5.4.a liblua.a)
-if(LUA_ARCHIVE)
-    set_target_properties(PkgConfig::LUA PROPERTIES INTERFACE_LINK_LIBRARIES "${LUA_ARCHIVE};m;${CMAKE_DL_LIBS}")
+# Only an archive beside the library that pkg-config has found is known to match the headers.
+list(GET LUA_LINK_LIBRARIES 0 lua_library)
+string(REGEX REPLACE "\\.so$" ".a" lua_archive "${lua_library}")
+if(EXISTS "${lua_archive}")
+    set_target_properties(PkgConfig::LUA PROPERTIES INTERFACE_LINK_LIBRARIES "${lua_archive};m;${CMAKE_DL_LIBS}")
 endif()
 pkg_check_modules(EVENT REQUIRED IMPORTED_TARGET libevent_core libevent_extra libevent_pthreads)
 pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET openssl>=3.0 libevent_openssl)
@@ -118,7 +129,7 @@ mk_library(lua mk_wire mk_base PkgConfig::LUA m)
 mk_library(machine mk_lua mk_auth mk_state mk_wire mk_base PkgConfig::LUA m)
 mk_library(script mk_machine mk_lua mk_calendar mk_wire mk_port mk_base PkgConfig::LUA PkgConfig::PROTOBUF
                   PkgConfig::OPENSSL m)
-if(LUA_ARCHIVE AND LUA_VERSION VERSION_EQUAL 5.4.4) # See concat.c.
+if(EXISTS "${lua_archive}" AND LUA_VERSION VERSION_EQUAL 5.4.4) # See concat.c.
     set_source_files_properties(src/script/sandbox/concat.c PROPERTIES COMPILE_DEFINITIONS MK_WRAPS_LUA_CONCAT
                                 COMPILE_OPTIONS -fno-lto)
     target_link_options(mk_script INTERFACE LINKER:--wrap=luaT_tryconcatTM,--undefined=__wrap_luaT_tryconcatTM)

@@ -1,6 +1,8 @@
 # Each unit/DIRECTORY/test_*.c is a cmocka program that links the library of src/DIRECTORY.
 pkg_check_modules(CMOCKA REQUIRED IMPORTED_TARGET cmocka)
 pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
+# cmocka 2 deprecates assertions whose replacements Debian's release lacks. The misspelling is theirs.
+target_compile_definitions(PkgConfig::CMOCKA INTERFACE CMOCKA_DISABLE_DEPRECTATION_WARNINGS)
 math(EXPR unit_timeout "120 * ${MK_TIMEOUT_FACTOR}")
 
 # gold links the 200 test programs in less than half of the time. The installed programs are not affected.

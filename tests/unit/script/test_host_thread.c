@@ -168,7 +168,7 @@ static void slow_ticks_leave_time_for_the_thread(void **state)
     while (atomic_load(&ticks.count) < 2) {
         sched_yield();
     }
-    port->stop(port->ctx);
+    (port->stop)(port->ctx); /* cmocka 2 defines a macro stop(). */
     assert_in_range(atomic_load(&ticks.count), 2, 99);
     script_timer_free(timer);
 }
