@@ -18,6 +18,9 @@
 #include "wire/http_reply.h"
 
 enum { HEADER_BYTES_MAX = 64 << 10, CA_CACHE_SECONDS = 270 };
+/* Since libcurl 8.20, all DNS lookups share a pool of threads, which start on demand. A name takes two
+ * of them. The pool must be far larger than what the hung lookups of one owner can occupy. */
+enum { LOOKUP_THREADS_MAX = 4096 };
 
 enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
 
@@ -279,6 +282,8 @@ static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
     libcurl.multi_setopt(c->multi, CURLMOPT_TIMERFUNCTION, set_multi_timer);
     libcurl.multi_setopt(c->multi, CURLMOPT_TIMERDATA, c);
     libcurl.multi_setopt(c->multi, CURLMOPT_MAXCONNECTS, (long)HTTP_POOL_IDLE_MAX);
+    libcurl.multi_setopt(c->multi, CURLMOPT_RESOLVE_THREADS_MAX, (long)LOOKUP_THREADS_MAX);
+    libcurl.multi_setopt(c->multi, CURLMOPT_QUICK_EXIT, 1L); /* See CURLOPT_QUICK_EXIT. */
     return ERR_OK;
 }
 

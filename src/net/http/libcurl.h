@@ -12,6 +12,10 @@
 #define CURLOPT_CA_CACHE_TIMEOUT ((CURLoption)321)
 #define CURLOPT_QUICK_EXIT       ((CURLoption)322)
 #endif
+#if !CURL_AT_LEAST_VERSION(8, 20, 0)
+#define CURLMOPT_RESOLVE_THREADS_MAX ((CURLMoption)20)
+#define CURLMOPT_QUICK_EXIT          ((CURLMoption)21)
+#endif
 
 #define LIBCURL_FUNCTIONS(X) \
     X(easy_cleanup)          \

@@ -3,7 +3,7 @@
 
 #include <dlfcn.h>
 #include <netdb.h>
-#include <semaphore.h>
+#include <pthread.h>
 
 #include "net/http/calls.h"
 #include "net/http/client.h"
@@ -219,17 +219,22 @@ static void canceled_request_closes_its_connection(void **state)
     assert_false(outcome.done);
 }
 
-static sem_t lookup_permits;
+static pthread_mutex_t lookup_gate = PTHREAD_MUTEX_INITIALIZER;
 static _Atomic unsigned slow_lookups;
 
-/* Replaces the C library's function. Resolves slow.test to loopback when the test permits it. */
+/* Replaces the C library's function. Resolves fast.test to loopback, and slow.test likewise as soon as
+ * the test does not hold the gate. */
 __attribute__((visibility("default"))) int getaddrinfo(const char *name, const char *service,
                                                        const struct addrinfo *req,
                                                        struct addrinfo **pai)
 {
     if (name != NULL && strcmp(name, "slow.test") == 0) {
-        slow_lookups++;
-        sem_wait(&lookup_permits);
+        /* Since 8.20, libcurl makes one call for each address family. */
+        slow_lookups += req->ai_family != AF_INET6;
+        pthread_mutex_lock(&lookup_gate);
+        pthread_mutex_unlock(&lookup_gate);
+    }
+    if (name != NULL && strstr(name, ".test") != NULL) {
         name = "127.0.0.1";
     }
     __typeof__(&getaddrinfo) resolve = dlsym(RTLD_NEXT, "getaddrinfo");
@@ -240,7 +245,7 @@ static void request_canceled_during_its_lookup_neither_blocks_nor_connects(void 
 {
     (void)state;
     uint16_t port = http_server_address(server)->port;
-    sem_init(&lookup_permits, 0, 0);
+    pthread_mutex_lock(&lookup_gate);
     struct http_exchange *x =
         send_request("GET", format_url("slow.test", port, "/later"), "", TIMEOUT_US);
     run_until(loop, slow_lookups > 0);
@@ -248,8 +253,7 @@ static void request_canceled_during_its_lookup_neither_blocks_nor_connects(void 
     send_request("GET", server_url("/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
 
-    sem_post(&lookup_permits);
-    sem_post(&lookup_permits);
+    pthread_mutex_unlock(&lookup_gate);
     send_request("GET", format_url("slow.test", port, "/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.status, 404);
@@ -258,7 +262,8 @@ static void request_canceled_during_its_lookup_neither_blocks_nor_connects(void 
 
 static enum err get_root(void)
 {
-    send_request("GET", server_url("/"), "", TIMEOUT_US);
+    uint16_t port = http_server_address(server)->port;
+    send_request("GET", format_url("fast.test", port, "/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     return outcome.err;
 }
@@ -268,7 +273,7 @@ static void abandoned_lookups_are_limited_for_each_owner(void **state)
     (void)state;
     enum { LIMIT = 64 };
     slow_lookups = 0;
-    sem_init(&lookup_permits, 0, 0);
+    pthread_mutex_lock(&lookup_gate);
     for (unsigned i = 1; i <= LIMIT; i++) {
         struct http_exchange *x = send_request("GET", "http://slow.test:1/", "", TIMEOUT_US);
         run_until(loop, slow_lookups == i);
@@ -278,9 +283,7 @@ static void abandoned_lookups_are_limited_for_each_owner(void **state)
     owner++;
     assert_int_equal(get_root(), ERR_OK);
     owner--;
-    for (unsigned i = 0; i < LIMIT; i++) {
-        sem_post(&lookup_permits);
-    }
+    pthread_mutex_unlock(&lookup_gate);
     while (get_root() == ERR_BUSY) {
     }
 }
