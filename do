@@ -23,7 +23,8 @@ Usage: ./do COMMAND
       --systemd         Test the Debian package on hosts that run systemd; requires root
       --vm              Exhaust the memory, CPU and processes of a virtual machine; requires root
       --arm64           Cross-compile, and run the quick tests and some simulations under qemu-user
-      --preset NAME     Use another CMake preset, such as asan or clang
+      --preset NAME     Use another CMake preset, such as asan or clang. The preset "newest" installs
+                        the latest compiler and libraries with micromamba
       --repeat N        Run each test N times, and fail if any run fails
       --stress          Load every CPU and delay every disk sync during the tests
   coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
@@ -96,6 +97,9 @@ arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 vm_packages="e2fsprogs qemu-system-x86"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
+# Names on conda-forge.
+newest_packages="gcc cmake ninja pkg-config lua=5.4 libevent msgpack-c xxhash jansson libmd openssl libcurl
+    libnghttp2 protobuf-c cmocka"
 
 is_installed() {
     for choice in $(echo "$1" | tr '|' ' '); do
@@ -171,6 +175,19 @@ install_formatters() {
     npm install --prefix build/npm --ignore-scripts --no-audit --no-fund "$stylua@$stylua_version" >&2
 }
 
+# Makes the following commands use the latest compiler and libraries. To upgrade them, remove build-newest/.
+use_newest_toolchain() {
+    toolchain=$PWD/build-newest/toolchain
+    if [ ! -e "$toolchain/include/uthash.h" ]; then
+        command -v micromamba >/dev/null || usage_error "the preset \"newest\" requires micromamba; install it"
+        # shellcheck disable=SC2086
+        micromamba create --yes --quiet --prefix "$toolchain" --override-channels --channel conda-forge \
+            $newest_packages >&2
+        cp /usr/include/uthash.h "$toolchain/include/" # conda-forge has no package.
+    fi
+    export PATH="$toolchain/bin:$PATH" PKG_CONFIG_LIBDIR="$toolchain/lib/pkgconfig"
+}
+
 # ---- building -----------------------------------------------------------------------------------
 
 jobs() {
@@ -196,7 +213,10 @@ build_tests() {
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages
     # shellcheck disable=SC2086
-    case $1 in clang | msan | tsan) install_packages $clang_packages ;; esac
+    case $1 in
+    clang | msan | tsan) install_packages $clang_packages ;;
+    newest) use_newest_toolchain ;;
+    esac
     build_preset "$1" -DMK_TESTS=ON
     case $1 in
     msan) target=core_tests ;;
