@@ -100,6 +100,10 @@ static void choose_seeds(struct suite_case *c, const struct suite_options *o)
     if (o->seeds > 0) {
         c->runs *= o->seeds;
     }
+    if (o->omits_first_seed) {
+        c->first_seed++;
+        c->runs--;
+    }
 }
 
 static bool matches(const struct suite_filter *filter, const char *name)
@@ -125,6 +129,9 @@ static void select_case(struct suite *s, const struct suite_options *o,
     *chosen = (struct suite_case){.file = file, .number = number};
     if (o->real ? c->real : c->sim) {
         choose_seeds(chosen, o);
+        if (chosen->runs == 0) {
+            s->cases_count--;
+        }
     } else {
         buffer_add_format(&chosen->skip_reason, "needs mode \"%s\"", o->real ? "sim" : "real");
         chosen->skipped = 1;

@@ -15,6 +15,7 @@ struct suite_options {
     bool real;
     const uint64_t *seed;   /* first seed; NULL to start at 1 */
     uint64_t seeds;         /* multiplier for each test's seed count; 0 if unset */
+    bool omits_first_seed;  /* also omits the tests that have only one seed */
     uint64_t runs_max;      /* see struct search_options */
     const char *schedule;   /* faults for c:explore, instead of a search; or NULL */
     uint32_t jobs;          /* 0: one per CPU, or 1 in real mode */

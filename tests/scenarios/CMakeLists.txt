@@ -13,7 +13,8 @@ endforeach()
 math(EXPR scenarios_timeout "1200 * ${MK_TIMEOUT_FACTOR}")
 # For a test that runs the scenarios of all subjects.
 math(EXPR all_scenarios_timeout "3600 * ${MK_TIMEOUT_FACTOR}")
-add_test(NAME scenarios/simulated COMMAND moonkeeper test ${scenario_directories}
+# The tests scenarios/one_seed/ run the first seed.
+add_test(NAME scenarios/simulated COMMAND moonkeeper test --omit-first-seed ${scenario_directories}
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${all_scenarios_timeout} PROCESSORS 2)
 # Checks invariants under random faults with a few seeds each. Pass --seeds 500 for a longer run.

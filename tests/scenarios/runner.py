@@ -113,6 +113,12 @@ class Flags(Runner):
         self.assertIn("; 12 runs,", self.run_text(HEAD + COUNTS, "--seeds", "4").stdout)
         self.assertIn("; 1 run,", self.run_text(HEAD + COUNTS, "--seed", "9").stdout)
 
+    def test_first_seed_can_be_omitted(self):
+        fails = 't.it("fails", function() t.fail "no" end, { seeds = 3 })'
+        output = self.run_text(HEAD + PASSES + fails, "--omit-first-seed", "-j", "1", code=1).stdout
+        self.assertIn("2 of 2 seeds: 2, 3;", output)
+        self.assertIn("0 passed, 1 failed; 2 runs,", output)
+
     def test_skipping_every_test_is_an_error(self):
         for flags in (), ("--format", "tap"):
             self.assertIn(

@@ -364,6 +364,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"seed", 's', "N", "run with this seed only", &t.seed_text, NULL},
         {"seeds", 0, "N", "multiply each test's seed count by N", &t.seeds_text, NULL},
         {"max-runs", 0, "N", NULL, &t.runs_text, NULL}, /* See tests/README.md. */
+        {"omit-first-seed", 0, NULL, NULL, NULL, &t.options.omits_first_seed}, /* Likewise. */
         {"schedule", 0, "FAULTS", "make c:explore inject these faults instead of searching",
          &t.options.schedule, NULL},
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
