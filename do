@@ -12,6 +12,7 @@ Usage: ./do COMMAND
   demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
   test [OPTION...]      Build and run the default suite, whose tests do not depend on timing
       REGEX             Run only the tests whose names match, including --slow and --real
+      --exclude REGEX   Omit the tests whose names match
       --default         Run the default suite in addition to the other selected suites
       --slow            Run the tests that are too slow for the default suite's two minutes
       --real            Run the tests that use processes or real timers
@@ -50,9 +51,10 @@ Usage: ./do COMMAND
       --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
       --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
-  release-check         Run the checks for a release that have no result for this commit yet;
+  release-check         Run the checks for a release that have no result for the current files;
                         requires root, and takes several hours
       STEP...           Run only these steps, even if they have a result
+      --series          Run instead the checks of the style and the tests, once per series
       --status          Only print the results
   clean                 Remove all build directories
   help                  Show this message
@@ -99,7 +101,7 @@ package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
 # Names on conda-forge.
 newest_packages="gcc cmake ninja pkg-config lua=5.4 libevent msgpack-c xxhash jansson libmd openssl libcurl
-    libnghttp2 protobuf-c cmocka"
+    libnghttp2 protobuf-c cmocka zlib"
 
 is_installed() {
     for choice in $(echo "$1" | tr '|' ' '); do
@@ -257,7 +259,7 @@ test_arm64() {
 }
 
 do_test() {
-    preset=release dir=build pattern='' implied_pattern='' suites='' stress='' repeat=1
+    preset=release dir=build pattern='' implied_pattern='' excluded='^$' suites='' stress='' repeat=1
     while [ $# -gt 0 ]; do
         case $1 in
         --preset)
@@ -268,6 +270,10 @@ do_test() {
         --repeat)
             repeat=${2:-}
             check_positive --repeat "$repeat"
+            shift
+            ;;
+        --exclude)
+            excluded=${2:?--exclude requires a regular expression}
             shift
             ;;
         --stress) stress=--stress ;;
@@ -284,7 +290,7 @@ do_test() {
     pattern=${pattern:-$implied_pattern}
     [ -n "$suites$pattern" ] || suites=--suite=default
     # shellcheck disable=SC2086
-    set -- $suites $stress --repeat "$repeat" -R "${pattern:-.}"
+    set -- $suites $stress --repeat "$repeat" -R "${pattern:-.}" -E "$excluded"
     [ "$preset" != arm64 ] || test_arm64 "$@"
     # shellcheck disable=SC2086
     case $suites in *interop*) install_servers $interop_packages ;; esac
@@ -474,12 +480,14 @@ do_package() {
 
 do_release_check() {
     case $* in
-    --status | -h | --help) ;;
+    *--status* | -h | --help) ;;
     *)
         [ "$(id -u)" -eq 0 ] || usage_error "requires root; run it on a disposable host"
         # These are for the steps that do not install their own packages.
         # shellcheck disable=SC2086
-        install_packages $build_packages $test_packages $arm64_packages ansible-core
+        install_packages $build_packages $test_packages $arm64_packages ansible-core ccache
+        # After an edit, the package and each new build directory compile only what has changed.
+        export CMAKE_C_COMPILER_LAUNCHER=ccache
         ;;
     esac
     exec tests/release/check.py "$@"

@@ -118,6 +118,9 @@ def parse_arguments():
         "-R", dest="pattern", default=".", metavar="REGEX", help="run only the matching tests"
     )
     parser.add_argument(
+        "-E", dest="excluded", default="^$", metavar="REGEX", help="omit the matching tests"
+    )
+    parser.add_argument(
         "--parallel", type=positive_integer, metavar="N", help="number of tests at the same time"
     )
     return parser.parse_args()
@@ -175,6 +178,8 @@ def main():
                 str(slots),
                 "-R",
                 arguments.pattern,
+                "-E",
+                arguments.excluded,
                 *select_suites(suites),
             ],
             check=False,

@@ -14,9 +14,11 @@ COMMIT = "git -c user.name=test -c user.email=test@example.com commit -q --allow
 # A test determines what step b does.
 STEPS = """# A comment.
 
-a  printf a >>build/ran
-b  printf b >>build/ran && eval "$STEP_B"
-c  printf c >>build/ran
+a  all         printf a >>build/ran
+b  pages,unit  printf b >>build/ran && \\
+                   eval "$STEP_B" # with $SEED
+c  real        printf c >>build/ran
+s  series      printf s >>build/ran
 """
 
 
@@ -29,7 +31,16 @@ class Runner(unittest.TestCase):
         (directory / "steps.txt").write_text(STEPS)
         (self.root / ".gitignore").write_text("/build/\n")
         self.env = {"PATH": os.environ["PATH"]}
-        self.shell(f"mkdir build && git init -q && git add . && {COMMIT}")
+        self.shell("mkdir build src tests/lib tests/real tests/unit && git init -q")
+        self.set_version("1.2.0")
+        self.edit("README.md", "tests/real/a.py", "tests/unit/a.c")
+
+    def edit(self, *paths):
+        self.shell(f"echo | tee -a {' '.join(paths)} >/dev/null && git add . && {COMMIT}")
+
+    def set_version(self, version):
+        (self.root / "CMakeLists.txt").write_text(f"project(test VERSION {version})")
+        self.edit()
 
     def shell(self, command):
         subprocess.run(command, shell=True, cwd=self.root, env=self.env, check=True)
@@ -52,12 +63,62 @@ class Runner(unittest.TestCase):
         self.assertEqual((ran.read_text(), process.returncode), (runs, status), output)
         return output
 
-    def test_results_belong_to_one_commit(self):
+    def test_edit_repeats_the_steps_that_may_read_the_file(self):
         self.check(runs="abc", status=0)
-        self.assertIn("3 passed, 0 failed, 0 not run", self.check(runs="", status=0))
-        self.shell(COMMIT)
-        self.assertIn("0 passed, 0 failed, 3 not run", self.check("--status", runs="", status=1))
+        for path, runs in (
+            ("src/README.md", "ab"),
+            ("tests/unit/a.c", "ab"),
+            ("tests/real/new.py", "ac"),
+            ("tests/release/steps.txt", "a"),
+            ("tests/lib/a.py", "abc"),
+            ("tests/run.py", "abc"),
+            ("src/a.c", "abc"),
+        ):
+            with self.subTest(path):
+                self.edit(path)
+                self.check(runs=runs, status=0)
+
+    def test_changed_command_is_repeated(self):
         self.check(runs="abc", status=0)
+        self.shell(f"sed -i 's/printf c/printf C/' tests/release/steps.txt && {COMMIT} -a")
+        self.assertIn("1 passed, 0 failed, 2 not run", self.check("--status", runs="", status=1))
+        self.check(runs="aC", status=0)
+
+    def test_committed_results_need_no_build_directory(self):
+        self.check("a", "b", b=f"git add . && {COMMIT}", runs="ab", status=1)
+        self.shell(f"{COMMIT} -a && rm -r build/*")
+        self.assertIn("3 passed, 0 failed, 0 not run", self.check(runs="c", status=0))
+
+    def test_steps_of_a_series_run_once(self):
+        self.check("--series", runs="s", status=0)
+        self.set_version("1.2.1")
+        self.check(runs="abc", status=0)
+        self.check("--series", runs="", status=0)
+        self.set_version("1.3.0")
+        self.check("--series", runs="s", status=0)
+
+    def test_each_version_of_the_product_has_its_own_seeds(self):
+        for path in "src/a.c", "README.md", "src/a.c":
+            self.edit(path)
+            self.check("b", b="echo $SEED >>build/seeds", runs="b", status=1)
+        first, second, third = (self.root / "build/seeds").read_text().split()
+        self.assertEqual(first, second)
+        self.assertNotEqual(second, third)
+
+    def test_failed_seed_is_repeated_until_it_passes(self):
+        report = "run again: swarm --seed 7 --trace x\nfailed with 2 of 5 seeds: 8, 9; showing"
+        output = self.check(b=f"echo '{report}'; false", runs="abc", status=1)
+        self.assertIn("failed seeds: 7, 8, 9 ", output)
+        self.edit("src/a.c")
+        output = self.check(b="[ $SEED,$COUNT != 8,1 ]", runs="abbbbc", status=1)
+        self.assertIn("failed seeds: 8 ", output)
+        self.edit("src/a.c")
+        self.check(runs="abbc", status=0)
+        self.check("b", runs="b", status=0)
+
+    def test_unknown_area_is_rejected(self):
+        self.shell(f"git mv tests/real tests/other && {COMMIT}")
+        self.assertIn('c reads "real"', self.check(runs="", status=1))
 
     def test_failed_step_runs_again_only_by_name_and_stays_visible(self):
         self.check(b="echo broken >&2; false", runs="abc", status=1)
@@ -89,8 +150,9 @@ class Runner(unittest.TestCase):
         self.shell("rm new.c")
         self.check(runs="bc", status=0)
 
-    def test_step_is_not_recorded_if_the_commit_changes(self):
-        self.assertIn("the commit has changed", self.check(b=COMMIT, runs="ab", status=1))
+    def test_step_is_not_recorded_if_the_files_change(self):
+        output = self.check(b=f"echo >>README.md && {COMMIT} -a", runs="ab", status=1)
+        self.assertIn("the files have changed", output)
         self.shell("git checkout -q HEAD^")
         self.check(runs="bc", status=0)
 
@@ -103,7 +165,8 @@ class Steps(unittest.TestCase):
         names = re.findall(r"(?m)^[\w-]+", (HERE / "steps.txt").read_text())
         self.assertCountEqual(names, set(names))
         in_ci = re.findall(r"(?m)^step_([\w-]+)", (HERE / "../../.ci/run").read_text())
-        self.assertEqual(set(in_ci) - set(names), {"demo"})  # The fresh installations run it.
+        # The fresh installations run the demo, and the release has its own seeds for the swarms.
+        self.assertEqual(set(in_ci) - set(names), {"demo", "swarms"})
 
 
 if __name__ == "__main__":
