@@ -30,7 +30,7 @@ endif()
 
 add_compile_definitions(_GNU_SOURCE MK_VERSION="${PROJECT_VERSION}")
 add_compile_options(-Wall -Wextra -Wconversion -Wshadow -fno-omit-frame-pointer -fvisibility=hidden)
-if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 1[2-4]|Clang 14)\\.")
+if(MK_STRICT AND "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}" MATCHES "^(GNU 1[2-46]|Clang 14)\\.")
     add_compile_options(-Werror)
 endif()
 # Since GCC 15, {0} clears only the first member of a union. The code that protobuf-c generates

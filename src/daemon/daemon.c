@@ -211,7 +211,7 @@ static bool check_poison(void *ctx, struct raft_pos pos, const struct entry *ent
     if (!hangs) {
         abort();
     }
-    for (volatile unsigned i = 0;; i++) {
+    for (;;) {
     }
 }
 
