@@ -155,6 +155,9 @@ def main():
     arguments = parse_arguments()
     suites = arguments.suite or ["default", "slow", "real"]
     slots = arguments.parallel or min(SLOTS[suite] for suite in suites)
+    # Each of several hundred tests would otherwise compile the modules in lib/ again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ["MK_SHARES_CPUS"] = "1"  # See wait_until() in lib/cluster.py.
     with contextlib.ExitStack() as cleanup:
         report = cleanup.enter_context(tempfile.NamedTemporaryFile(suffix=".xml"))
         launcher = start_stress(arguments.build_dir, cleanup) if arguments.stress else []

@@ -5,6 +5,7 @@ import http.client
 import os
 import random
 import resource
+import resource
 import shutil
 import signal
 import socket
@@ -68,17 +69,30 @@ def raise_file_limit():
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 8192), hard))
 
 
+# The pause after a poll, as a multiple of its CPU time. Benchmarks run alone, and need precise times.
+POLL_COST_FACTOR = 10 if "MK_SHARES_CPUS" in os.environ else 0
+
+
+def measure_cpu_seconds():
+    """Returns the CPU time of this thread and of the child processes that have ended."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.thread_time() + children.ru_utime + children.ru_stime
+
+
 def wait_until(condition, seconds, what):
     """Polls condition() and returns its first true value. Raises AssertionError on timeout."""
     start = time.monotonic()
     while True:
+        cpu_seconds = measure_cpu_seconds()
         value = condition()
         if value:
             return value
         elapsed = time.monotonic() - start
         if elapsed > seconds:
             raise AssertionError(f"timed out after {seconds} s waiting for {what}")
-        time.sleep(max(0.002, elapsed / 50))  # Long waits must leave the CPUs to other tests.
+        # Long waits and expensive conditions must leave the CPUs to other tests.
+        cost = min(measure_cpu_seconds() - cpu_seconds, 0.02)
+        time.sleep(max(0.002, elapsed / 50, POLL_COST_FACTOR * cost))
 
 
 LOG_LINES = 25  # Lines printed per node when a test fails.

@@ -22,7 +22,7 @@ exempt=$(git ls-files --deleted && git ls-files --cached --ignored --exclude-fro
 for_files() {
     extension=$1
     shift
-    echo "$files" | grep "\\.$extension\$" | grep -vxF "$exempt" | xargs -r -P "$(nproc)" -n 200 "$@"
+    echo "$files" | grep "\\.$extension\$" | grep -vxF "$exempt" | xargs -r -P "$(nproc)" -n 60 "$@"
 }
 
 status=0

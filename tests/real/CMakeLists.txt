@@ -1,6 +1,9 @@
+# Starting Python is a large part of a short test, and the system's build is usually the fastest.
+find_program(MK_PYTHON python3 HINTS /usr/bin REQUIRED)
+
 # CTest discovers the Python tests each time it starts, so a new case needs no build.
 file(GENERATE OUTPUT discover.cmake CONTENT "
-execute_process(COMMAND python3 [[${CMAKE_SOURCE_DIR}/tests/lib/discover.py]] [[$<TARGET_FILE:moonkeeper>]]
+execute_process(COMMAND [[${MK_PYTHON}]] [[${CMAKE_SOURCE_DIR}/tests/lib/discover.py]] [[$<TARGET_FILE:moonkeeper>]]
                         [[${CMAKE_CURRENT_SOURCE_DIR}]]
                 OUTPUT_VARIABLE tests COMMAND_ERROR_IS_FATAL ANY)
 cmake_language(EVAL CODE \"\${tests}\")

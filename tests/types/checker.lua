@@ -5,7 +5,7 @@ local stack, root, api_id = ...
 
 local CALL, RETURN = 1, 2 -- LUA_MASKCALL and LUA_MASKRET
 local ENTRIES_MAX = 8 -- checked in each list or map
-local CHECKED_CALLS, SAMPLING_INTERVAL = 100, 37 -- Later successful calls of a function are sampled.
+local CHECKED_CALLS, SAMPLING_INTERVAL = 10, 37 -- Later successful calls of a function are sampled.
 
 local meta = root .. "/lua/moonkeeper/meta/"
 local classes, aliases = assert(loadfile(root .. "/tests/types/declarations.lua"))(

@@ -33,6 +33,7 @@ end
 -- `settings` are those of t.cluster. Systemd.attach() lists the fields that a test may change.
 function Hosts.new(settings)
   local c = t.cluster(settings)
+  c.poll_ms = 25 -- At the default of 1 ms, a wait for a lease costs more than its simulation.
   return setmetatable(Systemd.attach(c, Network.attach(c)), Hosts)
 end
 

@@ -339,6 +339,7 @@ local function check_row(row, fault, expected)
   end
   c:node(1):call("app", "repair")
   c:run_until(function()
+    c:run_for(100) -- Frequent queries would dominate the run time.
     return errors(c) == ""
   end, 40000, "the end of the error")
 end
