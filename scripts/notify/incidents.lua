@@ -106,9 +106,10 @@ end
 ---@return notify.Survey
 local function take_survey(settings)
   local members = mk.cluster.members()
-  local statuses = mk.task.map(members, #members, function(member)
-    return mk.unstable.cluster.status(member.id)
-  end)
+  local statuses = assert(mk.task.map(members, #members, function(member)
+    local status = mk.unstable.cluster.status(member.id)
+    return status -- An unreachable node does not fail the survey.
+  end))
   local survey = { reports = {}, statuses = {}, is_unknown = {} }
   for i, member in ipairs(members) do
     local status = statuses[i]

@@ -124,8 +124,22 @@ function task.with_timeout(ms, fn, ...)
   return nil, core.error("timeout", "timed out after " .. ms .. " ms")
 end
 
+-- Returns the error of the earliest item. A callback that returns `conflict` or `exists` has not failed, so
+-- those codes must not hide another error.
+local function select_error(errors, count)
+  local first
+  for index = 1, count do
+    local err = errors[index]
+    if err and not pcall(core.check_results, nil, err) then
+      return err
+    end
+    first = first or err
+  end
+  return first
+end
+
 -- Calls fn(item, index) for each item, at most `limit` at a time, and returns the results in order.
--- If calls return nil and an error, also returns the error of the earliest item and all errors by index.
+-- If calls return an error, returns nil, one of the errors, all errors by index, and the other results.
 -- The first raised error cancels the remaining calls and is propagated.
 function task.map(list, limit, fn)
   if type(limit) ~= "number" or limit < 1 then
@@ -141,7 +155,7 @@ function task.map(list, limit, fn)
       next_index = index + 1
       local result, err = fn(list[index], index)
       results[index] = result
-      if result == nil then
+      if not result and err then
         errors[index] = err
       end
     end
@@ -151,10 +165,8 @@ function task.map(list, limit, fn)
       core.spawn(worker)
     end
   end)
-  for index = 1, count do
-    if errors[index] ~= nil then
-      return results, errors[index], errors
-    end
+  if next(errors) then
+    return nil, select_error(errors, count), errors, results
   end
   return results
 end

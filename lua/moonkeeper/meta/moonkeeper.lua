@@ -246,14 +246,14 @@ function mk.task.scope(fn, ...) end
 ---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
--- If a call returns nil and an error, its result is nil and `errors` maps its index to the error. `err` is
--- the error with the lowest index.
+-- If any call returns nil or false and an error, `results` is nil. `errors` then has the errors by index,
+-- and `partial` has the results. `err` is the first error, but `conflict` and `exists` rank last.
 ---@async
 ---@generic T, R
 ---@param list T[]
 ---@param limit integer maximum number of concurrent calls
 ---@param fn async fun(item: T, index: integer): R
----@return R[] results, any err, table<integer, any>? errors
+---@return R[]? results, any err, table<integer, any>? errors, table<integer, R>? partial
 function mk.task.map(list, limit, fn) end
 -- Creates an event for synchronizing tasks.
 ---@return mk.TaskEvent
@@ -570,7 +570,7 @@ function mk.kv.protect(prefix, opts) end
 ---@async
 ---@param prefix string
 ---@param opts mk.WatchOptions?
----@return mk.Watch watch, mk.Error? err, nil, mk.Watch? closer
+---@return mk.Watch? watch, mk.Error? err, nil, mk.Watch? closer
 function mk.kv.watch(prefix, opts) end
 -- Calls fn(name, value, version) for each existing key with a prefix, and then for each change, until
 -- the task is canceled. `name` is the key without the prefix. For a deleted key, `value` and `version`

@@ -6,7 +6,7 @@
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
--- requests whose outcome is ignored.
+-- requests whose outcome is ignored, and about results of mk.task.map that are used unchecked.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
@@ -60,12 +60,19 @@ local CALLBACKS = {
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
+--   { map }                a result of mk.task.map, where `map` is { at, is_checked } for that call; only
+--                          the first result also has `second`
 -- The literals are { at, string } for a string, { at, keys } for a table constructor and { returns }
 -- for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
+local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to raise an error on failure, "
+  .. "or check = false if this is intended"
+local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
+  .. "so test it or wrap the call in assert"
+
 local mistakes -- { at, message } for the current walk
-local ignored -- for the current walk, the path of each call whose outcome is ignored, by position
+local warnings -- messages for the current walk, by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
 local protected_calls = 0 -- number of enclosing calls of pcall
@@ -161,7 +168,20 @@ end
 -- Receives a value whose exit code or status the script does not examine.
 function rules.discard(value)
   if value.unchecked then
-    ignored[value.at] = value.unchecked
+    warnings[value.at] = IGNORED_OUTCOME:format(value.unchecked)
+  end
+end
+
+function rules.test(value)
+  if value.map then
+    value.map.is_checked = true
+  end
+end
+
+-- Receives a value that the script uses as a table.
+function rules.read(value)
+  if value.second and not value.map.is_checked then
+    warnings[value.map.at] = UNCHECKED_MAP
   end
 end
 
@@ -253,7 +273,15 @@ function rules.close_call(callee, arguments, at)
     protected_calls = protected_calls - 1
   end
   if callee.builtin == "assert" then
+    rules.test(arguments[1] or {})
     return is_strict and arguments[1] or nil
+  end
+  for _, argument in ipairs(arguments) do
+    rules.read(argument)
+  end
+  if is_strict and callee.path == "mk.task.map" then
+    local map = { at = at }
+    return { map = map, second = { map = map } }
   end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }
@@ -278,15 +306,15 @@ end
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
   mistakes = {}
-  ignored = {}
+  warnings = {}
   assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
   assigned = walk(text, rules)
-  if #mistakes == 0 and not next(ignored) then
+  if #mistakes == 0 and not next(warnings) then
     return
   end
   -- The first walk could not know about later assignments, which can make a suspect name valid.
   mistakes = {}
-  ignored = {}
+  warnings = {}
   walk(text, rules, assigned)
   table.sort(mistakes, function(a, b)
     return a.at < b.at
@@ -294,11 +322,9 @@ local function check_file(path, text)
   if #mistakes > 0 then
     error(("%s:%d: %s"):format(path, find_line(text, mistakes[1].at), mistakes[1].message), 0)
   end
-  local warning = "%s:%d: the outcome of %s is ignored; pass check = true to raise an error on failure, "
-    .. "or check = false if this is intended"
-  for _, at in ipairs(names.sorted_keys(ignored)) do
+  for _, at in ipairs(names.sorted_keys(warnings)) do
     core.reset_budget()
-    warn(warning:format(path, find_line(text, at), ignored[at]))
+    warn(("%s:%d: %s"):format(path, find_line(text, at), warnings[at]))
   end
 end
 

@@ -194,3 +194,25 @@ both: ok
 both: ok
 ]=]
 )
+
+check(
+  "lint warns about results of mk.task.map that are used unchecked",
+  [=[
+> for _ in ipairs(mk.task.map(list, 1, f)) do end
+node: ok, strict: a:1: the result of mk.task.map is used unchecked
+> local results = mk.task.map(list, 1, f) return #results
+node: ok, strict: a:1: the result of mk.task.map is used unchecked
+> local results, err = mk.task.map(list, 1, f) print(results[1]) if err then return end
+node: ok, strict: a:1: the result of mk.task.map is used unchecked
+> local results, err, errors = mk.task.map(list, 1, f) if err then print(errors) end print(results[1])
+node: ok, strict: a:1: the result of mk.task.map is used unchecked
+> print(#assert(mk.task.map(list, 1, f))) mk.task.map(list, 1, f) return mk.task.map(list, 1, f)
+both: ok
+> local results, err = mk.task.map(list, 1, f) print(err) if err then return end print(results[1])
+both: ok
+> local results = mk.task.map(list, 1, f) if not results then return end print(results[1])
+both: ok
+> local results, _, _, partial = mk.task.map(list, 1, f) results = results or partial print(#results)
+both: ok
+]=]
+)

@@ -132,7 +132,13 @@ raises test:1: map(list, limit, fn): limit must be at least 1
 > mk.task.map({ 1, 2 }, 1, function(n) return 2 * n end)
 {2 4}
 > mk.task.map({ 1, 2, 3 }, 1, function(n) return n == 1 or nil, "failed" .. n end)
-{true} failed2 {2=failed2 3=failed3}
+nil failed2 {2=failed2 3=failed3} {true}
+> mk.task.map({ 1, 2 }, 1, function(n) return false, n == 2 and "failed" end)
+nil failed {2=failed} {false false}
+> select(2, mk.task.map({ "conflict", "io" }, 1, function(code) return nil, { code = code } end)).code
+io
+> select(2, mk.task.map({ "exists", "conflict" }, 1, function(code) return nil, { code = code } end)).code
+exists
 > mk.task.channel():send(nil)
 raises test:1: cannot send nil
 > mk.task.channel():recv(1)

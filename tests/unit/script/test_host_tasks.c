@@ -378,7 +378,7 @@ static void map_preserves_order_and_limits_concurrency(void **state)
 static void map_returns_the_errors_of_failed_calls(void **state)
 {
     (void)state;
-    EXPECT("local r, _, errors = task.map({1, 2, 3}, 2, function(x)\n"
+    EXPECT("local _, _, errors, r = task.map({1, 2, 3}, 2, function(x)\n"
            "  if x == 2 then return nil, 'refused' end return x, 'extra'\n"
            "end)\n"
            "log(('%s %s %s %s'):format(r[1], r[3], errors[1], errors[2]))\n"

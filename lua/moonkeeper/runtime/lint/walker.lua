@@ -8,6 +8,8 @@
 --   { returns }     a function, with the first value of each of its return statements
 --   UNKNOWN         anything else
 --
+-- In `local a, b = f()`, `b` has the value in the field `second` of the call's value, if there is one.
+--
 -- A method that is named after a part of the grammar consumes that part.
 --
 -- The rules are the caller's functions (lint.Rules). For `local x = a.b(1)`, the walker calls
@@ -23,6 +25,8 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
 ---@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
+---@field test fun(value: table) Receives a condition, or an operand of any operator but `#`.
+---@field read fun(value: table) Receives the `t` of `t[key]` and `#t`.
 
 ---@class lint.Assignments The targets of the assignments in a file.
 ---@field variables table<integer|string, true> Locals by the position of their declaration, globals by name.
@@ -208,6 +212,7 @@ function Walker:suffixed_expression()
       end
       target = { field = name }
     elseif self:accept "[" then
+      self.rules.read(value)
       value = UNKNOWN
       target = { field = self:expression().string }
       self:take() -- ]
@@ -240,16 +245,25 @@ end
 function Walker:expression(parameters)
   local has_operator = false
   while true do
+    local unary
     while UNARY[self.kind] do
+      unary = self.kind
       self:take()
-      has_operator = true
     end
     local value = self:operand(parameters)
+    has_operator = has_operator or unary or BINARY[self.kind]
+    if not has_operator then
+      return value
+    end
+    if unary == "#" then
+      self.rules.read(value)
+    else
+      self.rules.test(value)
+    end
     if not BINARY[self.kind] then
-      return has_operator and UNKNOWN or value
+      return UNKNOWN
     end
     self:take()
-    has_operator = true
   end
 end
 
@@ -343,7 +357,7 @@ end
 
 statements["if"] = function(self)
   repeat
-    self:expression()
+    self.rules.test(self:expression())
     self:take() -- then
     self:scoped_block()
   until not self:accept "elseif"
@@ -387,6 +401,9 @@ statements["local"] = function(self)
     return self:declare(name, at, self:function_body())
   end
   local variables, values = self:declaration()
+  if #variables == 2 and #values == 1 then
+    values[2] = values[1].second
+  end
   for i, variable in ipairs(variables) do
     self:declare(variable.name, variable.at, values[i])
   end
