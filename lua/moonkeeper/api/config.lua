@@ -390,7 +390,7 @@ function config.reconcile(setting, actions)
       return false
     end
     if actions.check then
-      callback.call(actions.check, new[setting] or {})
+      callback.call_check(actions.check, new[setting] or {})
     end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
     if ok then

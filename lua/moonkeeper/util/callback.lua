@@ -1,6 +1,6 @@
 -- The rule for callbacks: a function that keeps something up to date is called again after an error. If it
--- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds. To return nil and
--- an error is the same as to raise the error.
+-- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds. To return nil or
+-- false and an error is the same as to raise the error.
 --
 -- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
 --
@@ -45,10 +45,20 @@ function callback.report(fn, text, since_ms, for_ms, key)
   )
 end
 
---- Returns the results of fn(...). If they are nil and an error other than `conflict` or `exists`, raises the
---- error instead.
+--- Returns the results of fn(...). If they are nil or false and an error other than `conflict` or `exists`,
+--- raises the error instead.
 function callback.call(fn, ...)
   return core.check_results(fn(...))
+end
+
+--- Like call(), for the check of a setting, which returns a problem. There, false means that the value is
+--- valid, whatever follows it.
+function callback.call_check(fn, ...)
+  local problem, err = fn(...)
+  if problem == false then
+    return nil
+  end
+  return (core.check_results(problem, err))
 end
 
 --- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its

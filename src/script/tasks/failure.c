@@ -26,7 +26,7 @@ const char *failure_describe(const struct task *task, const char *message,
 
 int failure_check_results(lua_State *L)
 {
-    if (lua_isnil(L, 1) && lua_toboolean(L, 2)) {
+    if (!lua_toboolean(L, 1) && lua_toboolean(L, 2)) {
         const enum err code = report_code(L, 2);
         if (code != ERR_CONFLICT && code != ERR_EXISTS) {
             lua_settop(L, 2);

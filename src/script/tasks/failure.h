@@ -30,9 +30,9 @@ enum { FAILURE_TEXT_BYTES = 1024 };
 const char *failure_describe(const struct task *task, const char *message,
                              char out[FAILURE_TEXT_BYTES]);
 
-/* A Lua function that returns its arguments, which are the results of a callback. If they are nil and
- * an error, it raises the error instead. The codes conflict and exists are exempt, because a hook's
- * conditional write normally loses on all nodes but one. */
+/* A Lua function that returns its arguments, which are the results of a callback. If they are nil or
+ * false and an error, it raises the error instead. The codes conflict and exists are exempt, because
+ * a hook's conditional write normally loses on all nodes but one. */
 int failure_check_results(lua_State *L);
 
 /* Reports the error at index, which the running task is raising, if it will be uncaught. Cancels

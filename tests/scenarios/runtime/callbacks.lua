@@ -3,7 +3,7 @@
 --   A function that keeps something up to date is called again after an error. If it keeps failing for 10 s,
 --   that is an error in `status`, with its line, until it succeeds.
 --
--- To return nil and an error is the same as to raise the error.
+-- To return nil or false and an error is the same as to raise the error.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -381,16 +381,35 @@ for name, use in pairs {
   end)
 end
 
-t.it("only nil followed by an error is a failure [slow]", function()
+t.it("only nil or false followed by an error is a failure [slow]", function()
   local c <close> = start()
-  for _, results in ipairs { "nil", "nil, nil", "false, 'a'", "1, 'b'", "nil, 'c'" } do
+  for _, results in ipairs { "nil", "nil, nil", "false", "false, 'a'", "1, 'b'", "nil, 'c'" } do
     eval(c, ("hook = mk.on('my.event', function() return %s end)"):format(results))
   end
   eval(c, "mk.emit 'my.event'")
   c:run_for(100)
   local reported = c:events { name = "error" }
-  t.eq(#reported, 1)
-  t.match(reported[1].message, "^c")
+  t.eq(#reported, 2)
+  t.match(reported[1].message, "^a")
+  t.match(reported[2].message, "^c")
+end)
+
+t.it("a subscription that returns the results of pcall is called again [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "mk.kv.subscribe('s', 'k', function() return mk.task.try(fn) end)"))
+  c:run_for(1000)
+  write(c)
+  c:run_for(12000)
+  t.eq({ errors(c), t.ok(c:node(1):status()).subscriptions[1].lag }, { "hook_failing", 1 })
+end)
+
+t.it("the check of a setting accepts it by returning false and a second value [slow]", function()
+  local c <close> = start()
+  local use = [[mk.config.declare {
+    use = { type = "string", check = function() return false, "text" end },
+    is_early = { type = "boolean" },
+  }]]
+  t.ok(c:deploy("app", SCRIPT, { config = { use = use, is_early = true }, trial_ms = 0 }))
 end)
 
 t.it("a drain waits for a function that returns an error [slow]", function()

@@ -24,7 +24,7 @@ local config_check = {}
 
 -- Returns the problem that the function returns or raises.
 local function call(rule, value, path)
-  local _, problem = pcall(callback.call, rule.check, value, path)
+  local _, problem = pcall(callback.call_check, rule.check, value, path)
   return problem and error_text(problem)
 end
 

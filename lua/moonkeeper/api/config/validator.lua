@@ -113,7 +113,7 @@ end
 function checks.custom(path, value, rule, errors)
   local has_real_values = not errors.is_public and not next(errors.unchecked)
   if has_real_values then
-    report(path, callback.call(rule.check, value, path))
+    report(path, callback.call_check(rule.check, value, path))
   else
     report(path, require("moonkeeper.api.config.check").find_problem(rule, value, path, errors))
   end
