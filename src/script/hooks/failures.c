@@ -345,6 +345,20 @@ static void report_unmatched(const struct hook *hook, struct problems *out)
         label.text);
 }
 
+/* The error is not a failure, so the work does not start again while this node leads. */
+static void report_returned_error(const struct hook *hook, struct problems *out)
+{
+    const struct hook_label label = label_hook(hook);
+    struct problem *problem =
+        problems_add(out, PROBLEM_APP_REPORT, label.subject,
+                     "application \"%s\": the function of the leader-only work %s has ended with "
+                     "the error %s, and is not called again",
+                     hook->app->name, hook->name, err_name(hook->lead.returned_code));
+    problem->severity = SEVERITY_WARNING;
+    problem_set_remedy(problem, "Handle the error in the function, or raise it with assert to "
+                                "restart the work");
+}
+
 void hook_set_callback_problem(struct task *task, const struct callback_problem *problem)
 {
     if (task->callback_problem != NULL) {
@@ -388,6 +402,10 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
         } else if (hook->commits.cursor.ticket != 0 && host->feed.failing_since_us != 0) {
             can_change = true;
             report_unreadable(hook, out);
+        }
+        if (hook->lead.returned_code != ERR_OK && lead_state(hook) != LEAD_WAITING) {
+            can_change = true;
+            report_returned_error(hook, out);
         }
         if (hook->commits.is_behind) {
             can_change = true;

@@ -469,6 +469,7 @@ void lead_dispatch(struct hook *hook)
     }
     hook->app->has_led = true;
     lead->has_released = false;
+    lead->returned_code = ERR_OK;
     lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
     lead->tenure = ++host->leadership.last_tenure;

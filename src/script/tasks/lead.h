@@ -75,6 +75,7 @@ struct lead {
     uint64_t failed_stall_us; /* stall_us of its task */
     bool has_stopped;         /* LEAD_STOP has disabled the hook */
     bool has_released;        /* the last tenure has ended with holder:release */
+    enum err returned_code;   /* conflict or exists if its function has returned that error */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };

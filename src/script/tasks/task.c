@@ -281,7 +281,13 @@ static int function_done(lua_State *L, int status, lua_KContext ctx)
         lua_settop(L, 3);
         lua_pushcfunction(L, failure_check_results);
         lua_insert(L, 2);
-        status = lua_pcall(L, 2, 0, 1);
+        status = lua_pcall(L, 2, 2, 1);
+        if (status == LUA_OK) {
+            if (task->kind == TASK_LEAD && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
+                task->lead->lead.returned_code = report_code(L, 3);
+            }
+            lua_settop(L, 1);
+        }
     }
     return main_done(L, status, ctx);
 }

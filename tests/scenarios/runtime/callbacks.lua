@@ -412,6 +412,27 @@ t.it("the check of a setting accepts it by returning false and a second value [s
   t.ok(c:deploy("app", SCRIPT, { config = { use = use, is_early = true }, trial_ms = 0 }))
 end)
 
+for _, start_work in ipairs { "mk.singleton", "mk.while_leader" } do
+  t.it(start_work .. " warns for the rest of a tenure that a lost race has ended [slow]", function()
+    local c <close> = t.cluster { n = 2 }
+    c:start()
+    local function list_problems(node)
+      return t.ok(c:node(node):status()).problems
+    end
+    local config = { use = start_work .. "('w', fn)", returned = "conflict" }
+    t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = 0 }))
+    c:run_for(5000)
+    local holder = c:events({ name = "my.call" })[1].node
+    local problems = list_problems(holder)
+    t.eq({ #problems, problems[1].severity }, { 1, "warning" })
+    t.match(problems[1].cause, " w has ended with the error conflict")
+
+    c:drain(holder, 0)
+    c:run_for(2000)
+    t.eq(mk.json.encode(list_problems(holder)):match "conflict", nil)
+  end)
+end
+
 t.it("a drain waits for a function that returns an error [slow]", function()
   local c <close> = start()
   t.ok(

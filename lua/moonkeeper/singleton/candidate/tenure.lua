@@ -323,6 +323,21 @@ end
 
 -- ---- the course of a tenure ----------------------------------------------------------------------
 
+local function get_warning_key(self)
+  return "returned:" .. self.name
+end
+
+-- `conflict` and `exists` are not failures, so the tenure continues although its function has ended.
+local function warn_of_returned_error(self, err)
+  local cause =
+    "the function of the singleton %s has ended with the error %s, and is not called again"
+  core.health.report(get_warning_key(self), {
+    severity = "warning",
+    cause = cause:format(self.name, err.code),
+    remedy = "Handle the error in the function, or raise it with assert to restart the work",
+  })
+end
+
 -- Runs the singleton's function until it fails, which sets held.failure, or until the lease is
 -- stopped. Returns the error with which the lease was stopped, if any.
 local function run_function(self, held, where)
@@ -331,6 +346,7 @@ local function run_function(self, held, where)
   local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
     local _ <close> = setmetatable({}, {
       __close = function() -- The state has become "stopping".
+        core.health.clear(get_warning_key(self))
         held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
         state.update(self)
       end,
@@ -339,7 +355,10 @@ local function run_function(self, held, where)
       held.task = core.current()
       starts.record(self, held)
       held.working_since_ms = core.now_ms()
-      callback.call(self.fn, held, self)
+      local result, err = callback.call(self.fn, held, self)
+      if not result and err then
+        warn_of_returned_error(self, err)
+      end
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
     held.failure = failure or "the function was canceled"
