@@ -173,6 +173,56 @@ t.describe("a subscription", function()
   end, SIM)
 end)
 
+t.describe("the prefix of a deployed subscription [slow]", function()
+  local SCRIPT = "tests/scenarios/scripts/prefix_subscriber.lua"
+
+  local function deploy(c, place, prefix)
+    return c:deploy("app", SCRIPT, { config = { place = place, prefix = prefix }, trial_ms = 2000 })
+  end
+
+  local function start_deployed(place)
+    local c = t.cluster {}
+    c:allow_errors()
+    c:start()
+    t.ok(deploy(c, place, "o/"))
+    return c
+  end
+
+  for _, place in ipairs { "main chunk", "settings", "timer" } do
+    t.it("is not changed by the " .. place .. " of a new version", function()
+      local c <close> = start_deployed(place)
+      local count, is_done = 0, false
+      local writer = mk.task.spawn(function()
+        while not is_done do
+          count = count + 1
+          t.ok(set(c, "o/" .. count))
+          mk.task.sleep(20)
+        end
+      end)
+      local _, err = deploy(c, place, "typo/")
+      t.match(tostring(err), 'subscription orders from "o/" to "typo/".*new name')
+      c:run_for(1000)
+      is_done = true
+      writer:join()
+      c:run_for(2000)
+      t.eq(t.ok(c:query("kv", "list", { prefix = "seen/", count_only = true })).count, count)
+      if place == "main chunk" then
+        t.eq(#c:events { name = "my.start" }, 3, "no node has restarted the app")
+      end
+    end, { modes = { "sim" } })
+  end
+
+  t.it("is restored by a rollback", function()
+    local c <close> = start_deployed "main chunk"
+    t.ok(c:propose("kv", "unsubscribe", { name = "orders" }))
+    t.ok(deploy(c, "main chunk", "p/"))
+    t.eq(status(c).prefix, "p/")
+    t.ok(c:propose("mk.apps", "rollback", { name = "app" }))
+    c:run_for(3000)
+    t.eq({ status(c).prefix, problem_codes(c) }, { "o/", {} })
+  end, { modes = { "sim" } })
+end)
+
 t.describe("notify", function()
   local FORWARD = { url = URL, dead_letters = 2, forward = { { name = "orders", prefix = "o/" } } }
 

@@ -10,6 +10,7 @@ local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
 local supervise = require "moonkeeper.util.supervise"
 local task = require "moonkeeper.api.task"
+local trial = require "moonkeeper.api.health.trial"
 
 local NAME_BYTES_MAX = 48
 local PREFIX_BYTES_MAX = 1024
@@ -60,6 +61,24 @@ function subscription.retry(reason)
     error("retry(reason): reason is required", 2)
   end
   return setmetatable({ reason = tostring(reason) }, Retry)
+end
+
+-- Raises an error if a version that has not passed its trial would change the prefix of a subscription.
+-- Changes under the old prefix would not be recorded, so they would be missing after a rollback.
+local function check_prefix(name, prefix)
+  local version = core.info().app_version
+  if not version then
+    return
+  end
+  for _, stored in ipairs(raft.query("kv", "subscriptions", {}, { read = "local" }) or {}) do
+    local is_changed = stored.name == name and stored.prefix ~= prefix
+    if is_changed and (trial.find() or trial.is_rejected(version)) then
+      local message = "cannot change the prefix of subscription %s from %q to %q: a rollback would miss "
+        .. "changes. Give the subscription a new name, and after the deployment run "
+        .. "moonkeeper subscriptions delete %s"
+      error(message:format(name, stored.prefix, prefix, name), 0)
+    end
+  end
 end
 
 -- ---- events --------------------------------------------------------------------------------------
@@ -199,6 +218,7 @@ end
 -- Stores the subscription settings and delivers batches. Returns the error that stopped delivery.
 function Consumer:consume()
   self.id = nil
+  check_prefix(self.name, self.prefix)
   local reply, err = self:propose(
     "subscribe",
     { prefix = self.prefix, max_bytes = self.settings.max_bytes, on_full = self.settings.on_full }
@@ -277,6 +297,12 @@ function subscription.subscribe(name, prefix, handler, opts)
   local app = core.info().app
   if core.runs_as_user() then
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
+  end
+  -- This call must not wait, so the check follows the main chunk. The previous version stops only after that.
+  if core.info().app_version and core.is_declaring() then
+    task.defer(function()
+      check_prefix(name, prefix)
+    end)
   end
   -- Start recording changes now, so that the subscription covers the writes that follow this call.
   core.notify("propose", "kv", "subscribe", {
