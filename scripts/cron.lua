@@ -30,6 +30,8 @@ local setting = mk.unstable.job.setting
 local queue_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   timeout_ms = setting "timeout_ms",
+  cleanup = setting "cleanup",
+  cleanup_timeout_ms = setting "cleanup_timeout_ms",
   overdue_ms = setting "overdue_ms",
   lease_ms = setting "lease_ms",
   overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
@@ -78,6 +80,7 @@ local function check_job(job)
   if job.user and not job.argv then
     return "user requires argv"
   end
+  return mk.unstable.job.find_cleanup_error(job)
 end
 
 local settings = mk.config.declare({
@@ -98,6 +101,7 @@ local settings = mk.config.declare({
 }, {
   local_settings = {
     "jobs.*.argv",
+    "jobs.*.cleanup",
     "jobs.*.env",
     "jobs.*.cwd",
     "jobs.*.timeout_ms",

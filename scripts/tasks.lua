@@ -37,6 +37,8 @@ local kind_fields = mk.unstable.job.fields {
   movable = NOT_MOVED,
 }
 for _, name in ipairs {
+  "cleanup",
+  "cleanup_timeout_ms",
   "exclusive",
   "retries",
   "retry_max_ms",
@@ -77,7 +79,11 @@ local schema = {
       },
     },
   },
-  kinds = { type = "table", default = {}, values = { type = "table", fields = kind_fields } },
+  kinds = {
+    type = "table",
+    default = {},
+    values = { type = "table", fields = kind_fields, check = mk.unstable.job.find_cleanup_error },
+  },
   handlers_dir = { type = "string" },
   retry_ms = setting "retry_ms",
   leader = setting "leader",
@@ -93,6 +99,7 @@ end
 local settings = mk.config.declare(schema, {
   local_settings = {
     "kinds.*.argv",
+    "kinds.*.cleanup",
     "kinds.*.env",
     "kinds.*.cwd",
     "kinds.*.timeout_ms",

@@ -39,6 +39,8 @@ local settings = mk.config.declare({
         prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
         lease_ms = LEASE_RULE,
         stop_ms = mk.unstable.job.setting "stop_ms",
+        cleanup = mk.unstable.job.setting "cleanup",
+        cleanup_timeout_ms = mk.unstable.job.setting "cleanup_timeout_ms",
         missing_secret = mk.unstable.job.setting "missing_secret",
         sticky = {
           removed = "every worker is now sticky; to follow the leader, use bundled:leader",
@@ -56,6 +58,7 @@ local settings = mk.config.declare({
 }, {
   local_settings = {
     "workers.*.argv",
+    "workers.*.cleanup",
     "workers.*.env",
     "workers.*.cwd",
     "workers.*.stop_ms",
@@ -99,10 +102,19 @@ local function monitor_health(worker, singleton, process)
   end
 end
 
+-- The cleanup command is registered first, because the node can crash as soon as the program has started.
+local function spawn(worker)
+  local is_registered, err = mk.unstable.job.defer_cleanup(worker)
+  if not is_registered then
+    return nil, err
+  end
+  return mk.unstable.job.spawn(worker, { tail_bytes = TAIL_BYTES })
+end
+
 -- Runs the program for one tenure of the singleton. Any exit is a failure.
 local function run_program(worker, singleton)
   singleton:set_starting(true, "it is waiting for a process slot")
-  local process, err = mk.unstable.job.spawn(worker, { tail_bytes = TAIL_BYTES })
+  local process, err = spawn(worker)
   if not process then
     return singleton:fail(
       worker.missing_secret or mk.unstable.config.redact("worker " .. worker.name, err)
@@ -119,19 +131,20 @@ local function run_program(worker, singleton)
 end
 
 ---@return lease.Terms
-local function choose_terms(lease_ms)
+local function choose_terms(lease_ms, cleanup_ms)
   if not lease_ms then
-    return mk.unstable.lease.defaults.for_worker()
+    return mk.unstable.lease.defaults.for_worker(cleanup_ms)
   end
   -- The time to stop after a failed renewal lengthens the lease, and thus each failover after a host failure.
   -- It is therefore limited to a quarter of lease_ms.
   local terms = { expiry_grace_ms = lease_ms // 4 }
-  terms.ttl_ms, terms.renew_ms = mk.unstable.job.lease_timing(lease_ms, terms.expiry_grace_ms)
+  terms.ttl_ms, terms.renew_ms =
+    mk.unstable.job.lease_timing(lease_ms, terms.expiry_grace_ms, cleanup_ms)
   return terms
 end
 
 local function start(worker)
-  local terms = choose_terms(worker.lease_ms)
+  local terms = choose_terms(worker.lease_ms, worker.cleanup and worker.cleanup_timeout_ms)
   local function work(_, singleton)
     run_program(worker, singleton)
   end

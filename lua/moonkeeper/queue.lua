@@ -64,7 +64,7 @@ local DEFINITION = job.fields(
       details = { type = "table" },
     },
     "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
-      .. "concurrency max_queued overdue_ms missing_secret"
+      .. "concurrency max_queued overdue_ms missing_secret cleanup cleanup_timeout_ms"
   )
 )
 
@@ -196,6 +196,10 @@ local function read_definition(kind, definition)
     core.usage_error(("kind %s must have either run or argv"):format(kind))
   elseif definition.run and definition.user then
     core.usage_error(("kind %s: user requires argv"):format(kind))
+  end
+  local cleanup_error = job.find_cleanup_error(definition)
+  if cleanup_error then
+    core.usage_error(("kind %s: %s"):format(kind, cleanup_error))
   end
   definition.name = kind
   definition.policy = Kinds.policy_of(definition)

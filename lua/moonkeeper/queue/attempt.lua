@@ -19,7 +19,9 @@
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
+local holder = require "moonkeeper.api.lease.holder"
 local program = require "moonkeeper.work.program"
+local task = require "moonkeeper.api.task"
 
 local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
@@ -36,6 +38,8 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field options table Options of the queue at the time of the claim.
 ---@field definition table Definition of the kind at that time.
 ---@field work mk.Task? The child task that runs the program or function.
+---@field lease lease.Lease? The attempt's own lease, if it has a cleanup command.
+---@field cleaned mk.TaskEvent? Set when that command has succeeded or has run out of time.
 ---@field process mk.Process?
 ---@field log queue.Log? Receives the output of the process.
 ---@field is_spawning boolean?
@@ -87,6 +91,14 @@ function Attempt:stop(ending)
   end
 end
 
+--- Returns true if the attempt is being stopped because a lease could not be renewed.
+function Attempt:is_lost()
+  if self.lease and self.lease:is_lost() then
+    return true
+  end
+  return self.session:is_lost()
+end
+
 ---@param self queue.Attempt
 local function may_start(self)
   if self.ending or not self.session:is_valid() then
@@ -120,6 +132,26 @@ local function call_function(self, input)
   return { outcome = "ok", result = copy, bytes = #encoded }
 end
 
+---@param self queue.Attempt
+local function record_starvation(self)
+  self.is_starved = true
+  self.executor:record_starvation()
+end
+
+-- Registers the cleanup command. Returns true if the program may start.
+---@param self queue.Attempt
+local function defer_cleanup(self, values, env)
+  local _, err = program.defer_cleanup(self.definition, { values = values, env = env })
+  if not err then
+    return may_start(self) -- The registration has waited for the cluster.
+  end
+  if type(err) == "string" or err.code ~= "busy" then
+    error(err, 0)
+  end
+  record_starvation(self)
+  return false
+end
+
 -- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
 ---@param self queue.Attempt
 local function run_program(self, input)
@@ -129,6 +161,9 @@ local function run_program(self, input)
   local values, env = self.executor.queue.hooks.prepare(self.run, input.args)
   input.args = nil -- Frees the decoded arguments, which can take 50 times the size of their JSON.
   env.MOONKEEPER_FENCE = tostring(self.run.token)
+  if spec.cleanup and not defer_cleanup(self, values, env) then
+    return nil
+  end
   self.is_spawning = true
   self.started_ms = core.now_ms()
   local give_up_ms = self.started_ms + SLOT_MS
@@ -153,8 +188,7 @@ local function run_program(self, input)
   if err and err.code == "busy" then
     -- No program has started. `started_ms` is the time of the last call of should_wait().
     if self.started_ms >= give_up_ms then
-      self.is_starved = true
-      self.executor:record_starvation()
+      record_starvation(self)
     end
     self.started_ms = nil
   elseif err then
@@ -168,11 +202,45 @@ local function run_program(self, input)
       return nil
     end
     -- A process that was killed at the end of its lease has not failed.
-    if status.signal and self.session:is_lost() then
+    if status.signal and self:is_lost() then
       return nil
     end
     return { outcome = status.code == 0 and "ok" or "failed" }
   end
+end
+
+-- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has one.
+---@param self queue.Attempt
+local function run_to_ending(self, fn, ...)
+  local ok, ending = pcall(fn, self, ...)
+  if not ok then
+    core.check() -- Raises an error if this task was canceled.
+    if self:is_lost() then
+      return
+    end
+    ending = { outcome = "failed", error = describe_error(self, ending) }
+  end
+  self.ending = self.ending or ending
+end
+
+-- Runs a program that has a cleanup command, and sets the ending. Such a command runs when its lease ends,
+-- and the session's lease outlasts the attempt. The attempt therefore takes a second lease within that one.
+---@param self queue.Attempt
+local function run_with_cleanup(self, input)
+  local lease = self.session:grant_lease()
+  if not lease then
+    return
+  end
+  lease.description = self.executor.queue.hooks.describe(self.run)
+  lease:run(function()
+    self.lease = lease
+    self.cleaned = task.event()
+    holder.set_before_release(lease, function()
+      self.cleaned:set()
+    end)
+    -- The ending is set before the cleanup, so that a timeout or a stop in that time cannot replace it.
+    run_to_ending(self, run_program, input)
+  end)
 end
 
 -- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
@@ -197,6 +265,9 @@ local function run_work(self)
   if self.definition.run then
     return call_function(self, input)
   end
+  if self.definition.cleanup then
+    return run_with_cleanup(self, input)
+  end
   return run_program(self, input)
 end
 
@@ -209,15 +280,7 @@ end
 ---@param self queue.Attempt
 local function work(self)
   core.defer(end_children) -- A task from core.spawn_block does not wait for its children by itself.
-  local ok, ending = pcall(run_work, self)
-  if not ok then
-    core.check() -- Raises an error if this task was canceled.
-    if self.session:is_lost() then
-      return
-    end
-    ending = { outcome = "failed", error = describe_error(self, ending) }
-  end
-  self.ending = self.ending or ending
+  run_to_ending(self, run_work)
   core.cancel_children "the attempt has ended"
 end
 
@@ -242,13 +305,17 @@ local function wait_for_work(self)
     _, err = self.work:join(left_ms)
   end
   -- The work was killed for its CPU time, or one of its tasks has failed.
-  if err and not self.ending and not self.session:is_lost() then
+  if err and not self.ending and not self:is_lost() then
     self.ending = { outcome = "failed", error = describe_error(self, err) }
   end
 end
 
 --- Passes the result to the executor. The work must have ended or never begun.
 function Attempt:conclude()
+  -- The result lets the next attempt start. Work that was canceled has not waited for its cleanup.
+  if self.cleaned then
+    self.cleaned:wait()
+  end
   if self.result then
     return
   end
@@ -258,7 +325,7 @@ function Attempt:conclude()
     outcome = "unstarted",
     is_starved = self.is_starved,
   }
-  local ending = self.ending or self.session:describe_interruption()
+  local ending = self.ending or self.session:describe_interruption(self)
   if self.started_ms or ending.outcome == "failed" then
     for name, value in pairs(ending) do
       result[name] = value
@@ -294,7 +361,7 @@ function Attempt:execute()
     end
     -- This task was canceled. The ending is chosen before the wait, so that a planned stop remains one even
     -- if the lease ends while the work is stopping.
-    self:stop(self.session:describe_interruption())
+    self:stop(self.session:describe_interruption(self))
     if self.work then
       core.wait_task(self.work)
     end

@@ -294,7 +294,7 @@ local function shut_down(self)
   end
   self.progressed:wait_until(is_idle, self.queue.options.finish_ms)
   for _, attempt in pairs(self.attempts) do
-    attempt:stop(attempt.session:describe_interruption())
+    attempt:stop(attempt.session:describe_interruption(attempt))
   end
   self.progressed:wait_until(is_idle, self.stop_ms + Session.REPORT_MS)
   self.progressed:wait_until(function()
@@ -328,16 +328,26 @@ end
 
 -- ---- claims --------------------------------------------------------------------------------------
 
+local function is_exclusive(class, definition)
+  if definition.cleanup then
+    return true -- A cleanup command runs before its lease ends, so the program must have stopped by then.
+  end
+  if class.placement and class.placement.exclusive ~= nil then
+    return class.placement.exclusive -- The submission overrides the kind.
+  end
+  return definition.exclusive == true
+end
+
 -- Returns the session for the runs of a class. A new session notifies the executor when it has its lease.
 ---@param self queue.Executor
 local function find_session(self, class, definition)
   local options = self.queue.options
-  local is_exclusive = definition.exclusive
-  if class.placement and class.placement.exclusive ~= nil then
-    is_exclusive = class.placement.exclusive -- The submission overrides the kind.
-  end
-  local terms = { is_exclusive = is_exclusive, stop_ms = definition.stop_ms or options.stop_ms }
-  if is_exclusive then
+  local terms = {
+    is_exclusive = is_exclusive(class, definition),
+    stop_ms = definition.stop_ms or options.stop_ms,
+    cleanup_ms = definition.cleanup and definition.cleanup_timeout_ms,
+  }
+  if terms.is_exclusive then
     terms.lease_ms = definition.lease_ms
   else
     terms.move_after_ms = options.move_after_ms
@@ -350,7 +360,7 @@ local function find_session(self, class, definition)
     end
     self.claiming[previous] = nil
   end
-  extend_shutdown(self, terms.stop_ms)
+  extend_shutdown(self, terms.stop_ms + (terms.cleanup_ms or 0))
   local session = Session.new(self, terms)
   self.sessions[key] = session
   task.spawn(Session.run, session)

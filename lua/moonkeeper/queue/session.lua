@@ -39,6 +39,7 @@ local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the l
 ---@class queue.Terms The settings that all attempts of a session have in common.
 ---@field is_exclusive boolean
 ---@field stop_ms integer Time that an attempt has to stop.
+---@field cleanup_ms integer? Timeout of the cleanup command, if the attempts have one.
 ---@field lease_ms integer? If exclusive, the longest outage that the lease survives; nil for the default.
 ---@field move_after_ms integer? Otherwise, the time after a node's failure until its attempts may be lost.
 
@@ -91,12 +92,13 @@ function Session:begin_shutdown(ending)
   end
 end
 
---- Returns the ending of an attempt that has been canceled together with the session.
-function Session:describe_interruption()
+--- Returns the ending of an attempt that has been canceled together with the session, or has lost its lease.
+---@param attempt queue.Attempt
+function Session:describe_interruption(attempt)
   if self.shutdown then
     return self.shutdown
   end
-  return self:is_lost() and EXPIRED or RESTARTED
+  return attempt:is_lost() and EXPIRED or RESTARTED
 end
 
 --- Records an event if the end of a lease is the reason for an attempt's ending.
@@ -182,18 +184,20 @@ local function conclude_attempts(self)
   end
 end
 
----@param self queue.Session
-local function grant_exclusive_lease(self)
+--- Returns a lease with the terms of an exclusive session, or nil and an error.
+function Session:grant_lease()
+  local cleanup_ms = self.terms.cleanup_ms
   local grace_ms = self.terms.stop_ms + REPORT_MS
   local timing = {}
   if self.terms.lease_ms then
-    timing.ttl_ms, timing.renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms)
+    timing.ttl_ms, timing.renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms, cleanup_ms)
+    timing.expiry_grace_ms = grace_ms
   else
-    timing = defaults.for_runs(grace_ms)
+    timing = defaults.for_runs(grace_ms, cleanup_ms)
   end
   return lease.grant(timing.ttl_ms, {
     renew_ms = timing.renew_ms,
-    grace_ms = grace_ms,
+    grace_ms = grace_ms + (cleanup_ms or 0), -- The results are delivered after the cleanup.
     expiry_grace_ms = timing.expiry_grace_ms,
     stop_on_shutdown = false,
   })
@@ -201,7 +205,7 @@ end
 
 ---@param self queue.Session
 local function run_exclusive(self)
-  self.lease = grant_exclusive_lease(self)
+  self.lease = self:grant_lease()
   if not self.lease then
     return task.sleep(RETRY_MS)
   end

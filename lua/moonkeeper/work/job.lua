@@ -16,6 +16,7 @@
 local budget = require "moonkeeper.api.lease.budget"
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
+local defaults = require "moonkeeper.api.lease.defaults"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local program = require "moonkeeper.work.program"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
@@ -40,6 +41,8 @@ local OPTIONAL_FIELDS = {
   lease_ms = { type = "integer", min = 1000 },
   output_bytes = { type = "integer", min = 1 << 20, default = 128 << 20 },
   stop_ms = { type = "integer", min = 0, default = 5000 },
+  cleanup = { type = "table", min = 1, items = { type = "string" } },
+  cleanup_timeout_ms = { type = "integer", min = 100, max = 600000, default = 5000 },
   finish_ms = { type = "integer", min = 0, default = 30000 },
   history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
   failed_history = { type = "integer", min = 1, default = 10000 },
@@ -49,7 +52,7 @@ local OPTIONAL_FIELDS = {
   retry_max_ms = { type = "integer", min = 0 },
   backoff = { type = "string", one_of = { "constant", "exponential" }, default = "exponential" },
   requeue = { type = "boolean", default = true },
-  exclusive = { type = "boolean", default = false },
+  exclusive = { type = "boolean" },
   leader = {
     type = "string",
     one_of = { "prefer", "equal", "overflow", "avoid" },
@@ -80,6 +83,19 @@ function job.setting(name, ...)
     rule.default = ...
   end
   return rule
+end
+
+-- Returns an error message if the other settings of a cron job or a task kind do not permit its `cleanup`.
+function job.find_cleanup_error(settings)
+  if not settings.cleanup then
+    return nil
+  end
+  if not settings.argv then
+    return "cleanup requires argv"
+  end
+  if settings.exclusive == false then
+    return "work with cleanup is always exclusive; remove exclusive = false"
+  end
 end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
@@ -125,9 +141,20 @@ end
 -- a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long TTL delays failover.
 -- `grace_ms` is the time that the work needs to stop. With a lease_ms of 8 s and a grace_ms of 6 s, the
 -- TTL is 14 s plus a margin for clock drift, and the lease is renewed every second.
-function job.lease_timing(lease_ms, grace_ms)
+-- With `cleanup_ms`, the TTL also has room for a cleanup command with that timeout.
+function job.lease_timing(lease_ms, grace_ms, cleanup_ms)
   local stop_ms = math.min(grace_ms, lease_ms)
-  return budget.add_drift_allowance(lease_ms + stop_ms), lease_ms // RENEWALS_PER_LEASE
+  local renew_ms = lease_ms // RENEWALS_PER_LEASE
+  if not cleanup_ms then
+    return budget.add_drift_allowance(lease_ms + stop_ms), renew_ms
+  end
+  local terms = defaults.fit {
+    renew_ms = renew_ms,
+    grace_ms = stop_ms,
+    cleanup_ms = cleanup_ms,
+    outage_ms = lease_ms - renew_ms, -- lease_ms counts from the last renewal.
+  }
+  return terms.ttl_ms, renew_ms
 end
 
 job.backoff_ms = backoff.delay_ms

@@ -47,8 +47,7 @@ local function expand(argv, values)
   return expanded
 end
 
--- Returns the arguments for mk.exec.
-local function prepare(spec, opts)
+local function merge_environment(spec, opts)
   local env = {}
   for name, value in pairs(spec.env or {}) do
     env[name] = value
@@ -56,6 +55,11 @@ local function prepare(spec, opts)
   for name, value in pairs(opts.env or {}) do
     env[name] = value
   end
+  return env
+end
+
+-- Returns the arguments for mk.exec.
+local function prepare(spec, opts)
   local stop_ms = spec.stop_ms or opts.stop_ms
   -- A canceled task would otherwise be killed after five seconds, together with its program.
   if stop_ms then
@@ -63,7 +67,7 @@ local function prepare(spec, opts)
   end
   return expand(spec.argv, opts.values),
     {
-      env = env,
+      env = merge_environment(spec, opts),
       cwd = spec.cwd,
       user = spec.user,
       net_admin = false,
@@ -92,6 +96,31 @@ function program.spawn(spec, opts)
   return slots.start(function()
     return exec.spawn(argv, exec_options)
   end, opts.should_wait)
+end
+
+-- Registers the job's `cleanup`, if it has one, with the caller's lease. Returns true, or nil and an error,
+-- in which case the program must not start. `opts` has `values` and `env`, as for spawn().
+function program.defer_cleanup(spec, opts)
+  opts = opts or {}
+  if not spec.cleanup then
+    return true
+  end
+  if spec.missing_secret then
+    return nil, core.error("not_found", spec.missing_secret)
+  end
+  -- A shutdown and a change of the settings wait only for the longest grace period of the app.
+  core.extend_grace((spec.stop_ms or 0) + spec.cleanup_timeout_ms)
+  local ok, err = pcall(exec.defer, expand(spec.cleanup, opts.values), {
+    env = merge_environment(spec, opts),
+    cwd = spec.cwd,
+    user = spec.user,
+    timeout_ms = spec.cleanup_timeout_ms,
+  })
+  if not ok then
+    core.check() -- Raises an error if this task was canceled.
+    return nil, err
+  end
+  return true
 end
 
 -- Keeps the end of a failed program's stderr, or else of its stdout, for `apps logs` after a restart of the

@@ -31,16 +31,16 @@ local RUN_GRACE_MAX_MS = 7000
 local defaults = {}
 
 --- Returns the terms of a lease with the given needs. `cleanup_ms` is the sum of the timeouts of its
---- cleanup commands.
----@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
+--- cleanup commands, and `outage_ms` is the time that the work must survive without a renewal.
+---@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer, outage_ms: integer? }
 ---@return lease.Terms
 function defaults.fit(needs)
   -- budget.OUTAGE_MS is the longest time for which a tolerated stall can prevent renewals.
+  local outage_ms = needs.outage_ms or budget.OUTAGE_MS
   local function is_long_enough(ttl_ms)
     local settings = { ttl_ms = ttl_ms, renew_ms = needs.renew_ms, grace_ms = needs.grace_ms }
     local has_full_grace = budget.grace_ms(settings, needs.cleanup_ms) == needs.grace_ms
-    return has_full_grace
-      and budget.survived_outage_ms(settings, needs.cleanup_ms) >= budget.OUTAGE_MS
+    return has_full_grace and budget.survived_outage_ms(settings, needs.cleanup_ms) >= outage_ms
   end
   return {
     ttl_ms = budget.find_shortest_ms(is_long_enough),
@@ -62,8 +62,12 @@ function defaults.for_lock()
 end
 
 ---@return lease.Terms
-function defaults.for_worker()
-  return defaults.fit { renew_ms = WORKER_RENEW_MS, grace_ms = WORKER_GRACE_MS, cleanup_ms = 0 }
+function defaults.for_worker(cleanup_ms)
+  return defaults.fit {
+    renew_ms = WORKER_RENEW_MS,
+    grace_ms = WORKER_GRACE_MS,
+    cleanup_ms = cleanup_ms or 0,
+  }
 end
 
 --- Returns the terms for the options of mk.singleton.
@@ -79,11 +83,11 @@ end
 
 --- Returns the terms for cron runs and exclusive tasks that would like grace_ms to stop.
 ---@return lease.Terms
-function defaults.for_runs(grace_ms)
+function defaults.for_runs(grace_ms, cleanup_ms)
   return defaults.fit {
     renew_ms = RUN_RENEW_MS,
     grace_ms = math.min(grace_ms, RUN_GRACE_MAX_MS),
-    cleanup_ms = 0,
+    cleanup_ms = cleanup_ms or 0,
   }
 end
 
