@@ -79,14 +79,15 @@ local function read_job(name, value)
 end
 
 -- A job is listed even if this host cannot parse its schedule, for example because of a missing
--- time zone.
-local function convert_kind(name, kind)
-  local job, err = read_job(name, view.job(name, kind))
+-- time zone. `row` is a reply to the query `kind`, or an element of one to `kinds`.
+local function convert_kind(name, row)
+  local job, err = read_job(name, view.job(name, row.kind))
+  job.state.waits_for = row.waits_for
   if err then
     job.is_unparsed = true
     job.schedule = cli.schedule("@yearly", "UTC")
   end
-  if err and not kind.is_removed then
+  if err and not row.kind.is_removed then
     cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
   end
   return job
@@ -97,7 +98,7 @@ local function fetch_jobs(flags)
   for _, row in ipairs(open(flags):list_kinds()) do
     local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
     if not is_gone then
-      jobs[#jobs + 1] = convert_kind(row.name, row.kind)
+      jobs[#jobs + 1] = convert_kind(row.name, row)
     end
   end
   return jobs
@@ -159,7 +160,7 @@ local function fetch_job(flags, name)
   if err and err.code == "not_found" then
     require_job(fetch_jobs(flags), name)
   end
-  return convert_kind(name, queue:check(reply, err).kind), reply
+  return convert_kind(name, queue:check(reply, err)), reply
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
@@ -192,6 +193,9 @@ local function describe_state(state)
     style = "warn"
   elseif state.running then
     label = "running on " .. state.running.node
+  elseif state.waits_for then
+    label = "waiting for the removed job " .. state.waits_for
+    style = "warn"
   end
   -- A run continues when its job is paused or removed.
   if state.removed == true then
@@ -387,6 +391,9 @@ local function run_job(args, flags)
   local created = queue:command("submit", { kind = job.name, slot = time })
   local see_history = format_command(flags, "history " .. job.name)
   local slot = extract_slot(created.id)
+  if reply.waits_for then
+    cli.note(("%s is waiting for the run of the removed job %s"):format(job.name, reply.waits_for))
+  end
   if created.state == "skipped" then
     cli.fail(
       "conflict",

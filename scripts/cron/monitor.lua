@@ -8,6 +8,7 @@
 -- The entry points are monitor.on_result() and monitor.examine(). They use these fields, among others:
 --
 --   kind.stranded             Set if the job has runs that no node accepts.
+--   kind.waits_for            A removed job whose run must end before the queued run of this job starts.
 --   kind.is_late              Whether a run has waited or run for longer than the setting overdue_ms.
 --   kind.is_overdue(left_ms)  True if no time is left and the job is not paused.
 --   record.current            The run in progress, which has a `node`, or else the next queued one.
@@ -132,8 +133,8 @@ end
 
 -- ---- problems of one job -------------------------------------------------------------------------
 
-local function format_command(kind, action)
-  local text = ("moonkeeper cron %s %s"):format(action, kind.name)
+local function format_command(kind, action, name)
+  local text = ("moonkeeper cron %s %s"):format(action, name or kind.name)
   return kind.queue == "cron" and text or text .. " --prefix " .. kind.queue
 end
 
@@ -204,7 +205,11 @@ local function is_behind_schedule(record)
 end
 
 -- Returns what keeps a job from succeeding, or nil if nothing is known.
-local function describe_obstacle(record)
+local function describe_obstacle(kind)
+  local record = kind.record
+  if kind.waits_for then
+    return "is waiting for the run of the removed job " .. kind.waits_for
+  end
   if is_behind_schedule(record) then
     local current = record.current
     local delay = "next run is waiting for a retry or a free slot"
@@ -240,7 +245,7 @@ end
 
 -- Returns a problem if the job is failing, behind schedule or overdue.
 local function describe_health(kind, job)
-  local obstacle = describe_obstacle(kind.record)
+  local obstacle = describe_obstacle(kind)
   local is_overdue = kind.is_late
     or kind.is_overdue(find_deadline(kind.record, job) - mk.time.wall_ms())
   if not obstacle and not is_overdue then
@@ -253,7 +258,9 @@ local function describe_health(kind, job)
     "To try again, use %s. "
     .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
   ):format(format_command(kind, "run"), mk.info().app)
-  if kind.record.running > 0 then
+  if kind.waits_for then
+    remedy = "To stop waiting, use " .. format_command(kind, "cancel", kind.waits_for)
+  elseif kind.record.running > 0 then
     remedy = ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
   end
   return {

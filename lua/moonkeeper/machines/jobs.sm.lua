@@ -33,6 +33,7 @@
 --   ranks[rank]             keys of the classes, by priority and then by the age of their first run
 --   ready[key][sequence]    IDs of the runs of a class
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
+--   leftovers[key]          names of the removed serial kinds that are still running; see find_leftover()
 --   attempts[lease][id]     tokens of the attempts that are lost if that lease ends
 --   workers[node]           { version, slots, load, stops, claims }
 --   shelves[key]            { pool, count, bytes, limit, rank, last_bytes, last_ms }: finished runs with a
@@ -82,7 +83,7 @@ local STATE_OF = { ok = "done", failed = "failed", timeout = "failed", interrupt
   canceled = "canceled", killed = "canceled", skipped = "skipped", missed = "skipped" }
 local STATES = { queued = true, running = true, done = true, failed = true, canceled = true, skipped = true }
 local TABLES = { "kinds", "changes", "runs", "inputs", "outputs", "keys", "classes", "ranks", "ready",
-  "lanes", "attempts", "workers", "shelves", "shelf_ranks", "shelved" }
+  "lanes", "attempts", "workers", "shelves", "shelf_ranks", "shelved", "leftovers" }
 local GROUPED = { "ready", "lanes", "attempts", "shelved" }
 
 -- A variable number of arguments anywhere in this file would make metering examine every instruction
@@ -163,7 +164,7 @@ end
 
 local function add_kind(c, name, policy)
   c.kinds[name] = { policy = copy(policy), queued = 0, running = 0, finished = 0, failed = 0, counts = {},
-    failing = {}, cursor_version = 0 }
+    failing = {}, cursor_version = 0, added_index = policy.overlap and c.meta.index }
   return c.kinds[name]
 end
 
@@ -464,6 +465,25 @@ local function track_removal(c, name, kind)
   end
 end
 
+-- Keeps a serial kind in `leftovers` from its removal until its attempt has ended or it is added again.
+local function track_leftover(c, name, kind)
+  local is_leftover = kind.is_removed and kind.policy.overlap and kind.running > 0
+  if kind.leftover and not is_leftover then
+    c.q.leftovers[kind.leftover], kind.leftover = nil, nil
+  elseif is_leftover and not kind.leftover then
+    kind.leftover = format("%016x%s", c.meta.index, name)
+    c.q.leftovers[kind.leftover] = name
+  end
+end
+
+-- Returns the name of a leftover that a kind must wait for, or nil. A new serial kind may be a removed one
+-- under another name, unless the two have existed together. It has `added_index` until its first success.
+local function find_leftover(q, kind)
+  if not kind.added_index or kind.is_removed then return nil end
+  local _, name = first(q.leftovers, "", format("%016x", kind.added_index + 1))
+  return name
+end
+
 -- Writes the shared records of a context.
 local function save(c)
   local q = c.q
@@ -479,6 +499,7 @@ local function save(c)
   for name, kind in pairs(c.kinds) do
     if kind.outage and kind.queued + kind.running + kind.failed == 0 then kind.outage = nil end
     track_removal(c, name, kind)
+    track_leftover(c, name, kind)
     c.deletions_left = c.deletions_left - KIND_COST
     if kind.change then q.changes[kind.change] = nil end
     kind.change = next_sequence(c)
@@ -561,13 +582,14 @@ local function begin_attempt(c, id, node, lease)
   run.outcome, run.error, run.code, run.signal, run.duration_ms = nil, nil, nil, nil, nil
   occupy(c, id, run)
   return { id = id, kind = run.kind, attempt = run.attempt, slot = run.slot, timeout_ms = run.timeout_ms,
-    has_input = run.input_bytes and true }
+    has_input = run.input_bytes and true, is_kind_new = kind_of(c, run).added_index and true }
 end
 
 -- Returns how many more runs of a kind may start.
-local function room_of(kind)
+local function room_of(q, kind)
   local policy = kind.policy
   if kind.pause and not policy.overlap then return 0 end
+  if find_leftover(q, kind) then return 0 end
   return (policy.concurrency or math.maxinteger) - kind.running
 end
 
@@ -667,6 +689,7 @@ local function conclude(c, id, run, result)
   if outcome == "ok" then
     kind.succeeded_ms, kind.succeeded_on, kind.failure, kind.outage = c.wall_ms, run.node, nil, nil
     kind.success_ms = run.duration_ms
+    if kind.added_index and kind.added_index < run.token then kind.added_index = nil end
     if kind.failing[run.node] then clear_node(kind, run.node) end
   elseif run.stop then
     outcome, run.error = run.stop.outcome, run.stop.reason
@@ -908,6 +931,7 @@ local function redefine(c, name, kind, change)
   if kind.is_removed then
     kind.failure, kind.outage, kind.failing = nil, nil, {}
     kind.is_removed, kind.revivals = nil, (kind.revivals or 0) + 1
+    kind.added_index = new.overlap and c.meta.index
     spare_running(kind)
   end
   kind.policy = new
@@ -998,7 +1022,7 @@ local function claim(c, worker, args)
   local claimed, ids = mk.array {}, {}
   for number, wanted in ipairs(args.wanted) do
     local class = cached(c, "classes", wanted.class)
-    local count = class and math.min(wanted.count, class.count, room_of(kind_of(c, class))) or 0
+    local count = class and math.min(wanted.count, class.count, room_of(c.q, kind_of(c, class))) or 0
     for _, id in pairs(group(c, "ready", wanted.class)) do
       if count <= 0 then break end
       count = count - 1
@@ -1325,11 +1349,13 @@ end
 local function get_kind(q, args, meta)
   local kind = is_name(args.kind) and q.kinds[args.kind]
   if not kind then raise("not_found", 'unknown kind "%s"', tostring(args.kind)) end
-  return { kind = kind, oldest_ms = oldest_ms(q, args.kind), wall_ms = meta.wall_ms }
+  return { kind = kind, oldest_ms = oldest_ms(q, args.kind), wall_ms = meta.wall_ms,
+    waits_for = find_leftover(q, kind) }
 end
 
--- { after } -> { kinds = { { name, kind, oldest_ms }, ... }, limits, full, app, epoch, last, next }: the
--- kinds that have changed since the reply whose `last` was `after`. `epoch` changes when a kind is forgotten.
+-- { after } -> { kinds = { { name, kind, oldest_ms, waits_for }, ... }, limits, full, app, epoch, last,
+-- next }: the kinds that have changed since the reply whose `last` was `after`. `epoch` changes when a kind
+-- is forgotten.
 local function list_kinds(q, args)
   local reply = { kinds = mk.array {}, limits = q.info.limits, last = args.after or 0,
     full = { percent = FULL_PERCENT, queued = FULL_QUEUED_MAX }, app = q.info.app, epoch = q.info.epoch }
@@ -1339,7 +1365,8 @@ local function list_kinds(q, args)
       break
     end
     reply.last = number
-    reply.kinds[#reply.kinds + 1] = { name = name, kind = q.kinds[name], oldest_ms = oldest_ms(q, name) }
+    reply.kinds[#reply.kinds + 1] = { name = name, kind = q.kinds[name], oldest_ms = oldest_ms(q, name),
+      waits_for = find_leftover(q, q.kinds[name]) }
   end
   return reply
 end
@@ -1385,7 +1412,7 @@ local function summarize(st, args, meta)
 end
 
 -- { node, limit, after } -> { workers, stops, classes, next }: what a node needs in order to choose runs.
--- `all` includes the kinds that have reached their concurrency.
+-- `all` includes the kinds that have reached their concurrency or wait for a leftover.
 local function poll(q, args)
   local reply, count = { workers = {}, classes = mk.array {} }, 0
   for node, worker in pairs(q.workers) do
@@ -1402,7 +1429,8 @@ local function poll(q, args)
     count = count + 1
     local class = copy(q.classes[key])
     local kind = q.kinds[class.kind]
-    class.key, class.startable = key, math.min(class.count, room_of(kind))
+    class.key, class.startable = key, math.min(class.count, room_of(q, kind))
+    class.waits_for = find_leftover(q, kind)
     if first(kind.failing) then
       class.failing, class.succeeded_on, class.successes = kind.failing, kind.succeeded_on, kind.counts.ok
     end
@@ -1432,22 +1460,27 @@ local function init_retention(st)
   st.history, st.retained, st.removals, st.removed = { bytes = 0 }, {}, 0, {}
 end
 
+local function migrate_retention(st)
+  init_retention(st)
+  for name, q in pairs(st.queues) do
+    record_size(st, name, q.info.pools)
+    for kind_name, kind in pairs(q.kinds) do track_removal({ st = st, name = name }, kind_name, kind) end
+    q.imported, q.shelf_ranks = nil, {}
+    for key, shelf in pairs(q.shelves) do rank_shelf(q, key, shelf) end
+    for _, worker in pairs(q.workers) do worker.labels = nil end
+  end
+end
+
 return {
   name = "mk.jobs",
-  version = 3,
+  version = 4,
   init = function(st)
     st.queues, st.timers = {}, {}
     init_retention(st)
   end,
-  migrate = function(st)
-    init_retention(st)
-    for name, q in pairs(st.queues) do
-      record_size(st, name, q.info.pools)
-      for kind_name, kind in pairs(q.kinds) do track_removal({ st = st, name = name }, kind_name, kind) end
-      q.imported, q.shelf_ranks = nil, {}
-      for key, shelf in pairs(q.shelves) do rank_shelf(q, key, shelf) end
-      for _, worker in pairs(q.workers) do worker.labels = nil end
-    end
+  migrate = function(st, from)
+    if from < 3 then migrate_retention(st) end
+    for _, q in pairs(st.queues) do q.leftovers = {} end
   end,
   wake = wake,
   apply = {

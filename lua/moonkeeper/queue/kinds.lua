@@ -204,11 +204,23 @@ local function find_change(definition, record)
   return { policy = definition.policy }
 end
 
+-- Returns the unchecked names, with those of the removed kinds first. A new serial kind waits only for the
+-- kinds that were removed by the same command or an earlier one.
+---@param self queue.Kinds
+local function list_unchecked(self)
+  local removed = {}
+  local defined = {}
+  for name in pairs(self.unchecked) do
+    table.insert(self.definitions[name] and defined or removed, name)
+  end
+  return table.move(defined, 1, #defined, #removed + 1, removed)
+end
+
 ---@param self queue.Kinds
 local function collect_changes(self)
   local changes = {}
   local count = 0
-  for name in pairs(self.unchecked) do
+  for _, name in ipairs(list_unchecked(self)) do
     changes[name] = find_change(self.definitions[name], self.records[name])
     if changes[name] then
       count = count + 1

@@ -38,6 +38,7 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 ---@field record table Replicated record of the kind; see jobs.sm.lua.
 ---@field members table[] Result of cluster.members().
 ---@field stranded integer? Number of stranded runs, if there are any.
+---@field waits_for string? A removed kind whose run keeps a ready run of this kind from starting.
 ---@field failing string[] Nodes on which the kind keeps failing while it succeeds elsewhere.
 ---@field is_full boolean Whether submissions are rejected.
 ---@field overdue_ms integer? The setting of the kind.
@@ -53,6 +54,7 @@ local UNPUBLISHED_MS = 10000 -- time for the leader to publish a serial kind
 ---@field deadlines table<string, number> By kind, the time at which it may become overdue.
 ---@field problems table<string, table> By kind, the problems from its last examination.
 ---@field stranded table<string, integer> By kind, the number of stranded runs.
+---@field waits_for table<string, string> By kind, the removed kind that its ready run waits for.
 ---@field old_keys table? Problem about keys of release 0.4.
 ---@field dependents { reasons: string[], until_ms: integer }? Cached result of list_dependents().
 local Monitor = {}
@@ -105,15 +107,19 @@ local function list_ready(queue)
   local classes = {}
   for page in queue.store:pages("poll", { limit = CLASSES_PER_CALL, all = true }) do
     for _, class in ipairs(page.classes) do
-      classes[#classes + 1] =
-        { kind = class.kind, placement = class.placement, count = class.count }
+      classes[#classes + 1] = {
+        kind = class.kind,
+        placement = class.placement,
+        count = class.count,
+        waits_for = class.waits_for,
+      }
     end
   end
   return classes
 end
 
--- Updates `stranded`, and schedules the examination of the kinds whose problems may have changed with time.
--- Returns 0 if another survey must follow, or nil if it can wait for a change.
+-- Updates `stranded` and `waits_for`, and schedules the examination of the kinds whose problems may have
+-- changed with time. Returns 0 if another survey must follow, or nil if it can wait for a change.
 ---@param self queue.Monitor
 local function survey(self)
   local ready = list_ready(self.queue)
@@ -129,7 +135,12 @@ local function survey(self)
       self:notify(name)
     end
   end
+  for name in pairs(self.waits_for) do
+    self:notify(name)
+  end
+  self.waits_for = {}
   for _, class in ipairs(ready) do
+    self.waits_for[class.kind] = class.waits_for
     self:notify(class.kind)
   end
   self.stranded = stranded
@@ -252,6 +263,7 @@ local function examine_kind(self, name, members, quota)
     record = record,
     members = members,
     stranded = self.stranded[name],
+    waits_for = self.waits_for[name],
     failing = list_failing(record, members),
     is_full = is_full(record, queue.kinds.full, quota),
     is_overdue = is_overdue,
@@ -416,6 +428,7 @@ function Monitor.new(queue)
     changed = {},
     problems = {},
     stranded = {},
+    waits_for = {},
     deadlines = {},
   }, Monitor)
   cluster.handle(queue.topic, function(classes)

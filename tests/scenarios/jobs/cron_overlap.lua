@@ -1,0 +1,104 @@
+-- The runs of a cron job do not overlap if the job is renamed, or if it runs as a task.
+local t = require "moonkeeper.test"
+local cron = require "lib.cron"
+
+t.requires "sim"
+
+local ONCE = { seeds = 1, timeout_ms = 900000 }
+
+-- Takes the settings of the jobs by name. By default, a job runs the program "work".
+local function deploy(c, by_name)
+  local jobs = {}
+  for name, job in pairs(by_name) do
+    job.name, job.schedule = name, "@yearly"
+    if not job.task and not job.argv then
+      job.argv = { "work" }
+    end
+    table.insert(jobs, job)
+  end
+  t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = jobs }, trial_ms = 200 }))
+end
+
+local function start(jobs)
+  local c = t.cluster { n = 3 }
+  c:program("work", { stop_ms = 3000 })
+  c:start()
+  deploy(c, jobs)
+  return c
+end
+
+local function request(c, name)
+  cron.request(c, name)
+  c:run_for(2000)
+end
+
+local function cancel(c, name)
+  t.ok(cron.command(c, "cancel", { kind = name }))
+end
+
+local function count_starts(c)
+  return #c:check_no_overlap { program = "work" }
+end
+
+local function read_status(c)
+  return t.ok(c:wait_leader():eval "return mk.json.encode(mk.unstable.cluster.status())")
+end
+
+t.describe("a renamed job", function()
+  t.it("waits for the old run and says so, while other jobs run", function()
+    local other = { argv = { "other" } }
+    local c <close> = start { old = {}, other = other }
+    c:program "other"
+    request(c, "old")
+    deploy(c, { new = {}, other = other })
+    request(c, "new")
+    request(c, "other")
+    t.eq({ count_starts(c), #c:programs "other" }, { 1, 1 })
+    t.match(
+      read_status(c),
+      "job new is waiting for the run of the removed job old.*cron cancel old"
+    )
+    cancel(c, "old")
+    c:run_for(6000)
+    t.eq(count_starts(c), 2)
+    t.eq(read_status(c):match "removed job", nil)
+  end, ONCE)
+
+  t.it("waits across several deployments, until the old run's lease ends [slow]", function()
+    local c <close> = start { a = {} }
+    request(c, "a")
+    for _, jobs in ipairs { { b = {} }, {}, { c = {} } } do
+      deploy(c, jobs)
+    end
+    request(c, "c")
+    c:isolate(c:programs("work")[1].node)
+    c:run_for(30000)
+    t.eq(count_starts(c), 2)
+  end, ONCE)
+
+  t.it("waits after a rollback, but not for a job that has been added again [slow]", function()
+    local c <close> = start { old = {} }
+    deploy(c, { new = {} })
+    request(c, "new")
+    t.ok(c:rollback "cron")
+    c:run_for(1000)
+    request(c, "old")
+    t.eq(count_starts(c), 1)
+    deploy(c, { old = {}, new = {} })
+    c:run_for(2000)
+    t.eq(#c:programs "work", 2)
+  end, ONCE)
+
+  t.it("waits although the deployment takes several commands [slow]", function()
+    local c <close> = start { old = {} }
+    request(c, "old")
+    local jobs = {}
+    for i = 1, 200 do
+      jobs["new" .. i] = {}
+    end
+    deploy(c, jobs)
+    for name in pairs(jobs) do
+      t.eq(t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = name })).waits_for, "old")
+    end
+  end, ONCE)
+end)
