@@ -138,7 +138,7 @@ local function build_definition(job)
     definition[name] = job[name]
   end
   if job.task then
-    definition.run = delegate(queue, job.task)
+    definition.run = delegate.build_function(queue, job)
   end
   if job.handler then
     local fn, err = mk.unstable.job.load_handler(job.handler, settings.handlers_dir)
@@ -209,6 +209,9 @@ local function apply(new)
 end
 
 mk.unstable.queue.set_hooks(queue, {
+  before_attempt = function(run)
+    delegate.stop_abandoned(queue, configured, run)
+  end,
   prepare = prepare,
   patience_ms = patience_ms,
   on_result = monitor.on_result,

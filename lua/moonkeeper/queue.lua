@@ -49,6 +49,8 @@ local HOOKS = {
   old_keys = { type = "table" }, -- names under QUEUE/ whose keys are reported as left over from release 0.4
   -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have a result.
   patience_ms = { type = "function" },
+  -- Receives the claim of a run, and may delay the attempt. The delay does not count toward timeout_ms.
+  before_attempt = { type = "function" },
 }
 for name, fn in pairs(reporting) do
   HOOKS[name] = { type = "function", default = fn }

@@ -1,16 +1,25 @@
--- The function of a job with the setting `task`, which submits a task and ends with it.
+-- Jobs with the setting `task`, whose runs submit a task and end with it.
 --
--- The task outlives the attempt if that attempt's node fails. Its idempotency key is therefore stored first,
--- under PREFIX/delegated/JOB, so that a retry continues with the task and a later run stops it.
+-- The task outlives the attempt if that attempt is stopped or its node fails. Its idempotency key is
+-- therefore stored first, under PREFIX/delegated/JOB, so that a retry continues with the task and a later run
+-- stops it.
 local mk = require "moonkeeper"
 
 local KEY_BYTES = 16
+local RETRY_MS = 1000
+local LOCAL = { read = "local" }
+
+local delegate = {}
 
 ---@class cron.Delegation The value that is stored for a job.
 ---@field queue string Queue of the task.
 ---@field kind string Kind of the task.
 ---@field run string ID of the cron run that submits the task.
 ---@field key string Idempotency key of the task.
+
+local function format_key(queue, name)
+  return ("%s/delegated/%s"):format(queue.name, name)
+end
 
 -- Cancels the task of an earlier run if it has not finished, and waits for its end.
 local function stop_task(delegation)
@@ -61,17 +70,20 @@ local function retry_task(target, id)
   end
 end
 
--- Takes the queue of cron and the job's setting `task`. Returns the function that each attempt calls.
-return function(queue, settings)
+-- Takes the queue of cron and the settings of a job. Returns the function that each attempt calls.
+function delegate.build_function(queue, job)
+  local settings = job.task
   local target = mk.queue(settings.queue)
   return function(_, run)
-    local record_key = ("%s/delegated/%s"):format(queue.name, run.kind)
+    local record_key = format_key(queue, run.kind)
     local key = reserve_idempotency_key(
       record_key,
       { queue = target.name, kind = settings.kind, run = run.id }
     )
-    local id, err, is_duplicate =
-      target:submit(settings.kind, settings.args, { idempotency_key = key })
+    local id, err, is_duplicate = target:submit(settings.kind, settings.args, {
+      idempotency_key = key,
+      exclusive = job.exclusive or nil, -- False would override a kind that is exclusive itself.
+    })
     if not id then
       return nil, err
     end
@@ -92,3 +104,57 @@ return function(queue, settings)
     return nil, ("task %s did not succeed: %s"):format(id, reason)
   end
 end
+
+-- ---- abandoned tasks -----------------------------------------------------------------------------
+
+-- Stops the task of a stored delegation, and deletes the key unless the job has written it again.
+local function discard(key, record)
+  stop_task(record.value)
+  assert(mk.kv.delete(key, { if_version = record.version }))
+end
+
+-- Returns true if a job has been removed and its last run has ended.
+local function is_gone(queue, name)
+  local reply, err = mk.raft.query("mk.jobs", "kind", { queue = queue.name, kind = name }, LOCAL)
+  if err and err.code == "not_found" then
+    return true
+  end
+  assert(reply, err)
+  return reply.kind.is_removed and reply.kind.running == 0
+end
+
+-- Local reads are sufficient, because this node has applied the claim of the run.
+local function discard_abandoned(queue, configured, run)
+  local own_key = format_key(queue, run.kind)
+  local _, err, own = mk.kv.get(own_key, LOCAL)
+  assert(not err, err)
+  local job = configured[run.kind]
+  if own and not (job and job.task) then
+    discard(own_key, own)
+  end
+  if not run.is_kind_new then
+    return
+  end
+  local prefix = format_key(queue, "")
+  for _, record in ipairs(assert(mk.kv.list(prefix, LOCAL))) do
+    local name = record.key:sub(#prefix + 1)
+    if not configured[name] and is_gone(queue, name) then
+      discard(record.key, record)
+    end
+  end
+end
+
+-- Stops the tasks that a job may have left before it was renamed, or before it lost the setting `task`.
+-- Precedes every attempt. `configured` has the settings of the jobs by name.
+function delegate.stop_abandoned(queue, configured, run)
+  while true do
+    local ok, err = mk.task.try(discard_abandoned, queue, configured, run)
+    if ok then
+      return
+    end
+    mk.log.warn("cron: retrying after error", { job = run.kind, err = tostring(err) })
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+return delegate

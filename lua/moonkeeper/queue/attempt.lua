@@ -44,7 +44,7 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field log queue.Log? Receives the output of the process.
 ---@field is_spawning boolean?
 ---@field is_starved boolean? Whether the attempt has given up waiting for a process slot.
----@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input }.
+---@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input, is_kind_new }.
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
 ---@field result table? The argument for the state machine.
@@ -246,6 +246,10 @@ end
 -- Reads the run's arguments and runs its function or program. Returns the ending, or nil if there is none.
 ---@param self queue.Attempt
 local function run_work(self)
+  local hooks = self.executor.queue.hooks
+  if hooks.before_attempt then
+    hooks.before_attempt(self.run)
+  end
   local store = self.executor.store
   local input = {}
   local err

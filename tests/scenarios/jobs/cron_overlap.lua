@@ -102,3 +102,65 @@ t.describe("a renamed job", function()
     end
   end, ONCE)
 end)
+
+t.describe("the task of a job [slow]", function()
+  local TASK = { kind = "work" }
+
+  -- The job "old" runs on n1, and its task on another node.
+  local function start_task(job, kind)
+    job.task, job.nodes = TASK, { "n1" }
+    kind.argv, kind.nodes = { "work" }, { "n2", "n3" }
+    local c = start { old = job }
+    t.ok(
+      c:deploy("tasks", "bundled:tasks", { config = { kinds = { work = kind } }, trial_ms = 200 })
+    )
+    request(c, "old")
+    return c
+  end
+
+  for _, case in ipairs {
+    { name = "is exclusive by default", job = {}, kind = {}, stops = true },
+    { name = "need not be exclusive", job = { exclusive = false }, kind = {}, stops = false },
+    {
+      name = "is exclusive if its kind is",
+      job = { exclusive = false },
+      kind = { exclusive = true },
+      stops = true,
+    },
+  } do
+    t.it(case.name, function()
+      local c <close> = start_task(case.job, case.kind)
+      c:isolate(c:programs("work")[1].node)
+      cron.settle(c, "old", 1)
+      t.eq(c:programs("work")[1].ended_ms ~= nil, case.stops)
+    end, ONCE)
+  end
+
+  for _, case in ipairs {
+    { change = "is renamed", name = "new", task = TASK },
+    { change = "becomes a program", name = "old" },
+    { change = "becomes a program with another name", name = "new" },
+  } do
+    t.it("ends before the next run if the job " .. case.change, function()
+      local c <close> = start_task({}, {})
+      deploy(c, { [case.name] = { task = case.task } })
+      c:crash(1)
+      cron.settle(c, "old", 1)
+      request(c, case.name)
+      c:run_for(4000)
+      t.eq(count_starts(c), 2)
+    end, ONCE)
+  end
+
+  t.it("continues with the run of a removed job while another job starts", function()
+    local c <close> = start_task({}, {})
+    local other = { argv = { "other" } }
+    c:program "other"
+    deploy(c, { old = { task = TASK }, other = other })
+    deploy(c, { other = other })
+    request(c, "other")
+    c:run_for(4000)
+    t.eq(#c:programs "other", 1)
+    t.eq(c:programs("work")[1].ended_ms, nil)
+  end, ONCE)
+end)
