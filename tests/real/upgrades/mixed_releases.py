@@ -333,6 +333,20 @@ class MixedClusterTests(MixedCluster):
         ):
             self.cli(*command.split(), on=self.n2)
 
+    def test_renamed_job_waits_for_a_run_from_before_the_upgrade(self):
+        old = next(host for host in self.hosts.nodes if host.name not in self.UPGRADED)
+        job = f'schedule = "@yearly", argv = {{ "sleep", "600" }}, nodes = {{ "{old.name}" }}'
+        self.deploy("cron", f'jobs = {{ {{ name = "a", {job} }} }}')
+        self.cli("cron", "run", "a")
+        self.mix()
+        new = next(host for host in self.hosts.nodes if host.name in self.UPGRADED)
+        self.lead(old)
+        self.deploy("cron", f'jobs = {{ {{ name = "b", {job} }} }}')
+        self.cli("cron", "run", "b")
+        self.wait_for_output("waiting for the removed job a", "cron", "list", cli=new)
+        self.cli("cron", "cancel", "a")
+        self.wait_for_output("running", "cron", "history", "b")
+
     def check_deployment(self, host, **where):
         """Deploys an app, and inspects it on a host through another node."""
         greeting = f"to {where['on'].name}"
