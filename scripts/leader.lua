@@ -6,6 +6,8 @@
 local mk = require "moonkeeper"
 
 local KILL_MS = 1000 -- time for a killed process to exit
+-- The leader's lease has no room for a cleanup command.
+local USE_WORKER = "use bundled:worker and its setting cleanup instead"
 
 mk.config.declare({
   programs = {
@@ -40,6 +42,7 @@ end
 -- A deployment starts and stops only the programs whose settings have changed.
 mk.config.reconcile("programs", {
   start = function(program)
+    mk.unstable.job.lint("program " .. program.name, program, USE_WORKER)
     local grace_ms = program.stop_ms + KILL_MS
     local hook = mk.while_leader(program.name, function()
       run(program)

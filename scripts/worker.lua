@@ -144,6 +144,7 @@ local function choose_terms(lease_ms, cleanup_ms)
 end
 
 local function start(worker)
+  mk.unstable.job.lint("worker " .. worker.name, worker)
   local terms = choose_terms(worker.lease_ms, worker.cleanup and worker.cleanup_timeout_ms)
   local function work(_, singleton)
     run_program(worker, singleton)

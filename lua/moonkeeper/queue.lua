@@ -7,6 +7,7 @@
 -- policy of a kind is the replicated part of its definition, such as its retries.
 local add_routes = require "moonkeeper.queue.routes"
 local config = require "moonkeeper.api.config"
+local containers = require "moonkeeper.work.containers"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.util.fence"
 local health = require "moonkeeper.api.health"
@@ -203,6 +204,7 @@ local function read_definition(kind, definition)
   if cleanup_error then
     core.usage_error(("kind %s: %s"):format(kind, cleanup_error))
   end
+  containers.lint((definition.overlap and "job " or "kind ") .. kind, definition)
   definition.name = kind
   definition.policy = Kinds.policy_of(definition)
   return definition

@@ -4,6 +4,7 @@
 local callback = require "moonkeeper.util.callback"
 local checked_file = require "moonkeeper.work.checked_file"
 local config = require "moonkeeper.api.config"
+local containers = require "moonkeeper.work.containers"
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local job = require "moonkeeper.work.job"
@@ -38,6 +39,7 @@ local unstable = {
     process_id = job.process_id,
     spawn = program.spawn,
     defer_cleanup = program.defer_cleanup,
+    lint = containers.lint,
     describe_exit = program.describe_exit,
     save_output = program.save_output,
     watch_nodes = nodes.watch,

@@ -161,6 +161,7 @@ struct app {
     bool declared;                 /* mk.config.declare() was called */
     bool config_valid;             /* configuration matches the declared schema */
     bool missing_settings;         /* a required setting is missing */
+    bool lints_strictly;           /* see struct script_app */
     struct problems reports;       /* from mk.health.report() */
     struct app_status_field status_fields[APP_STATUS_FIELDS_MAX];
     char last_error[256]; /* last reported error, including its location */

@@ -21,6 +21,11 @@ core.url = {}
 ---@return any ...
 function core.abandon_cleaner(...) end
 
+-- add_lint_warning(text): records a warning for `lint` and `apps deploy`; no effect on a node
+-- (src/script/api/node.c)
+---@return any ...
+function core.add_lint_warning(...) end
+
 -- append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it.
 -- (src/script/api/fs.c)
 ---@return any ...

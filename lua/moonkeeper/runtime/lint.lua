@@ -1,12 +1,12 @@
 -- A static check that runs before an app's main chunk. It finds misspelled names that would otherwise fail
 -- only when their code runs. The arguments are the main chunk, a function that returns the app's files as a
--- map from path to text, whether the check is strict, as in `moonkeeper lint` and `apps deploy`, and a
--- function that receives warnings.
+-- map from path to text, and whether the check is strict, as in `moonkeeper lint` and `apps deploy`.
 --
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
--- requests whose outcome is ignored, and about results of mk.task.map that are used unchecked.
+-- requests whose outcome is ignored, about unchecked results of mk.task.map, and about containers without a
+-- cleanup command.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
@@ -14,7 +14,7 @@
 -- For example, in `local mk = require "moonkeeper"; mk.kv.lst()`, rules.global recognizes
 -- `require`, rules.close_call returns the module, and rules.bind gives it to the variable.
 -- rules.index then finds `kv` in the real module, and reports `lst`.
-local main, list_files, is_strict, warn = ...
+local main, list_files, is_strict = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local walk = require "moonkeeper.runtime.lint.walker"
@@ -23,6 +23,9 @@ local walk = require "moonkeeper.runtime.lint.walker"
 -- values of a callback's parameters, both by the position of the argument. `result` is the value of
 -- the first result.
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
+local containers = is_strict and require "moonkeeper.work.containers"
+
+local warn = core.add_lint_warning
 
 -- Options that are accepted at run time although they are not part of the documented API.
 local READ_OPTIONS = { index = true, changed_from = true }
@@ -53,6 +56,15 @@ local CALLBACKS = {
   ["mk.task.defer"] = 1,
 }
 
+-- The functions that start a program, and those that start exclusive work.
+local STARTS_PROGRAM = { ["mk.exec.run"] = true, ["mk.exec.spawn"] = true }
+local IS_EXCLUSIVE = {
+  ["mk.singleton"] = true,
+  ["mk.while_leader"] = true,
+  ["mk.lock.with"] = true,
+  ["mk.lock.acquire"] = true,
+}
+
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
 --   { path, part }         the module or one of its tables, such as "mk.kv", where `part` is that table;
@@ -62,7 +74,7 @@ local CALLBACKS = {
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
 --   { map }                a result of mk.task.map, where `map` is { at, is_checked } for that call; only
 --                          the first result also has `second`
--- The literals are { at, string } for a string, { at, keys } for a table constructor and { returns }
+-- The literals are { at, string } for a string, { at, keys, words } for a table constructor and { returns }
 -- for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
@@ -75,6 +87,7 @@ local mistakes -- { at, message } for the current walk
 local warnings -- messages for the current walk, by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
+local usage -- for the current file, { is_exclusive, has_cleanup, containers = warnings by position }
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
@@ -266,6 +279,16 @@ local function discard_callback_results(callee, arguments)
   end
 end
 
+local function note_call(path, argv, at)
+  if IS_EXCLUSIVE[path] then
+    usage.is_exclusive = true
+  elseif path == "mk.exec.defer" then
+    usage.has_cleanup = true
+  elseif is_strict and STARTS_PROGRAM[path] and argv and argv.words then
+    usage.containers[at] = containers.find_warning(argv.words)
+  end
+end
+
 -- Runs after the arguments of a call have been read. Checks them, and returns the value of the
 -- call.
 function rules.close_call(callee, arguments, at)
@@ -289,6 +312,7 @@ function rules.close_call(callee, arguments, at)
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
   discard_callback_results(callee, arguments)
+  note_call(callee.path, arguments[1], at)
   local options_position = CHECKABLE[callee.path]
   if is_strict and options_position and lacks_check(arguments[options_position]) then
     return { at = at, unchecked = callee.path }
@@ -303,12 +327,25 @@ local function find_line(text, at)
   return newlines + 1
 end
 
+-- The walker does not know which function calls which, so a file is judged as a whole.
+local function warn_about_containers(path, text)
+  if not usage.is_exclusive or usage.has_cleanup then
+    return
+  end
+  local warning = "%s:%d: %s; stop it with mk.exec.defer in a singleton or under a lock"
+  for _, at in ipairs(names.sorted_keys(usage.containers)) do
+    warn(warning:format(path, find_line(text, at), usage.containers[at]))
+  end
+end
+
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
   mistakes = {}
   warnings = {}
   assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
+  usage = { containers = {} }
   assigned = walk(text, rules)
+  warn_about_containers(path, text)
   if #mistakes == 0 and not next(warnings) then
     return
   end

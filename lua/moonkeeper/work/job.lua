@@ -4,6 +4,7 @@
 -- The other modules of this directory:
 --
 --   program        settings of a job's program, starting it, and describing its exit
+--   containers     warnings about programs whose work outlives them
 --   files          file access under a job's account
 --   checked_file   private files that survive damage
 --   slots          waiting for a process slot

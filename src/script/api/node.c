@@ -309,6 +309,17 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
+/* add_lint_warning(text): records a warning for `lint` and `apps deploy`; no effect on a node */
+static int core_add_lint_warning(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    const char *text = luaL_checkstring(L, 1);
+    if (app->lints_strictly) {
+        buffer_add_format(&app->lint_warnings, "warning: %s\n", text);
+    }
+    return 0;
+}
+
 /* publish_status(name, table): sets that field of the app in the node status */
 static int core_publish_status(lua_State *L)
 {
@@ -646,6 +657,7 @@ void api_node_add(lua_State *L)
         {"config", core_config},
         {"mark_config_validated", core_mark_config_validated},
         {"mark_setting_missing", core_mark_setting_missing},
+        {"add_lint_warning", core_add_lint_warning},
         {"on_reload", core_on_reload},
         {"declare_work", core_declare_work},
         {"on_reconfigure", core_on_reconfigure},

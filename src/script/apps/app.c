@@ -59,15 +59,8 @@ int app_list_files(lua_State *L)
     return 1;
 }
 
-/* warn(text): records a warning of lint.lua. Stack: [-1, +0]. */
-static int add_lint_warning(lua_State *L)
-{
-    buffer_add_format(&thread_app(L)->lint_warnings, "warning: %s\n", luaL_checkstring(L, 1));
-    return 0;
-}
-
 /* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
- * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +5]. */
+ * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +4]. */
 static int wrap_with_lint(lua_State *L, bool is_strict)
 {
     static const char chunk_name[] = "@moonkeeper/runtime/lint.lua";
@@ -77,8 +70,7 @@ static int wrap_with_lint(lua_State *L, bool is_strict)
     lua_insert(L, -2);
     lua_pushcfunction(L, app_list_files);
     lua_pushboolean(L, is_strict);
-    lua_pushcfunction(L, add_lint_warning);
-    return 4;
+    return 3;
 }
 
 /* Compiles the script and spawns the main task. On a load error, sets err and raises the
@@ -186,6 +178,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->kind = spec->kind;
     app->traces_only_errors = spec->kind == SCRIPT_APP_MANAGER || spec->kind == SCRIPT_APP_EVAL;
     app->version = spec->version;
+    app->lints_strictly = spec->lint_strictly;
     app_add_secrets(app, spec->secrets, spec->secret_values);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
                                                                : host->options.limits.memory_bytes);

@@ -11,19 +11,16 @@ local function lint(text, is_strict)
     t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/runtime/lint.lua")), "=lint"))
   local searchers = table.move(package.searchers, 1, #package.searchers, 1, {})
   local warnings = {}
-  local _, result = pcall(
-    check,
-    function()
-      return warnings[1] and table.concat(warnings, ", ") or "ok"
-    end,
-    function()
-      return { a = text }
-    end,
-    is_strict,
-    function(warning)
-      table.insert(warnings, warning:match "^[^;]*")
-    end
-  )
+  local add_lint_warning = core.add_lint_warning
+  function core.add_lint_warning(warning)
+    table.insert(warnings, warning:match "^[^;]*")
+  end
+  local _, result = pcall(check, function()
+    return warnings[1] and table.concat(warnings, ", ") or "ok"
+  end, function()
+    return { a = text }
+  end, is_strict)
+  core.add_lint_warning = add_lint_warning
   table.move(searchers, 1, #searchers, 1, package.searchers)
   return (result:gsub("; expected one of.*", "; expected ..."))
 end
@@ -216,3 +213,31 @@ both: ok
 both: ok
 ]=]
 )
+
+check(
+  "lint warns about a container of exclusive work without a cleanup command",
+  [=[
+> mk.singleton("a", function() mk.exec.spawn { "docker", "run", image } end)
+node: ok, strict: a:1: the work of "docker run" outlives a killed program, and can run on two hosts at once
+> mk.singleton("a", function() mk.exec.defer { "undo" } mk.exec.spawn { "docker", "run" } end)
+both: ok
+> mk.exec.spawn { "docker", "run" }
+both: ok
+]=]
+)
+
+t.it("lint recognizes the commands that hand their work to a daemon", function()
+  local containers = require "moonkeeper.work.containers"
+  for _, case in ipairs {
+    { "/usr/bin/docker", "--context", "a", "container", "run", "b", found = "docker run" },
+    { "docker", "compose", "-f", "a.yml", "up", found = "docker compose up" },
+    { "env", "A=b", "podman-compose", "up", found = "podman-compose up" },
+    { "sh", "-c", "cd /srv&&exec nerdctl \\\n start -a b", found = "nerdctl start" },
+    { "systemd-run", "--wait", "a", found = "systemd-run" },
+    { "docker", "system", "prune" },
+    { "sh", "-c", "docker pull a; make run" },
+    { "/opt/docker/backup", "run" },
+  } do
+    t.eq((containers.find_warning(case) or ""):match '"(.*)"', case.found)
+  end
+end)

@@ -4,7 +4,8 @@
 -- A value is a table that holds what is known about an expression. The walker creates these values, and
 -- the rules create all others:
 --   { at, string }  a string literal, where `at` is its byte offset in the text
---   { at, keys }    a table constructor, with { name, at, value } for each key that is a constant string
+--   { at, keys }    a table constructor, with { name, at, value } for each key that is a constant string,
+--                   and its other string literals in `words`
 --   { returns }     a function, with the first value of each of its return statements
 --   UNKNOWN         anything else
 --
@@ -135,7 +136,7 @@ function Walker:function_body(parameters, is_method)
 end
 
 function Walker:table_constructor()
-  local result = { at = self.at, keys = {} }
+  local result = { at = self.at, keys = {}, words = {} }
   self:take() -- {
   while not self:accept "}" do
     local name, at
@@ -150,6 +151,8 @@ function Walker:table_constructor()
     local value = self:expression()
     if name then
       table.insert(result.keys, { name = name, at = at, value = value })
+    elseif value.string then
+      table.insert(result.words, value.string)
     end
     if not self:accept "," then
       self:accept ";"
