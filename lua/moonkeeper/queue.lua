@@ -96,6 +96,7 @@ local SUBMIT_OPTIONS = {
 ---@field executor queue.Executor? Created by the first call of `define`, like the next two fields.
 ---@field monitor queue.Monitor?
 ---@field output queue.OutputStore?
+---@field parent table? Set by on_behalf_of().
 ---@field accept_ms integer? Time at which the trial of a deployment stops waiting for the queue.
 local Queue = {}
 Queue.__index = Queue
@@ -242,6 +243,7 @@ function Queue:submit(kind, args, opts)
   local proposal = fence.resolve { fence = request.fence }
   request.kind = kind
   request.args = args
+  request.parent = self.parent
   request.fence = nil
   request.key = request.idempotency_key
   request.idempotency_key = nil
@@ -345,7 +347,9 @@ function Queue:cancel(id)
 end
 
 function Queue:retry(id)
-  local reply, err = self.store:propose("retry", identify(id))
+  local args = identify(id)
+  args.parent = self.parent
+  local reply, err = self.store:propose("retry", args)
   if not reply then
     return nil, err
   end
@@ -356,6 +360,10 @@ end
 
 function Queue:set_hooks(hooks)
   self.hooks = validate("queue " .. self.name, hooks, HOOKS)
+end
+
+function Queue:on_behalf_of(parent)
+  return setmetatable({ parent = parent }, { __index = self })
 end
 
 -- Calls fn(name), which must not yield, when the definition or the record of a kind has changed.

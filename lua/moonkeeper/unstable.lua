@@ -169,6 +169,12 @@ function unstable.queue.watch(queue, fn)
   return queue:watch(fn)
 end
 
+--- Returns a view of the queue whose `submit` and `retry` fail with `conflict` once an attempt has ended.
+---@param parent { queue: string, id: string, token: integer } The attempt.
+function unstable.queue.on_behalf_of(queue, parent)
+  return queue:on_behalf_of(parent)
+end
+
 --- Moves a kind's position in its schedule, and records the runs for the times that it has passed.
 function unstable.queue.advance(queue, kind, change)
   return queue:advance(kind, change)

@@ -39,7 +39,7 @@ end
 ---@param record_key string Where the job's delegation is stored.
 ---@param current cron.Delegation Without its `key`.
 local function reserve_idempotency_key(record_key, current)
-  local previous, read_err = mk.kv.get(record_key)
+  local previous, read_err, record = mk.kv.get(record_key)
   if read_err then
     error(read_err, 0)
   end
@@ -51,7 +51,9 @@ local function reserve_idempotency_key(record_key, current)
     stop_task(previous)
   end
   current.key = mk.hex.encode(mk.crypto.random_bytes(KEY_BYTES))
-  assert(mk.kv.set(record_key, current, { reserve = true }))
+  -- If this write is delayed, it must not replace the delegation of a later run.
+  local version = record and record.version or 0
+  assert(mk.kv.set(record_key, current, { reserve = true, if_version = version }))
   return current.key
 end
 
@@ -73,8 +75,10 @@ end
 -- Takes the queue of cron and the settings of a job. Returns the function that each attempt calls.
 function delegate.build_function(queue, job)
   local settings = job.task
-  local target = mk.queue(settings.queue)
+  local target_queue = mk.queue(settings.queue)
   return function(_, run)
+    local parent = { queue = queue.name, id = run.id, token = run.token }
+    local target = mk.unstable.queue.on_behalf_of(target_queue, parent)
     local record_key = format_key(queue, run.kind)
     local key = reserve_idempotency_key(
       record_key,

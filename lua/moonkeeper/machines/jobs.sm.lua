@@ -910,6 +910,22 @@ local function submit(st, args, meta)
   return { id = id, state = run.state }
 end
 
+-- Adds the argument parent = { queue, id, token } to a command, which then fails unless that attempt is still
+-- running. A delayed request of a cron run could otherwise start a task beside that of the next run.
+local function with_parent(handle)
+  return function(st, args, meta)
+    local parent = args.parent
+    if parent then
+      local run = require_queue(st, parent.queue).runs[parent.id]
+      if not run or run.state ~= "running" or run.token ~= parent.token then
+        raise("conflict", "the attempt of %s has ended", parent.id)
+      end
+      args.parent = nil
+    end
+    return handle(st, args, meta)
+  end
+end
+
 -- ---- commands of nodes ---------------------------------------------------------------------------
 
 -- Work must be able to end even if it has exhausted the quota. The growth of these commands is bounded by the
@@ -1484,9 +1500,9 @@ return {
   end,
   wake = wake,
   apply = {
-    submit = submit,
+    submit = with_parent(submit),
     cancel = operation("cancel", cancel),
-    retry = operation("retry", retry),
+    retry = with_parent(operation("retry", retry)),
     purge = operation("purge", purge),
     pause = command("kind user", pause),
     resume = command("kind user", resume),

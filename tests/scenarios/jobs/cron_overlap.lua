@@ -152,6 +152,22 @@ t.describe("the task of a job [slow]", function()
     end, ONCE)
   end
 
+  t.it("does not start if its submission arrives after the end of the run", function()
+    local c <close> =
+      start { job = { task = TASK, nodes = { "n1" }, lease_ms = 1000, stop_ms = 0 } }
+    local config = { kinds = { work = { argv = { "work" } } } }
+    t.ok(c:deploy("tasks", "bundled:tasks", { config = config, trial_ms = 0 }))
+    t.ok(c:transfer(2))
+    c:delay(2, 1, 20, 20)
+    cron.request(c, "job")
+    c:run_until(function()
+      return c:node(2):eval [[return mk.kv.get("cron/delegated/job", { read = "local" })]]
+    end, 5000, "the run is about to submit its task")
+    c:delay(1, 2, 4500, 4500)
+    c:run_for(8000)
+    t.eq({ cron.runs(c, "job")[1].state, count_starts(c) }, { "interrupted", 0 })
+  end, ONCE)
+
   t.it("continues with the run of a removed job while another job starts", function()
     local c <close> = start_task({}, {})
     local other = { argv = { "other" } }
