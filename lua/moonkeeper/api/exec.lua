@@ -16,6 +16,7 @@ local cleanup = require "moonkeeper.api.lease.cleanup"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"
+local holds = require "moonkeeper.api.lease.holds"
 local leader_tenure = require "moonkeeper.api.lease.leader_tenure"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
@@ -94,6 +95,7 @@ end
 ---@field pid integer
 ---@field number integer Sequence number of the start.
 ---@field program string
+---@field leases lease.Lease[] The leases of the enclosing work and of the acquired locks.
 ---@field job string? Label for the log.
 ---@field user string?
 ---@field stop_signal string
@@ -504,6 +506,25 @@ local function build_spec(opts, output, lease)
   return spec
 end
 
+-- Puts a program that is about to start under the locks that the task has acquired. Returns their
+-- leases, or nil and an error.
+local function apply_holds(spec, program)
+  local leases = {}
+  for i, hold in ipairs(holds.list()) do
+    if not hold.lease:is_valid() then
+      core.check()
+      local text =
+        "cannot run %s: %s was lost. Acquire it again, or release it to continue without it"
+      return nil, core.error("fenced", text:format(program, hold.lease.description))
+    end
+    spec.until_ms = math.min(spec.until_ms or math.maxinteger, hold.lease:deadline_ms())
+    spec.id = spec.id or core.process_scope()
+    hold:add_program(spec.id)
+    leases[i] = hold.lease
+  end
+  return leases
+end
+
 -- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error.
 local function start(argv, opts, output)
   local err = account.find_error(opts.user, argv[1])
@@ -511,8 +532,13 @@ local function start(argv, opts, output)
     return nil, err
   end
   local lease = core.lookup_inherited(leases_by_task) -- this task's lease, or its closest ancestor's
-  -- process_start() returns a handle, the PID and whether the task owns the process, or nil and an error.
   local spec = build_spec(opts, output, lease)
+  local leases, lock_err = apply_holds(spec, argv[1])
+  if not leases then
+    return nil, lock_err
+  end
+  leases[#leases + 1] = lease
+  -- process_start() returns a handle, the PID and whether the task owns the process, or nil and an error.
   local handle, pid_or_err, is_owned_by_task = core.process_start(argv, spec)
   if not handle then
     return nil, pid_or_err
@@ -521,6 +547,7 @@ local function start(argv, opts, output)
     handle = handle,
     pid = pid_or_err,
     program = tostring(argv[1]),
+    leases = leases,
     job = opts.job,
     output = output,
     stop_signal = spec.stop_signal,
@@ -544,8 +571,8 @@ local function start(argv, opts, output)
     end
   end
   register(p, is_owned_by_task)
-  if lease then
-    lease:bind_process(p)
+  for _, bound in ipairs(leases) do
+    bound:bind_process(p)
   end
   return p
 end

@@ -37,7 +37,7 @@ local FOREVER_MS = 1 << 40
 ---@field renewed_ms integer When the last renewal before any loss was sent.
 ---@field until_ms integer End of the validity on the local clock.
 ---@field expired boolean? True once the lease has ended on this node, for any reason.
----@field owner mk.Task Task whose end stops the renewals. run() passes that role to the work.
+---@field owner mk.Task|lease.Hold Its end stops the renewals. run() passes that role to the work.
 ---@field renewer table The lease.renewer that has this lease.
 ---@field relaxed boolean? True if renewals are less frequent.
 ---@field is_bound boolean True if the exit proof of this node releases the lease.
@@ -48,6 +48,8 @@ local FOREVER_MS = 1 << 40
 ---@field key string? Key of that holder, or of a claim in progress.
 ---@field start_key string? Key to delete with a late revocation.
 ---@field processes table[] Processes that are killed at the deadline.
+---@field is_detached boolean? True if those processes no longer depend on the lease.
+---@field kills_processes boolean? True after kill_processes().
 ---@field ended mk.Event Set together with `expired`.
 ---@field changed mk.Event Set when a deadline moves, or the work must stop or has finished.
 ---@field renewal mk.Event Set and replaced at each renewal. Also set when the lease ends.
@@ -203,11 +205,22 @@ function Lease:environment(env)
   return merged
 end
 
+-- Gives a process the earliest deadline of the leases that it is bound to.
+local function update_process_deadline(process)
+  local deadline_ms = core.now_ms() + FOREVER_MS
+  for _, bound in ipairs(process.leases) do
+    if not bound.is_detached then
+      deadline_ms = math.min(deadline_ms, bound:deadline_ms())
+    end
+  end
+  core.process_set_deadline(process.handle, deadline_ms)
+end
+
 ---@param self lease.Lease
 local function update_deadlines(self)
   local deadline_ms = self:deadline_ms()
   for _, process in ipairs(self.processes) do
-    core.process_set_deadline(process.handle, deadline_ms)
+    update_process_deadline(process)
   end
   for _, command in ipairs(self.cleanups) do
     if command.handle then
@@ -240,12 +253,31 @@ local function bind_process(self, process)
     end
   end
   self.processes = running
-  core.process_set_deadline(process.handle, self:deadline_ms())
+  update_process_deadline(process)
+  if self.kills_processes then -- The lease was lost while the process was starting.
+    process:kill()
+  end
 end
 
 -- Arranges for a process to be killed before this lease or an enclosing lease expires.
+-- The lease must be in `process.leases`.
 function Lease:bind_process(process)
   core.call_atomic(bind_process, self, process)
+end
+
+-- Lets the processes outlive this lease, unless it has already ended. Their other leases still apply.
+function Lease:detach_processes()
+  if self:is_valid() then
+    self.is_detached = true
+    self:update_deadlines()
+  end
+end
+
+function Lease:kill_processes()
+  self.kills_processes = true
+  for _, process in ipairs(self.processes) do
+    process:kill()
+  end
 end
 
 -- ---- renewal -------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
+local holds = require "moonkeeper.api.lease.holds"
 local lease = require "moonkeeper.api.lease"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
@@ -31,7 +32,6 @@ local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
 local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
-local PROGRAM_POLL_MS = 20 -- interval at which a closed lock checks whether its programs have ended
 
 local lock = {}
 
@@ -43,7 +43,7 @@ local lock = {}
 ---@field lease lease.Lease
 ---@field key string Key of the ticket.
 ---@field token integer Log index of the ticket.
----@field process_scope integer Identifies the programs that were started after the acquisition.
+---@field hold lease.Hold? What runs under the lock, unless lock.with() has taken it.
 local Lock = {}
 Lock.__index = Lock
 Lock.__name = "holder"
@@ -58,47 +58,29 @@ function Lock:remaining_ms()
 end
 
 function Lock:release()
+  if self.hold then
+    self.hold:release()
+  end
   return self.lease:revoke()
 end
 
-local function wait_for_programs(contender, process_ids)
-  for _, id in ipairs(process_ids) do
-    while contender:is_valid() and core.process_is_running(id) do
-      task.sleep(PROGRAM_POLL_MS)
-    end
+function Lock:__close()
+  if self.hold then
+    self.hold:close()
   end
 end
 
--- Runs as a daemon task. A stopping app cancels that task as soon as the holder's task has ended, so
--- the release is a deferred function, which first completes the wait if it was interrupted.
-local function release_after_programs(contender, process_ids)
-  core.defer(function()
-    wait_for_programs(contender, process_ids)
-    contender.lease:__close()
-  end)
-  wait_for_programs(contender, process_ids)
-end
-
--- An error or a cancellation closes the lock before the task stops its programs. Releasing the lock at
--- that point would let the next holder start while they run.
-function Lock:__close(err)
-  local process_ids = {}
-  if err ~= nil or core.is_interrupted() then
-    process_ids = core.processes_since(self.process_scope)
-  end
-  if #process_ids == 0 then
-    self.lease:__close()
+local function on_loss(contender)
+  local hold = contender.hold
+  if hold and hold:is_abandoned() then
+    -- No work is stopped, but the script may still believe that it has the lock.
+    core.log("warn", "lock expired because its task ended without releasing or returning it", {
+      lock = contender.name,
+    })
     return
   end
-  core.log("info", "keeping a closed lock until its programs have ended", { lock = self.name })
-  core.start_daemon(release_after_programs, self, process_ids)
-end
-
--- Adds the loss of a lock to the event history. `lease.work` is the task of lock.with(), if any.
-local function record_loss(contender)
-  -- A lock also expires if its task ends without releasing it, but that stops no work.
-  if not contender.lease.work and contender.lease.owner:is_done() then
-    return
+  if hold then
+    contender.lease:kill_processes() -- A lease that an operator revokes ends before their deadline.
   end
   submit_event {
     source = "script",
@@ -284,23 +266,28 @@ local function acquire(name, opts)
   if not acquired then
     return nil, wait_err
   end
-  contender.process_scope = core.process_scope()
   attempt.transferred = true
-  ticket_lease:set_holder(contender, record_loss)
+  ticket_lease:set_holder(contender, on_loss)
   return contender
 end
 
--- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
--- released, the task finishes, or the node is disconnected for longer than ttl_ms.
-function lock.acquire(name, opts)
-  opts = opts or {}
-  check_args(name, opts, acquire_options, 2)
+local function acquire_in_span(name, opts)
   local span <close> = core.begin_span("acquire", "the lock " .. name)
   local contender, err = acquire(name, opts)
   core.end_span(span, err and err.code or "ok")
+  return contender, err
+end
+
+-- Acquires a lock, waiting up to timeout_ms (default: no limit). api/lease/holds.lua determines what
+-- runs under the lock, and for how long it is renewed.
+function lock.acquire(name, opts)
+  opts = opts or {}
+  check_args(name, opts, acquire_options, 2)
+  local contender, err = acquire_in_span(name, opts)
   if not contender then
     return nil, err
   end
+  contender.hold = holds.open(contender)
   return contender
 end
 
@@ -317,7 +304,7 @@ function lock.with(name, opts, fn)
   if type(fn) ~= "function" then
     error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2)
   end
-  local contender, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
+  local contender, err = acquire_in_span(name, opts)
   if not contender then
     return nil, err
   end

@@ -15,6 +15,7 @@
 --   core.park(ms)           waits for core.wake(), and returns "woken", "timeout" or "canceled";
 --   child:join(ms)          waits for a task, and returns its results, or nil and an error.
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
 
 local NO_TIMEOUT <const> = nil
 
@@ -47,11 +48,13 @@ function task.try(fn, ...)
   return raise_if_canceled(pcall(fn, ...))
 end
 
--- Returns the results of a joined task, or propagates its error.
-local function unwrap_results(child, ...)
+-- Returns the results of a joined task, or propagates its error. The join has passed on the locks among
+-- the results, but fn may also have assigned one to a variable of the caller.
+local function unwrap_results(child, fn, ...)
   if core.failed(child) then
     error((select(2, ...)), 0)
   end
+  holds.pass(child, core.current(), fn)
   return ...
 end
 
@@ -80,7 +83,7 @@ function task.scope(fn, ...)
     end
     return table.unpack(results, 2, results.n)
   end, ...)
-  return unwrap_results(child, child:join())
+  return unwrap_results(child, fn, child:join())
 end
 
 -- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
@@ -115,9 +118,10 @@ function task.with_timeout(ms, fn, ...)
     local results = table.pack(child:join())
     if call.results and core.was_killed(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
+      holds.pass(child, core.current(), fn, table.unpack(call.results, 1, call.results.n))
       return table.unpack(call.results, 1, call.results.n)
     end
-    return unwrap_results(child, table.unpack(results, 1, results.n))
+    return unwrap_results(child, fn, table.unpack(results, 1, results.n))
   end
   child:cancel("with_timeout")
   core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
@@ -149,7 +153,7 @@ function task.map(list, limit, fn)
   local errors = {}
   local next_index = 1
   local count = #list
-  local function worker()
+  local function worker(scope)
     while next_index <= count do
       local index = next_index
       next_index = index + 1
@@ -159,11 +163,14 @@ function task.map(list, limit, fn)
         errors[index] = err
       end
     end
+    -- The scope keeps the locks of this worker while the others finish, and then returns them.
+    holds.pass(core.current(), scope, results, fn)
   end
   task.scope(function()
     for _ = 1, math.min(limit, count) do
-      core.spawn(worker)
+      core.spawn(worker, core.current())
     end
+    return results, fn
   end)
   if next(errors) then
     return nil, select_error(errors, count), errors, results
@@ -352,6 +359,7 @@ function Channel:recv(ms)
     end
   end
   wake_one(self.senders)
+  holds.receive(value)
   return value
 end
 

@@ -354,11 +354,6 @@ function core.is_declaring(...) end
 ---@return any ...
 function core.is_deploying_settings(...) end
 
--- is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
--- reached its deferred functions (src/script/api/task.c)
----@return any ...
-function core.is_interrupted(...) end
-
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
 function core.is_leader(...) end
@@ -470,6 +465,13 @@ function core.observe(...) end
 ---@return any ...
 function core.observe_lease(...) end
 
+-- observe_task(task, observer): calls observer.on_spawn(child) when the task spawns a child other than
+-- a daemon, and observer.on_spawn_in_scope(child, task) when it gets one from spawn_in_scope. If the
+-- task returns, a join yields the results of observer.on_join(task, ...) instead of its own. An app
+-- has one observer, which must not block. (src/script/api/task_observer.c)
+---@return any ...
+function core.observe_task(...) end
+
 -- on(event, fn, opts?) -> Hook. Inside leader-only work, a singleton or a subscription handler, the
 -- hook is removed when that work ends. (src/script/api/hook.c)
 ---@return any ...
@@ -527,7 +529,7 @@ function core.process_close_output(...) end
 ---@return any ...
 function core.process_is_dying_in(...) end
 
--- process_is_running(id) -> true if a process that processes_since() listed has not exited
+-- process_is_running(id) -> true if the process with this option `id` is starting or running
 -- (src/script/api/exec.c)
 ---@return any ...
 function core.process_is_running(...) end
@@ -546,7 +548,8 @@ function core.process_release(...) end
 ---@return any ...
 function core.process_sandbox_hint(...) end
 
--- process_scope() -> a new ID for the `scopes` option of process_start() (src/script/api/exec.c)
+-- process_scope() -> a new ID for the option `scopes` or `id` of process_start()
+-- (src/script/api/exec.c)
 ---@return any ...
 function core.process_scope(...) end
 
@@ -559,9 +562,9 @@ function core.process_set_deadline(...) end
 function core.process_signal(...) end
 
 -- process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
--- cleanup, signals_main_only, drops_net_admin, nice, user}) -> process, pid, owned_by_task | nil, err
--- input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
--- process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child
+-- cleanup, signals_main_only, drops_net_admin, nice, user, id}) -> process, pid, owned_by_task | nil,
+-- err input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms
+-- unless process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child
 -- processes. (src/script/api/exec.c)
 ---@return any ...
 function core.process_start(...) end
@@ -574,12 +577,6 @@ function core.process_wait(...) end
 -- process_write(process, data) -> nil | nil, err (src/script/api/exec.c)
 ---@return any ...
 function core.process_write(...) end
-
--- processes_since(scope) -> IDs of the running processes that the current task has started since
--- process_scope() returned scope, including those of the tasks that it has spawned since then
--- (src/script/api/exec.c)
----@return any ...
-function core.processes_since(...) end
 
 -- public_error(where, err) -> the text that library code may store or publish for an error. See
 -- report_withhold(). (src/script/api/node.c)

@@ -44,6 +44,7 @@ void api_exec_add(lua_State *L);
 void api_fs_add(lua_State *L);
 void api_http_add(lua_State *L);
 void api_task_add(lua_State *L);
+void api_task_observer_add(lua_State *L);
 void api_hook_add(lua_State *L);
 void api_lead_add(lua_State *L);
 void api_metrics_add(lua_State *L);
@@ -86,8 +87,16 @@ struct http_field *api_push_fields(lua_State *L, int index, size_t *count);
 /* Pushes the handler function of a route. Stack: [-0, +1]. */
 void api_push_route_handler(lua_State *L, uint64_t id);
 
-struct lead;
+/* Report the new task on top of the stack if the current task, or the optional scope, is observed.
+ * Stack: [-0, +0]. Raises: errors of the observer. */
 struct task;
+void api_task_observer_on_spawn(lua_State *L);
+void api_task_observer_on_spawn_in_scope(lua_State *L, struct task *scope);
+/* If the joined task at index 1 is observed, lets the observer replace the task's results. Returns
+ * their new number n. Stack: [-count, +n]. Raises: errors of the observer. */
+int api_task_observer_on_join(lua_State *L, int count);
+
+struct lead;
 /* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
 void api_lead_push(lua_State *L, const struct lead *lead);
 /* Pushes the argument of core.wrap_declared_leader_work(), or returns false. Stack: [-0, +0|1]. */

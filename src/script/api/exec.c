@@ -380,7 +380,7 @@ static int core_process_sandbox_hint(lua_State *L)
     return 1;
 }
 
-/* process_scope() -> a new ID for the `scopes` option of process_start() */
+/* process_scope() -> a new ID for the option `scopes` or `id` of process_start() */
 static int core_process_scope(lua_State *L)
 {
     lua_pushinteger(L, (lua_Integer)++thread_app(L)->host->process_ids);
@@ -394,27 +394,7 @@ static int core_process_is_dying_in(lua_State *L)
     return 1;
 }
 
-/* processes_since(scope) -> IDs of the running processes that the current task has started since
- * process_scope() returned scope, including those of the tasks that it has spawned since then */
-static int core_processes_since(lua_State *L)
-{
-    uint64_t scope = (uint64_t)luaL_checkinteger(L, 1);
-    struct app *app = thread_app(L);
-    const struct task *owner = get_process_owner(app->host->current);
-    lua_Integer count = 0;
-    /* With enough room, the loop allocates nothing, so no finalizer can change the list. */
-    lua_createtable(L, (int)process_count_running(app), 0);
-    const struct process *p;
-    LIST_FOREACH (p, &app->host->processes, link) {
-        if (p->app == app && !p->exited && process_is_within(p, owner, scope)) {
-            lua_pushinteger(L, (lua_Integer)p->id);
-            lua_rawseti(L, -2, ++count);
-        }
-    }
-    return 1;
-}
-
-/* process_is_running(id) -> true if a process that processes_since() listed has not exited */
+/* process_is_running(id) -> true if the process with this option `id` is starting or running */
 static int core_process_is_running(lua_State *L)
 {
     lua_pushboolean(L, process_is_running(thread_app(L)->host, (uint64_t)luaL_checkinteger(L, 1)));
@@ -422,7 +402,7 @@ static int core_process_is_running(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, drops_net_admin, nice, user})
+ *                      cleanup, signals_main_only, drops_net_admin, nice, user, id})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -465,6 +445,8 @@ static int core_process_start(lua_State *L)
     read_scopes(L, task->lead, &spec.scopes);
     read_cleanup(L, &spec);
     set_lease(host, &spec);
+    const bool has_id = lua_getfield(L, 2, "id") != LUA_TNIL;
+    const uint64_t new_id = has_id ? (uint64_t)luaL_checkinteger(L, -1) : ++host->process_ids;
     if (process_count_running(task->app) >= PROCESS_PER_APP_MAX) {
         overuse_on_limit(task->app, PROCESS_PER_APP_MAX, "processes");
         return report_fail(L, ERR_BUSY,
@@ -475,7 +457,8 @@ static int core_process_start(lua_State *L)
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    *id = process_add(task->app, get_process_owner(task), &spec);
+    *id = new_id;
+    process_add(task->app, get_process_owner(task), new_id, &spec);
     port->start(port->ctx, call, *id, &spec);
     return request_await(L, UINT64_MAX, on_started);
 }
@@ -654,7 +637,6 @@ void api_exec_add(lua_State *L)
         {"process_sandbox_hint", core_process_sandbox_hint},
         {"process_scope", core_process_scope},
         {"process_is_dying_in", core_process_is_dying_in},
-        {"processes_since", core_processes_since},
         {"process_is_running", core_process_is_running},
         {"process_read", core_process_read},
         {"process_write", core_process_write},

@@ -682,6 +682,7 @@ int api_core_open(lua_State *L)
 {
     lua_newtable(L);
     api_task_add(L);
+    api_task_observer_add(L);
     api_changes_add(L);
     api_hook_add(L);
     api_lead_add(L);

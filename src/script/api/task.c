@@ -44,7 +44,7 @@ static struct task *get_spawn_parent(lua_State *L)
 }
 
 /* Spawns the function at index 1, passing the rest of the stack as arguments. */
-static int spawn(lua_State *L, struct task *parent, const char *where)
+static void spawn(lua_State *L, struct task *parent, const char *where)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     struct task_spec spec = {.kind = TASK_SPAWNED,
@@ -52,7 +52,6 @@ static int spawn(lua_State *L, struct task *parent, const char *where)
                              .creator = thread_app(L)->host->current,
                              .where = where};
     task_spawn(L, &spec, lua_gettop(L) - 1);
-    return 1;
 }
 
 static const char *inherited_label(const struct task *parent)
@@ -73,7 +72,9 @@ static int mark_as_work(lua_State *L)
 static int core_spawn(lua_State *L)
 {
     struct task *parent = get_spawn_parent(L);
-    return spawn(L, parent, inherited_label(parent));
+    spawn(L, parent, inherited_label(parent));
+    api_task_observer_on_spawn(L);
+    return 1;
 }
 
 /* spawn_work(fn, ...) -> Task. Spawns a child that the current task waits for before finishing. */
@@ -92,6 +93,7 @@ static int core_spawn_named(lua_State *L)
     spawn(L, get_spawn_parent(L), where);
     struct task *task = lua_touserdata(L, -1);
     span_begin_run(task, &task->origin);
+    api_task_observer_on_spawn(L);
     return mark_as_work(L);
 }
 
@@ -100,6 +102,7 @@ static int core_spawn_in_scope(lua_State *L)
 {
     struct task *parent = task_scope(get_spawn_parent(L));
     spawn(L, parent, inherited_label(parent));
+    api_task_observer_on_spawn_in_scope(L, parent);
     return mark_as_work(L);
 }
 
@@ -177,6 +180,7 @@ static int core_spawn_block(lua_State *L)
                                    .where = inherited_label(parent),
                                    .is_block = true};
     task_spawn(L, &spec, lua_gettop(L) - 1);
+    api_task_observer_on_spawn(L);
     return 1;
 }
 
@@ -449,7 +453,7 @@ static int push_outcome(lua_State *L, struct task *task)
     for (int i = 1; i <= count; i++) {
         lua_rawgeti(L, table, i);
     }
-    return count;
+    return api_task_observer_on_join(L, count);
 }
 
 static int on_joined(lua_State *L, int status, lua_KContext ctx)
@@ -603,15 +607,6 @@ static int core_set_expiry(lua_State *L)
 static int core_extend_for_deferred(lua_State *L)
 {
     lua_pushinteger(L, (lua_Integer)(task_extend_for_deferred(check_task(L, 1)) / 1000));
-    return 1;
-}
-
-/* is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
- * reached its deferred functions */
-static int core_is_interrupted(lua_State *L)
-{
-    const struct task *task = thread_app(L)->host->current;
-    lua_pushboolean(L, task->closing || (task->canceled != ERR_OK && !task->shielded));
     return 1;
 }
 
@@ -782,7 +777,6 @@ void api_task_add(lua_State *L)
         {"extend_grace", core_extend_grace},
         {"set_expiry", core_set_expiry},
         {"extend_for_deferred", core_extend_for_deferred},
-        {"is_interrupted", core_is_interrupted},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
         {"stall_ms", core_stall_ms},

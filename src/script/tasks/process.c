@@ -8,17 +8,16 @@
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 
-uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec)
+void process_add(struct app *app, struct task *owner, uint64_t id, const struct process_spec *spec)
 {
     struct process *p = NEW(struct process);
-    *p = (struct process){.id = ++app->host->process_ids, .app = app, .owner = owner};
+    *p = (struct process){.id = id, .app = app, .owner = owner};
     if (spec->cleanup.timeout_us == 0) {
         p->scopes = spec->scopes;
     }
     p->span = span_begin(app, ACTION_PROGRAM, spec->cleanup.timeout_us == 0 ? "run" : "defer",
                          spec->argv[0]);
     LIST_INSERT_HEAD(&app->host->processes, p, link);
-    return p->id;
 }
 
 uint32_t process_count_running(const struct app *app)
@@ -66,17 +65,6 @@ static struct process *find_process(struct script_host *host, uint64_t id)
         }
     }
     return NULL;
-}
-
-bool process_is_within(const struct process *process, const struct task *task, uint64_t scope)
-{
-    /* Scopes and processes are numbered by the same counter. */
-    const struct task *starter = process->owner;
-    while (starter != task && starter != NULL && starter->parent != NULL &&
-           starter->last_process_id >= scope) {
-        starter = starter->parent;
-    }
-    return process->id > scope && starter == task;
 }
 
 bool process_is_running(struct script_host *host, uint64_t id)

@@ -33,17 +33,14 @@ LIST_HEAD(process_list, process);
  * for longer, but it cannot run any more code. */
 enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
-/* Registers a process and returns its ID. If owner is NULL, the app owns the process. */
-uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec);
+/* Registers a process under an unused ID. If owner is NULL, the app owns the process. */
+void process_add(struct app *app, struct task *owner, uint64_t id, const struct process_spec *spec);
 /* Returns the number of an app's processes that have not exited, in all of its generations. */
 uint32_t process_count_running(const struct app *app);
 /* Returns true if a process in the scope has been killed but has not exited yet. */
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
 /* Returns true if the task or a descendant owns a process that has not been released. */
 bool process_exists_under(const struct task *ancestor);
-/* Returns true if a task has started the process since `scope` was allocated, either itself or
- * through a child that it has created since then. A NULL task stands for the main chunk. */
-bool process_is_within(const struct process *process, const struct task *task, uint64_t scope);
 /* Returns true if the process or one of its descendants may still be running. */
 bool process_is_running(struct script_host *host, uint64_t id);
 /* Records that the process has exited with a code or a negated signal number. */

@@ -368,7 +368,6 @@ static void link_task(struct task *task, const struct task_spec *spec)
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
     task->kind = spec->kind;
-    task->last_process_id = app->host->process_ids;
     task->created_us = task->active_us = host_now_us(app->host);
     task->awaits_work =
         spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;

@@ -63,8 +63,8 @@ struct task {
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
     uint64_t created_us;
-    uint64_t last_process_id; /* host's value at task creation; see process_is_within() */
-    bool is_timer;            /* this task starts the callbacks of an mk.timer */
+    bool is_observed;                          /* see api/task_observer.c */
+    bool is_timer;                             /* this task starts the callbacks of an mk.timer */
     struct callback_problem *callback_problem; /* may be NULL; see hooks/failures.h */
 
     struct hook *lead; /* owning while_leader hook, or NULL */

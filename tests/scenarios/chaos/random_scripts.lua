@@ -5,7 +5,7 @@
 -- Invariants (see lib/script_invariants.lua):
 -- 1. Processes of different holders of a lock, or of different runs of a while_leader, never
 --    overlap. A process started inside nested locks is checked against each of those locks. This
---    invariant does not apply to mk.lock.acquire, which does not stop processes, or to timers,
+--    invariant does not apply to mk.lock.acquire, which does not stop tasks, or to timers,
 --    which are owned by the enclosing scope instead of the lock.
 -- 2. Tokens increase from holder to holder, and no write succeeds with a superseded token.
 -- 3. When scope, map, with_timeout or lock.with returns, all processes started inside it have

@@ -159,7 +159,6 @@ t.describe("a lock with <close>", function()
   end
 
   for _, case in ipairs {
-    { "a normal exit", "pcall(function() %s mk.exec.spawn { 'work' } end)" },
     { "an earlier program", "mk.exec.spawn { 'work' } pcall(function() %s error 'broken' end)" },
     { "a later program", "pcall(function() %s error 'broken' end) mk.exec.spawn { 'work' }" },
     {

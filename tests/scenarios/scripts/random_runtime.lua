@@ -349,7 +349,7 @@ function ops.lock(at, name, o, late_ms, fn)
   end
 end
 
--- mk.lock.acquire does not stop processes on release, so the lock is not added to the context.
+-- Tasks can outlive a closed lock and start processes later, so the lock is not added to the context.
 function ops.hold(at, name, o, fn)
   local lock <close>, err = mk.lock.acquire(name, o)
   check("acquire:", err)

@@ -11,6 +11,7 @@ local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
 local NOT_URGENT <const> = false
@@ -236,8 +237,11 @@ function holder.run(lease, fn, ...)
   end
   core.call_atomic(start, lease, fn, ...)
   local _, work_error = lease.work:join()
-  core.wait_task(lease.releaser)
   local results = lease.results
+  if not core.failed(lease.work) then -- The cleanup can outlast a lock that fn has returned.
+    holds.pass(lease.work, core.current(), fn, table.unpack(results, 2, results.n))
+  end
+  core.wait_task(lease.releaser)
   if not core.failed(lease.work) then
     return table.unpack(results, 2, results.n)
   end

@@ -1,0 +1,274 @@
+-- Determines which tasks and programs run under a lock that mk.lock.acquire has returned.
+--
+-- Such a lock has no function that delimits its work, so its *hold* lists the tasks that it covers:
+--
+--   owner   The task has acquired the lock, or has received it from another task.
+--   heir    A covered task has spawned it. A daemon is never an heir.
+--
+-- The programs of these tasks are bound to the lock's lease, which is renewed while any of the tasks or
+-- programs runs. A hold has these states:
+--
+--   open       It covers its owners and heirs.
+--   closed     It covers only the heirs, and waits for the programs.
+--   released   It covers nothing.
+--
+-- The loss of the lease kills the programs but changes no state, so the tasks cannot start others.
+local core = require "moonkeeper.core"
+
+local POLL_MS = 20 -- interval at which a closed lock checks whether its programs have ended
+local SEARCH_DEPTH = 2 -- finds the lock in { { lock = lock } }, a typical result of mk.task.map
+local WEAK_KEYS = { __mode = "k" }
+local NONE = {}
+
+local holds = {}
+
+local open = setmetatable({}, WEAK_KEYS) -- the open holds, by lock
+local by_task = setmetatable({}, WEAK_KEYS) -- lists of the holds that cover a task, or did so
+local observer = {} -- see core.observe_task()
+
+---@class lease.Hold
+---@field lock lock.Lock
+---@field lease lease.Lease
+---@field roles table<mk.Task, "owner"|"heir"> The covered tasks.
+---@field process_ids integer[] The programs, including those that are still starting.
+local Hold = {}
+Hold.__index = Hold
+
+-- ---- tasks ---------------------------------------------------------------------------------------
+
+--- Returns the holds that cover a task, by default the current one.
+---@return lease.Hold[]
+function holds.list(task)
+  if not next(by_task) then
+    return NONE
+  end
+  task = task or core.current()
+  local list = {}
+  for _, hold in ipairs(by_task[task] or NONE) do
+    if hold.roles[task] then
+      list[#list + 1] = hold
+    end
+  end
+  return list
+end
+
+local function add_owner(hold, task)
+  local list = { hold }
+  for _, other in ipairs(holds.list(task)) do
+    -- A loop may acquire a lost lock again without having released it.
+    if other.lock.name == hold.lock.name and other.lock.token < hold.lock.token then
+      other.roles[task] = nil
+    else
+      list[#list + 1] = other
+    end
+  end
+  by_task[task] = list
+  hold.roles[task] = "owner"
+  core.observe_task(task, observer)
+end
+
+local function add_heir(hold, child)
+  by_task[child] = by_task[child] or {}
+  table.insert(by_task[child], hold)
+  hold.roles[child] = "heir"
+  core.observe_task(child, observer)
+end
+
+function observer.on_spawn(child)
+  for _, hold in ipairs(holds.list()) do
+    add_heir(hold, child)
+  end
+end
+
+-- A timer belongs to its scope, so a lock covers it only if the lock encloses the whole scope.
+function observer.on_spawn_in_scope(child, scope)
+  for _, hold in ipairs(holds.list(scope)) do
+    if hold.roles[scope] == "heir" then
+      add_heir(hold, child)
+    end
+  end
+end
+
+local function has_running_task(hold)
+  for task in next, hold.roles do
+    if not task:is_done() then
+      return true
+    end
+  end
+  return false
+end
+
+-- ---- passing a lock to another task --------------------------------------------------------------
+
+-- Calls visit(hold) for each open lock in a value. A function contains the variables that it shares
+-- with the enclosing code.
+local function search(value, depth, visit)
+  if open[value] then
+    visit(open[value])
+  elseif depth > 0 and type(value) == "table" then
+    for _, field in next, value do
+      search(field, depth - 1, visit)
+    end
+  elseif depth > 0 and type(value) == "function" then
+    for index = 1, debug.getinfo(value, "u").nups do
+      local _, variable = debug.getupvalue(value, index)
+      search(variable, depth - 1, visit)
+    end
+  end
+end
+
+local function give(hold, task)
+  if not hold.roles[task] then
+    add_owner(hold, task)
+    hold.lease:renew_soon() -- The renewals may have stopped with the previous owner.
+  end
+end
+
+--- Gives `receiver` the locks of `giver` that the given values contain. The receiver could never
+--- release the others, so they are left to expire.
+function holds.pass(giver, receiver, ...)
+  local owns_lock = false
+  for _, hold in ipairs(holds.list(giver)) do
+    owns_lock = owns_lock or hold.roles[giver] == "owner"
+  end
+  if not owns_lock then
+    return
+  end
+  search({ ... }, SEARCH_DEPTH + 1, function(hold)
+    if hold.roles[giver] then
+      give(hold, receiver)
+    end
+  end)
+end
+
+local function give_to_current(hold)
+  give(hold, core.current())
+end
+
+--- Gives the current task the locks that a message contains.
+function holds.receive(message)
+  if next(open) and type(message) == "table" then
+    search(message, 1, give_to_current)
+  end
+end
+
+function observer.on_join(task, ...)
+  local hold = open[(...)]
+  if hold and not hold.lease:is_valid() then
+    local text = " was lost before the task that returned it was joined"
+    return nil, core.error("fenced", hold.lease.description .. text)
+  end
+  holds.pass(task, core.current(), ...)
+  return ...
+end
+
+-- ---- programs ------------------------------------------------------------------------------------
+
+local function list_running_programs(hold)
+  local ids = {}
+  for _, id in ipairs(hold.process_ids) do
+    if core.process_is_running(id) then
+      ids[#ids + 1] = id
+    end
+  end
+  return ids
+end
+
+local function has_running_program(hold)
+  return #list_running_programs(hold) > 0
+end
+
+--- Records a program that is about to start. A cancellation can close the lock during the start.
+function Hold:add_program(process_id)
+  self.process_ids = list_running_programs(self)
+  table.insert(self.process_ids, process_id)
+end
+
+-- ---- the states ----------------------------------------------------------------------------------
+
+--- Puts the current task under a lock that it has just acquired.
+---@return lease.Hold
+function holds.open(lock)
+  local hold = setmetatable({
+    lock = lock,
+    lease = lock.lease,
+    roles = setmetatable({}, WEAK_KEYS),
+    process_ids = {},
+  }, Hold)
+  open[lock] = hold
+  add_owner(hold, core.current())
+  lock.lease.owner = hold
+  return hold
+end
+
+--- Returns true if nothing runs under the lock, which stops the renewals.
+function Hold:is_done()
+  return not has_running_task(self) and not has_running_program(self)
+end
+
+function Hold:is_abandoned()
+  return open[self.lock] ~= nil and self:is_done()
+end
+
+--- Lets the tasks and programs continue without the lock. The caller revokes the lease.
+function Hold:release()
+  open[self.lock] = nil
+  self.roles = {}
+  self.process_ids = {}
+  self.lease:detach_processes()
+end
+
+local function wait_for_programs(hold)
+  while hold.lease:is_valid() and has_running_program(hold) do
+    core.sleep(POLL_MS)
+  end
+end
+
+local function finish_closing(hold)
+  if hold.lease:is_valid() then
+    hold:release()
+  end
+  -- After a loss, a killed program may not have exited yet. The lease must then expire.
+  if not has_running_program(hold) then
+    hold.lease:__close()
+  end
+end
+
+-- Runs as a daemon task. A stopping app cancels that task as soon as the owner has ended, so the
+-- release is a deferred function, which first completes the wait if it was interrupted.
+local function release_after_programs(hold)
+  core.defer(function()
+    wait_for_programs(hold)
+    finish_closing(hold)
+  end)
+  repeat
+    wait_for_programs(hold)
+    core.sleep(POLL_MS) -- An heir may be ready to start its first or next program.
+  until not hold.lease:is_valid() or not has_running_program(hold)
+end
+
+--- Releases the lock once no program runs under it. Does not block, because a canceled task cannot.
+function Hold:close()
+  if not open[self.lock] then
+    return
+  end
+  open[self.lock] = nil
+  for task, role in next, self.roles do
+    if role == "owner" or task == core.current() then
+      self.roles[task] = nil
+    end
+  end
+  if self:is_done() then
+    return finish_closing(self)
+  end
+  if has_running_program(self) then
+    core.log(
+      "info",
+      "keeping a closed lock until its programs have ended",
+      { lock = self.lock.name }
+    )
+  end
+  core.start_daemon(release_after_programs, self)
+end
+
+return holds
