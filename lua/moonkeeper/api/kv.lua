@@ -7,6 +7,7 @@ local cursor = require "moonkeeper.util.cursor"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
 local raft = require "moonkeeper.api.raft"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local subscription = require "moonkeeper.api.kv.subscription"
 
 local kv = {
@@ -59,7 +60,7 @@ local function check_key(key)
 end
 
 -- Adds the options that are meant for the state machine to `args`. Returns `args` and the remaining options,
--- which become the last two arguments of raft.propose() or core.request().
+-- which become the last two arguments of raft.propose() or request_range().
 local function split_options(opts, args)
   local proposal = {}
   for name, value in pairs(opts or {}) do
@@ -96,9 +97,13 @@ local function add_range(keys, args)
   return args
 end
 
+local function request_range(args, opts)
+  return core.request("range", args, request_timeout.apply(opts))
+end
+
 -- Equivalent to the "get" query, but reads at the revision given in opts.
 local function get_at_revision(key, opts)
-  local page, err = core.request("range", split_options(opts, { key = key }))
+  local page, err = request_range(split_options(opts, { key = key }))
   if not page then
     return nil, err
   end
@@ -259,7 +264,7 @@ function kv.list(keys, opts)
       error("limit must be a positive integer", 2)
     end
   end
-  local range <close>, err = cursor.open(args, read_opts)
+  local range <close>, err = cursor.open(args, request_timeout.apply(read_opts))
   if not range then
     return nil, err
   end
@@ -287,8 +292,7 @@ end
 -- Returns the number of keys in a range.
 function kv.count(keys, opts)
   names.check_options(opts, count_options, 2)
-  local page, err =
-    core.request("range", split_options(opts, add_range(keys, { count_only = true })))
+  local page, err = request_range(split_options(opts, add_range(keys, { count_only = true })))
   if not page then
     return nil, err
   end

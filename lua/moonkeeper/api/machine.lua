@@ -6,6 +6,7 @@ local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
 local raft = require "moonkeeper.api.raft"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
 local NO_ARGS <const> = nil
@@ -128,7 +129,7 @@ local function load_machine(file, opts)
   if not source then
     return nil, err
   end
-  local loaded, load_err = core.request("load", source, opts)
+  local loaded, load_err = core.request("load", source, request_timeout.apply(opts))
   if not loaded then
     if load_err.code == "conflict" then
       -- No retry can succeed, and the script may discard the error. `moonkeeper dev` reacts to this line.

@@ -3,6 +3,7 @@ local core = require "moonkeeper.core"
 local fence = require "moonkeeper.util.fence"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
 local raft = {
@@ -27,7 +28,7 @@ function raft.propose(machine, cmd, args, opts)
     error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  return core.request("propose", machine, cmd, args, opts and fence.resolve(opts) or {})
+  return core.request("propose", machine, cmd, args, fence.resolve(request_timeout.apply(opts)))
 end
 
 -- Runs a read-only query of a state machine. Returns its result, or nil and an error.
@@ -36,12 +37,12 @@ function raft.query(machine, name, args, opts)
     error("query(machine, name, args, opts): machine and name must be strings", 2)
   end
   names.check_options(opts, options.query, 2)
-  return core.request("query", machine, name, args, opts or {})
+  return core.request("query", machine, name, args, request_timeout.apply(opts))
 end
 
 -- Waits until this node has applied all entries that were committed before the call.
 function raft.barrier(ms)
-  return core.request("barrier", check_ms(ms))
+  return core.request("barrier", check_ms(ms) or request_timeout.default_ms())
 end
 
 function raft.transfer_leadership(id, ms)

@@ -21,6 +21,7 @@ local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local job = require "moonkeeper.work.job"
 local lease = require "moonkeeper.api.lease"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local submit_event = require "moonkeeper.api.history.submit"
 local task = require "moonkeeper.api.task"
 
@@ -249,6 +250,7 @@ local function run_nonexclusive(self)
   -- A lease is renewed after a third of its TTL, so at least two thirds remain when a node fails.
   -- Those two thirds must cover move_after_ms, so 60 s would require a TTL of 90 s.
   local ttl_ms = math.max(self.terms.move_after_ms * 3 // 2, TTL_MIN_MS)
+  request_timeout.set_ttl(ttl_ms)
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()
     conclude_attempts(self)

@@ -4,6 +4,7 @@
 -- it needs from this node's copy of the state.
 local arguments = require "moonkeeper.queue.arguments"()
 local core = require "moonkeeper.core"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
 local MACHINE = "mk.jobs"
@@ -41,7 +42,7 @@ end
 
 function Store:query(name, args, opts)
   args.queue = self.name
-  local reply, err = core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
+  local reply, err = core.request("query", MACHINE, name, args, request_timeout.apply(opts))
   if name == "run" or name == "input" then
     arguments.unpack(reply) -- Large arguments are stored in a packed form.
   end
@@ -78,7 +79,7 @@ function Store:propose(command, args, opts, is_remote)
   if is_remote and not core.is_leader() then
     method = "propose_remotely"
   end
-  local reply, err = core.request(method, MACHINE, command, args, opts or NO_OPTIONS)
+  local reply, err = core.request(method, MACHINE, command, args, request_timeout.apply(opts))
   if reply and reply.notices then
     for _, notice in ipairs(reply.notices) do
       self.on_notice(notice)
