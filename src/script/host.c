@@ -138,6 +138,7 @@ void script_host_free(struct script_host *host)
     deadlines_close(&host->deadlines);
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
+    failure_events_close(host);
     request_table_close(&host->requests);
     buffer_close(&host->hook_rows);
     slice_close(&host->published_hooks);

@@ -31,6 +31,7 @@
 #include "script/script.h"
 #include "script/tasks/cleanup_problems.h"
 #include "script/tasks/deadlines.h"
+#include "script/tasks/failure_events.h"
 #include "script/tasks/heap_claims.h"
 #include "script/tasks/lead.h"
 #include "script/tasks/process.h"
@@ -216,6 +217,7 @@ struct script_host {
     uint64_t internal_requests;    /* pending requests sent by the host itself */
     struct process_list processes; /* child processes of all apps */
     uint64_t process_ids;
+    struct failure_event *failure_events;
     uint64_t app_serials;
     struct metric_families metrics; /* metrics of all apps */
     struct metric_usages metric_usages;

@@ -20,6 +20,7 @@ local names = require "moonkeeper.util.names"
 local new_renewer = require "moonkeeper.api.lease.renewer"
 local options = require "moonkeeper.util.options"
 local raft = require "moonkeeper.api.raft"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
 local HELD <const> = true
@@ -28,6 +29,7 @@ local NOT_HELD <const> = false
 local lease = { scale = budget.scale }
 
 local FOREVER_MS = 1 << 40
+local REVOCATION_EVENT = "moonkeeper.revocation"
 
 --- The modules in lease/ implement parts of this class, and declare the fields that they maintain.
 ---@class lease.Lease: lease.Settings, lease.WorkFields, lease.CleanupFields, lease.RenewalFields
@@ -45,7 +47,8 @@ local FOREVER_MS = 1 << 40
 ---@field is_nonexclusive boolean? True if the lease has no local deadline.
 ---@field outlasts_shutdown boolean True if a shutdown waits for the work instead of stopping it.
 ---@field holder mk.Holder? The lock or singleton that rests on the lease.
----@field key string? Key of that holder, or of a claim in progress.
+---@field key string? Key of that holder, or the key or prefix of a claim in progress.
+---@field is_revoking boolean? True once the revocation has been sent.
 ---@field start_key string? Key to delete with a late revocation.
 ---@field processes table[] Processes that are killed at the deadline.
 ---@field is_detached boolean? True if those processes no longer depend on the lease.
@@ -335,18 +338,25 @@ function Lease:set_start_key(key)
   self.start_key = key
 end
 
+---@param self lease.Lease
+---@return revocations.Lease
+local function describe_revocation(self)
+  return { id = self.id, key = self.key, start_key = self.start_key }
+end
+
 -- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
 -- restart of the node; see apps.manager.revocations. Nothing may depend on the lease anymore.
 function Lease:ensure_revocation()
-  if not (self.key and self.is_bound) then
-    return
+  if self.key then
+    core.emit(REVOCATION_EVENT, describe_revocation(self))
   end
-  core.emit("moonkeeper.revocation", { id = self.id, key = self.key, start_key = self.start_key })
 end
 
--- Proposes the revocation through `send`, which is core.request or core.notify.
-function Lease:send_revocation(send)
+-- Ends the lease on this node. Returns true if a failure of the revocation must be passed to the app manager.
+---@param self lease.Lease
+local function prepare_revocation(self)
   self:finish()
+  self.is_revoking = true
   -- A node that is stopping may exit before it learns that the proposal has failed.
   local is_doubtful = self:is_lost() or core.is_node_stopping()
   if is_doubtful then
@@ -356,11 +366,38 @@ function Lease:send_revocation(send)
   if self.method == "propose_remotely" then
     core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
   end
-  local revoked, err = send("propose", "kv", "lease_revoke", { id = self.id }, {})
-  if err and not is_doubtful then
-    self:ensure_revocation()
+  return self.key ~= nil and not is_doubtful
+end
+
+-- Proposes the revocation without waiting.
+function Lease:send_revocation()
+  local needs_fallback = prepare_revocation(self)
+  core.call_atomic(function()
+    local request_id = core.notify("propose", "kv", "lease_revoke", { id = self.id }, {})
+    if needs_fallback then
+      core.emit_on_failure(request_id, REVOCATION_EVENT, { payload = describe_revocation(self) })
+    end
+  end)
+end
+
+-- Proposes the revocation and waits for one attempt. Returns true, or nil and an error. It cannot fail for
+-- a lock or singleton, because the app manager makes the further attempts.
+function Lease:await_revocation()
+  local needs_fallback = prepare_revocation(self)
+  local revoked, err
+  local _ <close> = setmetatable({}, {
+    __close = function() -- This also runs if the caller is canceled.
+      if needs_fallback and not revoked then
+        self:ensure_revocation()
+      end
+    end,
+  })
+  local opts = self.key and {} or request_timeout.apply()
+  revoked, err = core.request("propose", "kv", "lease_revoke", { id = self.id }, opts)
+  if revoked or self.key then
+    return true
   end
-  return revoked, err
+  return nil, err
 end
 
 -- Revokes the lease and deletes its keys. If the lease protects work, this method stops that work instead,
@@ -370,18 +407,18 @@ function Lease:revoke()
     holder.stop(self, core.error("canceled", self.description .. " was released"))
     return true
   end
-  local revoked, err = self:send_revocation(core.request)
-  if not revoked then
-    return nil, err
-  end
-  return true
+  return self:await_revocation()
 end
 
 -- Revokes the lease asynchronously, because a canceled task cannot wait. After run(), the lease is
 -- revoked only when the work has finished.
 function Lease:__close()
-  if not self.expired and not self.work then
-    self:send_revocation(core.notify)
+  if self.work or self.is_revoking then
+    return
+  end
+  -- Cluster time stands still without a quorum, so the key of a lost lease can still block others.
+  if not self.expired or self.key then
+    self:send_revocation()
   end
 end
 

@@ -252,6 +252,7 @@ local function acquire(name, opts)
   ticket_lease:begin_standby("the lock " .. name, { has_default_ttl = not opts.ttl_ms })
   local contender = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = contender }, Attempt)
+  ticket_lease.key = prefix -- A proposal that fails can still create a ticket, whose key is then unknown.
   local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
     value = core.info().id,

@@ -182,6 +182,11 @@ function core.embedded_file(...) end
 ---@return any ...
 function core.emit(...) end
 
+-- emit_on_failure(request_id, event, fields): emits the event if a request of notify() fails. The task
+-- must not have yielded since that call. (src/script/api/node.c)
+---@return any ...
+function core.emit_on_failure(...) end
+
 -- end_span(span, outcome): does nothing if the span has ended (src/script/api/span.c)
 ---@return any ...
 function core.end_span(...) end
@@ -448,7 +453,8 @@ function core.next_exit(...) end
 ---@return any ...
 function core.next_index(...) end
 
--- notify(method, ...): sends a request without waiting for the reply (src/script/api/node.c)
+-- notify(method, ...) -> request ID. Sends a request without waiting for the reply.
+-- (src/script/api/node.c)
 ---@return any ...
 function core.notify(...) end
 

@@ -82,7 +82,7 @@ static int core_users_generation(lua_State *L)
     return 1;
 }
 
-/* notify(method, ...): sends a request without waiting for the reply */
+/* notify(method, ...) -> request ID. Sends a request without waiting for the reply. */
 static int core_notify(lua_State *L)
 {
     const char *method = luaL_checkstring(L, 1);
@@ -92,8 +92,25 @@ static int core_notify(lua_State *L)
         buffer_close(&params);
         return luaL_error(L, "%s", errmsg.text);
     }
-    request_send(thread_app(L)->host, method, &params);
-    return 0;
+    lua_pushinteger(L, (lua_Integer)request_send(thread_app(L)->host, method, &params));
+    return 1;
+}
+
+/* emit_on_failure(request_id, event, fields): emits the event if a request of notify() fails. The
+ * task must not have yielded since that call. */
+static int core_emit_on_failure(lua_State *L)
+{
+    const uint64_t request_id = (uint64_t)luaL_checkinteger(L, 1);
+    const char *event = luaL_checkstring(L, 2);
+    luaL_checktype(L, 3, LUA_TTABLE);
+    struct buffer fields = {0};
+    struct errmsg errmsg = {0};
+    const enum err err = value_encode(L, 3, VALUE_BYTES_MAX, &fields, &errmsg);
+    if (err == ERR_OK) {
+        failure_events_add(thread_app(L)->host, request_id, event, buffer_bytes(&fields));
+    }
+    buffer_close(&fields);
+    return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
 }
 
 /* observe_lease(name, is_held, key?, token?): see script_observer */
@@ -642,6 +659,7 @@ void api_node_add(lua_State *L)
         {"decode_stored", api_decode_stored},
         {"runs_as_user", core_runs_as_user},
         {"notify", core_notify},
+        {"emit_on_failure", core_emit_on_failure},
         {"observe_lease", core_observe_lease},
         {"users_generation", core_users_generation},
         {"status", core_status},

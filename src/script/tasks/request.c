@@ -232,6 +232,7 @@ void request_complete(struct script_host *host, uint64_t id, enum err err, char 
         slice_close(&result_take);
         process_on_released(host, id);
         lead_on_reply(host, id, err);
+        failure_events_on_reply(host, id, err);
         return;
     }
     if (err == ERR_MACHINE_ERROR) {

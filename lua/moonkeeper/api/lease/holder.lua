@@ -6,7 +6,6 @@
 --
 -- The work is killed at lease:deadline_ms(), and its cleanup must end by lease:expiry_ms(). Each renewal
 -- moves both. lease:finish() ends the lease on this node only, and the revocation ends it in the cluster.
--- core.request waits for the reply to a revocation, whereas core.notify does not.
 local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
@@ -150,9 +149,9 @@ local function release(lease)
   if is_clean then
     local needs_confirmation = lease.stop_error or lease.proof
     if needs_confirmation and not is_lost then
-      lease:send_revocation(core.request)
+      lease:await_revocation()
     else
-      lease:send_revocation(core.notify)
+      lease:send_revocation()
     end
   else
     core.sleep_until(lease:expiry_ms())

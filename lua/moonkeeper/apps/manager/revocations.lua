@@ -1,4 +1,4 @@
--- Revokes the leases of the locks and singletons that this node has released without a quorum.
+-- Revokes the leases of the locks and singletons that this node has failed to release.
 --
 -- Cluster time stands still while there is no quorum, so such a lease would block the next holder for most of
 -- its TTL after the outage. The list is saved in a file, because the last nodes of a cluster that shuts down
@@ -13,11 +13,13 @@ local task = require "moonkeeper.api.task"
 local FILE = ".mk-revocations"
 local EVENT = "moonkeeper.revocation" -- Its payload is a revocations.Lease, or { is_save = true }.
 local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
+-- A shutdown waits for pending proposals. One that takes longer still commits, which the next attempt sees.
+local REVOKE_OPTIONS = { timeout_ms = 1000 }
 local CONCURRENCY = 16
 
 ---@class revocations.Lease
 ---@field id integer
----@field key string The holder's key, which is attached to the lease.
+---@field key string The holder's key, which is attached to the lease, or the prefix of a waiter's ticket.
 ---@field start_key string? A key of singleton/starts.lua, which has to be deleted as well.
 
 local pending = {} ---@type table<integer, revocations.Lease> By ID.
@@ -90,6 +92,15 @@ end
 
 -- ---- revocation ----------------------------------------------------------------------------------
 
+local function has_key_with_prefix(keys, prefix)
+  for _, key in ipairs(keys) do
+    if key:sub(1, #prefix) == prefix then
+      return true
+    end
+  end
+  return false
+end
+
 -- Revokes a lease and removes it from the list. If a request fails, the lease stays pending.
 local function revoke(lease)
   if lease.start_key then
@@ -97,15 +108,18 @@ local function revoke(lease)
     if not is_deleted then
       return
     end
+    lease.start_key = nil
   end
   -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
   -- assumes that the lease does not end and get granted again between the two requests.
-  local item = core.request("query", "kv", "get", { key = lease.key }, {})
-  if not item then
+  local found = core.request("query", "kv", "lease", { id = lease.id, keys = true }, {})
+  -- A claim whose proposal has timed out can still attach the key, until the lease expires.
+  if not found or found.count == 0 then
     return
   end
-  if item.lease == lease.id then
-    local is_revoked = core.request("propose", "kv", "lease_revoke", { id = lease.id }, {})
+  if has_key_with_prefix(found.keys or {}, lease.key) then
+    local is_revoked =
+      core.request("propose", "kv", "lease_revoke", { id = lease.id }, REVOKE_OPTIONS)
     if not is_revoked then
       return
     end
