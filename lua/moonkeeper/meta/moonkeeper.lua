@@ -336,7 +336,7 @@ function mk.time.cluster_time_ms() end
 ---@field peers mk.Peer[] All members, including this node.
 
 ---@class mk.ProposeOptions: mk.Options
----@field timeout_ms number? Time limit for the request.
+---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
 ---@field fence (mk.Holder|{token: integer, key: string})? The command fails with `fenced` if this holder has been replaced.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
@@ -344,7 +344,7 @@ function mk.time.cluster_time_ms() end
 
 ---@class mk.QueryOptions: mk.Options
 ---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
----@field timeout_ms number? Time limit for the request.
+---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
 
 ---@class mk.raft
 mk.raft = {}
@@ -664,7 +664,8 @@ function mk.lease.get(id, opts) end
 
 ---@class mk.lock
 mk.lock = {}
--- Acquires a lock, waiting until it is available.
+-- Acquires a lock, waiting until it is available. The programs that the task starts afterward
+-- [run under the lock](locks.md#programs-under-an-acquired-lock).
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
