@@ -59,6 +59,10 @@ end
 
 function Lock:release()
   if self.hold then
+    -- A cancellation ends pcall(mk.exec.run, ...) before the program has stopped. It is raised again
+    -- here, which closes the lock instead of detaching that program.
+    local _ <close> = self
+    core.check()
     self.hold:release()
   end
   return self.lease:revoke()

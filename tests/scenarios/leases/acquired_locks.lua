@@ -132,6 +132,14 @@ t.describe("a closed lock is released when its programs have ended", function()
   end
 end)
 
+t.it("a release after a caught cancellation waits for the interrupted program", function()
+  local c <close>, node = start_cluster(1)
+  spawn(node, "task.with_timeout(300, function() local l = acquire() pcall(work) l:release() end)")
+  wait_for_program(c, "work")
+  start_rival(c)
+  t.le(expect_rival_after_work(c), 100)
+end)
+
 t.describe("a program is independent of a lock", function()
   for _, case in ipairs {
     { "after release", "local l <close> = acquire() start_work() l:release() idle()" },
