@@ -23,7 +23,7 @@ local NONE = {}
 local holds = {}
 
 local open = setmetatable({}, WEAK_KEYS) -- the open holds, by lock
-local by_task = setmetatable({}, WEAK_KEYS) -- lists of the holds that cover a task, or did so
+local by_task = setmetatable({}, WEAK_KEYS) -- the holds that cover a task, or did so, by lock name
 local observer = {} -- see core.observe_task()
 
 ---@class lease.Hold
@@ -44,39 +44,30 @@ function holds.list(task)
   end
   task = task or core.current()
   local list = {}
-  for _, hold in ipairs(by_task[task] or NONE) do
+  for name, hold in pairs(by_task[task] or NONE) do
     if hold.roles[task] then
       list[#list + 1] = hold
+    else
+      by_task[task][name] = nil
     end
   end
   return list
 end
 
-local function add_owner(hold, task)
-  local list = { hold }
-  for _, other in ipairs(holds.list(task)) do
-    -- A loop may acquire a lost lock again without having released it.
-    if other.lock.name == hold.lock.name and other.lock.token < hold.lock.token then
-      other.roles[task] = nil
-    else
-      list[#list + 1] = other
-    end
+local function cover(hold, task, role)
+  by_task[task] = by_task[task] or {}
+  -- A loop may acquire a lost lock again without having released it. The later one counts.
+  local other = by_task[task][hold.lock.name]
+  if not other or other.lock.token < hold.lock.token then
+    by_task[task][hold.lock.name] = hold
   end
-  by_task[task] = list
-  hold.roles[task] = "owner"
+  hold.roles[task] = role
   core.observe_task(task, observer)
-end
-
-local function add_heir(hold, child)
-  by_task[child] = by_task[child] or {}
-  table.insert(by_task[child], hold)
-  hold.roles[child] = "heir"
-  core.observe_task(child, observer)
 end
 
 function observer.on_spawn(child)
   for _, hold in ipairs(holds.list()) do
-    add_heir(hold, child)
+    cover(hold, child, "heir")
   end
 end
 
@@ -84,7 +75,7 @@ end
 function observer.on_spawn_in_scope(child, scope)
   for _, hold in ipairs(holds.list(scope)) do
     if hold.roles[scope] == "heir" then
-      add_heir(hold, child)
+      cover(hold, child, "heir")
     end
   end
 end
@@ -107,7 +98,9 @@ local function search(value, depth, visit)
     visit(open[value])
   elseif depth > 0 and type(value) == "table" then
     for _, field in next, value do
-      search(field, depth - 1, visit)
+      if depth > 1 or open[field] then -- A call for each field of a large table would be slow.
+        search(field, depth - 1, visit)
+      end
     end
   elseif depth > 0 and type(value) == "function" then
     for index = 1, debug.getinfo(value, "u").nups do
@@ -119,26 +112,33 @@ end
 
 local function give(hold, task)
   if not hold.roles[task] then
-    add_owner(hold, task)
+    cover(hold, task, "owner")
     hold.lease:renew_soon() -- The renewals may have stopped with the previous owner.
   end
+end
+
+local function has_lock_to_pass(giver, receiver)
+  for _, hold in ipairs(holds.list(giver)) do
+    if hold.roles[giver] == "owner" and not hold.roles[receiver] then
+      return true
+    end
+  end
+  return false
 end
 
 --- Gives `receiver` the locks of `giver` that the given values contain. The receiver could never
 --- release the others, so they are left to expire.
 function holds.pass(giver, receiver, ...)
-  local owns_lock = false
-  for _, hold in ipairs(holds.list(giver)) do
-    owns_lock = owns_lock or hold.roles[giver] == "owner"
-  end
-  if not owns_lock then
-    return
-  end
-  search({ ... }, SEARCH_DEPTH + 1, function(hold)
-    if hold.roles[giver] then
-      give(hold, receiver)
+  for index = 1, select("#", ...) do
+    if not has_lock_to_pass(giver, receiver) then
+      return
     end
-  end)
+    search(select(index, ...), SEARCH_DEPTH, function(hold)
+      if hold.roles[giver] then
+        give(hold, receiver)
+      end
+    end)
+  end
 end
 
 local function give_to_current(hold)
@@ -196,7 +196,7 @@ function holds.open(lock)
     process_ids = {},
   }, Hold)
   open[lock] = hold
-  add_owner(hold, core.current())
+  cover(hold, core.current(), "owner")
   lock.lease.owner = hold
   return hold
 end
