@@ -16,6 +16,7 @@
 --   child:join(ms)          waits for a task, and returns its results, or nil and an error.
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
+local Retry = require "moonkeeper.util.retry_request"
 
 local NO_TIMEOUT <const> = nil
 
@@ -128,6 +129,14 @@ function task.with_timeout(ms, fn, ...)
   return nil, core.error("timeout", "timed out after " .. ms .. " ms")
 end
 
+-- The value of mk.kv.retry() is an error. Among the results of a map, a subscription would not see it.
+local function convert_retry(result, err)
+  if getmetatable(result) == Retry then
+    return nil, result
+  end
+  return result, err
+end
+
 -- Returns the error of the earliest item. A callback that returns `conflict` or `exists` has not failed, so
 -- those codes must not hide another error.
 local function select_error(errors, count)
@@ -157,7 +166,7 @@ function task.map(list, limit, fn)
     while next_index <= count do
       local index = next_index
       next_index = index + 1
-      local result, err = fn(list[index], index)
+      local result, err = convert_retry(fn(list[index], index))
       results[index] = result
       if not result and err then
         errors[index] = err

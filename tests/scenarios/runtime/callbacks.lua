@@ -403,6 +403,16 @@ t.it("a subscription that returns the results of pcall is called again [slow]", 
   t.eq({ errors(c), t.ok(c:node(1):status()).subscriptions[1].lag }, { "hook_failing", 1 })
 end)
 
+t.it("a retry within mk.task.map keeps the batch without an error [slow]", function()
+  local c <close> = start()
+  local handler = "function() return mk.task.map({ 'down' }, 1, mk.kv.retry) end"
+  t.ok(deploy(c, ("mk.kv.subscribe('s', 'k', %s)"):format(handler)))
+  c:run_for(1000)
+  write(c)
+  c:run_for(12000)
+  t.eq({ errors(c), t.ok(c:node(1):status()).subscriptions[1].lag }, { "", 1 })
+end)
+
 t.it("the check of a setting accepts it by returning false and a second value [slow]", function()
   local c <close> = start()
   local use = [[mk.config.declare {

@@ -8,6 +8,7 @@ local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
+local Retry = require "moonkeeper.util.retry_request"
 local supervise = require "moonkeeper.util.supervise"
 local task = require "moonkeeper.api.task"
 local trial = require "moonkeeper.api.health.trial"
@@ -48,12 +49,6 @@ function subscription.is_in_handler()
   end
   return core.lookup_inherited(delivering)
 end
-
-local Retry = {
-  __tostring = function(self)
-    return self.reason
-  end,
-}
 
 -- Returns the value with which a handler asks for its batch to be delivered again.
 function subscription.retry(reason)
@@ -173,9 +168,14 @@ function Consumer:read_batch(limit)
 end
 
 function Consumer:call_handler(items)
-  if items[1] then
-    return callback.call(self.handler, decode_batch(self.name, items), self.lead)
+  if not items[1] then
+    return nil
   end
+  local result, err = self.handler(decode_batch(self.name, items), self.lead)
+  if getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
+    return err
+  end
+  return core.check_results(result, err)
 end
 
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
