@@ -6,6 +6,7 @@
 -- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
 -- policy of a kind is the replicated part of its definition, such as its retries.
 local add_routes = require "moonkeeper.queue.routes"
+local Attempt = require "moonkeeper.queue.attempt"
 local config = require "moonkeeper.api.config"
 local containers = require "moonkeeper.work.containers"
 local core = require "moonkeeper.core"
@@ -244,6 +245,9 @@ function Queue:submit(kind, args, opts)
   request.kind = kind
   request.args = args
   request.parent = self.parent
+  if request.exclusive == nil then
+    request.exclusive = Attempt.is_in_exclusive_job()
+  end
   request.fence = nil
   request.key = request.idempotency_key
   request.idempotency_key = nil

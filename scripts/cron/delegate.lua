@@ -84,10 +84,8 @@ function delegate.build_function(queue, job)
       record_key,
       { queue = target.name, kind = settings.kind, run = run.id }
     )
-    local id, err, is_duplicate = target:submit(settings.kind, settings.args, {
-      idempotency_key = key,
-      exclusive = job.exclusive or nil, -- False would override a kind that is exclusive itself.
-    })
+    local id, err, is_duplicate =
+      target:submit(settings.kind, settings.args, { idempotency_key = key })
     if not id then
       return nil, err
     end

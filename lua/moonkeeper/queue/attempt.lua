@@ -52,6 +52,12 @@ local Attempt = {}
 Attempt.__index = Attempt
 
 local last_number = 0 -- Unlike addresses, numbers give attempts a reproducible order.
+local exclusive_jobs = setmetatable({}, { __mode = "k" }) -- set of the tasks that call their functions
+
+--- Returns true within the function of an exclusive cron job, and nil elsewhere.
+function Attempt.is_in_exclusive_job()
+  return next(exclusive_jobs) and core.lookup_inherited(exclusive_jobs)
+end
 
 ---@param claim queue.Claim
 function Attempt.new(executor, claim, run)
@@ -111,6 +117,9 @@ end
 ---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
+  if self.definition.overlap and self.session.is_exclusive then
+    exclusive_jobs[core.current()] = true
+  end
   self.started_ms = core.now_ms()
   local result, err = self.definition.run(
     input.args,

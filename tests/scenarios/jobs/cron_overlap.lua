@@ -180,3 +180,23 @@ t.describe("the task of a job [slow]", function()
     t.eq(c:programs("work")[1].ended_ms, nil)
   end, ONCE)
 end)
+
+t.it("the tasks that a handler submits are exclusive by default [slow]", function()
+  local config = {
+    handlers_dir = "tests/scenarios/scripts",
+    jobs = { { name = "job", schedule = "@yearly", handler = "tasks_handlers.submit" } },
+  }
+  local c <close> = t.cluster { scripts = { "bundled:cron" }, config = config }
+  local kinds = {}
+  for _, name in ipairs { "work", "other" } do
+    c:program(name)
+    kinds[name] = { argv = { name }, nodes = { "n2" } }
+  end
+  c:start()
+  t.ok(c:deploy("tasks", "bundled:tasks", { config = { kinds = kinds }, trial_ms = 200 }))
+  request(c, "job")
+  c:isolate(2)
+  c:run_for(20000)
+  t.ok(c:programs("work")[1].ended_ms, "the exclusive task has stopped")
+  t.eq(c:programs("other")[1].ended_ms, nil)
+end, ONCE)

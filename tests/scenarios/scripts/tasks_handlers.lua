@@ -43,4 +43,10 @@ function handlers.slot(_, run)
   return run.slot
 end
 
+function handlers.submit()
+  local queue = mk.queue "tasks"
+  assert(queue:submit "work")
+  assert(queue:submit("other", nil, { exclusive = false }))
+end
+
 return handlers
