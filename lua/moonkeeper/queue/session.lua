@@ -210,6 +210,7 @@ local function run_exclusive(self)
   if not self.lease then
     return task.sleep(RETRY_MS)
   end
+  self.lease.queue_name = self.executor.queue.name
   self.lease:run(function()
     core.defer(function()
       conclude_attempts(self)

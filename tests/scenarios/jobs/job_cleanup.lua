@@ -241,3 +241,21 @@ t.it("a cleanup requires an exclusive program [slow]", function()
     :eval [[mk.queue("q"):define("a", { run = print, cleanup = { "remove" } })]]
   t.match(tostring(err), "kind a: cleanup requires argv")
 end, ONCE)
+
+t.it("a function that defers a command without its own lock causes a warning [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("remove", { run_ms = 10 })
+  c:start()
+  c:wait_leader()
+  local function run(body)
+    t.ok(c:node(1):eval(([[
+      local queue = mk.queue "q"
+      local function defer() mk.exec.defer { "remove" } end
+      queue:define("k", { exclusive = true, run = function() %s end })
+      return queue:submit "k" ]]):format(body)))
+    c:run_for(3000)
+    return t.ok(c:node(1):status()).problems
+  end
+  t.eq(run "mk.lock.with('l', defer)", {})
+  t.match(t.ok(run("defer()")[1], "a warning").cause, "queue q calls mk.exec.defer")
+end, ONCE)

@@ -37,6 +37,7 @@ local task = require "moonkeeper.api.task"
 ---@field cleanup_ms integer Sum of their timeouts.
 ---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
 ---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
+---@field queue_name string? Set if the runs of that queue share the lease.
 
 local cleanup = {}
 
@@ -282,6 +283,17 @@ local function warn_if_tolerance_is_lost(lease)
   })
 end
 
+-- The command runs only when the last run under the shared lease has ended.
+local function warn_of_shared_lease(lease)
+  local cause =
+    "a function of the queue %s calls mk.exec.defer, whose command can run after the next run has started"
+  core.health.report("deferred command of a run", {
+    severity = "warning",
+    cause = cause:format(lease.queue_name),
+    remedy = "Move that call and its program into mk.lock.with, or use the settings argv and cleanup",
+  })
+end
+
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
@@ -289,6 +301,9 @@ function cleanup.register(lease, command, level)
       "cannot defer the command: the singleton has exclusive = false. Use mk.task.defer",
       level + 1
     )
+  end
+  if lease.queue_name then
+    warn_of_shared_lease(lease)
   end
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
