@@ -209,7 +209,7 @@ struct node_reply {
     enum err err;
     const char *message; /* NULL means err_message(err). */
     const char *leader;  /* with NOT_LEADER: address hint, or NULL */
-    struct bytes result; /* MessagePack; empty on error. */
+    struct bytes result; /* MessagePack. On error, a state machine's error table, or empty. */
 };
 /* Called exactly once per node_call(), always asynchronously. The arguments are borrowed. */
 typedef void (*node_reply_fn)(void *ctx, const struct node_reply *reply);

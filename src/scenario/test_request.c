@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "wire/reader.h"
+#include "wire/reason.h"
 
 void test_request_reply(struct test_request *a, enum err err, const char *message,
                         struct bytes result)
@@ -43,10 +44,14 @@ void test_request_fail_node(struct test_request *a, uint32_t node, enum err err,
 void test_request_forward_reply(void *ctx, const struct node_reply *reply)
 {
     struct test_request *a = ctx;
-    if (reply->err != ERR_OK) {
-        test_request_fail_node(a, a->node, reply->err, reply->message);
+    /* The script host derives an error's code and reason from the result and the exact message, so
+     * only an error without such details can be prefixed with the name of the node. */
+    const bool has_details =
+        reply->result.size > 0 || reason_of(reply->err, reply->message) != NULL;
+    if (reply->err == ERR_OK || has_details) {
+        test_request_reply(a, reply->err, reply->message, reply->result);
     } else {
-        test_request_reply(a, ERR_OK, NULL, reply->result);
+        test_request_fail_node(a, a->node, reply->err, reply->message);
     }
 }
 

@@ -137,6 +137,7 @@ static void handle_response(struct rpc_channel *c, const struct rpc_message *m)
         if (rpc_error_decode(m->error, &error) == ERR_OK) {
             reply.err = rpc_error_code(&error);
             reply.message = copy_text(error.message, message, sizeof message);
+            reply.result = error.data;
             reply.leader =
                 error.leader.size > 0 ? copy_text(error.leader, leader, sizeof leader) : NULL;
         }

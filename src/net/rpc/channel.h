@@ -18,7 +18,7 @@ struct rpc_reply {
     enum err err;
     const char *message; /* error message; NULL on success */
     const char *leader;  /* leader address, or NULL */
-    struct bytes result; /* an encoded value; empty on error */
+    struct bytes result; /* an encoded value; on error, its details or empty */
 };
 typedef void rpc_reply_fn(void *ctx, const struct rpc_reply *reply);
 

@@ -110,3 +110,22 @@ t.describe("an error", function()
     { "sold_out", "sold_out", "sold_out", "instruction_limit", "invalid_result" }
   )
 end)
+
+t.it("a scenario receives the same codes and reasons as a script", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local node = c:wait_leader()
+  t.ok(node:eval 'return mk.machine.load "tests/scenarios/scripts/refusing.sm.lua" ~= nil')
+  local function check(expected, method, ...)
+    local _, err = c[method](c, ...)
+    t.eq({ err.code, err.reason }, expected)
+    _, err = node:eval(("return mk.raft.%s(...)"):format(method), ...)
+    t.eq({ err.code, err.reason }, expected)
+  end
+  check({ "sold_out" }, "propose", "refusing", "refuse_with", "sold_out")
+  check({ "sold_out" }, "query", "refusing", "refuse_with", "sold_out")
+  check({ "invalid" }, "propose", "refusing", "refuse_with", "invalid")
+  check({ "rejected" }, "propose", "refusing", "refuse_with", "timeout")
+  check({ "conflict", "sold_out" }, "query", "refusing", "refuse")
+  check({ "not_found", "unknown_machine" }, "query", "missing", "get")
+end)

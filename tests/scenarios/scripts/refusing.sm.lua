@@ -3,6 +3,10 @@ local function refuse()
   error { code = "conflict", message = "the shelf is empty", reason = "sold_out" }
 end
 
+local function refuse_with(_, code)
+  return nil, { code = code, message = "no" }
+end
+
 return {
   name = "refusing",
   version = 1,
@@ -12,9 +16,7 @@ return {
       return true
     end,
     refuse = refuse,
-    refuse_with = function(_, code)
-      return nil, { code = code, message = "no" }
-    end,
+    refuse_with = refuse_with,
     spin = function()
       while true do
       end
@@ -23,5 +25,5 @@ return {
       return refuse
     end,
   },
-  query = { refuse = refuse },
+  query = { refuse = refuse, refuse_with = refuse_with },
 }

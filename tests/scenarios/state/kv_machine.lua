@@ -39,38 +39,38 @@ check(
 > set { key = "a", keep_value = true, keep_lease = true, previous = true, if_version = base + 1 }
 {previous={changes=1 created=1 value=1 version=1} value=1 version=2}
 > set { key = "a", value = 1, keep_value = true }
-rejected: n1: value and keep_value are mutually exclusive
+rejected: value and keep_value are mutually exclusive
 > set { key = "b", keep_value = true }
-not_found: n1: cannot keep the value: key not found
+not_found: cannot keep the value: key not found
 > set { key = "a" }
-rejected: n1: value is missing; use delete to remove a key
+rejected: value is missing; use delete to remove a key
 > set { key = "a", value = 1, previous = 1 }
-rejected: n1: previous must be true or false
+rejected: previous must be true or false
 > set { key = "a", value = 1, if_version = -1 }
-rejected: n1: if_version must be a non-negative integer (0 for a missing key)
+rejected: if_version must be a non-negative integer (0 for a missing key)
 > set { key = "a", value = 1, if_version = 0.5 }
-rejected: n1: if_version must be a non-negative integer (0 for a missing key)
+rejected: if_version must be a non-negative integer (0 for a missing key)
 > set { key = "a", value = 1, typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: key value if_version lease fence keep_value keep_lease
-    previous reserve
+rejected: unknown argument 'typo'; expected: key value if_version lease fence keep_value keep_lease previous
+    reserve
 > set { key = "", value = 1 }
-rejected: n1: key must have 1 to 1024 bytes, not 0
+rejected: key must have 1 to 1024 bytes, not 0
 > create { prefix = 7, value = 1 }
-rejected: n1: prefix must be a string, not a number
+rejected: prefix must be a string, not a number
 > create { prefix = ("a"):rep(1009), value = 1 }
-rejected: n1: key must have 1 to 1024 bytes, not 1025
+rejected: key must have 1 to 1024 bytes, not 1025
 > create { prefix = "a", value = 1, typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: prefix value lease fence reserve
+rejected: unknown argument 'typo'; expected: prefix value lease fence reserve
 > query get { key = 7 }
-rejected: n1: key must be a string, not a number
+rejected: key must be a string, not a number
 > query get { key = "a", typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: key
+rejected: unknown argument 'typo'; expected: key
 > delete { key = 7 }
-rejected: n1: key must be a string, not a number
+rejected: key must be a string, not a number
 > delete { key = "a", typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: key if_version fence previous
+rejected: unknown argument 'typo'; expected: key if_version fence previous
 > delete { key = "b", if_version = 1 }
-conflict: n1: the key has version 0, not 1
+conflict: the key has version 0, not 1
 > delete { key = "a", previous = true }
 {deleted=true previous={changes=2 created=1 value=1 version=2}}
 > delete { key = "a", previous = true }
@@ -91,25 +91,25 @@ check(
 > query list { limit = 1 }
 {items={{changes=1 created=1 key=a value=1 version=1}} next=a}
 > query list { limit = 0 }
-rejected: n1: limit must be an integer from 1 to 1000
+rejected: limit must be an integer from 1 to 1000
 > query list { limit = 0.5 }
-rejected: n1: limit must be an integer from 1 to 1000
+rejected: limit must be an integer from 1 to 1000
 > query list { prefix = 7 }
-rejected: n1: prefix must be a string, not a number
+rejected: prefix must be a string, not a number
 > query list { prefix = "a", to = "b" }
-rejected: n1: prefix cannot be combined with from or to
+rejected: prefix cannot be combined with from or to
 > query list { prefix = "a", from = "b" }
-rejected: n1: prefix cannot be combined with from or to
+rejected: prefix cannot be combined with from or to
 > query list { count_only = true, limit = 1 }
-rejected: n1: count_only cannot be combined with limit or keys_only
+rejected: count_only cannot be combined with limit or keys_only
 > query list { count_only = true, keys_only = true }
-rejected: n1: count_only cannot be combined with limit or keys_only
+rejected: count_only cannot be combined with limit or keys_only
 > query list { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: prefix from to after limit keys_only count_only
+rejected: unknown argument 'typo'; expected: prefix from to after limit keys_only count_only
 > delete_range {}
-rejected: n1: a prefix or from and to are required; use prefix = "" for all keys
+rejected: a prefix or from and to are required; use prefix = "" for all keys
 > delete_range { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: prefix from to limit fence previous
+rejected: unknown argument 'typo'; expected: prefix from to limit fence previous
 > delete_range { to = "b", limit = 1, previous = true }
 {deleted={a} more=true previous={{changes=1 created=1 key=a value=1 version=1}}}
 > delete_range { from = "b" }
@@ -123,29 +123,29 @@ check(
 > lease_grant { id = 7, ttl_ms = 9500, group = "g" }
 {deleted={} id=7 ttl_ms=9500}
 > lease_grant { id = 7, ttl_ms = 9500 }
-exists: n1: lease 7 already exists
+exists: lease 7 already exists
 > lease_grant { id = 0, ttl_ms = 9500 }
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > lease_grant { id = 3 << 51, ttl_ms = 9500 }
-rejected: n1: cannot grant lease 6755399441055744: the ID is reserved. Choose another ID or omit it
+rejected: cannot grant lease 6755399441055744: the ID is reserved. Choose another ID or omit it
 > lease_grant { id = (3 << 51) + (1 << 44), ttl_ms = 9500, proof = ("a"):rep(64) }
 {deleted={} id=6772991627100160 ttl_ms=9500}
 > lease_grant { ttl_ms = 99 }
-rejected: n1: ttl_ms must be an integer from 100 to 9000000000000
+rejected: ttl_ms must be an integer from 100 to 9000000000000
 > lease_grant { ttl_ms = 9500, group = "" }
-rejected: n1: group name must be a string of 1 to 256 bytes
+rejected: group name must be a string of 1 to 256 bytes
 > lease_grant { ttl_ms = 9500, group = 7 }
-rejected: n1: group name must be a string of 1 to 256 bytes
+rejected: group name must be a string of 1 to 256 bytes
 > lease_grant { ttl_ms = 9500, group = ("g"):rep(257) }
-rejected: n1: group name must be a string of 1 to 256 bytes
+rejected: group name must be a string of 1 to 256 bytes
 > lease_grant { ttl_ms = 9500, proof = 7 }
-rejected: n1: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
+rejected: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
 > lease_grant { ttl_ms = 9500, proof = "short" }
-rejected: n1: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
+rejected: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
 > lease_grant { ttl_ms = 9500, proof = ("a"):rep(64), group = "g" }
-rejected: n1: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
+rejected: proof must be a hexadecimal SHA-256 hash and cannot be combined with group
 > lease_grant { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: ttl_ms id group proof
+rejected: unknown argument 'typo'; expected: ttl_ms id group proof
 > set { key = "a", value = 1, lease = 7 }
 {version=14}
 > set { key = "b", value = 1, lease = 7 }
@@ -153,35 +153,35 @@ rejected: n1: unknown argument 'typo'; expected: ttl_ms id group proof
 > set { key = "c", value = 1, lease = (3 << 51) + (1 << 44) }
 {version=16}
 > set { key = "d", value = 1, lease = 8 }
-not_found: n1: lease not found or expired
+not_found: lease not found or expired
 > set { key = "d", value = 1, lease = 0 }
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > delete { key = "b" }
 {deleted=true}
 > lease_keep { id = 7, ttl_ms = 20500 }
 {deleted={} ended=false ttl_ms=20500}
 > lease_keep { id = 7, ttl_ms = 1 }
-rejected: n1: ttl_ms must be an integer from 100 to 9000000000000
+rejected: ttl_ms must be an integer from 100 to 9000000000000
 > lease_keep { id = 0 }
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > lease_keep { id = 8 }
 {deleted={} ended=true}
 > lease_keep { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: id ttl_ms proof ids ttls_ms
+rejected: unknown argument 'typo'; expected: id ttl_ms proof ids ttls_ms
 > query lease { id = 7, keys = true }
 {count=1 id=7 keys={a} owner="" remaining_ms=20 ttl_ms=20500}
 > query lease { id = 0 }
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > query lease { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: id keys
+rejected: unknown argument 'typo'; expected: id keys
 > query leases { limit = 1 }
 {ids={7} next=7}
 > query leases { after = 7 }
 {ids={6772991627100160}}
 > query leases { after = 0 }
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > query leases { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: limit after
+rejected: unknown argument 'typo'; expected: limit after
 > lease_keep { id = (3 << 51) + (1 << 44), proof = ("b"):rep(64) }
 {deleted={} ended=false ttl_ms=9500}
 > lease_revoke { proof = ("a"):rep(64) }
@@ -195,9 +195,9 @@ rejected: n1: unknown argument 'typo'; expected: limit after
 > lease_revoke { id = 7 }
 {deleted={} ended=true revoked=false}
 > lease_revoke {}
-rejected: n1: lease ID must be a nonzero integer
+rejected: lease ID must be a nonzero integer
 > lease_revoke { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: id group proof
+rejected: unknown argument 'typo'; expected: id group proof
 ]=]
 )
 
@@ -209,33 +209,33 @@ check(
 > fence { name = "b", token = 2 }
 {}
 > fence { name = "a", token = 1 }
-fenced: n1: stale token 1 for fence a: the current token is 2
+fenced: stale token 1 for fence a: the current token is 2
 > fence { name = "a", token = 1000 }
-rejected: n1: cannot raise fence a: token 1000 has not been issued
+rejected: cannot raise fence a: token 1000 has not been issued
 > fence { name = "a", token = 0 }
-rejected: n1: fencing token must be a positive integer
+rejected: fencing token must be a positive integer
 > fence { name = "a", token = 1.5 }
-rejected: n1: fencing token must be a positive integer
+rejected: fencing token must be a positive integer
 > fence { name = "", token = 1 }
-rejected: n1: fence name must be a string of 1 to 256 bytes
+rejected: fence name must be a string of 1 to 256 bytes
 > fence { name = 7, token = 1 }
-rejected: n1: fence name must be a string of 1 to 256 bytes
+rejected: fence name must be a string of 1 to 256 bytes
 > fence { name = ("a"):rep(257), token = 1 }
-rejected: n1: fence name must be a string of 1 to 256 bytes
+rejected: fence name must be a string of 1 to 256 bytes
 > fence { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: name token
+rejected: unknown argument 'typo'; expected: name token
 > delete { key = "a", fence = { name = "a", token = 1 } }
-fenced: n1: stale token 1 for fence a: the current token is 2
+fenced: stale token 1 for fence a: the current token is 2
 > delete_range { prefix = "a", fence = { name = "a", token = 1 } }
-fenced: n1: stale token 1 for fence a: the current token is 2
+fenced: stale token 1 for fence a: the current token is 2
 > delete_fences { prefix = "", limit = 1 }
 {deleted={a} more=true}
 > delete_fences { prefix = "" }
 {deleted={b} more=false}
 > delete_fences {}
-rejected: n1: prefix must be a string, not a nil
+rejected: prefix must be a string, not a nil
 > delete_fences { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: prefix limit
+rejected: unknown argument 'typo'; expected: prefix limit
 > query compacted {}
 {revision=0}
 > compact { revision = 0 }
@@ -243,18 +243,18 @@ rejected: n1: unknown argument 'typo'; expected: prefix limit
 > compact { revision = 2 }
 {}
 > compact { revision = 2 }
-expired: n1: cannot compact at revision 2: it has been compacted
+expired: cannot compact at revision 2: it has been compacted
 > compact { revision = "2" }
-rejected: n1: revision must be an integer
+rejected: revision must be an integer
 > compact { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: revision
+rejected: unknown argument 'typo'; expected: revision
 > query compacted {}
 {revision=2}
 > set { key = "used/a", value = 1 }
 {version=22}
 > protect { prefix = "used/" }
-exists: n1: cannot protect used/: it already has keys, which any writer could have created. Delete them, or
-    review them and run: moonkeeper propose kv protect '{"prefix": "used/", "adopt": true}'
+exists: cannot protect used/: it already has keys, which any writer could have created. Delete them, or review
+    them and run: moonkeeper propose kv protect '{"prefix": "used/", "adopt": true}'
 > protect { prefix = "free/" }
 {}
 > protect { prefix = "used/", adopt = true }
@@ -264,11 +264,11 @@ exists: n1: cannot protect used/: it already has keys, which any writer could ha
 > protect { prefix = "used/", remove = true }
 {}
 > protect { prefix = "used" }
-rejected: n1: cannot protect the prefix: it must end in '/'
+rejected: cannot protect the prefix: it must end in '/'
 > protect { prefix = 7 }
-rejected: n1: key must be a string, not a number
+rejected: key must be a string, not a number
 > protect { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: prefix adopt remove
+rejected: unknown argument 'typo'; expected: prefix adopt remove
 ]=]
 )
 
@@ -286,53 +286,53 @@ check(
 >>   { key = "a", op = "!=", value = { 1, { x = 2 }, 3 } }, { key = "a", op = "!=", value = 1 } } }
 {results={} succeeded=true}
 > query txn { compare = { { key = "b", op = "<", value = 1 } } }
-conflict: n1: comparison failed
+conflict: comparison failed
 > query txn { compare = { { key = "a", op = "<", value = {} } }, otherwise = { { op = "get", key = "b" } } }
 {results={{changes=1 created=2 value=text version=2}} succeeded=false}
 > query txn { compare = { { key = "c", op = "!=", value = 1 } } }
-conflict: n1: comparison failed
+conflict: comparison failed
 > query txn { compare = { { from = "a", version = base + 1 } } }
-conflict: n1: comparison failed
+conflict: comparison failed
 > query txn { compare = { { prefix = "c", changes = 1 } } }
-conflict: n1: comparison failed
+conflict: comparison failed
 > txn { compare = 7 }
-rejected: n1: compare must be a list
+rejected: compare must be a list
 > txn { compare = { 7 } }
-rejected: n1: compare must be a list like { { key = "a", version = 3 } }
+rejected: compare must be a list like { { key = "a", version = 3 } }
 > txn { compare = { { key = "a" } } }
-rejected: n1: a comparison needs a value, version, created, changes or lease
+rejected: a comparison needs a value, version, created, changes or lease
 > txn { compare = { { key = "a", typo = 1 } } }
-rejected: n1: unknown argument 'typo'; expected: op key prefix from to value version created changes lease
+rejected: unknown argument 'typo'; expected: op key prefix from to value version created changes lease
 > txn { compare = { { key = "a", op = "<=", version = 1 } } }
-rejected: n1: comparison op must be =, !=, < or >
+rejected: comparison op must be =, !=, < or >
 > txn { compare = { { key = "a", version = 1, created = 1 } } }
-rejected: n1: a comparison takes exactly one of value or an integer version, created, changes or lease
+rejected: a comparison takes exactly one of value or an integer version, created, changes or lease
 > txn { compare = { { key = "a", version = "1" } } }
-rejected: n1: a comparison takes exactly one of value or an integer version, created, changes or lease
+rejected: a comparison takes exactly one of value or an integer version, created, changes or lease
 > txn { compare = { { key = 7, version = 1 } } }
-rejected: n1: key must be a string, not a number
+rejected: key must be a string, not a number
 > txn { compare = { { key = "a", prefix = "a", version = 1 } } }
-rejected: n1: a comparison takes either a key or a range, not both
+rejected: a comparison takes either a key or a range, not both
 > txn { compare = { { key = "a", from = "a", version = 1 } } }
-rejected: n1: a comparison takes either a key or a range, not both
+rejected: a comparison takes either a key or a range, not both
 > txn { compare = { { key = "a", to = "a", version = 1 } } }
-rejected: n1: a comparison takes either a key or a range, not both
+rejected: a comparison takes either a key or a range, not both
 > txn {}
-rejected: n1: ops must be a list of operations
+rejected: ops must be a list of operations
 > txn { ops = {}, typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: compare ops otherwise
+rejected: unknown argument 'typo'; expected: compare ops otherwise
 > txn { ops = { 7 } }
-rejected: n1: operation 1 must have op = set, create, delete, delete_range, get, list, abort or txn
+rejected: operation 1 must have op = set, create, delete, delete_range, get, list, abort or txn
 > query txn { ops = { { op = "delete", key = "a" } } }
-rejected: n1: operation 1 must have op = get, list, abort or txn (queries are read-only)
+rejected: operation 1 must have op = get, list, abort or txn (queries are read-only)
 > txn { ops = { { op = "abort" } } }
-rejected: n1: the transaction was aborted
+rejected: the transaction was aborted
 > txn { ops = { { op = "abort", message = "stop" } } }
-rejected: n1: stop
+rejected: stop
 > txn { ops = { { op = "abort", typo = 1 } } }
-rejected: n1: unknown argument 'typo'; expected: message
+rejected: unknown argument 'typo'; expected: message
 > txn { ops = { { op = "delete", key = "a" }, { op = "set", key = "a", value = 1 } } }
-rejected: n1: cannot modify key 'a' twice in one transaction
+rejected: cannot modify key 'a' twice in one transaction
 > txn { reserve = true, ops = { { op = "txn", ops = { { op = "list", limit = 1, keys_only = true } } },
 >>   { op = "list", count_only = true } } }
 {results={{results={{items={{changes=1 created=1 key=a version=1}} next=a}} succeeded=true} {count=2}}

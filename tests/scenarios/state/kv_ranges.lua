@@ -127,10 +127,7 @@ t.describe("a revision", function()
       t.eq(t.ok(node:query("kv", "list", { prefix = "k", revision = new })).items[1].value, 2)
     end
     t.eq(select(2, c:propose("kv", "compact", { revision = new })).code, "expired")
-    t.match(
-      select(2, pcall(c.propose, c, "kv", "compact", { revision = new + 99 })),
-      "future revision"
-    )
+    t.eq(select(2, c:propose("kv", "compact", { revision = new + 99 })).reason, "future_revision")
   end, SIM)
 end)
 

@@ -152,7 +152,9 @@ function Node:eval(source, ...)
   end
   local failure = results[2]
   if results[1] == nil and type(failure) == "table" and failure.code and failure.message then
-    results[2] = core.error(failure.code, failure.message)
+    results[2] = core.error("rejected", failure.message)
+    results[2].code = failure.code -- core.error() would refuse the code of a state machine.
+    results[2].reason = failure.reason
   end
   return table.unpack(results, 1, count)
 end
@@ -252,7 +254,14 @@ local function call_machine(node, method, name, command, args, opts)
   if args == nil then
     args = core.null
   end
-  return try("node_call", node.cluster.number, node.id, method, { name, command, args, given })
+  -- A state machine can reject with the code `invalid`, which try() would raise as a usage error.
+  return core.request(
+    "node_call",
+    node.cluster.number,
+    node.id,
+    method,
+    { name, command, args, given }
+  )
 end
 
 function Node:propose(machine, cmd, args, opts)
