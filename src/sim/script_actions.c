@@ -10,6 +10,7 @@
 #include "base/url.h"
 #include "node/api/params.h"
 #include "sim/sim_net.h"
+#include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -289,6 +290,18 @@ static uint64_t request_timeout_us(struct bytes encoded_ms)
     return params_clamp_timeout(timeout_ms != 0 ? timeout_ms : DEFAULT_TIMEOUT_MS);
 }
 
+/* Returns the longest TTL of the leases that a command grants or renews, or 0. */
+static uint64_t find_longest_ttl_ms(struct bytes args)
+{
+    uint64_t longest_ms = view_u64(args, "ttl_ms");
+    struct reader r = reader_of(view_get(args, "ttls_ms"));
+    for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
+        const uint64_t ttl_ms = read_u64(&r);
+        longest_ms = ttl_ms > longest_ms ? ttl_ms : longest_ms;
+    }
+    return longest_ms;
+}
+
 uint64_t script_actions_begin_request(struct script_actions *all,
                                       struct script_action_origin origin,
                                       const struct script_request *request)
@@ -300,7 +313,7 @@ uint64_t script_actions_begin_request(struct script_actions *all,
     }
     struct script_action *a = add_action(all, origin, what.kind);
     a->what = what;
-    a->ttl_ms = view_u64(params.args, "ttl_ms");
+    a->ttl_ms = find_longest_ttl_ms(params.args);
     char level[16];
     /* A local read involves no other node, and a blocking read is expected to time out. */
     if (params.args.size > 0 && !what.is_blocking &&

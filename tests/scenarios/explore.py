@@ -525,7 +525,7 @@ class KnownBugs(unittest.TestCase):
 
     def list_bugs(self):
         names = re.findall(r": buggy (\w+)", run(self.FILE, "--list").stdout)
-        self.assertGreaterEqual(len(names), 29)
+        self.assertGreaterEqual(len(names), 34)
         return names
 
     def test_every_bug_is_found_with_a_short_schedule(self):

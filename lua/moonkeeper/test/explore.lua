@@ -66,6 +66,7 @@ local explore = {}
 ---@field sites survey.Site[]?
 ---@field mocks table[]? See Survey:complete.
 ---@field limits_ms integer[]? The TTLs and timeouts that the scripts have used.
+---@field longest_ttl_ms integer? The longest of those TTLs, or 0.
 ---@field has_singletons boolean?
 
 ---@type explore.Candidate[]? Nil in the first run. Only a trunk has more than one.

@@ -4,6 +4,10 @@ local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
 local ORDERS = { "order/1", "order/2", "order/3", "order/4" }
+local SHORT_TTL_MS, DEFAULT_TTL_MS = 5000, 21700
+-- These scripts have the setting ttl_ms, and are tested with and without it.
+local HAS_LOCK =
+  { no_timeout = true, stale_holder = true, stubborn_holder = true, unfenced_write = true }
 
 local function set(c, key, value)
   local opts = { idempotency_key = key .. tostring(value) }
@@ -118,6 +122,14 @@ function tests.stale_holder(c)
   c:explore { for_ms = 60000 }
 end
 
+function tests.unfenced_write(c)
+  c:http_server("http://shop.example/", {})
+  c:start()
+  c:explore { for_ms = 20000 }
+  c:run_for(2000)
+  c:check_at_most_once { url = "http://shop.example/" }
+end
+
 function tests.election_hook(c)
   c:program "daemon"
   c:start()
@@ -219,14 +231,14 @@ end
 
 -- ---- progress and status -------------------------------------------------------------------------
 
-function tests.stubborn_holder(c)
+function tests.stubborn_holder(c, ttl_ms)
   c:program "daemon"
   c:start()
-  c:monitor { program = "daemon", max_outage_ms = 20000 }
+  c:monitor { program = "daemon", max_outage_ms = ttl_ms + 15000 }
   c:explore { for_ms = 5000 }
 end
 
-function tests.no_timeout(c)
+function tests.no_timeout(c, ttl_ms)
   local count = 0
   c:program("sync", function()
     count = count + 1
@@ -236,7 +248,7 @@ function tests.no_timeout(c)
     working = function()
       return count
     end,
-    max_outage_ms = 20000,
+    max_outage_ms = ttl_ms + 15000,
   }
   c:explore { for_ms = 5000 }
 end
@@ -281,15 +293,22 @@ end
 tests.endless_drain, tests.stale_flag, tests.doubled_timer =
   check_rate(6), check_rate(2), check_rate(6)
 
-for name, test in pairs(tests) do
+local function define(title, name, ttl_ms)
   for _, version in ipairs { "buggy", "corrected" } do
-    t.it(version .. " " .. name, function(mode)
+    t.it(version .. " " .. title, function(mode)
       local c <close> = t.cluster {
         mode = mode,
         scripts = { "scripts/" .. name .. ".lua" },
-        config = { is_corrected = version == "corrected" },
+        config = { is_corrected = version == "corrected", ttl_ms = ttl_ms },
       }
-      test(c)
+      tests[name](c, ttl_ms or DEFAULT_TTL_MS)
     end, { modes = { "sim" }, timeout_ms = 120000 })
+  end
+end
+
+for name in pairs(tests) do
+  define(name, name)
+  if HAS_LOCK[name] then
+    define("short_lease_" .. name, name, SHORT_TTL_MS)
   end
 end

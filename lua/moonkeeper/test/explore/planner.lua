@@ -299,6 +299,11 @@ local function list_lengths(self, move, interval)
   if survey.filter.point == "before" and survey.kind == "http" then
     table.insert(lengths, stop_short_of(survey.timeout_ms)) -- A request is not sent after its timeout.
   end
+  -- A move gets only a few tries, and a default lease is longer than most timeouts. In the order of
+  -- the limits alone, no pause would last until another node has taken over.
+  if (interval.longest_ttl_ms or 0) > 0 then
+    table.insert(lengths, scale_randomly(interval.longest_ttl_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
+  end
   for _, limit_ms in ipairs(self.limits_ms) do
     table.insert(lengths, scale_randomly(limit_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
   end

@@ -46,6 +46,7 @@ local OCCURRENCES_MAX = 8 -- per site
 ---@field counts table<string, integer> Number of points that each filter has matched.
 ---@field faults_seen table<string, integer> Number of faults at the last occurrence of each site.
 ---@field limits_ms table<integer, true> The TTLs and timeouts in use.
+---@field longest_ttl_ms integer 0 if no lease is in use.
 local Survey = {}
 Survey.__index = Survey
 
@@ -58,6 +59,7 @@ local function new(c)
     counts = {},
     faults_seen = {},
     limits_ms = {},
+    longest_ttl_ms = 0,
   }, Survey)
 end
 
@@ -149,6 +151,7 @@ function Survey:add(action)
 
   if action.ttl_ms > 0 then
     self.limits_ms[action.ttl_ms] = true
+    self.longest_ttl_ms = math.max(self.longest_ttl_ms, action.ttl_ms)
   end
   -- The library derives the timeouts of its own calls from the time that happens to remain.
   if action.timeout_ms > 0 and get_role(action) == "script" and not action.call:find "^lease_" then
@@ -180,13 +183,15 @@ local function has_singletons(c)
   return false
 end
 
---- Adds `sites`, `limits_ms`, `has_singletons` and `mocks`, a list of { name, kind, possible }, to an
---- interval that has ended. Only then is it known which programs run until they are stopped.
+--- Adds `sites`, `limits_ms`, `longest_ttl_ms`, `has_singletons` and `mocks`, a list of
+--- { name, kind, possible }, to an interval that has ended. Only then is it known which programs run until
+--- they are stopped.
 function Survey:complete(interval)
   local c = self.cluster
   interval.sites = self.sites
   interval.mocks = core.array {}
   interval.limits_ms = core.array {}
+  interval.longest_ttl_ms = self.longest_ttl_ms
   for _, site in ipairs(self.sites) do
     local action = self.examples[site]
     if action.point == "before" then

@@ -11,7 +11,7 @@ end
 
 mk.task.spawn(function()
   while true do
-    mk.lock.with("work", { ttl_ms = 5000 }, work)
+    mk.lock.with("work", { ttl_ms = mk.config.get "ttl_ms" }, work)
     mk.task.sleep(1000)
   end
 end)

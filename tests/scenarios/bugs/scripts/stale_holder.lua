@@ -13,7 +13,7 @@ end
 
 mk.task.spawn(function()
   while true do
-    mk.lock.with("publish", { ttl_ms = 5000 }, publish)
+    mk.lock.with("publish", { ttl_ms = mk.config.get "ttl_ms" }, publish)
     mk.task.sleep(2000)
   end
 end)
