@@ -242,6 +242,7 @@ struct script_host {
     struct event_queue current_events; /* see hooks/states.h */
     struct event_queue recent;         /* for hooks that a main chunk registers late */
     LIST_HEAD(, callback_problem) callback_problems;
+    uint64_t call_ids; /* last ID from failure_begin_call() */
     uint64_t task_ids;
     uint64_t runs;
     uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */

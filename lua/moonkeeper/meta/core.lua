@@ -47,6 +47,11 @@ function core.base64.encode(...) end
 ---@return any ...
 function core.base64.encode_url(...) end
 
+-- begin_call(): starts the call of a callback in the current task (tasks/failure.h)
+-- (src/script/api/task.c)
+---@return any ...
+function core.begin_call(...) end
+
 -- begin_run(fn): traces the current task as a call of the function, like a hook
 -- (src/script/api/span.c)
 ---@return any ...
@@ -68,6 +73,11 @@ function core.blocked_ms(...) end
 -- (src/script/api/task.c)
 ---@return any ...
 function core.call_atomic(...) end
+
+-- call_failed() -> true if a task that was started since begin_call() has had an uncaught error
+-- (src/script/api/task.c)
+---@return any ...
+function core.call_failed(...) end
 
 -- cancel_children(reason) (src/script/api/task.c)
 ---@return any ...

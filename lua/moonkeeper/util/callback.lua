@@ -209,11 +209,14 @@ function Retrier:call(key, ...)
   if not report_oldest(self) then
     report_hang(self)
   end
+  core.begin_call()
   local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
-  if ok then
+  if ok and not core.call_failed() then
     return self:forget(key)
   end
-  if not self.set_due then
+  if ok then
+    text = "one of its tasks has failed" -- That task has already reported its error.
+  elseif not self.set_due then
     if key then
       trace = ("in the call for %q\n%s"):format(key, trace)
     end

@@ -530,6 +530,20 @@ static int core_failed_by_descendant(lua_State *L)
     return 1;
 }
 
+/* begin_call(): starts the call of a callback in the current task (tasks/failure.h) */
+static int core_begin_call(lua_State *L)
+{
+    failure_begin_call(task_require_waitable(L));
+    return 0;
+}
+
+/* call_failed() -> true if a task that was started since begin_call() has had an uncaught error */
+static int core_call_failed(lua_State *L)
+{
+    lua_pushboolean(L, task_require_waitable(L)->call_failed);
+    return 1;
+}
+
 /* was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline */
 static int core_was_killed(lua_State *L)
 {
@@ -782,6 +796,8 @@ void api_task_add(lua_State *L)
         {"stall_ms", core_stall_ms},
         {"set_owner", core_set_owner},
         {"failed_by_descendant", core_failed_by_descendant},
+        {"begin_call", core_begin_call},
+        {"call_failed", core_call_failed},
         {"was_killed", core_was_killed},
         {"error", core_error},
         {"check_results", core_check_results},

@@ -238,6 +238,24 @@ static void fail_owner(lua_State *L, const struct task *task, int index)
     }
 }
 
+void failure_begin_call(struct task *task)
+{
+    task->call_id = ++task->app->host->call_ids;
+    task->call_failed = false;
+}
+
+static void fail_call(const struct task *failed)
+{
+    if (failed->call_id == 0 || failed->is_owner || failed->canceled != ERR_OK) {
+        return;
+    }
+    /* The caller need not be an ancestor, because the tasks of a main chunk have no parent. */
+    struct task *task;
+    TAILQ_FOREACH (task, &failed->app->tasks, app_link) {
+        task->call_failed |= task->call_id == failed->call_id;
+    }
+}
+
 static void report_uncaught(lua_State *L, struct task *task, int index)
 {
     int top = lua_gettop(L);
@@ -252,6 +270,7 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     message = failure_describe(task, message, text);
     /* This cancels the task too, so it is not listed as dead while its owner is restarted. */
     fail_owner(L, task, index);
+    fail_call(task);
     if (task->kind == TASK_MAIN) {
         app_mark_failed(task->app, message, traceback);
     }

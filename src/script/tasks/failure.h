@@ -35,6 +35,11 @@ const char *failure_describe(const struct task *task, const char *message,
  * a hook's conditional write normally loses on all nodes but one. */
 int failure_check_results(lua_State *L);
 
+/* Marks the start of a callback that the task calls directly, and that therefore has no owner of its
+ * own. Until the next call, an uncaught error in a task that the callback has started sets
+ * task->call_failed. It cancels nothing, because the tasks of earlier calls must keep running. */
+void failure_begin_call(struct task *task);
+
 /* Reports the error at index, which the running task is raising, if it will be uncaught. Cancels
  * nothing, so <close> handlers can still make async calls. Stack: [-0, +0]. */
 void failure_before_unwind(lua_State *L, struct task *task, int index);

@@ -387,6 +387,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->account = spec->parent != NULL ? spec->parent->account : spec->account;
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
+        task->call_id = spec->creator->call_id;
         task->is_console = spec->creator->is_console;
         task->is_command = spec->creator->is_command;
         task->is_anonymous = spec->creator->is_anonymous;

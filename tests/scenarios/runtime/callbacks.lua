@@ -507,6 +507,28 @@ t.describe("mk.kv.follow [slow]", function()
       applied[#applied + 1] = name .. "=" .. tostring(value)
     end)]]
 
+  t.it("repeats a call if one of its own tasks fails", function()
+    local c <close> = start()
+    eval(
+      c,
+      [[
+      calls = {}
+      local function fail(ms) mk.task.sleep(ms) error "broken" end
+      mk.task.spawn(mk.kv.follow, "p/", function(name)
+        calls[#calls + 1] = name
+        if name == "background" then mk.task.spawn(fail, 500) end
+        if name == "bystander" then mk.task.sleep(1000) end
+        if name == "handled" then mk.task.spawn(fail, 0):join() end
+        if name == "uncaught" and #calls == 4 then mk.task.spawn(fail, 0):wait() end
+      end)]]
+    )
+    for _, name in ipairs { "background", "bystander", "handled", "uncaught" } do
+      set(c, "p/" .. name, 1)
+    end
+    c:run_for(3000)
+    t.eq(eval(c, "table.concat(calls, ' ')"), "background bystander handled uncaught uncaught")
+  end)
+
   t.it("repeats a key with backoff and its latest value, while others pass it", function()
     local c <close> = start()
     eval(c, FOLLOW)
