@@ -117,7 +117,7 @@ function task.with_timeout(ms, fn, ...)
   if call.finished or child:is_done() then
     -- fn has ended in time. The wait for its cleanup does not count against ms.
     local results = table.pack(child:join())
-    if call.results and core.was_killed(child) then
+    if call.results and core.was_killed_for_leftovers(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
       holds.pass(child, core.current(), fn, table.unpack(call.results, 1, call.results.n))
       return table.unpack(call.results, 1, call.results.n)

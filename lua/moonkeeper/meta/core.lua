@@ -868,10 +868,10 @@ function core.wake(...) end
 ---@return any ...
 function core.wall_ms(...) end
 
--- was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline
--- (src/script/api/task.c)
+-- was_killed_for_leftovers(task) -> true if a task whose function has returned was killed only because
+-- its remaining tasks or processes did not stop in time (src/script/api/task.c)
 ---@return any ...
-function core.was_killed(...) end
+function core.was_killed_for_leftovers(...) end
 
 -- watch_exit() -> current task. Registers the task to be reported by next_exit(). Returns nil in a
 -- main chunk or eval, whose resources live as long as the app. (src/script/api/task.c)

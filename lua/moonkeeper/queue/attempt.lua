@@ -317,6 +317,11 @@ local function wait_for_work(self)
     end
     _, err = self.work:join(left_ms)
   end
+  -- A function that has returned has not succeeded if one of its deferred functions then fails.
+  local has_returned = self.definition.run and self.ending and self.ending.outcome == "ok"
+  if err and has_returned and not core.was_killed_for_leftovers(self.work) then
+    self.ending = nil
+  end
   -- The work was killed for its CPU time, or one of its tasks has failed.
   if err and not self.ending and not self:is_lost() then
     self.ending = { outcome = "failed", error = describe_error(self, err) }

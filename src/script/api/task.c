@@ -7,6 +7,7 @@
 #include "script/api/api.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/span.h"
+#include "script/debug/task_info.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
@@ -544,11 +545,26 @@ static int core_call_failed(lua_State *L)
     return 1;
 }
 
-/* was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline */
-static int core_was_killed(lua_State *L)
+/* Returns true if the task at index 1 has ended inside a deferred function of the script, as opposed
+ * to one of the library. Stack: [-0, +0]. */
+static bool has_ended_in_deferred(lua_State *L)
 {
-    struct task *task = check_task(L, 1);
-    lua_pushboolean(L, task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED);
+    const int top = lua_gettop(L);
+    struct task_location at;
+    const bool is_found = lua_getiuservalue(L, 1, TASK_UV_DEFERRED) == LUA_TTABLE &&
+                          lua_rawgeti(L, -1, TASK_DEFERRED_RUNNING) == LUA_TFUNCTION &&
+                          task_info_locate_function(L, -1, &at);
+    lua_settop(L, top);
+    return is_found;
+}
+
+/* was_killed_for_leftovers(task) -> true if a task whose function has returned was killed only because
+ * its remaining tasks or processes did not stop in time */
+static int core_was_killed_for_leftovers(lua_State *L)
+{
+    const struct task *task = check_task(L, 1);
+    const bool was_killed = task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED;
+    lua_pushboolean(L, was_killed && !has_ended_in_deferred(L));
     return 1;
 }
 
@@ -798,7 +814,7 @@ void api_task_add(lua_State *L)
         {"failed_by_descendant", core_failed_by_descendant},
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},
-        {"was_killed", core_was_killed},
+        {"was_killed_for_leftovers", core_was_killed_for_leftovers},
         {"error", core_error},
         {"check_results", core_check_results},
         {"usage_error", core_usage_error},

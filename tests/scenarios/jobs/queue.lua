@@ -624,6 +624,25 @@ t.describe("a cron run", function()
 end)
 
 it(
+  "a function fails with its deferred functions, but not with a leftover program [slow]",
+  function()
+    local c <close> = t.cluster { n = 1, scripts = { APP } }
+    c:allow_errors "no luck at the end"
+    c:program("stubborn", { ignores_stop = true })
+    c:start()
+    c:run_for(1000)
+    local function run(kind)
+      local source =
+        'local queue = mk.queue "images" return queue:wait(assert(queue:submit(...)), nil)'
+      return t.ok(c:node(1):eval(source, kind))
+    end
+    t.eq(run("deferred_raises").error, "no luck at the end")
+    t.match(run("deferred_hangs").error, "deferred functions timed out")
+    t.eq(run("leaves_program").state, "done")
+  end
+)
+
+it(
   "an app's functions fail and are canceled without affecting others under the same lease [slow]",
   function()
     local c <close> = start { kinds = {} }

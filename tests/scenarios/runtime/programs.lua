@@ -207,6 +207,19 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("job")[1].code, 0)
   end, { modes = { "sim" } })
 
+  t.it("a function fails when its own deferred function is killed", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program "job"
+    c:start()
+    local _, err = c:wait_leader():eval [[
+      return mk.task.with_timeout(60000, function()
+        mk.task.defer(function() mk.exec.run({ "job" }, { check = true }) end)
+        return "done"
+      end)
+    ]]
+    t.match(tostring(err), "deferred functions timed out")
+  end, { modes = { "sim" } })
+
   t.it("a function's result is preserved when a leftover process is killed", function()
     local c <close> = t.cluster { n = 1 }
     c:program("stubborn", { ignores_stop = true })

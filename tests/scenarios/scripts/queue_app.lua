@@ -22,6 +22,19 @@ queue:define {
       mk.task.sleep(60000)
     end,
   },
+  deferred_raises = function()
+    mk.task.defer(function()
+      error("no luck at the end", 0)
+    end)
+  end,
+  deferred_hangs = function()
+    mk.task.defer(function()
+      mk.task.sleep(60000)
+    end)
+  end,
+  leaves_program = function()
+    assert(mk.exec.spawn({ "stubborn" }, { stop_ms = 60000 }))
+  end,
   sleeps = {
     exclusive = true,
     leader = "prefer",
