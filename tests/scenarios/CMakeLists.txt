@@ -5,7 +5,7 @@ file(GLOB lua_files CONFIGURE_DEPENDS *.lua */*.lua)
 foreach(file ${lua_files})
     get_filename_component(directory ${file} DIRECTORY)
     if(NOT directory IN_LIST scenario_directories
-       AND NOT directory MATCHES "/(bugs|changes|chaos|day|explore|lib|recipes|scripts)$")
+       AND NOT directory MATCHES "/(bugs|changes|chaos|day|explore|generated|lib|recipes|scripts)$")
         message(FATAL_ERROR "no test runs ${file}; move it to a directory that subjects.txt lists")
     endif()
 endforeach()

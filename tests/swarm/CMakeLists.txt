@@ -31,6 +31,16 @@ set_tests_properties(swarm/changes swarm/changes_100_seeds
                      PROPERTIES TIMEOUT ${swarm_timeout} WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(swarm/changes PROPERTIES LABELS slow)
 set_tests_properties(swarm/changes_100_seeds PROPERTIES LABELS long)
+set(scripts moonkeeper test tests/scenarios/generated/swarm.lua --jobs 1)
+add_test(NAME swarm/scripts COMMAND ${scripts} --seeds 10)
+set(scripts_tests swarm/scripts)
+# On release 0.7.0, these seeds find a restart in a stall, an overlap and a lost change.
+foreach(seed 57 152 1959)
+    add_test(NAME swarm/scripts_seed_${seed} COMMAND ${scripts} --seed ${seed})
+    list(APPEND scripts_tests swarm/scripts_seed_${seed})
+endforeach()
+set_tests_properties(${scripts_tests} PROPERTIES
+                     TIMEOUT ${swarm_timeout} WORKING_DIRECTORY ${CMAKE_SOURCE_DIR} LABELS slow)
 # Seeds that have exposed bugs.
 foreach(seed 694 6240 10431 13038 15487 17335 17759)
     add_test(NAME swarm/seed_${seed} COMMAND swarm --seed ${seed})

@@ -1,0 +1,130 @@
+-- Generates settings for the bundled scripts that run programs exclusively.
+local MIDNIGHT_MS, MINUTE_MS = 1704067200000, 60000
+local POKES_PER_SLOT = 5
+
+-- The values of each setting. Those under `interrupting` may stop a healthy program in a tolerated
+-- stall.
+local PROGRAM = {
+  stop_ms = { 100, 3000, 30000 },
+  stop_signal = { "INT", "KILL" },
+  stop_scope = { "main" },
+}
+local PLACED = {
+  nodes = { { "n1", "n2" }, { "n2", "n3" } },
+  interrupting = { lease_ms = { 4000, 8000 } },
+}
+local WORKER = {
+  check = { { argv = { "check" } } },
+  interrupting = { prefer = { { "n2" } } },
+}
+local RUN = {
+  retries = { 1, 9 },
+  retry_ms = { 100, 3000 },
+  requeue = { true, false },
+  interrupting = { timeout_ms = { 500, 4000 } },
+}
+local CRON = {
+  overlap = { "skip", "queue" },
+  missed = { "skip", "run_all" },
+  spread = { true },
+  interrupting = { overlap = { "kill" } },
+}
+local KIND = { leader = { "avoid", "equal", "prefer" } }
+
+local settings = {}
+
+local function pick(list)
+  return list[math.random(#list)]
+end
+
+-- Adds about half of the settings of each group to a job, and returns the job.
+local function vary(job, is_steady, ...)
+  for _, group in ipairs { ... } do
+    for name, values in pairs(group) do
+      if name ~= "interrupting" and math.random(2) == 1 then
+        job[name] = pick(values)
+      end
+    end
+    if group.interrupting and not is_steady then
+      vary(job, is_steady, group.interrupting)
+    end
+  end
+  return job
+end
+
+local function make_app(name, config)
+  return { name = name, script = "bundled:" .. name, config = config }
+end
+
+-- Returns a subject whose update has other settings, and may rename the job.
+local function make_subject(is_steady, make_version)
+  return {
+    apps = { make_version "job" },
+    update = make_version(pick { "job", "renamed" }),
+    is_steady = is_steady,
+  }
+end
+
+function settings.leader()
+  return make_subject(false, function(name)
+    local program = vary({ name = name, argv = { "work" } }, false, PROGRAM)
+    return make_app("leader", { programs = { program } })
+  end)
+end
+
+function settings.worker(is_steady)
+  return make_subject(is_steady, function(name)
+    local worker = vary({ name = name, argv = { "work" } }, is_steady, PROGRAM, PLACED, WORKER)
+    return make_app("worker", { workers = { worker } })
+  end)
+end
+
+local function make_tasks(kind, is_steady)
+  kind.argv = { "work" }
+  return make_app("tasks", { kinds = { job = vary(kind, is_steady, PROGRAM, PLACED, RUN, KIND) } })
+end
+
+function settings.tasks(is_steady)
+  local subject = make_subject(is_steady, function()
+    return make_tasks({ exclusive = true, concurrency = 1 }, is_steady)
+  end)
+  function subject.poke(node)
+    node:propose("mk.jobs", "submit", { queue = "tasks", kind = "job" })
+  end
+  return subject
+end
+
+local function make_cron_subject(is_steady, make_job)
+  local subject = make_subject(is_steady, function(name)
+    local job = vary(make_job(), is_steady, RUN, CRON)
+    job.name, job.schedule = name, "* * * * *"
+    return make_app("cron", { jobs = { job } })
+  end)
+  -- Simulating a whole minute for each slot would be too expensive, so the clocks jump.
+  local pokes = 0
+  subject.wall_ms = MIDNIGHT_MS
+  function subject.poke(node)
+    if pokes % POKES_PER_SLOT == 0 then
+      node.cluster:set_wall(nil, MIDNIGHT_MS + (pokes // POKES_PER_SLOT + 1) * MINUTE_MS - 1000)
+    end
+    pokes = pokes + 1
+  end
+  return subject
+end
+
+function settings.cron(is_steady)
+  return make_cron_subject(is_steady, function()
+    return vary({ argv = { "work" } }, is_steady, PROGRAM, PLACED)
+  end)
+end
+
+--- The kind of task is not exclusive by itself.
+function settings.cron_with_task(is_steady)
+  local subject = make_cron_subject(is_steady, function()
+    return { task = { kind = "job" } }
+  end)
+  table.insert(subject.apps, 1, make_tasks({}, is_steady))
+  return subject
+end
+
+return settings
