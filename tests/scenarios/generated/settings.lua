@@ -13,6 +13,7 @@ local PLACED = {
   nodes = { { "n1", "n2" }, { "n2", "n3" } },
   interrupting = { lease_ms = { 4000, 8000 } },
 }
+local CLEANUP = { cleanup_timeout_ms = { 500, 2000, 20000 } }
 local WORKER = {
   check = { { argv = { "check" } } },
   interrupting = { prefer = { { "n2" } } },
@@ -52,6 +53,15 @@ local function vary(job, is_steady, ...)
   return job
 end
 
+-- Returns a job whose program may leave a container behind.
+local function make_job(is_steady, ...)
+  local job = { argv = { "work" } }
+  if math.random(2) == 1 then
+    job = vary({ argv = { "work", "container" }, cleanup = { "clean" } }, is_steady, CLEANUP)
+  end
+  return vary(job, is_steady, PROGRAM, PLACED, ...)
+end
+
 local function make_app(name, config)
   return { name = name, script = "bundled:" .. name, config = config }
 end
@@ -74,19 +84,17 @@ end
 
 function settings.worker(is_steady)
   return make_subject(is_steady, function(name)
-    local worker = vary({ name = name, argv = { "work" } }, is_steady, PROGRAM, PLACED, WORKER)
+    local worker = make_job(is_steady, WORKER)
+    worker.name = name
     return make_app("worker", { workers = { worker } })
   end)
 end
 
-local function make_tasks(kind, is_steady)
-  kind.argv = { "work" }
-  return make_app("tasks", { kinds = { job = vary(kind, is_steady, PROGRAM, PLACED, RUN, KIND) } })
-end
-
 function settings.tasks(is_steady)
   local subject = make_subject(is_steady, function()
-    return make_tasks({ exclusive = true, concurrency = 1 }, is_steady)
+    local kind = make_job(is_steady, RUN, KIND)
+    kind.exclusive, kind.concurrency = true, 1
+    return make_app("tasks", { kinds = { job = kind } })
   end)
   function subject.poke(node)
     node:propose("mk.jobs", "submit", { queue = "tasks", kind = "job" })
@@ -94,9 +102,9 @@ function settings.tasks(is_steady)
   return subject
 end
 
-local function make_cron_subject(is_steady, make_job)
+local function make_cron_subject(is_steady, make_work)
   local subject = make_subject(is_steady, function(name)
-    local job = vary(make_job(), is_steady, RUN, CRON)
+    local job = vary(make_work(is_steady), is_steady, RUN, CRON)
     job.name, job.schedule = name, "* * * * *"
     return make_app("cron", { jobs = { job } })
   end)
@@ -113,17 +121,16 @@ local function make_cron_subject(is_steady, make_job)
 end
 
 function settings.cron(is_steady)
-  return make_cron_subject(is_steady, function()
-    return vary({ argv = { "work" } }, is_steady, PROGRAM, PLACED)
-  end)
+  return make_cron_subject(is_steady, make_job)
 end
 
---- The kind of task is not exclusive by itself.
+--- The kind of task need not be exclusive by itself.
 function settings.cron_with_task(is_steady)
   local subject = make_cron_subject(is_steady, function()
     return { task = { kind = "job" } }
   end)
-  table.insert(subject.apps, 1, make_tasks({}, is_steady))
+  local kinds = { job = make_job(is_steady, RUN, KIND) }
+  table.insert(subject.apps, 1, make_app("tasks", { kinds = kinds }))
   return subject
 end
 
