@@ -40,6 +40,7 @@ Usage: ./do COMMAND
       --liveness        Check instead that delays and pauses do not interrupt work
       --operations      Check instead cron, worker, tasks and their commands under faults
       --changes         Check instead deployments, rollbacks and membership changes
+      --scripts         Check instead the guarantees of generated scripts
   endurance [--for 10m] Run workloads on three systemd hosts under random faults; requires root
       --seed N          Repeat a sequence of faults
   endurance --aging     Compress a busy year, and check that the use of resources levels off
@@ -367,20 +368,21 @@ do_bench() {
 }
 
 do_swarm() {
-    program=swarm
+    program=swarm scenario=
     for argument; do
         shift
-        if [ "$argument" = --changes ]; then
-            program=moonkeeper # This mode is a scenario.
-        else
-            set -- "$@" "$argument"
-        fi
+        case $argument in
+        --changes) scenario=changes ;;
+        --scripts) scenario=generated ;;
+        *) set -- "$@" "$argument" ;;
+        esac
     done
     if [ $# -eq 0 ]; then
         set -- --seeds 1000
     fi
-    if [ $program = moonkeeper ]; then
-        set -- test tests/scenarios/changes/swarm.lua "$@"
+    if [ -n "$scenario" ]; then
+        program=moonkeeper
+        set -- test "tests/scenarios/$scenario/swarm.lua" "$@"
     fi
     build_benches $program
     exec build-bench/$program "$@"
