@@ -5,7 +5,6 @@ import http.client
 import os
 import random
 import resource
-import resource
 import shutil
 import signal
 import socket

@@ -3,11 +3,11 @@
 #
 # All steps of the release check thereby test the package that is shipped, and build it only once.
 set -eu
-commit=$(git rev-parse HEAD)
+files=$(git ls-tree -r HEAD | grep -v tests/release/results.jsonl | git hash-object --stdin)
 # ./do package empties this directory, so the file cannot describe another package.
-if ! grep -qsx "$commit" build/package/commit; then
+if ! grep -qsx "$files" build/package/files; then
     ./do package
-    echo "$commit" >build/package/commit
+    echo "$files" >build/package/files
 fi
 ./do build
 MK_PACKAGE=$(realpath build/package/moonkeeper_*.deb)

@@ -45,7 +45,9 @@ def find_area(path):
         return "pages"
     if parts[0] != "tests":
         return "product"
-    return parts[1] if len(parts) > 2 else "lib"
+    if len(parts) == 2 or parts[-1] == "CMakeLists.txt":
+        return "lib"
+    return parts[1]
 
 
 class Tree:
@@ -165,11 +167,13 @@ class Step:
 
 def run_command(command, log, **variables):
     """Returns true if a shell command succeeds. Passes an interruption on to its process group."""
+    # A variable that is left over from a manual run could weaken a test.
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("MK_")}
     with log.open("a") as output:
         process = subprocess.Popen(
             command,
             shell=True,
-            env={**os.environ, **variables},
+            env={**inherited, **variables},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

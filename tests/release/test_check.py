@@ -72,6 +72,7 @@ class Runner(unittest.TestCase):
             ("tests/release/steps.txt", "a"),
             ("tests/lib/a.py", "abc"),
             ("tests/run.py", "abc"),
+            ("tests/unit/CMakeLists.txt", "abc"),
             ("src/a.c", "abc"),
         ):
             with self.subTest(path):
@@ -115,6 +116,10 @@ class Runner(unittest.TestCase):
         self.edit("src/a.c")
         self.check(runs="abbc", status=0)
         self.check("b", runs="b", status=0)
+
+    def test_steps_inherit_no_settings_of_tests(self):
+        self.env["MK_MAX_RUNS"] = "1"
+        self.check(b='[ -z "$MK_MAX_RUNS" ]', runs="abc", status=0)
 
     def test_unknown_area_is_rejected(self):
         self.shell(f"git mv tests/real tests/other && {COMMIT}")
