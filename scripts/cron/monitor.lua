@@ -259,7 +259,7 @@ local function describe_health(kind, job)
     .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
   ):format(format_command(kind, "run"), mk.info().app)
   if kind.waits_for then
-    remedy = "To stop waiting, use " .. format_command(kind, "cancel", kind.waits_for)
+    remedy = "To cancel that run, use " .. format_command(kind, "cancel", kind.waits_for)
   elseif kind.record.running > 0 then
     remedy = ("If the run hangs, use %s, and set timeout_ms"):format(format_command(kind, "cancel"))
   end

@@ -69,8 +69,8 @@ local function check_prefix(name, prefix)
     local is_changed = stored.name == name and stored.prefix ~= prefix
     if is_changed and (trial.find() or trial.is_rejected(version)) then
       local message = "cannot change the prefix of subscription %s from %q to %q: a rollback would miss "
-        .. "changes. Give the subscription a new name, and after the deployment run "
-        .. "moonkeeper subscriptions delete %s"
+        .. "changes. Add a subscription with a new name instead. When the old one has no lag, remove it "
+        .. "from the app and run moonkeeper subscriptions delete %s"
       error(message:format(name, stored.prefix, prefix, name), 0)
     end
   end
