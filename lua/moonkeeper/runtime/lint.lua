@@ -72,7 +72,7 @@ local IS_EXCLUSIVE = {
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
---   { map }                a result of mk.task.map, where `map` is { at, is_checked } for that call; only
+--   { map }                a result of mk.task.map, where `map` is { at, can_fail, is_checked }; only
 --                          the first result also has `second`
 -- The literals are { at, string } for a string, { at, keys, words } for a table constructor and { returns }
 -- for a function. {} is an unknown value, and so is a rule's result of nil.
@@ -80,6 +80,8 @@ local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to raise an error on failure, "
   .. "or check = false if this is intended"
+local IGNORED_MAP = "the errors that mk.task.map returns are ignored; wrap the call in assert, "
+  .. "or assign its result to _ if this is intended"
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
 
@@ -182,6 +184,8 @@ end
 function rules.discard(value)
   if value.unchecked then
     warnings[value.at] = IGNORED_OUTCOME:format(value.unchecked)
+  elseif value.map and value.map.can_fail and not value.map.is_checked then
+    warnings[value.map.at] = IGNORED_MAP
   end
 end
 
@@ -274,6 +278,7 @@ local function discard_callback_results(callee, arguments)
   local callback = arguments[CALLBACKS[callee.path]]
   if callback and callback.returns then
     for _, value in ipairs(callback.returns) do
+      rules.test(value) -- A returned error fails the callback.
       rules.discard(value)
     end
   end
@@ -303,7 +308,8 @@ function rules.close_call(callee, arguments, at)
     rules.read(argument)
   end
   if is_strict and callee.path == "mk.task.map" then
-    local map = { at = at }
+    local returns = arguments[3] and arguments[3].returns
+    local map = { at = at, can_fail = not returns or #returns > 0 }
     return { map = map, second = { map = map } }
   end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then

@@ -203,7 +203,11 @@ node: ok, strict: a:1: the result of mk.task.map is used unchecked
 node: ok, strict: a:1: the result of mk.task.map is used unchecked
 > local results, err, errors = mk.task.map(list, 1, f) if err then print(errors) end print(results[1])
 node: ok, strict: a:1: the result of mk.task.map is used unchecked
-> print(#assert(mk.task.map(list, 1, f))) mk.task.map(list, 1, f) return mk.task.map(list, 1, f)
+> mk.task.map(list, 1, function(key) return mk.kv.delete(key) end)
+node: ok, strict: a:1: the errors that mk.task.map returns are ignored
+> mk.task.map(list, 1, function() f() end) assert(mk.task.map(list, 1, f)) local _ = mk.task.map(list, 1, f)
+both: ok
+> print(#assert(mk.task.map(list, 1, f))) mk.timer.every(1, function() return mk.task.map(list, 1, f) end)
 both: ok
 > local results, err = mk.task.map(list, 1, f) print(err) if err then return end print(results[1])
 both: ok

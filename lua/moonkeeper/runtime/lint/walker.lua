@@ -333,10 +333,7 @@ end
 
 statements["return"] = function(self)
   if not BLOCK_ENDS[self.kind] and self.kind ~= ";" then
-    local values = self:expression_list()
-    if values[1] ~= UNKNOWN then
-      table.insert(self.current_function.returns, values[1])
-    end
+    table.insert(self.current_function.returns, self:expression_list()[1])
   end
 end
 
