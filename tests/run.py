@@ -38,13 +38,18 @@ SLOTS = {
 SCENARIO_STEPS_MAX = 50_000
 TOTAL_STEPS_MAX = 18_000_000
 SLOW_MARK = "[slow]"
+LONG_MARK = "[long]"
 LARGEST_SCENARIOS = 10
 
 
 def list_steps(case):
     """Returns the steps and the name of each scenario of a JUnit test case that counts toward the budget."""
     runs = re.findall(r"^steps: (\d+) (.*)", case.findtext("system-out") or "", re.MULTILINE)
-    return [(int(steps), name) for steps, name in runs if SLOW_MARK not in name]
+    return [
+        (int(steps), name)
+        for steps, name in runs
+        if SLOW_MARK not in name and LONG_MARK not in name
+    ]
 
 
 def check_total(scenarios):

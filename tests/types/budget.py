@@ -70,6 +70,15 @@ class Budget(unittest.TestCase):
         status, output = self.run_suite("slow", scenario("long [slow]", "run(1, 1000000)"))
         self.assertEqual(status, 0, output)
 
+    def test_long_mark_overrides_the_slow_mark_of_a_group(self):
+        scenarios = (
+            scenario("a", ""),
+            scenario("b [slow]", ""),
+            scenario("[slow] c [long]", "error()"),
+        )
+        for suite, status in ("default", 0), ("slow", 0), ("long", 1):
+            self.assertEqual(self.run_suite(suite, *scenarios)[0], status, suite)
+
     def test_each_scenario_runs_in_one_suite(self):
         for fails, passes, mark, other_mark in ("slow", "default", "[slow]", ""), (
             "default",

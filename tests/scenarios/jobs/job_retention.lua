@@ -114,7 +114,7 @@ t.describe("the budget for finished runs", function()
     t.eq(count_all(), { 0, 0, 4 })
   end, ONCE)
 
-  t.it("warns for an hour, and only of keys that are younger than that [slow]", function()
+  t.it("warns for an hour, and only of keys that are younger than that [long]", function()
     local c <close> = start()
     local keyed = run(c, "a", "keyed", 33)
     t.ok(has_key_warning(c))
@@ -191,7 +191,7 @@ t.describe("the budget for finished runs", function()
     t.lt(count_retained(c, "a", ids), 16)
   end, ONCE)
 
-  t.it("stays within the instruction limit with many kinds [slow]", function()
+  t.it("stays within the instruction limit with many kinds [long]", function()
     local c <close> = start(64 * MIB)
     local policy = {
       retries = 0,
@@ -236,7 +236,7 @@ t.describe("the budget for finished runs", function()
     t.eq(t.ok(get_kind(c, "other", "5/1")).kind.finished, 0)
   end, ONCE)
 
-  t.it("releases delayed tasks while it evicts from many large kinds [slow]", function()
+  t.it("releases delayed tasks while it evicts from many large kinds [long]", function()
     local c <close> = start(64 * MIB)
     local policy = { details = {} } -- as large as the record of a cron job
     for i = 1, 50 do

@@ -529,7 +529,7 @@ t.describe("placement", function()
   end)
 end)
 
-it("running programs do not keep their decoded arguments in the app's memory [slow]", function()
+it("running programs do not keep their decoded arguments in the app's memory [long]", function()
   local c <close> = start({ slots = 64, kinds = { a = {} } }, 1)
   c:program "a"
   t.ok(c:node(1):eval [[

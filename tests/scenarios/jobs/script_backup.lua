@@ -61,7 +61,7 @@ t.describe("the backup script", function()
     )
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("catches up on a backup missed during an outage [slow]", function(mode)
+  t.it("catches up on a backup missed during an outage [long]", function(mode)
     local c <close> = cluster(mode, { schedule = "0 12 * * *" })
     c:start()
     c:run_for(5 * MINUTE)

@@ -536,7 +536,7 @@ t.describe("cron and clocks", function()
   )
 
   t.it(
-    "after many clock changes, no slot has run twice and the job record is bounded [slow]",
+    "after many clock changes, no slot has run twice and the job record is bounded [long]",
     function(mode)
       local c <close> = cron.cluster(
         mode,
@@ -561,9 +561,10 @@ t.describe("cron and clocks", function()
   for _, wrong in ipairs { "2036-01-01 00:00", "2024-01-01 15:00", "1970-01-02 00:00" } do
     for _, minutes in ipairs { 0.5, 20 } do
       t.it(
-        ("jobs resume promptly after the clock showed %s for %g minutes [slow]"):format(
+        ("jobs resume promptly after the clock showed %s for %g minutes %s"):format(
           wrong,
-          minutes
+          minutes,
+          minutes < 1 and "[slow]" or "[long]"
         ),
         function(mode)
           local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
@@ -591,7 +592,7 @@ t.describe("cron and clocks", function()
   end
 
   t.it(
-    "jobs keep running and no slot is repeated when leaders' clocks are years apart [slow]",
+    "jobs keep running and no slot is repeated when leaders' clocks are years apart [long]",
     function(mode)
       local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
       c:program("job", { run_ms = 1000 })

@@ -115,7 +115,7 @@ t.describe("placement", function()
   end, OPTIONS)
 
   t.it(
-    "spreads runs over the eligible nodes of a large cluster, by load and then in turn [slow]",
+    "spreads runs over the eligible nodes of a large cluster, by load and then in turn [long]",
     function()
       local nodes = { "n3", "n14", "n25", "n32" }
       local c <close> = start(
@@ -883,7 +883,7 @@ t.describe("scale", function()
   end, OPTIONS)
 
   t.it(
-    "1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for [slow]",
+    "1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for [long]",
     function()
       local c <close> = t.cluster { n = 1, limits = { script_budget_ms = 100 } }
       c:program("a", { run_ms = 2000, code = 1 })

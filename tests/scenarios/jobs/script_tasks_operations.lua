@@ -154,7 +154,7 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").node, "n1")
   end)
 
-  t.it("uses every eligible one of 32 members, and no other [slow]", function()
+  t.it("uses every eligible one of 32 members, and no other [long]", function()
     local c <close> = start({ slots = 1 }, { n = 32 })
     local expected = {}
     for id = 2, 32, 2 do

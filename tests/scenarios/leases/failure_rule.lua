@@ -302,11 +302,22 @@ local TABLE = {
   },
 }
 
-for _, kind in ipairs(mk.unstable.sorted_keys(Work.KINDS)) do
-  for _, row in ipairs(TABLE) do
+-- CI runs every row with a singleton, and a different quarter of the rows with each other kind.
+local function choose_mark(kind, row, diagonal)
+  if row.is_quick then
+    return ""
+  end
+  if kind == "singleton" or diagonal % 4 == 0 then
+    return " [slow]"
+  end
+  return " [long]"
+end
+
+for i, kind in ipairs(mk.unstable.sorted_keys(Work.KINDS)) do
+  for j, row in ipairs(TABLE) do
     if Work.KINDS[kind].name or not row.needs_singleton then
       t.it(
-        ("%s: if %s, %s%s"):format(kind, row[1], row[2], row.is_quick and "" or " [slow]"),
+        ("%s: if %s, %s%s"):format(kind, row[1], row[2], choose_mark(kind, row, i + j)),
         function()
           local work <close>, c, holder = Work.start(kind)
           row[3](work, c, holder)

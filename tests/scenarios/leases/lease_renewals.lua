@@ -72,7 +72,7 @@ t.describe("the leases of an app", function()
     t.eq(#c:programs "serve", 100)
   end, ONCE)
 
-  t.it("take at most 10 entries per second for 1,000 idle singletons [slow]", function()
+  t.it("take at most 10 entries per second for 1,000 idle singletons [long]", function()
     local c <close> = start()
     t.ok(c:deploy("many", "tests/scenarios/scripts/many_singletons.lua", { trial_ms = 0 }))
     c:run_for(15000)

@@ -416,7 +416,7 @@ t.describe("drain", function()
     t.ok(c:drain(2, 1000))
   end, SEEDS)
 
-  t.it("respects labels and spreads the moved singletons in a cluster of 32 [slow]", function()
+  t.it("respects labels and spreads the moved singletons in a cluster of 32 [long]", function()
     local c <close> = start {
       n = 32,
       scripts = { SCRIPT },

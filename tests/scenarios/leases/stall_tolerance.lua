@@ -14,9 +14,11 @@ local function expect_survival(stalls, kind, ms)
   end
 end
 
-for _, kind in ipairs(Stalls.KINDS) do
+for i, kind in ipairs(Stalls.KINDS) do
+  -- Every third row includes each fault and each choice of victims.
+  local mark = i % 3 == 0 and "[slow]" or "[long]"
   t.it(
-    ("work survives %s, and does not overlap in a longer one [slow]"):format(kind.name),
+    ("work survives %s, and does not overlap in a longer one %s"):format(kind.name, mark),
     function()
       local stalls <close> = Stalls.start {}
       for _ = 1, PHASES do
@@ -49,7 +51,7 @@ local OTHER_SETTINGS = {
 }
 for _, row in ipairs(OTHER_SETTINGS) do
   local name, options = table.unpack(row)
-  t.it(("the default leases follow %s [slow]"):format(name), function()
+  t.it(("the default leases follow %s [long]"):format(name), function()
     local stalls <close> = Stalls.start(options)
     -- Each fault has four rows, of which a seed takes one.
     for position = math.random(4), #Stalls.KINDS, 4 do

@@ -85,7 +85,7 @@ t.describe("persistence", function()
     lab.commit(c, 104, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("Figure 8: logs converge after 1,000 rounds of leader crashes [slow]", function()
+  t.it("Figure 8: logs converge after 1,000 rounds of leader crashes [long]", function()
     local c <close> = lab.cluster(5)
     lab.commit(c, "first", 1)
     local up = 5
