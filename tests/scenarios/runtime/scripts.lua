@@ -9,7 +9,7 @@ local function value(c, key)
 end
 
 t.describe("scripts in a cluster", function()
-  t.it("leader-only work fails over and its timer runs for a simulated day [slow]", function(mode)
+  t.it("leader-only work fails over and its timer runs for a simulated day [long]", function(mode)
     local c <close> = t.cluster {
       mode = mode,
       scripts = { "tests/scenarios/scripts/duty.lua" },
