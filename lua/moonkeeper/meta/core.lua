@@ -603,6 +603,11 @@ function core.public_error(...) end
 ---@return any ...
 function core.publish_status(...) end
 
+-- raw_next(table, key): like next, but also fast in the simulator. Its order differs between runs.
+-- (src/script/api/task_observer.c)
+---@return any ...
+function core.raw_next(...) end
+
 -- read_relative_file(path) -> contents | nil, err. Relative paths are resolved against the script's
 -- directory. Blocks the script thread, like require. (src/script/sandbox/modules.c)
 ---@return any ...

@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/sandbox/ordered.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
@@ -21,6 +22,12 @@ static int core_observe_task(lua_State *L)
     lua_rawsetp(L, LUA_REGISTRYINDEX, &observer_key);
     task->is_observed = true;
     return 0;
+}
+
+/* raw_next(table, key): like next, but also fast in the simulator. Its order differs between runs. */
+static int core_raw_next(lua_State *L)
+{
+    return ordered_raw_next(L);
 }
 
 /* Pushes a function of the observer, and leaves room for its arguments. Stack: [-0, +1]. */
@@ -68,6 +75,7 @@ int api_task_observer_on_join(lua_State *L, int count)
 
 void api_task_observer_add(lua_State *L)
 {
-    static const luaL_Reg functions[] = {{"observe_task", core_observe_task}, {NULL, NULL}};
+    static const luaL_Reg functions[] = {
+        {"observe_task", core_observe_task}, {"raw_next", core_raw_next}, {NULL, NULL}};
     luaL_setfuncs(L, functions, 0);
 }

@@ -8,6 +8,7 @@
 #include "lua/compile.h"
 #include "lua/embed.h"
 #include "script/apps/manager.h"
+#include "script/sandbox/ordered.h"
 #include "script/thread.h"
 
 struct app *console_find_app(const struct script_host *host, const char *topic)
@@ -18,19 +19,11 @@ struct app *console_find_app(const struct script_host *host, const char *topic)
                                                                    : NULL;
 }
 
-/* next(table, key): the simulator replaces the global function with one that sorts all keys. */
-static int raw_next(lua_State *L)
-{
-    luaL_checktype(L, 1, LUA_TTABLE);
-    lua_settop(L, 2);
-    return lua_next(L, 1) != 0 ? 2 : 0;
-}
-
 void console_push(lua_State *L)
 {
     static const char chunk_name[] = "@moonkeeper/runtime/console.lua";
     static const luaL_Reg extras[] = {
-        {"next", raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
+        {"next", ordered_raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
     /* A runaway loop must fail before it exhausts the app, but a full heap must remain
      * open to inspection. */
     enum { INSPECTION_BYTES = 2 << 20 };

@@ -138,6 +138,13 @@ static int ordered_next(lua_State *L)
     return 1;
 }
 
+int ordered_raw_next(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    lua_settop(L, 2);
+    return lua_next(L, 1) != 0 ? 2 : 0;
+}
+
 void ordered_open(lua_State *L)
 {
     lua_pushcfunction(L, ordered_pairs);

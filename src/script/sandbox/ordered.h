@@ -7,5 +7,7 @@
 
 /* Replaces the global pairs and next. Stack: [-0, +0]. Raises: out of memory. */
 void ordered_open(lua_State *L);
+/* The standard next(table, key), whose replacement scans the whole table on every call. */
+int ordered_raw_next(lua_State *L);
 
 #endif

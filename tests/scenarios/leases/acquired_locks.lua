@@ -196,3 +196,19 @@ t.it("a late join does not return an expired lock", function()
     "local child = task.spawn(acquire) task.sleep(2000) return select(2, child:join()).code"
   t.eq(eval(node, code), "fenced")
 end)
+
+t.it("the search for a lock in a large table is fast, and calls no metamethod", function()
+  local _ <close>, node = start_cluster(1)
+  eval(
+    node,
+    [[
+    local large = setmetatable({}, { __pairs = error, __index = error, __len = error })
+    for i = 1, 200000 do
+      large[i] = i
+      if i % 1000 == 0 then task.checkpoint() end
+    end
+    task.scope(function() large.lock = acquire() end)
+    task.sleep(2000)
+    return large.lock:is_valid()]]
+  )
+end)

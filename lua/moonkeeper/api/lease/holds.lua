@@ -91,23 +91,25 @@ end
 
 -- ---- passing a lock to another task --------------------------------------------------------------
 
--- Calls visit(hold) for each open lock in a value. A function contains the variables that it shares
--- with the enclosing code.
-local function search(value, depth, visit)
+-- Adds the hold of each open lock in a value to `found`, and returns that table. A function contains
+-- the variables that it shares with the enclosing code. The keys are the tokens, so that a simulation
+-- does not depend on the order of the search.
+local function search(value, depth, found)
   if open[value] then
-    visit(open[value])
+    found[value.token] = open[value]
   elseif depth > 0 and type(value) == "table" then
-    for _, field in next, value do
+    for _, field in core.raw_next, value do
       if depth > 1 or open[field] then -- A call for each field of a large table would be slow.
-        search(field, depth - 1, visit)
+        search(field, depth - 1, found)
       end
     end
   elseif depth > 0 and type(value) == "function" then
     for index = 1, debug.getinfo(value, "u").nups do
       local _, variable = debug.getupvalue(value, index)
-      search(variable, depth - 1, visit)
+      search(variable, depth - 1, found)
     end
   end
+  return found
 end
 
 local function give(hold, task)
@@ -133,22 +135,20 @@ function holds.pass(giver, receiver, ...)
     if not has_lock_to_pass(giver, receiver) then
       return
     end
-    search(select(index, ...), SEARCH_DEPTH, function(hold)
+    for _, hold in pairs(search(select(index, ...), SEARCH_DEPTH, {})) do
       if hold.roles[giver] then
         give(hold, receiver)
       end
-    end)
+    end
   end
-end
-
-local function give_to_current(hold)
-  give(hold, core.current())
 end
 
 --- Gives the current task the locks that a message contains.
 function holds.receive(message)
   if next(open) and type(message) == "table" then
-    search(message, 1, give_to_current)
+    for _, hold in pairs(search(message, 1, {})) do
+      give(hold, core.current())
+    end
   end
 end
 
