@@ -50,12 +50,12 @@ function task.try(fn, ...)
 end
 
 -- Returns the results of a joined task, or propagates its error. The join has passed on the locks among
--- the results, but fn may also have assigned one to a variable of the caller.
-local function unwrap_results(child, fn, ...)
+-- the results, but fn may also have assigned one to a variable of the caller or to a field of an argument.
+local function unwrap_results(child, fn, args, ...)
   if core.failed(child) then
     error((select(2, ...)), 0)
   end
-  holds.pass(child, core.current(), fn)
+  holds.pass(child, core.current(), fn, args)
   return ...
 end
 
@@ -84,7 +84,7 @@ function task.scope(fn, ...)
     end
     return table.unpack(results, 2, results.n)
   end, ...)
-  return unwrap_results(child, fn, child:join())
+  return unwrap_results(child, fn, { ... }, child:join())
 end
 
 -- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
@@ -119,10 +119,10 @@ function task.with_timeout(ms, fn, ...)
     local results = table.pack(child:join())
     if call.results and core.was_killed_for_leftovers(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
-      holds.pass(child, core.current(), fn, table.unpack(call.results, 1, call.results.n))
+      holds.pass(child, core.current(), fn, { ... }, table.unpack(call.results, 1, call.results.n))
       return table.unpack(call.results, 1, call.results.n)
     end
-    return unwrap_results(child, fn, table.unpack(results, 1, results.n))
+    return unwrap_results(child, fn, { ... }, table.unpack(results, 1, results.n))
   end
   child:cancel("with_timeout")
   core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
@@ -173,13 +173,13 @@ function task.map(list, limit, fn)
       end
     end
     -- The scope keeps the locks of this worker while the others finish, and then returns them.
-    holds.pass(core.current(), scope, results, fn)
+    holds.pass(core.current(), scope, results, fn, list)
   end
   task.scope(function()
     for _ = 1, math.min(limit, count) do
       core.spawn(worker, core.current())
     end
-    return results, fn
+    return results, fn, list
   end)
   if next(errors) then
     return nil, select_error(errors, count), errors, results

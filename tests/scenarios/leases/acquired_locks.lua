@@ -93,6 +93,18 @@ t.describe("a program ends before its lock expires", function()
       "local ch = task.channel() task.spawn(function() ch:send(acquire()) end) ch:recv() work()",
     },
     {
+      "from an argument",
+      "task.with_timeout(500, function(self) self.lock = acquire() end, {}) work()",
+    },
+    {
+      "from an argument of a scope [slow]",
+      "task.scope(function(_, self) self.lock = acquire() end, nil, {}) work()",
+    },
+    {
+      "from an item of a map [slow]",
+      "task.map({ {} }, 1, function(item) item.lock = acquire() end) work()",
+    },
+    {
       "from a variable [slow]",
       "local l task.with_timeout(500, function() l = acquire() end) work()",
     },
