@@ -32,6 +32,8 @@ local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
 local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
+local WARNING_KEY = "abandoned lock"
+local WARNING_MS = 10 * 60000 -- how long `status` shows the last abandoned lock
 
 local lock = {}
 
@@ -74,14 +76,39 @@ function Lock:__close()
   end
 end
 
+local warning_task -- shows the warning of the last abandoned lock
+
+local function show_warning(name)
+  core.health.report(WARNING_KEY, {
+    severity = "warning",
+    cause = ("the lock %s expired because its task ended without releasing or returning it"):format(
+      name
+    ),
+    remedy = "Acquire the lock in the task that uses it, and declare it with <close>",
+  })
+  core.sleep(WARNING_MS)
+  core.health.clear(WARNING_KEY)
+end
+
+-- No work is stopped, but the script may still believe that it has the lock.
+local function warn_of_abandoned_lock(name)
+  core.log("warn", "lock expired because its task ended without releasing or returning it", {
+    lock = name,
+  })
+  -- The limit of tasks must not raise an error here, because the caller renews the other leases.
+  local is_started, started = pcall(core.start_shared, show_warning, name)
+  if is_started then
+    if warning_task then
+      warning_task:cancel()
+    end
+    warning_task = started
+  end
+end
+
 local function on_loss(contender)
   local hold = contender.hold
   if hold and hold:is_abandoned() then
-    -- No work is stopped, but the script may still believe that it has the lock.
-    core.log("warn", "lock expired because its task ended without releasing or returning it", {
-      lock = contender.name,
-    })
-    return
+    return warn_of_abandoned_lock(contender.name)
   end
   if hold then
     contender.lease:kill_processes() -- A lease that an operator revokes ends before their deadline.

@@ -224,3 +224,19 @@ t.it("the search for a lock in a large table is fast, and calls no metamethod", 
     return large.lock:is_valid()]]
   )
 end)
+
+t.it("status warns of the last abandoned lock for 10 minutes", function()
+  local c <close>, node = start_cluster(1)
+  local function list_problems_after(minutes)
+    c:run_for(minutes * 60000)
+    return t.ok(node:status()).problems
+  end
+  spawn(node, "task.spawn_daemon(idle, acquire 'first')")
+  t.eq(#list_problems_after(2), 1)
+  spawn(node, "local l task.spawn(function() l = acquire 'second' end):join() idle()")
+  local problems = list_problems_after(9)
+  t.eq(#problems, 1)
+  t.eq(problems[1].severity, "warning")
+  t.match(problems[1].cause, "the lock second expired")
+  t.eq(list_problems_after(2), {})
+end, { timeout_ms = 3600000 })
