@@ -152,6 +152,33 @@ t.it("a release after a caught cancellation waits for the interrupted program", 
   t.le(expect_rival_after_work(c), 100)
 end)
 
+for _, ending in ipairs { "cancellation", "crash" } do
+  t.it(
+    ("a lock outlasts the cleanup command of an inner lock after a %s"):format(ending),
+    function()
+      local c <close>, node = start_cluster(3)
+      spawn(
+        node,
+        [[
+      owner = task.current()
+      local _ <close> = assert(mk.lock.acquire("l", { ttl_ms = 3000 }))
+      mk.lock.with("m", function() mk.exec.defer { "step" } work() end)]]
+      )
+      wait_for_program(c, "work")
+      start_rival(c)
+      if ending == "crash" then
+        c:crash(node.id)
+      else
+        eval(node, "owner:cancel() return true")
+      end
+      local rival = wait_for_program(c, "rival")
+      local ended_ms = t.ok(wait_for_program(c, "step").ended_ms, "the cleanup has ended")
+      t.le(ended_ms, rival.started_ms)
+      t.le(rival.started_ms - ended_ms, ending == "crash" and 4000 or 200)
+    end
+  )
+end
+
 t.describe("a program is independent of a lock", function()
   for _, case in ipairs {
     { "after release", "local l <close> = acquire() start_work() l:release() idle()" },

@@ -12,6 +12,7 @@
 -- encloses this one's. lease:finish() makes the lease invalid on this node, which stops its work.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
 local private_output = require "moonkeeper.util.private_output"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
@@ -22,6 +23,7 @@ local task = require "moonkeeper.api.task"
 ---@field position integer Number of commands that were registered before it. They run after it.
 ---@field lead_ms integer Time before the expiry at which it must start, to leave time for those.
 ---@field description string Text that identifies it in its health problem.
+---@field holds lease.Hold[]? The acquired locks that enclose its lease.
 ---@field handle any Its current supervisor.
 ---@field unconfirmed any Handle of a killed supervisor whose runner may still be running the command.
 ---@field start_error any Why the first supervisor could not start.
@@ -70,7 +72,13 @@ local function clear_failure(command)
 end
 
 local function start_supervisor(lease, command)
+  local id
+  for _, hold in ipairs(command.holds or {}) do
+    id = id or core.process_scope()
+    hold:add_program(id)
+  end
   local handle, err = core.process_start(command.argv, {
+    id = id,
     env = command.env,
     cwd = command.cwd,
     user = command.user,
@@ -216,6 +224,20 @@ local function raise_loss(lease)
   error(core.error("fenced", "cannot defer the command: the lease was lost"))
 end
 
+-- Renews a lease with its cleanup proof, or with a new one. Returns false if the lease was lost.
+local function renew_with_proof(lease)
+  if not lease.proof then
+    local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
+    lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
+  end
+  repeat
+    if not lease:renew() then
+      return false
+    end
+  until lease.has_cleanup_proof
+  return true
+end
+
 -- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
 -- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
 -- command.
@@ -226,15 +248,9 @@ local function bind_to_cleanup_proof(lease)
   if not lease.proof and lease.outer then
     lease.proof = lease.outer.proof
   end
-  if not lease.proof then
-    local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
-    lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
+  if not renew_with_proof(lease) then
+    raise_loss(lease)
   end
-  repeat
-    if not lease:renew() then
-      raise_loss(lease)
-    end
-  until lease.has_cleanup_proof
 end
 
 -- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
@@ -304,6 +320,14 @@ function cleanup.register(lease, command, level)
   end
   if lease.queue_name then
     warn_of_shared_lease(lease)
+  end
+  -- An acquired lock can enclose unrelated leases, so it cannot share their proofs. No command reveals
+  -- its own proof, so it must expire after a crash.
+  command.holds = holds.list_enclosing(lease.work)
+  for _, hold in ipairs(command.holds) do
+    if not hold.lease.has_cleanup_proof then
+      renew_with_proof(hold.lease) -- If the lock was lost, no program can start under it.
+    end
   end
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)

@@ -71,12 +71,22 @@ function observer.on_spawn(child)
   end
 end
 
+--- Returns the holds under which a task was spawned.
+---@return lease.Hold[]
+function holds.list_enclosing(task)
+  local list = {}
+  for _, hold in ipairs(holds.list(task)) do
+    if hold.roles[task] == "heir" then
+      list[#list + 1] = hold
+    end
+  end
+  return list
+end
+
 -- A timer belongs to its scope, so a lock covers it only if the lock encloses the whole scope.
 function observer.on_spawn_in_scope(child, scope)
-  for _, hold in ipairs(holds.list(scope)) do
-    if hold.roles[scope] == "heir" then
-      cover(hold, child, "heir")
-    end
+  for _, hold in ipairs(holds.list_enclosing(scope)) do
+    cover(hold, child, "heir")
   end
 end
 
