@@ -319,6 +319,11 @@ static void on_kill_deadline(struct deadline *d)
     }
 }
 
+static void on_pause_check(struct deadline *d)
+{
+    task_check_pause((struct task *)((char *)d - offsetof(struct task, pause_check)));
+}
+
 void task_make_ready(struct task *task)
 {
     task->state = TASK_READY;
@@ -396,6 +401,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
     task->alarm.fire = on_alarm;
     task->kill_deadline.fire = on_kill_deadline;
+    task->pause_check.fire = on_pause_check;
     text_copy(task->where, sizeof task->where, spec->where);
     TAILQ_INIT(&task->children);
     TAILQ_INIT(&task->joiners);

@@ -148,6 +148,7 @@ struct task {
     char kill_reason[TASK_WHERE_MAX];
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
+    struct deadline pause_check;   /* see task_check_pause() */
     const char *end_reason;
     bool overdue;           /* the deadline was extended because of the children */
     uint64_t delay_us;      /* time spent waiting for the children since the cancellation */
@@ -262,6 +263,10 @@ uint64_t task_unwind_deadline(const struct task *task);
 void task_kill(struct task *task, const char *reason);
 /* Schedules task_kill() no later than at_us. reason must be a static string. */
 void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
+/* Postpones the kill deadline if this periodic check is late, because the node was then paused. It
+ * does not apply to leader-only work, whose kill deadline protects the leader's lease. Other leases
+ * rely on expires_us. */
+void task_check_pause(struct task *task);
 /* Enforces the expires_us of the task and its ancestors by killing the expired task, which is not
  * an error. With cancels_at_expiry, the expired task is canceled instead, and only a task in the
  * middle of a long computation is killed, because it would not notice the cancellation. */

@@ -9,6 +9,8 @@
 #include "script/tasks/failure.h"
 #include "script/tasks/task.h"
 
+enum { PAUSE_CHECK_US = 250000 };
+
 static uint64_t longest_grace_us(const struct task *task)
 {
     uint64_t grace_us = task->grace_us;
@@ -124,6 +126,34 @@ void task_enforce_expiry(struct task *task)
     }
 }
 
+static void schedule_pause_check(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    const uint64_t at_us = host_now_us(host) + PAUSE_CHECK_US;
+    if (task->lead == NULL) {
+        deadline_set(&host->deadlines, &task->pause_check, at_us);
+    }
+}
+
+void task_check_pause(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    struct deadline *d = &task->kill_deadline;
+    if (!deadline_is_set(d)) {
+        return;
+    }
+    const uint64_t late_us = host_now_us(host) - task->pause_check.at_us;
+    if (late_us > PAUSE_CHECK_US) {
+        deadline_set(&host->deadlines, d, d->at_us + late_us);
+    }
+    schedule_pause_check(task);
+}
+
+static bool is_due(const struct task *task, const struct deadline *d)
+{
+    return deadline_is_set(d) && d->at_us <= host_now_us(task->app->host);
+}
+
 void task_enforce_deadlines(struct task *task)
 {
     struct script_host *host = task->app->host;
@@ -131,7 +161,10 @@ void task_enforce_deadlines(struct task *task)
         lead_check_lease(host);
     }
     task_enforce_expiry(task);
-    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
+    if (is_due(task, &task->pause_check)) {
+        task_check_pause(task);
+    }
+    if (is_due(task, &task->kill_deadline)) {
         task_kill_overdue(task);
     }
 }
@@ -144,6 +177,7 @@ void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reaso
     }
     task->end_reason = reason;
     deadline_set(&task->app->host->deadlines, d, at_us);
+    schedule_pause_check(task);
 }
 
 static uint64_t get_extension_us(const struct task *task)

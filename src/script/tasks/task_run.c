@@ -159,6 +159,7 @@ static void drop_resources(struct task *task)
     struct script_host *host = task->app->host;
     task_clear_wait(task);
     deadline_clear(&host->deadlines, &task->kill_deadline);
+    deadline_clear(&host->deadlines, &task->pause_check);
     heap_claim_release(task);
     hook_set_callback_problem(task, NULL);
     run_queue_remove(task);

@@ -58,13 +58,11 @@ parts.HELPERS = {
     end)
     $check table.unpack((results:recv()))]],
   },
-  -- A deferred function could not set the event, because it is skipped if stopping the program takes
-  -- more than 5 s. That limit includes a pause of the node.
   {
     [[
     local done = mk.task.event()
     mk.task.spawn(function()
-      local _ <close> = setmetatable({}, { __close = function() done:set() end })
+      mk.task.defer(function() done:set() end)
       assert($next(arg))
     end)
     done:wait()]],

@@ -198,3 +198,21 @@ t.describe("a lock with <close>", function()
     end)
   end
 end)
+
+t.it("a pause of the node does not count against the time of deferred functions", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "deferred functions timed out"
+  c:start()
+  local node = c:wait_leader()
+  t.ok(node:eval [[
+    cleaner = mk.task.spawn(mk.task.defer, function() mk.task.event():wait() end)
+    return true]])
+  c:run_for(1000)
+  c:pause(1)
+  c:run_for(8000)
+  c:resume(1)
+  c:run_for(3500)
+  t.eq(node:eval "return cleaner:is_done()", false)
+  c:run_for(1000)
+  t.eq(node:eval "return cleaner:is_done()", true)
+end, { modes = { "sim" } })
