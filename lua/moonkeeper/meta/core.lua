@@ -47,7 +47,7 @@ function core.base64.encode(...) end
 ---@return any ...
 function core.base64.encode_url(...) end
 
--- begin_call(): starts the call of a callback in the current task (tasks/failure.h)
+-- begin_call(key?): starts the call of a callback in the current task (tasks/failure.h)
 -- (src/script/api/task.c)
 ---@return any ...
 function core.begin_call(...) end

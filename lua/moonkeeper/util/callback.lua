@@ -209,7 +209,7 @@ function Retrier:call(key, ...)
   if not report_oldest(self) then
     report_hang(self)
   end
-  core.begin_call()
+  core.begin_call(key)
   local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
   if ok and not core.call_failed() then
     return self:forget(key)

@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/hash.h"
 #include "base/min.h"
 #include "script/api/api.h"
 #include "script/debug/dead_tasks.h"
@@ -531,10 +532,13 @@ static int core_failed_by_descendant(lua_State *L)
     return 1;
 }
 
-/* begin_call(): starts the call of a callback in the current task (tasks/failure.h) */
+/* begin_call(key?): starts the call of a callback in the current task (tasks/failure.h) */
 static int core_begin_call(lua_State *L)
 {
-    failure_begin_call(task_require_waitable(L));
+    struct task *task = task_require_waitable(L);
+    const char *key = lua_tostring(L, 1);
+    task->call_key = key != NULL ? hash_bytes(bytes_of_string(key)) : 0;
+    failure_begin_call(task);
     return 0;
 }
 

@@ -9,11 +9,12 @@
 #include "script/apps/app.h"
 
 /* Further errors are still counted by the script_error problem. */
-enum { DEAD_TASKS_MAX = 16 };
+enum { ORIGINS_MAX = 16, KEYS_PER_ORIGIN_MAX = 16 };
 
 struct dead_task {
     uint64_t id;
     uint64_t ancestor_id; /* nearest ancestor that is still running, or 0 */
+    uint64_t call_key;
     struct task_location origin;
     char message[256];
 };
@@ -23,10 +24,44 @@ static uint64_t get_parent_id(const struct task *task)
     return task->parent != NULL ? task->parent->id : 0;
 }
 
-static bool has_origin(const struct dead_task *dead, const struct task *task)
+static bool has_origin(const struct dead_task *dead, const struct task_location *origin)
 {
-    return dead->origin.line == task->origin.line &&
-           strcmp(dead->origin.file, task->origin.file) == 0;
+    return dead->origin.line == origin->line && strcmp(dead->origin.file, origin->file) == 0;
+}
+
+/* Returns how many of the records before `end` have the origin. */
+static uint32_t count_records(const struct app *app, uint32_t end,
+                              const struct task_location *origin)
+{
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < end; i++) {
+        count += has_origin(&app->dead_tasks[i], origin);
+    }
+    return count;
+}
+
+static bool is_first_of_origin(const struct app *app, uint32_t index)
+{
+    return count_records(app, index, &app->dead_tasks[index].origin) == 0;
+}
+
+static bool has_room(const struct app *app, const struct task_location *origin)
+{
+    const uint32_t keys = count_records(app, app->dead_tasks_count, origin);
+    if (keys > 0) {
+        return keys < KEYS_PER_ORIGIN_MAX;
+    }
+    uint32_t origins = 0;
+    for (uint32_t i = 0; i < app->dead_tasks_count; i++) {
+        origins += is_first_of_origin(app, i);
+    }
+    return origins < ORIGINS_MAX;
+}
+
+static bool is_replaced_by(const struct dead_task *dead, const struct task *task)
+{
+    const bool have_keys = dead->call_key != 0 && task->call_key != 0;
+    return (!have_keys || dead->call_key == task->call_key) && has_origin(dead, &task->origin);
 }
 
 static bool has_id(const struct dead_task *dead, const struct task *task)
@@ -59,21 +94,23 @@ void dead_tasks_add(const struct task *task, const char *message)
         task->is_console) {
         return;
     }
-    remove_matching(task, has_origin);
-    if (app->dead_tasks_count == DEAD_TASKS_MAX) {
+    remove_matching(task, is_replaced_by);
+    if (!has_room(app, &task->origin)) {
         return;
     }
     app->dead_tasks =
         alloc_resize(app->dead_tasks, app->dead_tasks_count + 1, sizeof *app->dead_tasks);
     struct dead_task *dead = &app->dead_tasks[app->dead_tasks_count++];
-    *dead = (struct dead_task){
-        .id = task->id, .ancestor_id = get_parent_id(task), .origin = task->origin};
+    *dead = (struct dead_task){.id = task->id,
+                               .ancestor_id = get_parent_id(task),
+                               .call_key = task->call_key,
+                               .origin = task->origin};
     text_copy(dead->message, sizeof dead->message, app_public_error(app, message));
 }
 
 void dead_tasks_on_spawn(const struct task *task)
 {
-    remove_matching(task, has_origin);
+    remove_matching(task, is_replaced_by);
 }
 
 void dead_tasks_on_join(const struct task *task)
@@ -97,6 +134,9 @@ void dead_tasks_on_finish(const struct task *task)
 void dead_tasks_check_health(const struct app *app, struct problems *out)
 {
     for (uint32_t i = 0; i < app->dead_tasks_count; i++) {
+        if (!is_first_of_origin(app, i)) {
+            continue;
+        }
         const struct dead_task *dead = &app->dead_tasks[i];
         char subject[SCRIPT_NAME_MAX + sizeof dead->origin.file + 16];
         snprintf(subject, sizeof subject, "%s/%s:%d", app->name, dead->origin.file,

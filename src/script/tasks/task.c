@@ -393,6 +393,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
         task->call_id = spec->creator->call_id;
+        task->call_key = spec->creator->call_key;
         task->is_console = spec->creator->is_console;
         task->is_command = spec->creator->is_command;
         task->is_anonymous = spec->creator->is_anonymous;
@@ -492,9 +493,11 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     task->arguments = (uint32_t)arguments + 1;
     if (spec->kind == TASK_SPAWNED) {
         task_info_set_origin(L, task);
-        dead_tasks_on_spawn(task);
     }
     link_task(task, spec);
+    if (spec->kind == TASK_SPAWNED) {
+        dead_tasks_on_spawn(task);
+    }
     return task;
 }
 

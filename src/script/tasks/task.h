@@ -67,8 +67,9 @@ struct task {
     bool is_timer;                             /* this task starts the callbacks of an mk.timer */
     struct callback_problem *callback_problem; /* may be NULL; see hooks/failures.h */
 
-    uint64_t call_id; /* see failure_begin_call(); inherited from the creator, or 0 */
-    bool call_failed; /* a task with the same call_id has had an uncaught error */
+    uint64_t call_id;  /* see failure_begin_call(); inherited from the creator, or 0 */
+    uint64_t call_key; /* hash of what that call is for; also inherited, or 0 */
+    bool call_failed;  /* a task with the same call_id has had an uncaught error */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     struct lead_cleaner cleaner;

@@ -30,6 +30,22 @@ t.describe("task_died", function()
     t.eq(find_problem(c), nil)
   end, { timeout_ms = 600000 })
 
+  t.it("lasts until mk.kv.follow starts the task again for the same key", function()
+    local c <close> = start [[
+      mk.task.spawn(mk.kv.follow, "p/", function(name, value)
+        if name then mk.task.spawn(function() assert(value == "good", "boom") end) end
+      end)]]
+    local function find_problem_after(name, value)
+      t.ok(c:propose("kv", "set", { key = "p/" .. name, value = value }))
+      return find_problem(c)
+    end
+    t.ok(find_problem_after("a", "bad"))
+    t.ok(find_problem_after("b", "bad"))
+    t.ok(find_problem_after("c", "good"))
+    t.ok(find_problem_after("b", "good"))
+    t.eq(find_problem_after("a", "good"), nil)
+  end)
+
   t.it("is cleared when the script retrieves the error", function()
     local c <close> = start "child = mk.task.spawn(boom)"
     t.ok(find_problem(c))
