@@ -252,7 +252,7 @@ t.it("the search for a lock in a large table is fast, and calls no metamethod", 
   )
 end)
 
-t.it("status warns of the last abandoned lock for 10 minutes", function()
+t.it("status warns of the last abandoned lock for 10 minutes [slow]", function()
   local c <close>, node = start_cluster(1)
   local function list_problems_after(minutes)
     c:run_for(minutes * 60000)

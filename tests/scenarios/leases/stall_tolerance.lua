@@ -16,7 +16,7 @@ end
 
 for i, kind in ipairs(Stalls.KINDS) do
   -- Every third row includes each fault and each choice of victims.
-  local mark = i % 3 == 0 and "[slow]" or "[long]"
+  local mark = i % 3 == 1 and "[slow]" or "[long]"
   t.it(
     ("work survives %s, and does not overlap in a longer one %s"):format(kind.name, mark),
     function()

@@ -36,7 +36,10 @@ local stops = {
   end,
   ["forwarded transfer"] = function(c, node)
     t.ok(c:node(node % 3 + 1):eval [[
-      return mk.task.spawn(function() assert(mk.raft.transfer_leadership()) end) and true
+      return mk.task.spawn(function()
+        assert(mk.raft.barrier()) -- This node may not know the leader yet.
+        assert(mk.raft.transfer_leadership())
+      end) and true
     ]])
   end,
   shutdown = function(c, node)
