@@ -2,6 +2,7 @@
 -- task.scope). It outlives the function that created it and stops with the scope.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+local holds = require "moonkeeper.api.lease.holds"
 local names = require "moonkeeper.util.names"
 
 local timer = {}
@@ -14,6 +15,12 @@ function Timer:cancel()
   self.task:cancel("timer canceled")
 end
 
+local function start(fn)
+  local task = core.spawn_timer(fn)
+  holds.add_timer(task)
+  return setmetatable({ task = task }, Timer)
+end
+
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
 function timer.every(ms, fn)
   if type(ms) ~= "number" or ms <= 0 then
@@ -22,24 +29,22 @@ function timer.every(ms, fn)
   if type(fn) ~= "function" then
     error("every(ms, fn): fn must be a function", 2)
   end
-  return setmetatable({
-    task = core.spawn_timer(function()
-      local tick_ms = core.now_ms()
-      -- call() runs fn in a new task and waits for it. An error in fn is reported, and the timer continues.
-      local call = callback.periodic("timer", fn)
-      while true do
-        local now_ms = core.now_ms()
-        tick_ms = tick_ms + ms
-        if tick_ms <= now_ms then
-          -- With ms = 100, a tick due at 200 and a call that ended at 350, the next tick is at 400.
-          local missed_ticks = (now_ms - tick_ms) // ms + 1
-          tick_ms = tick_ms + missed_ticks * ms
-        end
-        core.sleep_until(tick_ms)
-        call()
+  return start(function()
+    local tick_ms = core.now_ms()
+    -- call() runs fn in a new task and waits for it. An error in fn is reported, and the timer continues.
+    local call = callback.periodic("timer", fn)
+    while true do
+      local now_ms = core.now_ms()
+      tick_ms = tick_ms + ms
+      if tick_ms <= now_ms then
+        -- With ms = 100, a tick due at 200 and a call that ended at 350, the next tick is at 400.
+        local missed_ticks = (now_ms - tick_ms) // ms + 1
+        tick_ms = tick_ms + missed_ticks * ms
       end
-    end),
-  }, Timer)
+      core.sleep_until(tick_ms)
+      call()
+    end
+  end)
 end
 
 -- Calls fn once after ms milliseconds.
@@ -50,12 +55,10 @@ function timer.after(ms, fn)
   if type(fn) ~= "function" then
     error("after(ms, fn): fn must be a function", 2)
   end
-  return setmetatable({
-    task = core.spawn_timer(function()
-      core.sleep(ms)
-      core.wait_task(core.spawn_named("one-shot timer", callback.call, fn))
-    end),
-  }, Timer)
+  return start(function()
+    core.sleep(ms)
+    core.wait_task(core.spawn_named("one-shot timer", callback.call, fn))
+  end)
 end
 
 return timer

@@ -482,9 +482,8 @@ function core.observe(...) end
 function core.observe_lease(...) end
 
 -- observe_task(task, observer): calls observer.on_spawn(child) when the task spawns a child other than
--- a daemon, and observer.on_spawn_in_scope(child, task) when it gets one from spawn_in_scope. If the
--- task returns, a join yields the results of observer.on_join(task, ...) instead of its own. An app
--- has one observer, which must not block. (src/script/api/task_observer.c)
+-- a daemon. If the task returns, a join yields the results of observer.on_join(task, ...) instead of
+-- its own. An app has one observer, which must not block. (src/script/api/task_observer.c)
 ---@return any ...
 function core.observe_task(...) end
 

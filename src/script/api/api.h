@@ -87,16 +87,15 @@ struct http_field *api_push_fields(lua_State *L, int index, size_t *count);
 /* Pushes the handler function of a route. Stack: [-0, +1]. */
 void api_push_route_handler(lua_State *L, uint64_t id);
 
-/* Report the new task on top of the stack if the current task, or the optional scope, is observed.
+/* Reports the new task on top of the stack if the current task is observed.
  * Stack: [-0, +0]. Raises: errors of the observer. */
-struct task;
 void api_task_observer_on_spawn(lua_State *L);
-void api_task_observer_on_spawn_in_scope(lua_State *L, struct task *scope);
 /* If the joined task at index 1 is observed, lets the observer replace the task's results. Returns
  * their new number n. Stack: [-count, +n]. Raises: errors of the observer. */
 int api_task_observer_on_join(lua_State *L, int count);
 
 struct lead;
+struct task;
 /* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
 void api_lead_push(lua_State *L, const struct lead *lead);
 /* Pushes the argument of core.wrap_declared_leader_work(), or returns false. Stack: [-0, +0|1]. */

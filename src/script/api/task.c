@@ -104,7 +104,6 @@ static int core_spawn_in_scope(lua_State *L)
 {
     struct task *parent = task_scope(get_spawn_parent(L));
     spawn(L, parent, inherited_label(parent));
-    api_task_observer_on_spawn_in_scope(L, parent);
     return mark_as_work(L);
 }
 

@@ -11,9 +11,8 @@
 static const char observer_key;
 
 /* observe_task(task, observer): calls observer.on_spawn(child) when the task spawns a child other
- * than a daemon, and observer.on_spawn_in_scope(child, task) when it gets one from spawn_in_scope.
- * If the task returns, a join yields the results of observer.on_join(task, ...) instead of its own.
- * An app has one observer, which must not block. */
+ * than a daemon. If the task returns, a join yields the results of observer.on_join(task, ...)
+ * instead of its own. An app has one observer, which must not block. */
 static int core_observe_task(lua_State *L)
 {
     struct task *task = luaL_checkudata(L, 1, TASK_TYPE);
@@ -46,16 +45,6 @@ void api_task_observer_on_spawn(lua_State *L)
         push_callback(L, "on_spawn");
         lua_pushvalue(L, -2);
         lua_call(L, 1, 0);
-    }
-}
-
-void api_task_observer_on_spawn_in_scope(lua_State *L, struct task *scope)
-{
-    if (scope != NULL && scope->is_observed) {
-        push_callback(L, "on_spawn_in_scope");
-        lua_pushvalue(L, -2);
-        task_push(L, scope);
-        lua_call(L, 2, 0);
     }
 }
 

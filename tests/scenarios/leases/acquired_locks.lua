@@ -68,6 +68,14 @@ t.describe("a program ends before its lock expires", function()
       "local _ <close> = acquire() task.spawn(task.scope, work)",
     },
     { "in the timer of a scope [slow]", "acquire() task.scope(mk.timer.after, 0, work)" },
+    {
+      "in a repeating timer [slow]",
+      "local _ <close> = acquire() mk.timer.every(100, function() work() end) idle()",
+    },
+    {
+      "in a timer that outlasts the block [slow]",
+      "local _ <close> = acquire() mk.timer.after(0, work) task.sleep(100)",
+    },
     { "around lock.with [slow]", "acquire() mk.lock.with('m', work)" },
     { "in a singleton [slow]", "mk.singleton('s', function() acquire() work() end)" },
     {
@@ -184,8 +192,8 @@ t.describe("a program is independent of a lock", function()
     { "after release", "local l <close> = acquire() start_work() l:release() idle()" },
     { "in a daemon", "local _ <close> = acquire() task.spawn_daemon(work) task.sleep(100)" },
     {
-      "in a timer",
-      "task.scope(function() local _ <close> = acquire() mk.timer.after(0, work) task.sleep(100) end)",
+      "in a timer that fires after the block",
+      "task.scope(function() local _ <close> = acquire() mk.timer.after(200, work) task.sleep(100) end)",
     },
     { "that a block has abandoned", "task.scope(function() acquire() end) work()" },
     { "that is closed", "do local _ <close> = acquire() mk.exec.spawn { 'step' } end work()" },

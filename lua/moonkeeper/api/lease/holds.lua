@@ -2,7 +2,7 @@
 --
 -- Such a lock has no function that delimits its work, so its *hold* lists the tasks that it covers:
 --
---   owner   The task has acquired the lock, or has received it from another task.
+--   owner   The task has acquired the lock, has received it, or is a timer that was created under it.
 --   heir    A covered task has spawned it. A daemon is never an heir.
 --
 -- The programs of these tasks are bound to the lock's lease, which is renewed while any of the tasks or
@@ -83,10 +83,11 @@ function holds.list_enclosing(task)
   return list
 end
 
--- A timer belongs to its scope, so a lock covers it only if the lock encloses the whole scope.
-function observer.on_spawn_in_scope(child, scope)
-  for _, hold in ipairs(holds.list_enclosing(scope)) do
-    cover(hold, child, "heir")
+--- Puts the task of a new timer under the locks of the current task. A timer outlives the block that
+--- has created it, so it is an owner: closing the lock affects only a call that is in progress.
+function holds.add_timer(timer_task)
+  for _, hold in ipairs(holds.list()) do
+    cover(hold, timer_task, "owner")
   end
 end
 
