@@ -105,7 +105,7 @@ t.describe("a submission", function()
       ["slot must be a time"] = { kind = "a", slot = "a; rm" },
       ["not a cron job"] = { kind = "a", slot = "now" },
     } do
-      t.match(select(2, pcall(tasks.command, c, "submit", task)), message)
+      expect_rejection(c, task, "invalid", message)
     end
     t.err("not_found", tasks.command(c, "submit", { kind = "b" }))
     expect_rejection(c, { kind = "a", args = ("x"):rep(140000) }, "too_large", "args of a program")
