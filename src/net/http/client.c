@@ -161,6 +161,7 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
                           x->host, detail);
     case CURLE_SSL_CERTPROBLEM:
     case CURLE_SSL_CACERT_BADFILE:
+    case CURLE_BAD_FUNCTION_ARGUMENT: /* In recent releases, the result for an unusable key. */
         return err_format(&x->errmsg, ERR_INVALID, "cannot set up TLS for %s: %s", x->host, detail);
     default:
         /* libcurl quotes a malformed proxy URL in full, including its password. */
