@@ -272,6 +272,7 @@ local Attempt = {
 }
 
 local function acquire(name, opts)
+  holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
   local terms = opts.ttl_ms and opts or defaults.for_lock()

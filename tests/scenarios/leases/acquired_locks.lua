@@ -76,6 +76,7 @@ t.describe("a program ends before its lock expires", function()
       "in a timer that outlasts the block [slow]",
       "local _ <close> = acquire() mk.timer.after(0, work) task.sleep(100)",
     },
+    { "in a timer that outlasts the task [slow]", "acquire() mk.timer.after(1500, work)" },
     { "around lock.with [slow]", "acquire() mk.lock.with('m', work)" },
     { "in a singleton [slow]", "mk.singleton('s', function() acquire() work() end)" },
     {
@@ -258,6 +259,12 @@ t.it("the search for a lock in a large table is fast, and calls no metamethod", 
     task.sleep(2000)
     return large.lock:is_valid()]]
   )
+end)
+
+t.it("a timer can acquire the lock that its creator has abandoned", function()
+  local c <close>, node = start_cluster(1)
+  spawn(node, "acquire() mk.timer.after(100, function() task.scope(acquire) work() end)")
+  wait_for_program(c, "work")
 end)
 
 t.it("status warns of the last abandoned lock for 10 minutes [slow]", function()

@@ -30,6 +30,8 @@ local observer = {} -- see core.observe_task()
 ---@field lock lock.Lock
 ---@field lease lease.Lease
 ---@field roles table<mk.Task, "owner"|"heir"> The covered tasks.
+---@field timer_tasks table<mk.Task, true> Those that are timers or their descendants.
+---@field blocks_timer boolean? True if one of these has requested the lock again.
 ---@field process_ids integer[] The programs, including those that are still starting.
 local Hold = {}
 Hold.__index = Hold
@@ -68,6 +70,7 @@ end
 function observer.on_spawn(child)
   for _, hold in ipairs(holds.list()) do
     cover(hold, child, "heir")
+    hold.timer_tasks[child] = hold.timer_tasks[core.current()]
   end
 end
 
@@ -88,12 +91,24 @@ end
 function holds.add_timer(timer_task)
   for _, hold in ipairs(holds.list()) do
     cover(hold, timer_task, "owner")
+    hold.timer_tasks[timer_task] = true
+  end
+end
+
+--- Notes that the current task is about to wait for a lock. If a timer waits for the lock that covers it,
+--- timers no longer keep that lock renewed. After a missed release, the wait would otherwise never end.
+function holds.note_request(name)
+  for _, hold in ipairs(holds.list()) do
+    if hold.lock.name == name and hold.timer_tasks[core.current()] then
+      hold.blocks_timer = true
+    end
   end
 end
 
 local function has_running_task(hold)
   for task in next, hold.roles do
-    if not task:is_done() then
+    local is_ignored = hold.blocks_timer and hold.timer_tasks[task]
+    if not is_ignored and not task:is_done() then
       return true
     end
   end
@@ -204,6 +219,7 @@ function holds.open(lock)
     lock = lock,
     lease = lock.lease,
     roles = setmetatable({}, WEAK_KEYS),
+    timer_tasks = setmetatable({}, WEAK_KEYS),
     process_ids = {},
   }, Hold)
   open[lock] = hold
