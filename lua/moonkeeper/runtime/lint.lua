@@ -74,6 +74,7 @@ local IS_EXCLUSIVE = {
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
 --   { map }                a result of mk.task.map, where `map` is { at, can_fail, is_checked }; only
 --                          the first result also has `second`
+--   { at, is_join }        the result of task:join(), which also has `is_checked` after a test
 -- The literals are { at, string } for a string, { at, keys, words } for a table constructor and { returns }
 -- for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
@@ -82,6 +83,8 @@ local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to rais
   .. "or check = false if this is intended"
 local IGNORED_MAP = "the errors that mk.task.map returns are ignored; wrap the call in assert, "
   .. "or assign its result to _ if this is intended"
+local IGNORED_JOIN = "the error that join returns is ignored; check it, use wait to leave it uncaught, "
+  .. "or assign the result to _ if this is intended"
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
 
@@ -89,7 +92,8 @@ local mistakes -- { at, message } for the current walk
 local warnings -- messages for the current walk, by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
-local usage -- for the current file, { is_exclusive, has_cleanup, containers = warnings by position }
+-- For the current file, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position }.
+local usage
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
@@ -186,10 +190,15 @@ function rules.discard(value)
     warnings[value.at] = IGNORED_OUTCOME:format(value.unchecked)
   elseif value.map and value.map.can_fail and not value.map.is_checked then
     warnings[value.map.at] = IGNORED_MAP
+  elseif value.is_join and not value.is_checked then
+    warnings[value.at] = IGNORED_JOIN
   end
 end
 
 function rules.test(value)
+  if value.is_join then
+    value.is_checked = true
+  end
   if value.map then
     value.map.is_checked = true
   end
@@ -236,11 +245,15 @@ end
 
 -- Returns the value of value.name or, for a method, of value:name.
 function rules.index(value, name, at, is_method)
-  if OUTPUT_FIELDS[name] then
+  if OUTPUT_FIELDS[name] and value.unchecked then
     rules.discard(value)
   end
   if value.class and is_method then
     return index_object(value.class, name, at)
+  end
+  -- Tasks are often kept in a list, whose elements are unknown.
+  if is_method and name == "join" and usage.has_tasks then
+    return { path = "mk.Task:join" }
   end
   -- A node does not check the form require("moonkeeper").name.
   local is_covered = is_strict or not value.is_require
@@ -289,6 +302,8 @@ local function note_call(path, argv, at)
     usage.is_exclusive = true
   elseif path == "mk.exec.defer" then
     usage.has_cleanup = true
+  elseif is_strict and path == "mk.task.spawn" then
+    usage.has_tasks = true
   elseif is_strict and STARTS_PROGRAM[path] and argv and argv.words then
     usage.containers[at] = containers.find_warning(argv.words)
   end
@@ -311,6 +326,9 @@ function rules.close_call(callee, arguments, at)
     local returns = arguments[3] and arguments[3].returns
     local map = { at = at, can_fail = not returns or #returns > 0 }
     return { map = map, second = { map = map } }
+  end
+  if callee.path == "mk.Task:join" and not arguments[1] then
+    return { at = at, is_join = true }
   end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }

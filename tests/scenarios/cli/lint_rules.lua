@@ -203,6 +203,16 @@ node: ok, strict: a:1: the result of mk.task.map is used unchecked
 node: ok, strict: a:1: the result of mk.task.map is used unchecked
 > local results, err, errors = mk.task.map(list, 1, f) if err then print(errors) end print(results[1])
 node: ok, strict: a:1: the result of mk.task.map is used unchecked
+> local task = mk.task.spawn(f) task:join()
+node: ok, strict: a:1: the error that join returns is ignored
+> for _, task in ipairs { mk.task.spawn(f) } do task:join() end
+node: ok, strict: a:1: the error that join returns is ignored
+> group:join()
+both: ok
+> local task = mk.task.spawn(f) group:join "a" assert(task:join()) local _ = task:join()
+both: ok
+> mk.timer.every(1, function() local task = mk.task.spawn(f) print(task:join().stdout) return task:join() end)
+both: ok
 > mk.task.map(list, 1, function(key) return mk.kv.delete(key) end)
 node: ok, strict: a:1: the errors that mk.task.map returns are ignored
 > mk.task.map(list, 1, function() f() end) assert(mk.task.map(list, 1, f)) local _ = mk.task.map(list, 1, f)
