@@ -201,6 +201,7 @@ t.describe("the prefix of a deployed subscription [slow]", function()
       end)
       local _, err = deploy(c, place, "typo/")
       t.match(tostring(err), 'subscription orders from "o/" to "typo/".*new name')
+      t.eq(tostring(err):match "traceback", nil)
       c:run_for(1000)
       is_done = true
       writer:join()

@@ -12,9 +12,23 @@ local REASON_BYTES_MAX = 8000
 
 local trial = {}
 
+-- A traceback without a line of the app does not help its author. The node's log still has it.
+local function strip_internal_traceback(reason)
+  local message, frames = reason:match "^(.-)\nstack traceback:(.*)"
+  if not message then
+    return reason
+  end
+  for file in frames:gmatch "\n\t([^\n]-):%d+: " do
+    if not file:find "^moonkeeper/" then
+      return reason
+    end
+  end
+  return message
+end
+
 --- Returns the text that the state machine stores as the reason for rejecting a version.
 function trial.format_failure(node, reason)
-  local text = ("%s: %s"):format(node, reason)
+  local text = ("%s: %s"):format(node, strip_internal_traceback(reason))
   if #text <= REASON_BYTES_MAX then
     return text
   end
