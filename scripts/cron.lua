@@ -10,6 +10,7 @@
 --   cron.clock       steps of the wall clock
 --   cron.spans       sets of time intervals
 --   cron.delegate    jobs that run as a task of another queue
+--   cron.prefixes    runs that were started under another `prefix`
 --   cron.monitor     health problems, metrics and events, on every node
 --   cron.commands    the `moonkeeper cron` subcommands, which run in the client
 --   cron.view        the records that those subcommands print

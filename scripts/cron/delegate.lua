@@ -4,6 +4,7 @@
 -- therefore stored first, under PREFIX/delegated/JOB, so that a retry continues with the task and a later run
 -- stops it.
 local mk = require "moonkeeper"
+local prefixes = require "cron.prefixes"
 
 local KEY_BYTES = 16
 local RETRY_MS = 1000
@@ -127,6 +128,11 @@ end
 
 -- Local reads are sufficient, because this node has applied the claim of the run.
 local function discard_abandoned(queue, configured, run)
+  for _, name in ipairs(prefixes.await_others(queue, run)) do
+    for _, record in ipairs(assert(mk.kv.list(format_key({ name = name }, ""), LOCAL))) do
+      discard(record.key, record)
+    end
+  end
   local own_key = format_key(queue, run.kind)
   local _, err, own = mk.kv.get(own_key, LOCAL)
   assert(not err, err)
@@ -147,6 +153,7 @@ local function discard_abandoned(queue, configured, run)
 end
 
 -- Stops the tasks that a job may have left before it was renamed, or before it lost the setting `task`.
+-- After a change of `prefix`, also waits for the runs under the old one, and stops their tasks.
 -- Precedes every attempt. `configured` has the settings of the jobs by name.
 function delegate.stop_abandoned(queue, configured, run)
   while true do

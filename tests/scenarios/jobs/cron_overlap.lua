@@ -7,7 +7,7 @@ t.requires "sim"
 local ONCE = { seeds = 1, timeout_ms = 900000 }
 
 -- Takes the settings of the jobs by name. By default, a job runs the program "work".
-local function deploy(c, by_name)
+local function deploy(c, by_name, prefix)
   local jobs = {}
   for name, job in pairs(by_name) do
     job.name, job.schedule = name, "@yearly"
@@ -16,7 +16,8 @@ local function deploy(c, by_name)
     end
     table.insert(jobs, job)
   end
-  t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = jobs }, trial_ms = 200 }))
+  local config = { jobs = jobs, prefix = prefix }
+  t.ok(c:deploy("cron", "bundled:cron", { config = config, trial_ms = 200 }))
 end
 
 local function start(jobs)
@@ -30,6 +31,14 @@ end
 local function request(c, name)
   cron.request(c, name)
   c:run_for(2000)
+end
+
+local function request_with_new_prefix(c)
+  deploy(c, { new = {} }, "other")
+  c:run_until(function()
+    local run = { queue = "other", kind = "new", slot = "2024-01-01T00:00:00Z" }
+    return c:propose("mk.jobs", "submit", run)
+  end, 5000, "the run is submitted")
 end
 
 local function cancel(c, name)
@@ -73,6 +82,16 @@ t.describe("a renamed job", function()
     request(c, "c")
     c:isolate(c:programs("work")[1].node)
     c:run_for(30000)
+    t.eq(count_starts(c), 2)
+  end, ONCE)
+
+  t.it("waits for the lease of a run under the previous prefix [slow]", function()
+    local c <close> = start { old = { nodes = { "n1" }, lease_ms = 60000 } }
+    request(c, "old")
+    c:transfer(2)
+    c:isolate(1)
+    request_with_new_prefix(c)
+    c:run_for(65000)
     t.eq(count_starts(c), 2)
   end, ONCE)
 
@@ -135,6 +154,14 @@ t.describe("the task of a job [slow]", function()
       t.eq(c:programs("work")[1].ended_ms ~= nil, case.stops)
     end, ONCE)
   end
+
+  t.it("ends before the first run under another prefix", function()
+    local c <close> = start_task({}, {})
+    c:crash(1)
+    request_with_new_prefix(c)
+    c:run_for(6000)
+    t.eq(count_starts(c), 2)
+  end, ONCE)
 
   for _, case in ipairs {
     { change = "is renamed", name = "new", task = TASK },
