@@ -1,5 +1,7 @@
 -- Checks the guarantees by what a user can see: programs, requests, locks and `status`. It never
 -- looks at a script.
+local Network = require "lib.vip_network"
+local Systemd = require "moonkeeper.test.hosts.systemd"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -10,15 +12,37 @@ local DELIVERY_MAX_MS = 75000 -- `status` reports a subscription that has been s
 -- os.execute and io.popen run the program through "sh".
 local IS_WORK = { work = true, sh = true }
 
-local oracle = { RECEIVER = "http://receiver/" }
+local networks = {} -- by cluster; see model_hosts()
+
+local oracle = { RECEIVER = "http://receiver/", ADDRESS = "10.0.0.100" }
+
+--- Makes addresses and units the exclusive work of a cluster. Returns the model of systemd.
+function oracle.model_hosts(c)
+  networks[c] = Network.attach(c)
+  return Systemd.attach(c, networks[c])
+end
 
 local function describe_run(run)
   local ending = run.ended_ms and ("until %.0f ms"):format(run.ended_ms) or "still running"
   return ("%s on n%d (from %.0f ms, %s)"):format(run.name, run.node, run.started_ms, ending)
 end
 
---- Returns the latest run of the exclusive program, or nil.
+local function find_last_period(c)
+  local last
+  for _, period in ipairs(networks[c].periods) do
+    if period.address == oracle.ADDRESS then
+      local ended_ms = period.until_ms <= c:now_ms() and period.until_ms or nil
+      last = { node = period.node, started_ms = period.from_ms, ended_ms = ended_ms }
+    end
+  end
+  return last
+end
+
+--- Returns the latest run of the exclusive program or of the address, or nil.
 function oracle.find_last_run(c)
+  if networks[c] then
+    return find_last_period(c)
+  end
   local last
   for _, run in ipairs(c:programs()) do
     last = IS_WORK[run.name] and run or last
@@ -31,6 +55,12 @@ end
 --- Checks that no two programs have overlapped. The program `work container` leaves a container
 --- behind, which runs until `clean` succeeds on its host or the host loses power.
 function oracle.check_exclusion(c)
+  if networks[c] then
+    for _, period in ipairs(networks[c].periods) do
+      networks[c]:count_periods(period.address) -- Fails if two of them overlap.
+    end
+    return
+  end
   c:check_no_overlap { program = { "work", "sh", "clean" } }
   local container
   for _, run in ipairs(c:programs()) do
@@ -84,14 +114,19 @@ function oracle.find_undelivered(c, keys, delivers)
     return delivers == "once" and key or ("%s from n%d"):format(key, id)
   end
   local is_delivered = {}
+  local function add_message(text, id)
+    for key in text:gmatch "in/%d+" do
+      is_delivered[identify(key, id)] = true
+    end
+  end
   for _, request in ipairs(c:http_requests(oracle.RECEIVER)) do
     if request.served and request.status == 200 then
-      is_delivered[identify(request.body, request.node)] = true
+      add_message(request.body, request.node)
     end
   end
   for _, run in ipairs(c:programs "send") do
     if run.code == 0 then
-      is_delivered[identify(run.arguments, run.node)] = true
+      add_message(run.arguments .. run.stdin, run.node)
     end
   end
   for _, key in ipairs(keys) do

@@ -1,4 +1,6 @@
--- Generates settings for the bundled scripts that run programs exclusively.
+-- Generates settings for the bundled scripts that run programs.
+local oracle = require "oracle"
+
 local MIDNIGHT_MS, MINUTE_MS = 1704067200000, 60000
 local POKES_PER_SLOT = 5
 
@@ -31,6 +33,33 @@ local CRON = {
   interrupting = { overlap = { "kill" } },
 }
 local KIND = { leader = { "avoid", "equal", "prefer" } }
+
+local ADDRESS = {
+  nodes = PLACED.nodes,
+  check = WORKER.check,
+  interval_ms = { 500, 3000 },
+  rise = { 1, 3 },
+  fall = { 1, 5 },
+  interrupting = { prefer = { { "n2" } }, ttl_ms = { 6000, 9000 } },
+}
+local SERVICE = {
+  units = { { "web.service" }, { "srv.mount", "web.service" } },
+  start_ms = { 5000, 300000 },
+  stop_ms = { 1000, 5000 },
+}
+local BACKUP = { argv = { { "upload" } }, timeout_ms = { 1000, 4000 }, prefix = { "other" } }
+local TEMPLATE = {
+  check = { { "check", "{file}" } },
+  delay_ms = { 100, 3000 },
+  nodes = PLACED.nodes,
+  interrupting = { timeout_ms = { 1000, 4000 } },
+}
+local NOTIFY = {
+  timeout_ms = { 500, 20000 },
+  retry_ms = { 100, 3000 },
+  give_up_ms = { 1000 },
+  rate_limit = { 1 },
+}
 
 local settings = {}
 
@@ -106,7 +135,7 @@ local function make_cron_subject(is_steady, make_work)
   local subject = make_subject(is_steady, function(name)
     local job = vary(make_work(is_steady), is_steady, RUN, CRON)
     job.name, job.schedule = name, "* * * * *"
-    return make_app("cron", { jobs = { job } })
+    return make_app("cron", { jobs = { job }, prefix = pick { "cron", "cron", "other" } })
   end)
   -- Simulating a whole minute for each slot would be too expensive, so the clocks jump.
   local pokes = 0
@@ -131,6 +160,59 @@ function settings.cron_with_task(is_steady)
   end)
   local kinds = { job = make_job(is_steady, RUN, KIND) }
   table.insert(subject.apps, 1, make_app("tasks", { kinds = kinds }))
+  return subject
+end
+
+local function make_address()
+  return { address = oracle.ADDRESS .. "/24", interface = "eth0" }
+end
+
+function settings.service(is_steady)
+  local subject = make_subject(is_steady, function(name)
+    local service = { name = name, addresses = { make_address() } }
+    return make_app("service", { services = { vary(service, is_steady, ADDRESS, SERVICE) } })
+  end)
+  subject.has_hosts = true
+  return subject
+end
+
+--- The default lease of an address is shorter than a tolerated stall.
+function settings.vip()
+  local subject = make_subject(false, function()
+    return make_app("vip", { addresses = { vary(make_address(), false, ADDRESS) } })
+  end)
+  subject.has_hosts = true
+  return subject
+end
+
+function settings.backup()
+  return make_subject(false, function()
+    return make_app("backup", vary({ directory = "/backups" }, false, BACKUP))
+  end)
+end
+
+function settings.template(is_steady)
+  return make_subject(is_steady, function(name)
+    local template = {
+      destination = "/etc/" .. name,
+      template = '<%= #list "in/" %>',
+      prefixes = { "in/" },
+      reload = { "work" },
+      serial = true,
+      timeout_ms = 10 * MINUTE_MS,
+    }
+    return make_app("template", { templates = { vary(template, is_steady, TEMPLATE) } })
+  end)
+end
+
+--- The update may have a mistyped prefix.
+function settings.notify()
+  local subject = make_subject(false, function(name)
+    local config = pick { { argv = { "send" } }, { url = oracle.RECEIVER } }
+    config.forward = { { name = "out", prefix = name == "job" and "in/" or "im/" } }
+    return make_app("notify", vary(config, false, NOTIFY))
+  end)
+  subject.delivers = "once"
   return subject
 end
 

@@ -2,6 +2,7 @@
 -- under faults. See tests/swarm/README.md.
 local Stalls = require "lib.stalls"
 local mk = require "moonkeeper"
+local names = require "moonkeeper.util.names"
 local oracle = require "oracle"
 local scripts = require "scripts"
 local settings = require "settings"
@@ -16,6 +17,7 @@ local t = require "moonkeeper.test"
 ---@field wall_ms integer? Initial time of the wall clocks.
 ---@field is_steady boolean? True if the work has a default lease, and never stops its program.
 ---@field has_lock boolean? True if the work holds the lock "work" only for its program.
+---@field has_hosts boolean? True if the work consists of addresses and units instead of "work".
 ---@field delivers "once"|"every_node"|nil Set if the apps deliver changes instead of running "work".
 
 local POKE_MS, POLL_MS, TRIAL_MS, TIMEOUT_MS = 2000, 200, 3000, 300000
@@ -24,6 +26,14 @@ local DEFAULT_TOLERANCE_MS = 10000
 -- These values reduce the cost of a seed.
 local LOW_TOLERANCE_MS, HEARTBEAT_MS = 2000, 300
 local AFTERMATH_MS = 3000 -- time in which the nodes act on the end of a fault
+
+local function pick(list)
+  return list[math.random(#list)]
+end
+
+local function generate_settings(is_steady)
+  return settings[pick(names.sorted_keys(settings))](is_steady)
+end
 
 -- Repeating an element of these lists increases its weight.
 local GENERATORS = {
@@ -42,21 +52,17 @@ local GENERATORS = {
   scripts.delivering,
   scripts.delivering,
   scripts.delivering,
-  settings.leader,
-  settings.worker,
-  settings.tasks,
-  settings.cron,
-  settings.cron_with_task,
+  generate_settings,
+  generate_settings,
+  generate_settings,
+  generate_settings,
+  generate_settings,
 }
 local OUTAGES =
   { "partition", "partition", "pause", "pause", "crash", "power_loss", "restart", "drain" }
 
 local c, subject, tolerance_ms, is_deployed
 local written = {} -- the keys whose writes were acknowledged
-
-local function pick(list)
-  return list[math.random(#list)]
-end
 
 local function note(format, ...)
   print(("%d ms: " .. format):format(c:now_ms(), ...))
@@ -81,6 +87,9 @@ local function define_mocks()
   c:program("check", { run_ms = 10 })
   c:program("send", { run_ms = 20 })
   c:http_server(oracle.RECEIVER, { latency_ms = { 1, 50 } })
+  if subject.has_hosts then
+    oracle.model_hosts(c).stop_ms["web.service"] = work.ignores_stop and HOUR_MS or work.stop_ms
+  end
 end
 
 local function print_app(verb, app)
