@@ -212,6 +212,20 @@ class Dashboard(unittest.TestCase):
         self.expect("Problems", r"n\d, n\d, n\d: .* is \d s late \(as seen by n\d\)")
         self.assertEqual(self.browser.text(".problems").count("hurry up"), 1)
 
+    def test_work_is_shown_if_the_leader_is_lost_after_loading(self):
+        self.start(1)
+        self.activate("#tabs a", "Work")
+        self.expect("Leader-only work", "cron cron running")
+        text = self.browser.evaluate(
+            """(async () => {
+              const { work } = await import("/dashboard/work.js");
+              const cluster = await (await import("/dashboard/api.js")).survey();
+              const parts = work.render(await work.load({}, cluster), { ...cluster, leader: undefined }, {});
+              return parts.map((part) => part?.textContent).join();
+            })()"""
+        )
+        self.assertIn("There is no leader", text)
+
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")

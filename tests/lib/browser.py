@@ -102,7 +102,9 @@ class Browser:
         return message["result"]
 
     def evaluate(self, expression):
-        reply = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        reply = self.call(
+            "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True
+        )
         assert "exceptionDetails" not in reply, (expression, reply)
         return reply["result"].get("value")
 

@@ -27,9 +27,10 @@ function leaderWorkPanel(hooks, { leader }) {
     hook.name, link(hook.app, "app", { name: hook.app }), badge(stateOfLeaderWork(hook)), leader.id, hook.calls,
     hook.errors, hook.last_error && h("span", { class: "prose" }, hook.last_error),
   ];
+  // The leader may have been lost since its hooks were loaded.
   return panel("Leader-only work", unlessFailed(hooks, (all) =>
     table("Work|App|State|Node|>Starts|>Failures|Last error",
-      all.filter((hook) => hook.event === "while_leader").map(toRow),
+      all.filter((hook) => leader && hook.event === "while_leader").map(toRow),
       leader ? "There is no leader-only work." : "There is no leader, so none of it is running.")));
 }
 
