@@ -6,6 +6,8 @@ local options = require "moonkeeper.util.options"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local task = require "moonkeeper.api.task"
 
+local TRANSFER_TOPIC = "moonkeeper.transfer" -- see apps/leadership/requests.lua
+
 local raft = {
   status = core.status,
   is_leader = core.is_leader,
@@ -45,8 +47,30 @@ function raft.barrier(ms)
   return core.request("barrier", check_ms(ms) or request_timeout.default_ms())
 end
 
+-- Asks the leader whether this app may transfer the leadership. Returns { successor }, or nil and an error.
+local function request_approval(leader, id, ms)
+  local info = core.info()
+  local request = { app = info.app, version = info.app_version or 0, target = id }
+  local reply, err = core.cluster_call(leader, TRANSFER_TOPIC, request, ms)
+  if err and err.code == "not_found" then
+    return { successor = id } -- The leader runs release 0.7.
+  elseif reply and reply.code then
+    return nil, core.error(reply.code, reply.message)
+  end
+  return reply, err
+end
+
 function raft.transfer_leadership(id, ms)
-  return core.request("transfer", id, check_ms(ms))
+  ms = check_ms(ms)
+  local leader = core.status().leader_id
+  if leader and not core.runs_for_operator() then
+    local approval, err = request_approval(leader, id ~= "" and id or nil, ms)
+    if not approval then
+      return nil, err
+    end
+    id = approval.successor
+  end
+  return core.request("transfer", id, ms)
 end
 
 function raft.snapshot(ms)

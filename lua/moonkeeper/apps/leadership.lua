@@ -10,6 +10,7 @@ local core = require "moonkeeper.core"
 local draining_leader = require "moonkeeper.apps.leadership.draining_leader"
 local failing_leader = require "moonkeeper.apps.leadership.failing_leader"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
+local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
 local host = require "moonkeeper.apps.host"
 local mistimed_leader = require "moonkeeper.apps.leadership.mistimed_leader"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -17,6 +18,7 @@ local witness_leader = require "moonkeeper.apps.leadership.witness_leader"
 
 local POLL_MS = 250
 local RETRY_MS = 1000
+local WARNING_POLL_MS = 10000
 
 local function step_as_leader(status)
   failing_leader.update_rotation()
@@ -44,6 +46,9 @@ return function()
   mistimed_leader.update(status.leader_id)
   draining_leader.update(status)
   local delay_ms
+  if frequent_elections.update(status) then
+    delay_ms = WARNING_POLL_MS
+  end
   if status.leader_ready then
     delay_ms = step_as_leader(status)
   else

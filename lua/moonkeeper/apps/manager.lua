@@ -8,6 +8,7 @@ if host.state().event_history then
   require "moonkeeper.apps.manager.failure_output"
 end
 require("moonkeeper.apps.manager.kept_files").start()
+require "moonkeeper.apps.leadership.requests"
 require "moonkeeper.apps.manager.operations"
 require "moonkeeper.apps.manager.revocations"
 loop.spawn("hook positions", require "moonkeeper.apps.manager.positions")

@@ -657,6 +657,11 @@ function core.restart_tenure(...) end
 ---@return any ...
 function core.runs_as_user(...) end
 
+-- runs_for_operator() -> true in eval, a console, an operator command or a task that runs as a user
+-- (src/script/api/node.c)
+---@return any ...
+function core.runs_for_operator(...) end
+
 -- saved() -> value saved by the previous generation, or nil (src/script/api/node.c)
 ---@return any ...
 function core.saved(...) end

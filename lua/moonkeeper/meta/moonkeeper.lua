@@ -380,9 +380,10 @@ function mk.raft.propose(machine, cmd, args, opts) end
 ---@param opts mk.QueryOptions?
 ---@return any result, mk.Error? err
 function mk.raft.query(machine, name, args, opts) end
--- Transfers leadership and returns the ID of the new leader.
+-- Transfers leadership and returns the ID of the new leader. Fails with `rejected` if the target has
+-- recently asked to leave and the move is not yet due, or if the target could not keep the leadership.
 ---@async
----@param id string? defaults to the most up-to-date voter
+---@param id string? defaults to a healthy voter, preferably one that has not asked to leave
 ---@param ms number?
 ---@return string? id, mk.Error? err
 function mk.raft.transfer_leadership(id, ms) end

@@ -75,6 +75,17 @@ static int core_runs_as_user(lua_State *L)
     return 1;
 }
 
+/* runs_for_operator() -> true in eval, a console, an operator command or a task that runs as a user */
+static int core_runs_for_operator(lua_State *L)
+{
+    const struct app *app = thread_app(L);
+    const struct task *task = app->host->current;
+    bool is_ordered =
+        task != NULL && (task->is_console || task->is_command || task->principal.size > 0);
+    lua_pushboolean(L, is_ordered || app->kind == SCRIPT_APP_EVAL);
+    return 1;
+}
+
 /* users_generation() -> a counter that changes whenever users may have changed */
 static int core_users_generation(lua_State *L)
 {
@@ -658,6 +669,7 @@ void api_node_add(lua_State *L)
         {"decode_records", api_decode_records},
         {"decode_stored", api_decode_stored},
         {"runs_as_user", core_runs_as_user},
+        {"runs_for_operator", core_runs_for_operator},
         {"notify", core_notify},
         {"emit_on_failure", core_emit_on_failure},
         {"observe_lease", core_observe_lease},

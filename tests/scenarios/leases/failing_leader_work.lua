@@ -61,9 +61,9 @@ t.it(
       config = { returns = true },
     }
     c:start()
-    c:run_for(6000)
+    c:run_for(15000)
     local term = c:wait_leader():term()
-    c:run_for(19000)
+    c:run_for(14000)
     t.eq(c:leader():term(), term)
     t.match(find_error(), "it has released the leadership")
   end
@@ -106,23 +106,20 @@ t.it("moves to the only node on which it works, and stays there [slow]", functio
   for id = 1, 3 do
     is_broken[id] = id ~= healthy
   end
-  c:monitor { working = count_posts, max_outage_ms = 3500 }
-  for _ = 1, 40 do
-    c:run_for(1000)
-    t.eq(find_error(), nil)
-  end
-  t.eq(c:leader().id, healthy)
-end, { seeds = 4 })
+  c:monitor { working = count_posts, max_outage_ms = 44000 }
+  c:run_for(150000)
+  t.eq({ c:leader().id, find_error() }, { healthy })
+end, { seeds = 4, timeout_ms = LONG.timeout_ms })
 
 t.it(
-  "moves every 30 s if it fails everywhere, stays an error, and recovers quickly [slow]",
+  "moves four times in ten minutes if it fails everywhere, stays an error, and recovers quickly [slow]",
   function()
     local term = start():term()
     is_broken = { true, true, true }
     local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }
     c:run_for(600000)
     t.match(find_error(), "poster/post keeps failing: .*rejected")
-    t.eq(c:leader():term() - term, 21, "elections")
+    t.eq(c:leader():term() - term, 4, "elections")
     local before = posts
     is_broken = {}
     c:run_until(function()
@@ -132,22 +129,6 @@ t.it(
   end,
   LONG
 )
-
-t.it("returns to a node on which it has not failed, even during a pause [slow]", function()
-  local healthy = start().id % 3 + 1
-  for id = 1, 3 do
-    is_broken[id] = id ~= healthy
-  end
-  c:run_for(6000)
-  t.eq(c:leader().id, healthy)
-  c:stop(healthy)
-  c:run_for(8000)
-  c:restart(healthy)
-  local before = posts
-  c:run_until(function()
-    return posts > before
-  end, 4000)
-end, { seeds = 4 })
 
 local function count_elections(for_ms)
   local term = c:wait_leader():term()
@@ -168,8 +149,28 @@ end
 -- Returns when the work has failed on all nodes.
 local function use_all_turns()
   is_broken = { true, true, true }
-  t.eq(count_elections(5000), 2)
+  t.eq(count_elections(9000), 0)
+  t.eq(count_elections(30000), 1)
+  t.eq(count_elections(6000), 1)
 end
+
+t.it("stays during short outages [slow]", function()
+  start()
+  for _ = 1, 2 do
+    is_broken = { true, true, true }
+    t.eq(count_elections(5000), 0)
+    is_broken = {}
+    t.eq(count_elections(15000), 0)
+  end
+end)
+
+t.it("moves no more often if many apps have the same outage [slow]", function()
+  start()
+  for i = 1, 10 do
+    deploy("poster" .. i, "tests/scenarios/scripts/poster.lua")
+  end
+  use_all_turns()
+end)
 
 t.it("tries each node again after a deployment [slow]", function()
   start()
@@ -182,7 +183,7 @@ t.it("tries each node again after a deployment [slow]", function()
   t.ok(c:remove_app "poster")
   c:run_for(2000)
   t.eq(find_error(), nil)
-end)
+end, LONG)
 
 t.it("keeps its pace through a restart, but not for ten minutes [slow]", function()
   local first = start().id
@@ -201,12 +202,12 @@ t.it("tries all nodes for a drain, although they have had their turns [slow]", f
   start()
   use_all_turns()
   is_broken = {}
-  c:run_for(15000)
+  c:run_for(25000)
   local id, term = c:leader().id, c:leader():term()
   break_all_but(id)
   t.err("rejected", c:drain(id, 8000))
   t.eq({ c:leader().id, c:leader():term() }, { id, term + 3 })
-end)
+end, LONG)
 
 t.it("moves beside interruptible work and bundled schedulers [slow]", function()
   start { has_neighbor = true, interruptible = true }
@@ -224,14 +225,14 @@ t.it("moves beside work that has returned, has stopped or fails too [slow]", fun
   deploy("stopped", "tests/scenarios/scripts/poster.lua", { on_error = "stop" })
   deploy("failing", "tests/scenarios/scripts/poster.lua")
   break_all_but(healthy)
-  c:run_for(8000)
+  c:run_for(45000)
   t.eq(c:leader().id, healthy)
 end)
 
 t.it("is named in the event of the transfer that it causes [slow]", function()
   local first = start({}, { event_history = true })
   local function find_last_election()
-    c:run_for(5000)
+    c:run_for(15000)
     local reply = t.ok(c:leader():eval 'return require("moonkeeper.core").request "events"')
     for _, event in ipairs(reply.events) do
       if event.kind == "leader_elected" and event.term == c:leader():term() then
@@ -307,7 +308,7 @@ t.describe("beside healthy work [slow]", function()
     local term = c:leader():term()
     t.ok(c:remove_app "primary")
     c:run_for(5000)
-    t.eq(c:leader():term(), term + 2)
+    t.eq(c:leader():term(), term + 1)
   end, LONG)
 
   t.it("returns to a draining node on which it was healthy", function()
@@ -435,14 +436,14 @@ for _, has_program in ipairs { false, true } do
   )
 end
 
-t.it("steps down at the first failure, but pauses after all nodes have failed [slow]", function()
+t.it("steps down at the first failure, but backs off after all nodes have failed [slow]", function()
   local term = start { on_error = "step_down", has_neighbor = true }:term()
   is_broken = { true, true, true }
   c:run_for(2500)
   t.eq(c:leader():term() - term, 2, "elections")
   c:run_for(10000)
   expect_error(true, 17)
-  t.eq(c:leader():term() - term, 2, "elections")
+  t.eq(c:leader():term() - term, 3, "elections")
   expect_error(true, 43)
   t.eq(c:leader():term() - term, 4, "elections")
 end, LONG)

@@ -110,14 +110,17 @@ local function is_urgent(failure)
   return failure.deployed_index ~= nil or host.app(failure.app) ~= nil
 end
 
+-- Returns false if this node has kept the leadership.
 local function carry_out(move, now_ms)
   local failure = move.failure
   local cancel_move = failing_work.record_move(move, now_ms)
-  if move.successor and not prepare_successor(move.successor, failure.reason) then
+  if not move.successor then
+    failing_work.share() -- Any node may win the election.
+  elseif not prepare_successor(move.successor, failure.reason) then
     cancel_move()
-    return
+    return false
   end
-  transfer.hand_over {
+  return transfer.hand_over {
     successor = move.successor,
     reason = failure.reason,
     log_level = "warn",
@@ -129,8 +132,11 @@ end
 local function review()
   local cluster = describe_cluster()
   local move = cluster and rule.decide(cluster)
-  if move then
-    carry_out(move, cluster.now_ms)
+  if not move or carry_out(move, cluster.now_ms) then
+    return
+  end
+  if move.successor and move.failure.steps_down then
+    failing_work.record_unwilling(move.successor)
   end
 end
 

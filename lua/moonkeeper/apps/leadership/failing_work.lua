@@ -21,12 +21,12 @@ local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
 local restart_loops = require "moonkeeper.apps.leadership.restart_loops"
 local stability = require "moonkeeper.work.stability"
+local waits = require "moonkeeper.apps.leadership.waits"
 
 local TOPIC = "moonkeeper.failing_work"
 local CALL_MS = 1000
 local SHARE_MS = 1000
 local ERROR_MS = 10000
-local FORGET_MS = 600000 -- time without a failure after which the rotation is forgotten
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
 local HANDOVER_MS = 15000
 local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try another node, run "
@@ -49,7 +49,7 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try 
 
 local failing_work = {}
 
-local rotation ---@type leadership.Rotation? Nil unless a leader has failed recently.
+local rotation ---@type leadership.Rotation? Nil unless a leader has recently failed or asked to leave.
 
 -- The key of work is "APP/NAME".
 local streaks = {} ---@type table<string, failing_work.Streak>
@@ -151,6 +151,7 @@ function failing_work.list_failures()
           streaks[key].error
         ),
         was_retried = has_retry_failed_here(key),
+        is_lasting = streaks[key].is_down,
         steps_down = work.steps_down,
       })
     end
@@ -315,22 +316,52 @@ end
 
 -- ---- the rotation --------------------------------------------------------------------------------
 
---- Returns the rotation, which the caller must not change, or nil unless a leader has failed recently.
+--- Returns the rotation, which the caller must not change, or nil if there is none.
 ---@return leadership.Rotation?
 function failing_work.get_rotation()
   return rotation
 end
 
+local function expire_rotation(now_ms)
+  if rotation and now_ms - rotation.failed_ms >= waits.FORGET_MS then
+    rotation = nil
+  elseif rotation then
+    waits.expire(rotation, now_ms)
+  end
+end
+
+--- Creates the rotation, or keeps it from being forgotten. Returns it for the leader to change.
+---@return leadership.Rotation
+function failing_work.refresh_rotation(now_ms)
+  expire_rotation(now_ms)
+  rotation = rotation or { tried = {}, waits = {}, left = {}, movers = {} }
+  rotation.failed_ms = now_ms
+  return rotation
+end
+
+-- Refreshes the waits of the work that has failed for 10 s or asks for a move, or with `is_any` of all work
+-- that has a streak. Returns the set of their keys.
+local function refresh_waits(now_ms, is_any)
+  local keys = {}
+  for key, work in pairs(index_work()) do
+    local streak = streaks[key]
+    local is_request = streak and (work.steps_down or streak.was_released)
+    if streak and (is_any or is_request or streak.is_down) then
+      local wait_key = is_request and work.app or key
+      waits.refresh(rotation, wait_key, host.app(work.app).version, now_ms)
+      keys[wait_key] = true
+    end
+  end
+  return keys
+end
+
 --- Counts this leader as tried for as long as something fails on it.
 function failing_work.update_rotation(is_failing)
   local now_ms = core.cluster_time_ms()
-  if rotation and now_ms - rotation.failed_ms >= FORGET_MS then
-    rotation = nil
-  end
+  expire_rotation(now_ms)
   if is_failing then
-    rotation = rotation or { tried = {} }
-    rotation.failed_ms = now_ms
-    rotation.tried[core.info().id] = now_ms
+    failing_work.refresh_rotation(now_ms).tried[core.info().id] = now_ms
+    refresh_waits(now_ms, false)
   elseif rotation then
     rotation.tried[core.info().id] = nil
   end
@@ -352,6 +383,7 @@ end
 function failing_work.record_move(move, now_ms)
   local recorded = rotation -- A message from another leader can replace `rotation` before the refusal.
   local previous_move_ms = recorded.moved_ms
+  local previous_waits = recorded.waits
   if move.resets_rotation then
     recorded.tried = {}
   end
@@ -361,9 +393,26 @@ function failing_work.record_move(move, now_ms)
   if move.successor then
     recorded.tried[move.successor] = now_ms
   end
+  recorded.movers[move.failure.app] = now_ms
+  -- If an app is down here, a script that returns the leadership at once would cause endless elections.
+  if move.failure.steps_down or not move.failure.work then
+    recorded.left[core.info().id] = now_ms
+  end
+  if move.backs_off then
+    -- All failing work gets to try another node, so a common outage moves the leadership only once per wait.
+    waits.count_move(recorded, refresh_waits(now_ms, true), now_ms)
+  end
+  share_due_ms = 0
   return function()
     recorded.moved_ms = previous_move_ms
+    recorded.waits = previous_waits
   end
+end
+
+--- Makes the moves that scripts request to a voter back off, as if that voter had asked to leave.
+function failing_work.record_unwilling(id)
+  local now_ms = core.cluster_time_ms()
+  failing_work.refresh_rotation(now_ms).left[id] = now_ms
 end
 
 -- ---- messages ------------------------------------------------------------------------------------
@@ -413,6 +462,9 @@ local function receive(message)
   active_ms = now_ms
   streaks = message.streaks
   rotation = message.turns
+  if rotation and not rotation.waits then -- A leader of release 0.7 has created it.
+    rotation.waits, rotation.left, rotation.movers = {}, {}, {}
+  end
   for _, streak in pairs(streaks) do
     streak.since_ms = streak.since_ms + now_ms - message.now_ms -- Each node has its own clock.
   end

@@ -1,12 +1,20 @@
 -- Decides whether a failure moves the leadership, and to which voter. The functions have no side effects.
 --
 -- Normally, a failure moves the leadership only if that interrupts no healthy leader-only work. After one
--- retry in place, the leadership goes to the eligible voter that was tried longest ago, and at most every
--- 30 s once each has been tried. Three exceptions move it regardless of other work, at the same pace:
+-- retry in place, the leadership goes to the eligible voter that was tried longest ago. Three exceptions move
+-- it regardless of other work:
 --
 --   * work that asks for it, with on_error = "step_down" or by releasing the leadership;
 --   * an app that has been down on the leader for a minute while it kept running on an eligible voter;
 --   * work that was healthy until a drain moved it, for as long as that drain is not complete.
+--
+-- The time of the move depends on its cause:
+--
+--   failing work                  after it has failed for 10 s, and then with the backoff of waits.lua
+--   a script's request            at once if a voter has not asked to leave, and otherwise with that backoff
+--   a drain, an app that is down  at once if a voter has not been tried, and otherwise every 30 s
+local waits = require "moonkeeper.apps.leadership.waits"
+
 local TRANSFER_INTERVAL_MS = 30000
 local APP_DOWN_MIN_MS = 2000 -- Nodes do not start or reload their apps simultaneously.
 local APP_DOWN_MAX_MS = 60000
@@ -17,6 +25,7 @@ local NEVER = -math.huge
 ---@field work string? "APP/NAME". Nil if the whole app is down.
 ---@field reason string
 ---@field was_retried boolean? True if a retry of the work has failed as well.
+---@field is_lasting boolean? True if the work has been failing for 10 s.
 ---@field steps_down boolean?
 ---@field delays_drain boolean? True if a draining node waits for this work to keep running.
 ---@field deployed_index integer? Log index of the latest deployment or rollback of the app.
@@ -28,9 +37,12 @@ local NEVER = -math.huge
 
 ---@class leadership.Rotation The voters that have been tried. Part of the peer protocol, in cluster time.
 ---@field tried table<string, integer> By voter, when it last failed as the leader or was asked to take over.
----@field failed_ms integer Time of the last failure.
+---@field failed_ms integer Time of the last failure, or of the last request for a transfer.
 ---@field moved_ms integer? Time of the last transfer for a failure.
 ---@field index integer? Commit index at that transfer.
+---@field waits table<string, leadership.Wait> Release 0.7 passes this field and the next two on unchanged.
+---@field left table<string, integer> By voter, when it last asked to leave, or was unable to lead.
+---@field movers table<string, integer> By app, when it last moved the leadership.
 
 ---@class leadership.Cluster
 ---@field now_ms integer Cluster time.
@@ -45,6 +57,7 @@ local NEVER = -math.huge
 ---@field failure leadership.Failure
 ---@field successor string? Nil if the leader steps down and leaves the choice to an election.
 ---@field resets_rotation boolean True if all voters count as untried again.
+---@field backs_off boolean True if the move lengthens the next wait.
 
 local rule = {}
 
@@ -95,10 +108,10 @@ local function list_candidates(cluster, failure)
   return candidates
 end
 
-local function find_tried_longest_ago(candidates, tried)
+local function find_least_recent(candidates, times)
   local oldest = candidates[1]
   for _, id in ipairs(candidates) do
-    if (tried[id] or NEVER) < (tried[oldest] or NEVER) then
+    if (times[id] or NEVER) < (times[oldest] or NEVER) then
       oldest = id
     end
   end
@@ -122,20 +135,51 @@ local function is_due(cluster, successor, tried)
   return cluster.now_ms - (cluster.rotation.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
 end
 
+--- Chooses the successor for a move that an app asks for. The result is nil if there is no candidate.
+---@return string? successor
+---@return integer? wait_ms The time until the move is due, or nil if the backoff does not apply.
+function rule.choose_for_request(rotation, app, candidates, now_ms)
+  local successor = find_least_recent(candidates, rotation.left)
+  local left_ms = successor and rotation.left[successor]
+  if successor and not left_ms then
+    return successor, nil
+  end
+  return successor, waits.remaining_ms(rotation, app, now_ms, left_ms)
+end
+
 local function find_move(cluster, failure)
   if failure.work and not may_move_work(cluster, failure) then
     return nil
   end
-  local resets_rotation = is_new_version(failure, cluster.rotation)
-  local tried = resets_rotation and {} or cluster.rotation.tried
-  local successor = find_tried_longest_ago(list_candidates(cluster, failure), tried)
+  local rotation = cluster.rotation
+  local resets_rotation = is_new_version(failure, rotation)
+  local tried = resets_rotation and {} or rotation.tried
+  local candidates = list_candidates(cluster, failure)
+  local successor = find_least_recent(candidates, tried)
   if not successor and not failure.steps_down then
     return nil
   end
-  if not is_due(cluster, successor, tried) then
+  local wait_ms
+  if failure.delays_drain or not failure.work then
+    if not is_due(cluster, successor, tried) then
+      return nil
+    end
+  elseif failure.steps_down then
+    successor, wait_ms = rule.choose_for_request(rotation, failure.app, candidates, cluster.now_ms)
+  elseif failure.is_lasting then
+    wait_ms = waits.remaining_ms(rotation, failure.work, cluster.now_ms)
+  else
     return nil
   end
-  return { failure = failure, successor = successor, resets_rotation = resets_rotation }
+  if wait_ms and wait_ms > 0 then
+    return nil
+  end
+  return {
+    failure = failure,
+    successor = successor,
+    resets_rotation = resets_rotation,
+    backs_off = wait_ms ~= nil,
+  }
 end
 
 --- Returns the move for the first failure that calls for one, or nil if the leadership stays.

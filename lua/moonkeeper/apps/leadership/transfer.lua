@@ -6,6 +6,7 @@ local rule = require "moonkeeper.apps.leadership.rule"
 
 ---@class transfer.Tolerance The defects that do not disqualify a voter.
 ---@field failed_app boolean?
+---@field startup boolean? The node is catching up, or an app is starting.
 ---@field wrong_clock boolean?
 ---@field drain boolean?
 
@@ -15,6 +16,9 @@ local rule = require "moonkeeper.apps.leadership.rule"
 ---@field log_level "info"|"warn"
 ---@field is_urgent boolean? Cuts the grace periods of leader-only work short.
 ---@field work string? The work ("APP/NAME") or the app whose failure is the reason.
+
+-- The critical problems that a transfer.Tolerance can admit, with its field for each.
+local DEFECTS = { app_failed = "failed_app", app_starting = "startup", catching_up = "startup" }
 
 local transfer = {}
 
@@ -72,7 +76,7 @@ local function is_healthy_follower(status, tolerance)
     return false
   end
   for _, problem in ipairs(status.problems) do
-    local is_tolerated = tolerance.failed_app and problem.code == "app_failed"
+    local is_tolerated = tolerance[DEFECTS[problem.code]]
     if problem.severity == "critical" and not is_tolerated then
       return false
     end
@@ -127,11 +131,11 @@ local function request_transfer(order)
   return core.request("transfer", order.successor, DEFAULT_TIMEOUT, order.is_urgent or false)
 end
 
---- Gives up the leadership, if this node still has it, and waits for the outcome.
+--- Gives up the leadership, if this node still has it, and waits for the outcome. Returns false if that fails.
 ---@param order transfer.Order
 function transfer.hand_over(order)
   if not core.is_leader() then
-    return
+    return true
   end
   core.log(
     order.log_level,
@@ -144,6 +148,7 @@ function transfer.hand_over(order)
     latest = nil
     core.log("warn", "cannot transfer leadership", { to = order.successor, err = err })
   end
+  return not err
 end
 
 --- Returns the order by which this node has given up its leadership of a term, or nil.

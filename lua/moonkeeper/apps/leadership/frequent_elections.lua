@@ -1,0 +1,78 @@
+-- Warns of frequent elections, whatever their cause, and of a transfer that was refused to prevent them.
+--
+-- Each node counts the leaderships that it has seen end in the last ten minutes. The first of each member
+-- does not count, so a rolling restart causes no warning in a cluster of any size.
+local core = require "moonkeeper.core"
+local failing_work = require "moonkeeper.apps.leadership.failing_work"
+local host = require "moonkeeper.apps.host"
+local names = require "moonkeeper.util.names"
+
+local WINDOW_MS = 600000
+local WARNING_REPETITIONS = 3
+local REFUSAL = "the app %s has asked for elections too often, so its last transfer was refused"
+
+local frequent_elections = {}
+
+local current = {} -- { leader, term } of the latest leadership, and its latest `refusal` as { app, at_ms }
+local endings = {} -- { leader, at_ms } for each earlier leadership, oldest first
+
+local function is_recent(event)
+  return core.now_ms() - event.at_ms < WINDOW_MS
+end
+
+local function count_repetitions()
+  local has_led = {}
+  local count = 0
+  for _, ending in ipairs(endings) do
+    if has_led[ending.leader] then
+      count = count + 1
+    end
+    has_led[ending.leader] = true
+  end
+  return count
+end
+
+-- The text has no count, because the nodes may have seen different elections.
+local function describe_elections()
+  local cause = "the leader has changed frequently in the last 10 minutes"
+  local rotation = failing_work.get_rotation()
+  if rotation and next(rotation.movers) then
+    local apps = table.concat(names.sorted_keys(rotation.movers), ", ")
+    return ("%s; these apps have caused elections: %s"):format(cause, apps)
+  end
+  return cause
+end
+
+local function follow_leader(status)
+  if not status.leader_id or status.term == current.term then
+    return
+  end
+  if current.leader then
+    table.insert(endings, { leader = current.leader, at_ms = core.now_ms() })
+  end
+  current = { leader = status.leader_id, term = status.term }
+end
+
+--- Shows a refusal until the next election, because a script that ignores it may be doing no work.
+function frequent_elections.note_refusal(app)
+  follow_leader(core.status())
+  current.refusal = { app = app, at_ms = core.now_ms() }
+end
+
+--- Updates the warning, given core.status(). Returns true while it is shown.
+function frequent_elections.update(status)
+  follow_leader(status)
+  while endings[1] and not is_recent(endings[1]) do
+    table.remove(endings, 1)
+  end
+  local cause
+  if current.refusal and is_recent(current.refusal) then
+    cause = REFUSAL:format(current.refusal.app)
+  elseif count_repetitions() >= WARNING_REPETITIONS then
+    cause = describe_elections()
+  end
+  host.set_problem("frequent_elections", "", cause)
+  return cause ~= nil
+end
+
+return frequent_elections

@@ -1,0 +1,103 @@
+-- Approves or refuses the calls of mk.raft.transfer_leadership, according to rule.lua.
+--
+-- The calling app asks the leader's app manager, and then makes the approved transfer itself. The leader
+-- counts as having asked to leave even if the call comes from another node. Otherwise, two nodes could keep
+-- taking the leadership from each other.
+local core = require "moonkeeper.core"
+local failing_work = require "moonkeeper.apps.leadership.failing_work"
+local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
+local host = require "moonkeeper.apps.host"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local rule = require "moonkeeper.apps.leadership.rule"
+local transfer = require "moonkeeper.apps.leadership.transfer"
+local waits = require "moonkeeper.apps.leadership.waits"
+
+local TOPIC = "moonkeeper.transfer" -- see api/raft.lua
+
+---@class requests.Request Part of the peer protocol. The reply is { successor } or { code, message }.
+---@field app string
+---@field version integer Version of the app, or 0 if it is not deployed.
+---@field target string?
+
+local function refuse(code, format, ...)
+  return { code = code, message = "cannot transfer leadership: " .. format:format(...) }
+end
+
+local function is_online_follower(id)
+  for _, member in ipairs(core.members()) do
+    if member.id == id then
+      return member.voter and member.online and not member.is_leader
+    end
+  end
+  return false
+end
+
+-- Returns why a voter would give up the leadership as soon as it has it, or nil.
+local function find_obstacle(id)
+  if nodes.is_draining(id) then
+    return "is draining or drained"
+  elseif nodes.is_witness(id) then
+    return "is a witness"
+  end
+  local status = core.request("status", id)
+  if status and status.disk.full then
+    return "has a full disk"
+  end
+  return nil
+end
+
+local function list_healthy_voters()
+  local ids = {}
+  local deployed_apps = {} -- It does not matter here which apps the voters run.
+  for i, voter in ipairs(transfer.list_voters(deployed_apps, { failed_app = true, startup = true })) do
+    ids[i] = voter.id
+  end
+  return ids
+end
+
+-- Nothing yields between the decision and its record, so concurrent requests cannot share a turn.
+local function decide(request, candidates)
+  local now_ms = core.cluster_time_ms()
+  local rotation = failing_work.refresh_rotation(now_ms)
+  waits.refresh(rotation, request.app, request.version, now_ms)
+  local successor, wait_ms = rule.choose_for_request(rotation, request.app, candidates, now_ms)
+  if wait_ms and wait_ms > 0 then
+    frequent_elections.note_refusal(request.app)
+    local text = "%s has recently given it up; try again in %d s"
+    return refuse("rejected", text, successor, math.ceil(wait_ms / 1000))
+  end
+  if wait_ms then
+    waits.count_move(rotation, { [request.app] = true }, now_ms)
+  end
+  rotation.left[core.info().id] = now_ms
+  rotation.movers[request.app] = now_ms
+  core.log("info", "an app is transferring leadership", { to = successor, by = request.app })
+  failing_work.send(successor)
+  return { successor = successor }
+end
+
+---@param request requests.Request
+local function handle(request)
+  local target = request.target
+  if target and not is_online_follower(target) then
+    return { successor = target } -- No election is expected, and the transfer has the precise result.
+  end
+  local obstacle = target and find_obstacle(target)
+  if obstacle then
+    return refuse("rejected", "%s %s", target, obstacle)
+  end
+  local candidates = target and { target } or list_healthy_voters()
+  -- The requests above have yielded, and the same hook on another node may have been faster.
+  local status = core.status()
+  if target and target == status.leader_id then
+    return { successor = target }
+  elseif status.role ~= "leader" then
+    return refuse("not_leader", "the leader has changed")
+  elseif #candidates == 0 then
+    return refuse("not_found", "no other voter can take over; see moonkeeper status")
+  end
+  host.notify()
+  return decide(request, candidates)
+end
+
+core.handle(TOPIC, handle)
