@@ -38,6 +38,12 @@ NEIGHBOR = """
 local mk = require "moonkeeper"
 mk.while_leader("idle", function() mk.task.sleep(math.huge) end)
 """
+TAKER = """
+local mk = require "moonkeeper"
+mk.timer.every(500, function()
+  if mk.kv.get "wanted" == mk.info().id then mk.raft.transfer_leadership(mk.info().id) end
+end)
+"""
 SHOP = """
 local mk = require "moonkeeper"
 local greeting = mk.config.get "greeting" .. " from " .. mk.info().id
@@ -300,6 +306,14 @@ class MixedClusterTests(MixedCluster):
         # The second leader must learn that the work has failed on n1, or it would return the work there.
         third, _ = self.wait_for_work("leader", self.n2, self.n3)
         self.assertEqual(third.status()["term"], term + 2)
+
+    def test_script_takes_the_leadership(self):
+        self.deploy("taker", script=TAKER)
+        self.mix()
+        self.lead(self.n3)
+        for host in self.pair:
+            self.cli("kv", "set", "wanted", host.name)
+            wait_until(lambda: host.status()["role"] == "leader", TIMEOUT, "the transfer")
 
     def test_drain_fails_if_leader_work_fails_elsewhere(self):
         self.deploy_leader_work()
