@@ -40,6 +40,10 @@ add_test(NAME scenarios/explore
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
                  Search Interrupts ScriptErrors Monitors EachFault)
 set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
+add_test(NAME scenarios/apps_together
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper> Together)
+set_tests_properties(scenarios/apps_together
+                     PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2 LABELS long)
 
 # Full explorations of the scripts with known bugs, and of our own Lua code.
 math(EXPR explorations_timeout "3 * ${scenarios_timeout}")

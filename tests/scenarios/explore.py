@@ -543,7 +543,7 @@ class KnownBugs(unittest.TestCase):
         self.assertEqual(result.stdout.count("none failed"), len(self.list_bugs()))
 
 
-class Recipes(ScriptTest):
+class ExampleTest(ScriptTest):
     def save_examples(self, *pages):
         for path in pages:
             with open(os.path.join(HERE, "..", "..", "lua", path)) as page:
@@ -564,6 +564,15 @@ class Recipes(ScriptTest):
         result = run("test.lua", *RUNS_LIMIT, cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 
+
+class Together(ExampleTest):
+    def test_the_outage_of_one_app_spares_the_others(self):
+        guides = ["guide/one-node.md", "guide/reacting.md", "guide/recipes.md"]
+        self.save_examples(*guides, "../scripts/backup.md")
+        self.explore("together.lua")
+
+
+class Recipes(ExampleTest):
     def test_recipes_survive_faults(self):
         self.save_examples("guide/recipes.md", "reference/events.md", "reference/kv.md")
         self.explore("explore.lua")
