@@ -69,8 +69,8 @@ local settings = mk.config.declare({
 
 -- Runs the worker's check at each interval. The worker has two states:
 --
---   starting   No check has passed yet. The worker fails if that lasts for longer than start_ms, not counting
---              the time for which the node itself was paused.
+--   starting   No check has passed yet. The worker fails if a regular check fails after start_ms, not
+--              counting the time for which the node itself was paused. Until then, there are extra attempts.
 --   running    The worker fails over after `fall` consecutive failed checks.
 local function monitor_health(worker, singleton, process)
   local start_deadline_ms = mk.time.now_ms() + worker.start_ms
@@ -97,6 +97,12 @@ local function monitor_health(worker, singleton, process)
       return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else
       singleton:set_starting(true, failure)
+      local has_passed, retry_paused_ms = probe.retry(worker, probe.run, next_ms, start_deadline_ms)
+      start_deadline_ms = start_deadline_ms + retry_paused_ms
+      if has_passed then
+        is_starting = false
+        singleton:set_starting(false)
+      end
     end
     start_deadline_ms = start_deadline_ms + probe.wait(next_ms)
   end

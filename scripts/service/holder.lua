@@ -352,6 +352,7 @@ end
 
 ---@class service.Health What watch_units() remembers between its inspections.
 ---@field failures integer Consecutive failures that count toward `fall`.
+---@field start_end_ms number Time at which start_ms has passed since the start.
 ---@field warmup_end_ms number It is postponed by the time for which the node was paused.
 ---@field restart_until_ms number? Deadline of a restart that someone else has requested.
 ---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
@@ -434,10 +435,28 @@ local function record_failure(group, health, verdict, failure)
   end
 end
 
+local function is_serving(group)
+  return judge_units(group, ALLOW_CACHED) == "ok" and probe.run(group)
+end
+
+-- Makes extra attempts before the inspection at next_ms. Only their success counts.
+local function retry_while_starting(group, health, next_ms)
+  local until_ms = math.max(health.start_end_ms, health.warmup_end_ms)
+  local has_passed, paused_ms = probe.retry(group, is_serving, next_ms, until_ms)
+  health.warmup_end_ms = health.warmup_end_ms + paused_ms
+  if has_passed then
+    record_success(group, health)
+  end
+end
+
 -- Gives up after `fall` consecutive failures. During the warmup, which lasts until the check has passed once
--- or the time is warmup_end_ms, only a failed unit counts.
-local function watch_units(group, warmup_end_ms)
-  local health = { failures = 0, warmup_end_ms = warmup_end_ms } ---@type service.Health
+-- or its time is up, only a failed unit counts.
+local function watch_units(group, start_end_ms)
+  local health = { ---@type service.Health
+    failures = 0,
+    start_end_ms = start_end_ms,
+    warmup_end_ms = math.min(start_end_ms, mk.time.now_ms() + group.warmup_ms),
+  }
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
     local verdict, failure = inspect_service(group, health)
@@ -448,6 +467,9 @@ local function watch_units(group, warmup_end_ms)
       record_failure(group, health, verdict, failure)
     else
       record_success(group, health)
+    end
+    if group.phase == "starting" then
+      retry_while_starting(group, health, next_ms)
     end
     local paused_ms = probe.wait(next_ms)
     health.warmup_end_ms = health.warmup_end_ms + paused_ms
@@ -476,7 +498,7 @@ local function run_units(group)
     give_up(group, ("the units did not start within %d ms"):format(group.start_ms))
   end
   mk.log.info("service: units started", { service = group.name })
-  mk.task.spawn(watch_units, group, math.min(deadline_ms, mk.time.now_ms() + group.warmup_ms))
+  mk.task.spawn(watch_units, group, deadline_ms)
 end
 
 -- Starts the parts or adopts those that are running. Returns when an operator has ordered maintenance, and

@@ -3,6 +3,8 @@
 local mk = require "moonkeeper"
 local run = require "service.command"
 
+local STARTING_INTERVAL_MS = 1000
+
 local probe = {
   INTERVAL_RULE = { type = "integer", min = 100, default = 1000 },
   FALL_RULE = { type = "integer", min = 1, default = 2 },
@@ -88,6 +90,27 @@ function probe.wait(next_ms)
   local due_ms = math.max(next_ms, now_ms)
   mk.task.sleep(due_ms - now_ms)
   return measure_pause_ms(due_ms)
+end
+
+--- Calls attempt(entry) about once a second until it passes, so that a long interval does not delay work that
+--- is starting. These extra attempts end at until_ms, and never postpone the regular check at next_ms.
+--- Returns whether one has passed, and the time for which the node was paused.
+function probe.retry(entry, attempt, next_ms, until_ms)
+  local paused_ms = 0
+  while true do
+    local due_ms = mk.time.now_ms() + STARTING_INTERVAL_MS
+    if due_ms >= next_ms or due_ms > until_ms + paused_ms then
+      return false, paused_ms
+    end
+    paused_ms = paused_ms + probe.wait(due_ms)
+    local limit_ms = next_ms - mk.time.now_ms()
+    if limit_ms > 0 then
+      if mk.task.with_timeout(limit_ms, attempt, entry) then
+        return true, paused_ms
+      end
+      paused_ms = paused_ms + measure_pause_ms(next_ms)
+    end
+  end
 end
 
 return probe

@@ -1049,3 +1049,13 @@ t.it("a service moves only if `ip` hangs for longer than its address lasts [slow
   hangs_until_ms = math.huge
   hosts:wait_running(2, PARTS, TTL_MS)
 end)
+
+t.it("a long check interval does not delay a drain [slow]", function()
+  local hosts <close>, c =
+    start { check = { http = "http://service/" }, interval_ms = 30000, fall = 1, rise = 1 }
+  hosts.sick = 2
+  t.ok(not c:drain(1, 13000))
+  hosts.sick = nil
+  t.ok(c:drain(1, 5000))
+  t.eq(hosts.net:count_periods(UNIT), 2, "an extra attempt after the warmup is not a failure")
+end, LONG)

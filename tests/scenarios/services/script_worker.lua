@@ -523,3 +523,34 @@ t.it("a preferred node that is not a member is one warning until it is corrected
   c:run_for(2000)
   t.eq(problems(c, 1), "")
 end)
+
+for _, case in ipairs {
+  { name = "until one passes", ready_at = 3, seconds = { 0, 1, 2, 8 } },
+  { name = "for start_ms, which cannot fail it", ready_at = 5, seconds = { 0, 1, 2, 3, 8 } },
+} do
+  t.it("a starting worker gets extra checks " .. case.name, function()
+    local settings =
+      { check = { argv = { "check" } }, interval_ms = 8000, start_ms = 3500, fall = 1 }
+    local c <close> = t.cluster {
+      n = 1,
+      scripts = { "bundled:worker" },
+      config = { workers = { worker("a", settings) } },
+    }
+    local seconds, first_ms = {}, nil
+    c:program("a", { run_ms = math.huge })
+    c:program("check", function()
+      first_ms = first_ms or c:now_ms()
+      table.insert(seconds, (c:now_ms() - first_ms + 500) // 1000)
+      return { code = #seconds >= case.ready_at and 0 or 1, run_ms = 1 }
+    end)
+    c:start()
+    c:run_until(function()
+      return #seconds == case.ready_at
+    end, 15000)
+    c:run_for(500)
+    t.eq(entry_of(c, 1).state, "running")
+    c:run_for(first_ms + 10000 - c:now_ms())
+    t.eq(seconds, case.seconds)
+    t.eq(#list_nodes(c, "a"), 1)
+  end)
+end
