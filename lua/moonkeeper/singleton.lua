@@ -65,6 +65,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 ---@field stopped boolean? True once the script has called stop().
 ---@field will_restart boolean? True if the script is going to create the singleton again.
 ---@field move_request table? Control record of the last `moonkeeper singletons move`.
+---@field move_version integer? Version of that record.
 ---@field former_stable_token integer? `stable_token` of the object that this one has replaced.
 ---@field changed mk.Event Wakes the tasks that wait for a condition of the singleton.
 ---@field unsettled mk.Event Set while singleton.outage has something to follow.
@@ -108,6 +109,7 @@ local function describe_status(self, state)
   if self.current then
     entry.pid = self.current.pid
     entry.drain_failure = self.current.drain_failure
+    entry.stop_failure = self.current.stop_failure
   end
   if self.rank or self.prefer[1] then
     entry.has_preference = true
@@ -171,6 +173,7 @@ local function on_control(name, record, version)
     return
   end
   by_name[name].move_request = record
+  by_name[name].move_version = version
   update(name)
 end
 
@@ -328,6 +331,11 @@ function Singleton:set_pid(pid)
     candidate.set_pid(self.current, pid)
   end
   on_state()
+end
+
+-- Must be called by the work; see singleton.candidate.tenure.
+function Singleton:guard_handovers(stop)
+  candidate.guard_handovers(self.current, stop)
 end
 
 -- Sets the name and the remedy in the warning about a node that fails the health check.

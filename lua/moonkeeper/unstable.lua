@@ -206,6 +206,12 @@ function unstable.singleton.fail_over(singleton, reason)
   return singleton:fail_over(reason)
 end
 
+--- Calls stop() before each move or drain that an operator orders, until the calling task of the work is
+--- canceled. If stop() returns nil and a reason, the order fails, and this node keeps the singleton.
+function unstable.singleton.guard_handovers(singleton, stop)
+  return singleton:guard_handovers(stop)
+end
+
 --- Sets the name and the remedy in the warning about a node that fails the health check.
 function unstable.singleton.describe(singleton, name, remedy)
   return singleton:describe(name, remedy)

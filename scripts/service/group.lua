@@ -98,6 +98,7 @@ local RELEASE_POLL_MS = 100
 ---@field is_unresponsive boolean? Whether the holder's latest attempt to observe the units has failed.
 ---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field is_adopted boolean? Whether the holder has taken over detached parts, whose check has yet to pass.
+---@field failed_stop table? From a failed stop until the units have stayed up again: { reason, start_error }.
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.

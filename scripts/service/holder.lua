@@ -26,6 +26,9 @@
 --   unmanaged   The parts run on their own during maintenance.  starting
 --   stopping    The tenure is ending, and the units stop.       none
 --
+-- For a move or a drain that an operator has ordered, the units stop before the tenure ends. If that fails,
+-- the phase returns to "starting", and the holder keeps trying to start them instead of giving up.
+--
 -- The *check* is the user's optional health check of the service. It runs every interval_ms, and `fall`
 -- consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start in which it may
 -- still fail.
@@ -60,6 +63,8 @@ local ANNOUNCE_MIN_MS = 1000
 local ANNOUNCE_MAX_MS = 60000
 local NONEXCLUSIVE_ANNOUNCE_MAX_MS = 8000 -- A second holder can disappear without notice.
 local RESUME_POLL_MS = 200
+local RESTART_RETRY_MS = 5000 -- pause between attempts to start the units after a failed stop
+local RESTART_STABLE_MS = 2000 -- time for which they must then be up before a failure can move them
 -- While systemd shows no sign of a change, active units are assumed to stay active for this long.
 local ASSUME_ACTIVE_WITH_CHECK_MS = 10000
 local ASSUME_ACTIVE_WITHOUT_CHECK_MS = 3000
@@ -76,6 +81,8 @@ local ASSUME_ACTIVE_WITHOUT_CHECK_MS = 3000
 -- Values for the argument `must_ask`.
 local ASK_SYSTEMD <const> = true
 local ALLOW_CACHED <const> = false
+
+local KEEP_LEASE <const> = true
 
 local holder = {}
 
@@ -237,11 +244,22 @@ end
 
 -- Returns a true value, or false or nil and a message. If systemctl has recently failed to answer, a short
 -- query comes first, because a stop that hangs would take all of stop_ms.
-local function stop_gracefully(group)
+local function stop_gracefully(group, keeps_lease)
   if group.is_unresponsive and systemd.are_all_active(group) == nil then
     return false, "systemctl does not respond"
   end
-  return systemd.stop(group, group.stop_ms)
+  return systemd.stop(group, group.stop_ms, keeps_lease)
+end
+
+-- Returns why the units had to be killed, or nil.
+local function stop_or_kill(group, keeps_lease)
+  local stopped, reason = stop_gracefully(group, keeps_lease)
+  if stopped then
+    return nil
+  end
+  mk.log.warn("service: killing the units", { service = group.name, reason = reason })
+  systemd.kill(group, group.states)
+  return reason
 end
 
 -- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
@@ -262,11 +280,7 @@ local function stop_units(group, held)
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(keep_alive, extend, group, held)
   end
-  local stopped, reason = stop_gracefully(group)
-  if not stopped then
-    mk.log.warn("service: killing the units", { service = group.name, reason = reason })
-    systemd.kill(group, group.states)
-  end
+  stop_or_kill(group)
   for _, keeper in ipairs(keepers) do
     keeper:cancel()
   end
@@ -274,7 +288,10 @@ end
 
 local function start_units(group)
   for _, unit in ipairs(group.units) do
-    check_step(group, systemd.start(unit))
+    local started, reason = systemd.start(unit)
+    if not started then
+      return false, reason
+    end
   end
   return true
 end
@@ -354,6 +371,7 @@ end
 ---@field failures integer Consecutive failures that count toward `fall`.
 ---@field start_end_ms number Time at which start_ms has passed since the start.
 ---@field warmup_end_ms number It is postponed by the time for which the node was paused.
+---@field up_since_ms number? When the phase last became "running".
 ---@field restart_until_ms number? Deadline of a restart that someone else has requested.
 ---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
 
@@ -401,6 +419,9 @@ local function record_success(group, health)
     local was_extended = (health.extension_ms or 0) > 0
     warmup.finish(group, was_extended)
     group.is_adopted = false
+    health.up_since_ms = mk.time.now_ms()
+  elseif mk.time.now_ms() - health.up_since_ms >= RESTART_STABLE_MS then
+    group.failed_stop = nil
   end
   health.failures = 0
   health.restart_until_ms = nil
@@ -413,7 +434,7 @@ local function is_warming_up(group, health)
 end
 
 -- Counts a failed inspection toward `fall`, unless the warmup excuses it. `verdict` and `failure` are the
--- results of inspect_service().
+-- results of inspect_service(). Returns a message once `fall` is reached.
 local function record_failure(group, health, verdict, failure)
   if group.phase == "starting" then
     group.singleton:set_starting(true, failure)
@@ -431,7 +452,7 @@ local function record_failure(group, health, verdict, failure)
   end
   health.failures = health.failures + 1
   if health.failures >= group.fall then
-    give_up(group, failure)
+    return failure
   end
 end
 
@@ -449,8 +470,8 @@ local function retry_while_starting(group, health, next_ms)
   end
 end
 
--- Gives up after `fall` consecutive failures. During the warmup, which lasts until the check has passed once
--- or its time is up, only a failed unit counts.
+-- Returns a message after `fall` consecutive failures. During the warmup, which lasts until the check has
+-- passed once or its time is up, only a failed unit counts.
 local function watch_units(group, start_end_ms)
   local health = { ---@type service.Health
     failures = 0,
@@ -464,7 +485,10 @@ local function watch_units(group, start_end_ms)
       allow_restart(group, health, next_ms)
     end
     if failure then
-      record_failure(group, health, verdict, failure)
+      local reason = record_failure(group, health, verdict, failure)
+      if reason then
+        return reason
+      end
     else
       record_success(group, health)
     end
@@ -492,13 +516,62 @@ local function start_timer(group, held)
   extended:wait()
 end
 
-local function run_units(group)
+-- Starts the units, sets the event `started`, and monitors them. Returns why they have failed.
+local function run_units(group, started)
   local deadline_ms = mk.time.now_ms() + group.start_ms
-  if not mk.task.with_timeout(group.start_ms, start_units, group) then
-    give_up(group, ("the units did not start within %d ms"):format(group.start_ms))
+  local have_started, reason = mk.task.with_timeout(group.start_ms, start_units, group)
+  if have_started == nil then
+    return ("the units did not start within %d ms"):format(group.start_ms)
+  elseif not have_started then
+    return reason
   end
   mk.log.info("service: units started", { service = group.name })
-  mk.task.spawn(watch_units, group, deadline_ms)
+  started:set()
+  return watch_units(group, deadline_ms)
+end
+
+-- Runs the units after a failed stop. Until they have stayed up, which clears group.failed_stop, a failure
+-- must not end the tenure: another host would start the unit that this one could not stop.
+local function restart_units(group, started)
+  started:set() -- An order for maintenance must not wait for a start that may never succeed.
+  while true do
+    judge_units(group, ASK_SYSTEMD) -- gives up if the lease unit has ended
+    local is_permitted, reason = systemd.restore_permits(group)
+    if is_permitted then
+      reason = run_units(group, started)
+    end
+    if not group.failed_stop then
+      give_up(group, reason)
+    end
+    group.failed_stop.start_error = reason
+    group.phase = "starting"
+    group.singleton:set_starting(true, reason)
+    mk.task.sleep(RESTART_RETRY_MS)
+  end
+end
+
+-- Runs the units, and stops them when an operator orders a move or a drain.
+local function supervise_units(group, started)
+  local runner = mk.task.spawn(function()
+    give_up(group, run_units(group, started))
+  end)
+  mk.unstable.singleton.guard_handovers(group.singleton, function()
+    runner:cancel "the service is moving" -- It would take the stop for a failure.
+    runner:wait()
+    local stop_error = stop_or_kill(group, KEEP_LEASE)
+    local have_stopped, reason = systemd.check_stopped(group)
+    if have_stopped then
+      return true
+    end
+    group.failed_stop = { reason = reason }
+    group.phase = "starting"
+    group.singleton:set_starting(true)
+    runner = mk.task.spawn(restart_units, group, started)
+    if stop_error then
+      reason = ("%s (%s)"):format(reason, stop_error)
+    end
+    return nil, ("its stop has failed on %s: %s"):format(mk.info().id, reason)
+  end)
 end
 
 -- Starts the parts or adopts those that are running. Returns when an operator has ordered maintenance, and
@@ -508,6 +581,9 @@ local function run_managed(group, held)
   group.singleton:set_starting(true)
   group.phase = "starting"
   group.is_adopted = group.may_be_detached
+  mk.task.defer(function()
+    group.failed_stop = nil
+  end)
   for _, vip in ipairs(group.addresses) do
     vip.expires_ms = 0
     vip.announcer = nil
@@ -521,7 +597,9 @@ local function run_managed(group, held)
   end
   check_step(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
   if group.has_units then
-    run_units(group)
+    local started = mk.task.event()
+    mk.task.spawn(supervise_units, group, started)
+    started:wait()
   else
     group.singleton:set_starting(false)
     group.phase = "running"

@@ -22,6 +22,20 @@ local monitor = {}
 local watched = {} -- set of groups
 
 local function find_holder_problem(group)
+  local failed_stop = group.failed_stop
+  if failed_stop and failed_stop.start_error and group.phase == "starting" then
+    return {
+      cause = ("%s is down, because this node can neither stop nor start it: %s; %s"):format(
+        group.title,
+        failed_stop.reason,
+        failed_stop.start_error
+      ),
+      remedy = (
+        "Repair the units, whose start is retried. To use another host, stop them by hand and run "
+        .. "moonkeeper singletons move service/%s, or power off this host"
+      ):format(group.name),
+    }
+  end
   if group.phase == "waiting" then
     return {
       after_ms = WAITING_MS,

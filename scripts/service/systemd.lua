@@ -29,25 +29,35 @@ local NOTIFY_ENV = { NOTIFY_SOCKET = "/run/systemd/notify" }
 local TYPES = { service = true, mount = true, socket = true }
 local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 
--- Stops the units in its arguments gracefully and in order, and then the lease unit, which is $0.
+-- Stops the units in its arguments gracefully and in order. $0 is the lease unit.
 --
 -- During a shutdown, systemd has queued stop jobs that wait for the node to exit, so their order must be
 -- ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has given up on a
 -- process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
 have_stopped() {
-  states=$(systemctl show --property=ActiveState,ControlGroup,Job "$0" "$@") || exit
+  states=$(systemctl show --property=ActiveState,ControlGroup,Job "$@") || exit
   left=$(echo "$states" | grep -Ev '^$|=(inactive|failed)?$')
   [ -z "$left" ]
 }
-have_stopped "$@" && exit
+have_stopped "$0" "$@" && exit
 for unit; do
   jobs=$(systemctl show -P Job "$0" basic.target) || exit
   [ -z "$jobs" ] && mode=replace || mode=ignore-dependencies
   systemctl stop --job-mode=$mode "$unit" || [ $? = 5 ] || exit
 done
+]]
+local STOP_LEASE_LINES = [[
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
-have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
+set -- "$0" "$@"
+]]
+local VERIFY_LINE = [[have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
+
+-- $0 is the lease unit, and the arguments are the permits. The lease unit removes them when it ends, so it is
+-- checked after their creation.
+local PERMIT_SCRIPT = [[
+mkdir -p "$@" || exit
+systemctl is-active "$0" || { rm -df "$@"; exit 1; }]]
 
 -- $0 is the lease unit, and the arguments are the permits.
 local DETACH_SCRIPT = [[
@@ -209,12 +219,16 @@ end
 
 -- ---- stopping and killing -------------------------------------------------------------------------
 
-local function stop_command(group, first_line)
+local function stop_command(group, opts)
   local script = ("# Stop the units\n%srm -df %s\n%s"):format(
-    first_line or "",
+    opts.spares_unmanaged and skip_if_unmanaged(group) or "",
     join_units(group, systemd.permit_path),
     STOP_SCRIPT
   )
+  if not opts.keeps_lease then
+    script = script .. STOP_LEASE_LINES
+  end
+  script = script .. VERIFY_LINE
   return append({ "sh", "-c", script, lease_unit(group) }, reverse(group.units))
 end
 
@@ -222,14 +236,34 @@ end
 --- or the lease unit has killed them. Raises an error on failure.
 function systemd.defer_stop(group)
   mk.exec.defer(
-    stop_command(group, skip_if_unmanaged(group)),
+    stop_command(group, { spares_unmanaged = true }),
     { user = USER, timeout_ms = systemd.CLEANUP_MS }
   )
 end
 
---- Stops the units gracefully, in reverse order, and then the lease unit.
-function systemd.stop(group, timeout_ms)
-  return run("stopping the units", stop_command(group), { user = USER, timeout_ms = timeout_ms })
+--- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is true.
+function systemd.stop(group, timeout_ms, keeps_lease)
+  local argv = stop_command(group, { keeps_lease = keeps_lease })
+  return run("stopping the units", argv, { user = USER, timeout_ms = timeout_ms })
+end
+
+--- Verifies that the units have stopped. systemd considers a oneshot service stopped even if its stop command
+--- has failed, in which case its effect remains. The result "signal" is that of an interrupted start.
+function systemd.check_stopped(group)
+  local states, err = systemd.observe(group)
+  if not states then
+    return nil, err
+  end
+  for i = #states, 1, -1 do
+    local state = states[i]
+    if systemd.is_running(state) then
+      return nil, state.Id .. " has not stopped"
+    end
+    if state.Type == "oneshot" and state.ActiveState == "failed" and state.Result ~= "signal" then
+      return nil, ("%s has failed (%s)"):format(state.Id, state.Result)
+    end
+  end
+  return true
 end
 
 -- The stop jobs are queued first, so that systemd does not restart the killed processes. Each further signal
@@ -375,13 +409,22 @@ function systemd.set_marker(group, is_set)
   )
 end
 
---- Ends the lease unit and permits the start of the units, which the marker keeps running.
-function systemd.detach(group)
-  local argv = { "sh", "-c", DETACH_SCRIPT, lease_unit(group) }
+local function run_with_permits(label, script, group)
+  local argv = { "sh", "-c", script, lease_unit(group) }
   for _, unit in ipairs(group.units) do
     table.insert(argv, systemd.permit_path(unit))
   end
-  return run("detaching the units", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  return run(label, argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+end
+
+--- Ends the lease unit and permits the start of the units, which the marker keeps running.
+function systemd.detach(group)
+  return run_with_permits("detaching the units", DETACH_SCRIPT, group)
+end
+
+--- Permits the start of the units again after a stop that has kept the lease unit.
+function systemd.restore_permits(group)
+  return run_with_permits("permitting the start of the units", PERMIT_SCRIPT, group)
 end
 
 --- Makes the lease unit end lifetime_ms after systemd has processed the request, and waits until it has.

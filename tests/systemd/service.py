@@ -17,6 +17,7 @@ from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
 from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
 from web_service import (
     ADDRESS,
+    MOUNT_POINT,
     MOUNT_UNIT,
     RUNNER,
     PortProber,
@@ -99,6 +100,17 @@ class Service(HostsTest):
         self.expect_move()
         self.assertEqual(self.holder.sh("systemctl show -P Result nginx.service"), "success")
         self.holder.sh(f"moonkeeper undrain {self.holder.name}")
+
+    def test_busy_mount_fails_an_ordered_move(self):
+        host = self.holder
+        host.sh(f"systemd-run --unit=shell -p Type=forking sh -c 'cd {MOUNT_POINT}; sleep 600 &'")
+        for command in ("singletons move service/web", f"drain {host.name}"):
+            self.assertIn("data.mount has not stopped", host.run(f"moonkeeper {command}").stderr)
+            self.assertIs(poll(lambda: find_holder(self.hosts), "nginx to start again"), host)
+            self.assertEqual([x for x in self.hosts.nodes if is_mounted(x)], [host])
+        host.sh(f"systemctl stop shell; moonkeeper drain {host.name}")
+        self.expect_move()
+        host.sh(f"moonkeeper undrain {host.name}")
 
     def test_commands_stop_start_and_restart_the_service(self):
         host = self.holder
@@ -318,6 +330,14 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
         holder = self.expect_calls("n. promote 1")
 
         other = next(x for x in self.hosts.nodes if x is not holder)
+        holder.sh("touch /run/demote-fails")
+        self.assertIn(
+            "primary.service has failed",
+            holder.run("moonkeeper singletons move service/primary").stderr,
+        )
+        holder.sh("rm /run/demote-fails")
+        self.expect_calls(f"{holder.name} demote 1", f"{holder.name} promote 1")
+
         other.sh("touch /run/promote-fails")
         self.assertFalse(
             holder.succeeds(f"moonkeeper singletons move service/primary {other.name}")

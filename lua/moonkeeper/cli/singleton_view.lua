@@ -31,6 +31,7 @@ local ALL = { "all", false, "apply the command to all of them", "a" }
 ---@field has_preference boolean? The singleton has the option `prefer` or `rank`.
 ---@field is_stopped boolean?
 ---@field failure { node: string, token: integer, reason: string }? Latest failure.
+---@field stop_failure { version: integer, reason: string }? Order for which the holder has failed to stop.
 
 ---@class singleton_view.Item
 ---@field name string Name without the prefix of the view.
@@ -67,6 +68,7 @@ local function merge_report(entry, id, singleton)
     entry.token = singleton.token
     entry.pid = singleton.pid
     entry.has_stayed_up = singleton.has_stayed_up
+    entry.stop_failure = singleton.stop_failure
   end
   local failure = singleton.failure
   local known_failure_token = entry.failure and entry.failure.token or 0

@@ -135,8 +135,9 @@ local function has_new_holder(entry, old)
 end
 
 -- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or does not
--- appear. The time limit does not apply while work is stopping or starting.
-local function wait_for_move(old)
+-- appear. The time limit does not apply while work is stopping or starting. `version` is that of the
+-- request, if one was made.
+local function wait_for_move(old, version)
   local has_noted_stop = false
   local successor -- the entry of the next holder, once it has appeared
   local moved = control.wait(ACCEPT_MS, POLL_MS, function()
@@ -145,6 +146,13 @@ local function wait_for_move(old)
       return nil
     end
     local entry = find(cluster, old.name) or { states = {} }
+    if version and entry.stop_failure and entry.stop_failure.version >= version then
+      cli.fail(
+        "rejected",
+        ("cannot move %s: %s"):format(old.name, entry.stop_failure.reason),
+        ("It is starting on %s again. Repair that host and repeat the command"):format(entry.holder)
+      )
+    end
     local failure = entry.failure
     if failure and failure.token > old.token then
       refuse(old.name, "it has failed on %s: %s", failure.node, failure.reason)
@@ -228,7 +236,7 @@ end
 -- Returns the entry of the next holder, or fails the command.
 local function request_move(entry, target)
   check_movable(entry, target)
-  control.set("singleton", entry.name, {
+  local version = control.set("singleton", entry.name, {
     token = entry.token,
     node = target,
     action = ("requested a move of the singleton %s to %s"):format(
@@ -236,7 +244,7 @@ local function request_move(entry, target)
       target or "another node"
     ),
   })
-  return check_holder(wait_for_move(entry), target)
+  return check_holder(wait_for_move(entry, version), target)
 end
 
 local function move(args)

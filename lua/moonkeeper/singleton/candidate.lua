@@ -44,6 +44,7 @@ local candidate = {
   fail = tenure.fail,
   set_pid = tenure.set_pid,
   set_starting = tenure.set_starting,
+  guard_handovers = tenure.guard_handovers,
   has_fallback = tenure.has_fallback,
 }
 

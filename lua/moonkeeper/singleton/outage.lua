@@ -89,7 +89,7 @@ function outages.get_progress(self)
   if not held then
     return nil
   end
-  if not held.working_since_ms or held.lease.stop_error or held.failure then
+  if not held.working_since_ms or held.lease.stop_error or held.handover or held.failure then
     return {}
   end
   local working_ms = core.now_ms() - held.working_since_ms
@@ -282,7 +282,7 @@ end
 -- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
 local function describe_transition(self, held)
   local text = describe_start(held)
-  if held.lease.stop_error then
+  if held.lease.stop_error or held.handover then
     text = "still stopping"
   elseif core.now_ms() - held.starting_since_ms >= self.start_ms then
     return describe_outage(self, "it is " .. text)

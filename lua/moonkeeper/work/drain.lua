@@ -195,13 +195,20 @@ local function check_singleton(reasons, singleton, successor)
   end
 end
 
--- Returns why a singleton has returned to the node during this drain, or nil.
-local function find_failure(singleton, version)
-  local failure = singleton.drain_failure
-  if not failure or failure.version < version or not singleton.has_stayed_up then
+local function describe_failure(singleton, failure, version)
+  if not failure or failure.version < version then
     return nil
   end
   return ("singleton %s remains on this node, because %s"):format(singleton.name, failure.reason)
+end
+
+-- Returns why a singleton has failed to stop or has returned to the node during this drain, or nil.
+local function find_failure(singleton, version)
+  local text = describe_failure(singleton, singleton.stop_failure, version)
+  if not text and singleton.has_stayed_up then
+    text = describe_failure(singleton, singleton.drain_failure, version)
+  end
+  return text
 end
 
 local function check_app(reasons, app, version)

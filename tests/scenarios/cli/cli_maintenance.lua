@@ -587,3 +587,16 @@ t.it("drain does not count a voter that stops storing entries after the drain re
   check:find_obstacles(cluster, drained, 2000)
   t.eq(check:find_obstacles(cluster, drained, 3000), {})
 end)
+
+t.it("a move reports a failed stop, but not that of an earlier order", function()
+  local cli = new_cli()
+  cli.replies["status n2"] = with_singleton("n2", "standby", "n1", 5)
+  function cli.replies.status()
+    local reply = with_singleton("n1", "running", "n1", 5)
+    local version = cli.sleeps < 3 and 10 or 11
+    reply.apps[1].singletons[1].stop_failure = { version = version, reason = "order " .. version }
+    return reply
+  end
+  cli:run "singletons move web"
+  t.match(table.concat(cli.out.parts), "cannot move web: order 11\n.*exit 1")
+end)

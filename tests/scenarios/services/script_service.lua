@@ -1059,3 +1059,77 @@ t.it("a long check interval does not delay a drain [slow]", function()
   t.ok(c:drain(1, 5000))
   t.eq(hosts.net:count_periods(UNIT), 2, "an extra attempt after the warmup is not a failure")
 end, LONG)
+
+local function request_move(c)
+  local token = t.ok(c:node(1):status()).apps[1].singletons[1].token
+  t.ok(
+    c:propose("kv", "set", { key = "mk.control/singleton/service/web", value = { token = token } })
+  )
+end
+
+local function expect_failed_drain(c, id, cause)
+  local drained, err = c:drain(id, 5000)
+  t.ok(not drained)
+  t.match(err.message, ("its stop has failed on n%d: %s"):format(id, cause))
+end
+
+t.it("a service that fails to stop stays until the order is repeated [slow]", function()
+  local hosts <close>, c, net = start()
+  hosts.busy[1] = MOUNT
+  request_move(c)
+  c:run_for(3000)
+  t.eq(net:count_periods(UNIT), 2)
+  expect_failed_drain(c, 1, "srv.mount has not stopped")
+  hosts.busy[1] = nil
+  c:run_for(TTL_MS + 2000)
+  t.ok(net:find(UNIT, 1))
+  t.eq(
+    { net:count_periods(ADDRESS), net:count_periods(MOUNT), net:count_periods(UNIT) },
+    { 1, 1, 3 }
+  )
+  t.ok(c:drain(1))
+  hosts:wait_running(2, PARTS, 100)
+end, LONG)
+
+for _, repair in ipairs { "start", "stop" } do
+  t.it("a service that can neither stop nor start waits for a repair [slow]: " .. repair, function()
+    local hosts <close>, c, net = start()
+    hosts.busy[1], hosts.is_broken[1] = MOUNT, true
+    expect_failed_drain(c, 1, "srv.mount")
+    c:run_for(TTL_MS + 2000)
+    t.match(net:problems(1), "can neither stop nor start it: srv.mount has not stopped; starting")
+    t.eq(net:count_periods(MOUNT), 1)
+    hosts.busy[1] = nil
+    if repair == "stop" then
+      request_move(c)
+    else
+      hosts.is_broken[1] = false
+      hosts:wait_running(1, PARTS, 6000)
+      c:run_for(4000)
+      t.ok(not net:problems(1):find "neither")
+      hosts:stop_unit(1, UNIT, 0) -- A failure now moves the service as usual.
+    end
+    hosts:wait_running(2, PARTS, 6000)
+  end, LONG)
+end
+
+t.it("a failed stop command of a oneshot unit fails a drain", function()
+  local hosts <close>, c = start()
+  hosts.stop_ms[UNIT] = 2000
+  t.ok(not c:drain(1, 1000))
+  hosts.properties[1][UNIT] = { Type = "oneshot", ActiveState = "failed", Result = "exit-code" }
+  expect_failed_drain(c, 1, "nginx.service has failed")
+end)
+
+t.it("a drain kills a slow unit, and prefer does not bypass a failed stop [slow]", function()
+  local hosts <close>, c, net = start { stop_ms = 1000 }
+  hosts.stop_ms[UNIT] = 60000
+  t.ok(c:drain(1))
+  hosts.busy[2] = MOUNT
+  expect_failed_drain(c, 2, "srv.mount")
+  t.ok(c:undrain(2))
+  t.ok(c:undrain(1))
+  c:run_for(5000)
+  hosts:wait_running(2, PARTS, 100)
+  t.eq(net:count_periods(UNIT), 3)
+end, LONG)

@@ -103,7 +103,7 @@ end
 --- Returns one of the states that are listed above.
 function state.get(self)
   local held = self.current
-  if held and held.lease.stop_error then
+  if held and (held.lease.stop_error or held.handover) then
     return "stopping"
   end
   if held then
@@ -159,6 +159,14 @@ function state.can_claim(self)
   return not find_preferred(self)
 end
 
+-- Returns true if a release for `prefer` would bypass the guard of a handover; see candidate.tenure.
+local function would_bypass_guard(held)
+  if not held or not held.is_guarded then
+    return false
+  end
+  return held.handover ~= nil or held.stop_failure ~= nil or nodes.is_draining()
+end
+
 -- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
 -- singleton until it has a successor, and `prefer` does not undo a move by an operator.
 function state.find_reason_to_release(self)
@@ -169,7 +177,7 @@ function state.find_reason_to_release(self)
   if obstacle and obstacle ~= "draining" then
     return reason
   end
-  if self.moved_by then
+  if self.moved_by or would_bypass_guard(self.current) then
     return nil
   end
   local preferred = find_preferred(self)

@@ -7,6 +7,9 @@
 --
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
 --
+-- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers that an operator
+-- orders: it stops during step 1, and the tenure continues if that fails.
+--
 -- holder.stop(lease, err) begins step 2 and sets `lease.stop_error`. The work has stayed up once it has
 -- been up for long enough, normally 2 s; `self.stable_token` then equals the tenure's token. A failed
 -- tenure is futile if it got nowhere, for example by failing within 10 s. A standby is a node that is
@@ -38,6 +41,11 @@ local tenure = {}
 
 local me = core.info().id
 
+--- A move or a drain that an operator has ordered, and for which another node is ready.
+---@class singleton.Handover
+---@field version integer Log index of the order.
+---@field reason string
+
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
 ---@class singleton.Held
 ---@field singleton singleton.Record
@@ -61,6 +69,9 @@ local me = core.info().id
 ---@field is_retried boolean? True if the failed work restarts on this node at once.
 ---@field is_recorded boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
+---@field is_guarded boolean? True during tenure.guard_handovers().
+---@field handover singleton.Handover? The handover for which guarded work is stopping.
+---@field stop_failure { version: integer, reason: string }? The last order for which it has failed to stop.
 local Held = {}
 Held.__index = Held
 Held.__name = "holder"
@@ -136,6 +147,52 @@ function tenure.has_fallback(self)
   return rivals.has_fallback(self)
 end
 
+-- Runs in a task of the work until that task is canceled. Calls stop() for each handover, and releases the
+-- singleton if the result is true. Otherwise, stop() returns nil and the reason, and must restart the work.
+function tenure.guard_handovers(held, stop)
+  local self = held.singleton
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      held.is_guarded = false
+      held.handover = nil
+      self.changed:set()
+    end,
+  })
+  held.is_guarded = true
+  while true do
+    state.wait_until(self, function()
+      return held.handover
+    end)
+    local has_stopped, reason = stop()
+    if has_stopped then
+      state.release(self, held.handover.reason)
+    else
+      core.log("warn", "cannot hand over the singleton", { singleton = self.name, reason = reason })
+      held.stop_failure = { version = held.handover.version, reason = reason }
+      held.drain_failure = held.stop_failure -- The CLI of release 0.7 reads only this field.
+    end
+    held.handover = nil
+    state.update(self)
+  end
+end
+
+-- Releases the singleton, unless its work is guarded and fails to stop. `successor` is optional.
+---@param handover singleton.Handover
+local function attempt_handover(self, held, handover, successor)
+  held.successor = successor or held.successor
+  if not held.is_guarded or held.lease.stop_error then
+    return state.release(self, handover.reason)
+  end
+  held.handover = handover
+  state.update(self)
+  state.wait_until(self, function()
+    return not held.handover
+  end)
+  if not held.lease.stop_error then
+    held.successor = nil
+  end
+end
+
 local function find_target(self, request)
   if not request.node then
     -- The maximal log index admits a node no matter when the work has failed there.
@@ -147,7 +204,7 @@ end
 -- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not have seen
 -- the end of its drain yet. A request is tried only briefly, because the operator is waiting for the outcome
 -- and must not be surprised by a move at some later time.
-local function move(self, held, request)
+local function move(self, held, request, version)
   local until_ms = core.now_ms() + MOVE_MS
   local node = find_target(self, request)
   while not node and core.now_ms() < until_ms do
@@ -164,8 +221,8 @@ local function move(self, held, request)
       { singleton = self.name }
     )
   end
-  held.successor = { node = node, moved_by = tostring(request.user) }
-  state.release(self, ("%s moved it to %s"):format(request.user, node))
+  local handover = { version = version, reason = ("%s moved it to %s"):format(request.user, node) }
+  attempt_handover(self, held, handover, { node = node, moved_by = tostring(request.user) })
 end
 
 -- Publishes the latest failure since the drain began, so that `moonkeeper drain` can give up.
@@ -179,6 +236,12 @@ local function publish_drain_failure(self, held, drain_version)
   self.on_state()
 end
 
+-- After a failed stop, only a later command to drain the node may interrupt the work again.
+local function is_drain_requested(held)
+  local failed_version = held.stop_failure and held.stop_failure.version or 0
+  return (nodes.drain_version() or 0) > failed_version
+end
+
 -- Runs for the whole tenure. After an operator has requested a move or a drain, releases the
 -- singleton as soon as another node is ready to take it.
 local function hand_over(self, held)
@@ -190,7 +253,7 @@ local function hand_over(self, held)
   end
   while true do
     state.wait_until(self, function()
-      return is_move_requested() or nodes.is_draining()
+      return is_move_requested() or is_drain_requested(held)
     end)
     if held.lease.stop_error then
       return
@@ -199,9 +262,13 @@ local function hand_over(self, held)
     local drain_version = nodes.drain_version()
     if is_move_requested() then
       handled = self.move_request
-      move(self, held, handled)
+      move(self, held, handled, self.move_version)
     elseif rivals.find_successor(self, drain_version or 0) and nodes.is_draining() then
-      state.release(self, "the node is draining")
+      attempt_handover(
+        self,
+        held,
+        { version = nodes.drain_version(), reason = "the node is draining" }
+      )
     else
       publish_drain_failure(self, held, drain_version)
       failed_searches = failed_searches + 1

@@ -279,6 +279,9 @@ function Systemd:run_stop_script(node, argv)
   end
   for i = ARGV_ARGUMENTS, #argv do
     local unit = argv[i]
+    if self.busy[node] == unit then
+      return { code = 1, stderr = "Job failed" }
+    end
     if self:stop_unit(node, unit, self.stop_ms[unit] or DEFAULT_STOP_MS) then
       local period = self.net:find(unit, node)
       while period and self.c:now_ms() < period.until_ms do
@@ -286,7 +289,9 @@ function Systemd:run_stop_script(node, argv)
       end
     end
   end
-  self:end_lease(node, lease_name)
+  if argv[ARGV_SCRIPT]:find 'systemctl stop %S+ "%$0"' then
+    self:end_lease(node, lease_name)
+  end
 end
 
 -- Maintains self.guards, which all apps share. The arguments are pairs of a unit and its guard. An empty
@@ -324,7 +329,9 @@ function Systemd:run_shell(node, argv)
   local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
   if is_kill_script and self.cannot_stop ~= node then
     for unit in script:gmatch "'(.-)'" do
-      self:stop_unit(node, unit, NO_DELAY)
+      if self.busy[node] ~= unit then
+        self:stop_unit(node, unit, NO_DELAY)
+      end
     end
   end
 end
@@ -333,6 +340,7 @@ end
 --
 --   properties   by node and unit, properties that override the model's
 --   is_broken    by node, true if no unit can start
+--   busy         by node, a unit that fails to stop
 --   cannot_stop  a node on which stopping fails
 --   ignores_watchdogs   a node with ServiceWatchdogs=no
 --   read_only    a node on which guards cannot be written
@@ -352,6 +360,7 @@ function Systemd.attach(c, net)
     detached = {},
     properties = {},
     is_broken = {},
+    busy = {},
     stop_ms = {},
     start_ms = 5,
     show_ms = 5,
