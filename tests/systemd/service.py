@@ -104,7 +104,11 @@ class Service(HostsTest):
     def test_busy_mount_fails_an_ordered_move(self):
         host = self.holder
         host.sh(f"systemd-run --unit=shell -p Type=forking sh -c 'cd {MOUNT_POINT}; sleep 600 &'")
-        for command in ("singletons move service/web", f"drain {host.name}"):
+        for command in (
+            "singletons move service/web",
+            f"members remove {host.name}",
+            f"drain {host.name}",
+        ):
             self.assertIn("data.mount has not stopped", host.run(f"moonkeeper {command}").stderr)
             self.assertIs(poll(lambda: find_holder(self.hosts), "nginx to start again"), host)
             self.assertEqual([x for x in self.hosts.nodes if is_mounted(x)], [host])

@@ -14,4 +14,5 @@ require "moonkeeper.apps.manager.revocations"
 loop.spawn("hook positions", require "moonkeeper.apps.manager.positions")
 loop.spawn("local apps", require "moonkeeper.apps.manager.local_apps")
 loop.spawn("deployed apps", require "moonkeeper.apps.manager.deployments")
+loop.spawn("member removals", require "moonkeeper.apps.manager.removals")
 loop.spawn("leadership", require "moonkeeper.apps.leadership")

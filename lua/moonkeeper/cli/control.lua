@@ -18,11 +18,10 @@ function control.identify_user()
 end
 
 --- Commits a record and returns its version. Adds the fields `user` and `at_ms`, which the node replaces
---- (src/auth/actions.h). Exits on failure.
+--- (src/auth/actions.h). Returns nil and an error on failure.
 ---@param record table `action` completes the sentence "USER ...". `moonkeeper status` lists a record that has
 --- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
----@param if_version integer? If the key has another version, the function returns nil.
-function control.set(kind, name, record, if_version)
+function control.try_set(kind, name, record, if_version)
   record.user = control.identify_user()
   record.at_ms = cli.now_ms()
   local args = { key = keys.path(kind, name), value = record, if_version = if_version }
@@ -37,10 +36,17 @@ function control.set(kind, name, record, if_version)
       err = reserve_err
     end
   end
+  return result and result.version, err
+end
+
+--- Like try_set(), but exits on failure.
+---@param if_version integer? If the key has another version, the function returns nil.
+function control.set(kind, name, record, if_version)
+  local version, err = control.try_set(kind, name, record, if_version)
   if err and err.code == "conflict" then
     return nil
   end
-  return cli.check(result, err).version
+  return (cli.check(version, err))
 end
 
 --- Returns a record and its version, or nil. Exits on failure.

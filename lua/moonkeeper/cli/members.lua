@@ -4,6 +4,7 @@
 -- number of hosts that may use the join token, or 0 if there is no token.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
+local Handover = require "moonkeeper.cli.members.handover"
 local token = require "moonkeeper.cli.token"
 
 local MINUTE_MS = 60000
@@ -106,10 +107,8 @@ local function count_roles(members)
 end
 
 -- Returns true if the cluster has a witness, and `id` is its only server, that is, a voter that runs work.
--- The reads are local and may fail, so that they never keep an operator from repairing a cluster.
-local function is_last_server(id)
-  local records = control.try_list("node", "local")
-  if not records or not next(records) then
+local function is_last_server(id, records)
+  if not next(records) then
     return false
   end
   local servers = {}
@@ -125,8 +124,10 @@ local function is_last_server(id)
   return has_witness and #servers == 1 and servers[1] == id
 end
 
-local function remove(id)
-  if is_last_server(id) then
+local function remove(id, _, flags)
+  -- The read is local and may fail, so that it never keeps an operator from repairing a cluster.
+  local records = control.try_list("node", "local") or {}
+  if is_last_server(id, records) then
     cli.fail(
       "rejected",
       ("cannot remove %s: only witnesses would remain"):format(id),
@@ -134,6 +135,10 @@ local function remove(id)
     )
   end
   local report = prepare_report(id, "id")
+  local handover = Handover.new(id, records)
+  if not flags["no-handover"] then
+    handover:run()
+  end
   local members, err = cli.request("members_remove", id, cli.timeout_ms())
   if err and err.code == "not_found" then
     cli.note("nothing was removed: " .. err.message)
@@ -147,9 +152,12 @@ local function remove(id)
           .. "Check the member list on another node."
         ):format(id)
       )
+    else
+      handover:cancel()
     end
     cli.exit(exit_code)
   end
+  handover:finish()
   report(members)
   local voters, learners = count_roles(members)
   if voters == 2 then
@@ -213,6 +221,9 @@ local function run(args, flags)
   if flags.offline and name ~= "update" then
     cli.usage_error "--offline applies only to members update"
   end
+  if flags["no-handover"] and name ~= "remove" then
+    cli.usage_error "--no-handover applies only to members remove"
+  end
   action.run(args[1], args[2], flags)
 end
 
@@ -230,10 +241,12 @@ print the members once it is committed.
   update   Change the peer address of ID to ADDR. Without a quorum, stop
            the nodes and run it with --offline on every host.
   promote  Make the learner ID a voter once it has caught up.
-  remove   Remove ID permanently and reject its connections.
+  remove   Remove ID permanently and reject its connections. If ID is reachable,
+           it first hands over the leadership and its singletons.
   replace  Replace ID after the loss of its host or disk, keeping its voting
            status. Prints the instructions for the new host.]],
   flags = {
+    { "no-handover", false, "remove the member at once, as for a compromised host" },
     { "offline", false, "update the data directory of a stopped node" },
     { "data-dir", "DIR", "data directory for --offline" },
     { "config", "FILE", "configuration file for --offline", "c" },

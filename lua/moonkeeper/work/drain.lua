@@ -41,9 +41,10 @@ function drain.completion(id)
 end
 
 --- Returns the record with which a command replaces `current`. A node that has been declared safe to stop, by
---- any release, may be under maintenance, and must not take work back.
+--- any release, may be under maintenance, and must not take work back. A record with a lease belongs to
+--- `members remove`, which declares no such thing.
 function drain.first_record(id, current)
-  if current and current.state and not current.is_pending then
+  if current and current.state and not current.is_pending and not current.lease then
     return drain.completion(id)
   end
   return drain.record(id, true)

@@ -11,6 +11,10 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
+SINGLETON = """local mk = require "moonkeeper"
+mk.singleton("a", function() end, { prefer = { "n4" }, ttl_ms = 120000 })
+"""
+
 
 def cli(cluster, *arguments, endpoint):
     """Runs a command and returns (exit code, stdout, stderr)."""
@@ -26,6 +30,14 @@ def cli(cluster, *arguments, endpoint):
 def members(cluster, node):
     code, out, _ = cli(cluster, "members", "list", endpoint=node)
     return {m["id"]: m["voter"] for m in json.loads(out)} if code == 0 else None
+
+
+def find_holder(cluster, node):
+    code, out, _ = cli(cluster, "singletons", "list", endpoint=node)
+    entries = json.loads(out) if code == 0 else []
+    return next(
+        (x["holder"] for x in entries if x["states"].get(x.get("holder")) == "running"), None
+    )
 
 
 def check(condition, what):
@@ -129,10 +141,24 @@ def main():
             lambda: (new.status() or {}).get("role") == "follower", 10, "n4 to become a follower"
         )
 
+        # The lease outlasts the test, so only a handover can move the singleton.
+        script = new.log + ".lua"
+        with open(script, "w") as file:
+            file.write(SINGLETON)
+        code, _, err = cli(cluster, "apps", "deploy", "a", script, "--trial", "0", endpoint=new)
+        check(code == 0, f"deploying: {code} {err}")
+        wait_until(lambda: find_holder(cluster, follower) == "n4", 20, "n4 to hold the singleton")
+
         # A node that removes itself may exit before it replies.
         code, _, err = cli(cluster, "members", "remove", "n4", endpoint=new)
         check(code == 0 or code == 5 and "another node" in err, f"removing itself: {code} {err}")
         wait_until(lambda: len(members(cluster, follower) or ()) == 3, 10, "n4 to be removed again")
+        wait_until(lambda: find_holder(cluster, follower), 10, "the singleton to move")
+        wait_until(
+            lambda: cli(cluster, "kv", "get", "mk.control/node/n4/drain", endpoint=follower)[0],
+            20,
+            "the drain record to disappear",
+        )
         gone = next(
             node
             for node in cluster.nodes[:3]

@@ -555,6 +555,7 @@ t.it("members remove keeps the last voter that is not a witness", function()
   cli.records[key] = { key = key, value = { state = "witness" } }
   cli.replies.members = { { id = "n1", voter = true }, { id = "n2", voter = true }, { id = "n3" } }
   cli.replies.members_remove = { { id = "n1", voter = true } }
+  cli.replies.status = status "n2"
   cli:run("members remove n1", "members remove n2 --output=simple")
   cli:expect [[
 $ members remove n1
@@ -599,4 +600,89 @@ t.it("a move reports a failed stop, but not that of an earlier order", function(
   end
   cli:run "singletons move web"
   t.match(table.concat(cli.out.parts), "cannot move web: order 11\n.*exit 1")
+end)
+
+-- Removes n2, whose singleton has the given states in turn. prepare(cli, statuses) can change the replies.
+-- Returns the transcript and the duration of the command.
+local function remove_holder(states, prepare, flag)
+  local cli, statuses = new_cli(), {}
+  for i, state in ipairs(states) do
+    statuses[i] = with_singleton("n2", state, "n2", 5)
+  end
+  cli.replies.status = sequence(table.unpack(statuses))
+  cli.replies["kv lease_grant"] = { id = 7 }
+  cli.replies["kv delete"] = {}
+  cli.replies.members_remove = { { id = "n1", voter = true } }
+  if prepare then
+    prepare(cli, statuses)
+  end
+  cli:run("members remove n2 --output=simple " .. (flag or ""))
+  return table.concat(cli.out.parts):gsub("%s+", " "), cli.now_ms - fake_cli.NOW_MS
+end
+
+t.it("members remove drains the member under a lease until it is removed", function()
+  local text, elapsed_ms = remove_holder { "running", "running", "stopping", "draining" }
+  t.match(
+    text,
+    "n2/drain .*is_removal=true lease=7 .*lease_keep.*members_remove.*kv delete .*n2/drain"
+  )
+  t.eq(elapsed_ms, 500)
+end)
+
+for state, limit_ms in pairs { running = 15000, stopping = 180000 } do
+  t.it("members remove limits its wait for a singleton that keeps " .. state, function()
+    local text, elapsed_ms = remove_holder { state }
+    t.match(text, "has not handed over web > members_remove")
+    t.eq(elapsed_ms, limit_ms)
+  end)
+end
+
+t.it("members remove keeps a member whose service fails to stop", function()
+  local text = remove_holder({ "running", "running", "starting" }, function(_, statuses)
+    statuses[2].apps[1].singletons[1].stop_failure = { version = 10, reason = "it was busy" }
+    statuses[3].apps[1].singletons[1].stop_failure = { version = 11, reason = "it is busy" }
+  end)
+  t.match(text, "kv delete.*cannot remove n2: it keeps web, because it is busy.*exit 1")
+  t.ok(not text:find "members_remove")
+end)
+
+for name, case in pairs {
+  ["ends its own drain"] = { is_deleted = true },
+  ["ends the drain of an interrupted one"] = { state = "draining", lease = 3, is_deleted = true },
+  ["keeps an operator's drain"] = { state = "draining", is_deleted = false },
+} do
+  t.it("a refused removal " .. name, function()
+    local text = remove_holder({ "running", "draining" }, function(cli)
+      local key = "mk.control/node/n2/drain"
+      cli.records[key] =
+        { key = key, value = { state = case.state, lease = case.lease }, version = 4 }
+      cli.replies.members_remove = failure "busy"
+    end)
+    t.eq(text:find "kv delete {if_version=11" ~= nil, case.is_deleted)
+  end)
+end
+
+for name, prepare in pairs {
+  ["the member is unreachable"] = function(cli)
+    cli.replies.status = failure "unreachable"
+  end,
+  ["no quorum would remain"] = function(_, statuses)
+    statuses[1].peers = { { id = "n3", online = false } }
+  end,
+  ["the record cannot be written"] = function(cli)
+    cli.replies["kv set"] = failure "quota_exceeded"
+  end,
+} do
+  t.it("members remove does not wait if " .. name, function()
+    local text, elapsed_ms = remove_holder({ "running" }, prepare)
+    t.match(text, "members_remove")
+    t.eq(elapsed_ms, 0)
+  end)
+end
+
+t.it("members remove --no-handover only removes the member", function()
+  t.match(
+    remove_holder({ "running" }, nil, "--no-handover"),
+    "handover > members_remove n2 5000 n1 $"
+  )
 end)

@@ -91,3 +91,28 @@ t.describe("members", function()
     c:check()
   end, SEEDS)
 end)
+
+t.it("the drain record of a removal ends with its lease or with the member", function()
+  local c <close> = t.cluster { n = 3 }
+  c:start()
+  c:wait_leader()
+  t.ok(c:transfer(1))
+  local function drain(id, lease)
+    local key = ("mk.control/node/%s/drain"):format(id)
+    local record = { state = "draining", is_removal = true, lease = lease }
+    t.ok(c:propose("kv", "set", { key = key, value = record }))
+    return function()
+      return t.ok(c:query("kv", "get", { key = key }, { read = "local" })).value ~= nil
+    end
+  end
+  local is_n2_draining = drain("n2", t.ok(c:propose("kv", "lease_grant", { ttl_ms = 3000 })).id)
+  local is_n3_draining = drain "n3"
+  c:run_for(2000)
+  t.ok(is_n2_draining())
+  c:run_for(3000)
+  t.ok(not is_n2_draining())
+  t.ok(is_n3_draining())
+  t.ok(c:remove(3))
+  c:run_for(1500)
+  t.ok(not is_n3_draining())
+end, { modes = { "sim" } })

@@ -1,7 +1,7 @@
 -- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
 --
 --   mk.control/node/ID/labels         { labels = { ... } }
---   mk.control/node/ID/drain          { state = "draining", is_pending }
+--   mk.control/node/ID/drain          { state = "draining", is_pending, is_removal, lease }
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which work.accounts writes
 --
@@ -32,6 +32,7 @@ local me = core.info().id
 local labels = {} -- list of labels by node ID
 local drains = {} -- version of the drain record by node ID, for the nodes that are draining
 local is_drained = {} -- set of the draining nodes that have been declared safe to stop
+local removals = {} -- { version, lease } by node ID, for the drain records of `members remove`
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
 local is_missing_here = {} -- by account name; this node knows that before its record says so
@@ -53,6 +54,7 @@ local function apply(name, record, version)
   elseif field == "drain" then
     drains[node] = record.state and version or nil
     is_drained[node] = drains[node] and not record.is_pending
+    removals[node] = record.is_removal and { version = version, lease = record.lease } or nil
   elseif field == "witness" then
     witnesses[node] = record.state and true or nil
   end
@@ -131,6 +133,11 @@ end
 -- Returns the log index of the latest command to drain the node, or nil if it is not draining.
 function nodes.drain_version(node)
   return drains[node or me]
+end
+
+-- Returns the table `removals`, which changes with the view.
+function nodes.get_removals()
+  return removals
 end
 
 -- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.

@@ -1,0 +1,43 @@
+-- Control loop that deletes the drain record of `moonkeeper members remove` once the member is gone, or the
+-- command has stopped renewing the lease that the record names. The record is not attached to that lease,
+-- because clients may not do that with control records. See moonkeeper.cli.members.handover.
+--
+-- Every node runs the loop, because the leader may run release 0.7, which lacks it.
+local controls = require "moonkeeper.api.cluster.controls"
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
+
+local POLL_MS = 1000
+
+local function is_member(id)
+  for _, member in ipairs(core.members()) do
+    if member.id == id then
+      return true
+    end
+  end
+  return false
+end
+
+local function is_abandoned(removal)
+  if not removal.lease then
+    return false -- An operator had drained the member before.
+  end
+  local lease = core.request("query", "kv", "lease", { id = removal.lease })
+  return lease ~= nil and lease.ttl_ms == nil
+end
+
+nodes.watch(host.notify)
+
+return function()
+  local removals = nodes.get_removals()
+  for _, id in ipairs(names.sorted_keys(removals)) do
+    local removal = removals[id] -- It may have ended during an earlier request.
+    if removal and (not is_member(id) or is_abandoned(removal)) then
+      local key = controls.key("node", id .. "/drain")
+      core.request("propose", "kv", "delete", { key = key, if_version = removal.version }, {})
+    end
+  end
+  return next(removals) and POLL_MS
+end
