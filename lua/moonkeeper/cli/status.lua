@@ -317,6 +317,22 @@ local function print_leader_work(cluster)
   end
 end
 
+local function print_relayed(cluster)
+  local ids = {}
+  for _, node in ipairs(cluster.nodes) do
+    if node.is_relayed then
+      ids[#ids + 1] = node.id
+    end
+  end
+  if #ids > 0 then
+    cli.printf(
+      "%s: unreachable from here, but reached through %s",
+      table.concat(ids, ", "),
+      cluster.contacted.id
+    )
+  end
+end
+
 local printers = {}
 
 function printers.table(cluster)
@@ -345,6 +361,7 @@ function printers.table(cluster)
     contacted.quorum,
     cluster.leader and "" or "; there is no leader"
   )
+  print_relayed(cluster)
   problems.print(cluster.statuses)
   print_unattended_queues(cluster, kinds)
   inventory.print_differences(cluster)
@@ -356,6 +373,9 @@ function printers.json(cluster)
   local kinds = Queue.summarize()
   for i, node in ipairs(cluster.nodes) do
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
+    if node.is_relayed then
+      nodes[i].relayed_by = cluster.contacted.id
+    end
   end
   local leader = cluster.leader and cluster.leader.id or mk.null
   cli.print {

@@ -8,6 +8,8 @@ local MEMBER_TIMEOUT_MS = 1000
 ---@field client string Client address, or "" if it is unknown.
 ---@field voter boolean?
 ---@field status table? Nil if the member is unreachable.
+---@field endpoint string? Endpoint of the contacted node, if requests go there instead of to `client`.
+---@field is_relayed boolean? True if the member has replied only through the contacted node.
 
 ---@class survey.Cluster
 ---@field contacted table Status of the first node that replied.
@@ -17,27 +19,38 @@ local MEMBER_TIMEOUT_MS = 1000
 
 local survey = {}
 
--- Returns a member's reply to a method such as "status", or nil if the member is unreachable. A local client
+-- Returns a survey.Node's reply to a method such as "status", or nil if it is unreachable. A local client
 -- sends the request through the local node, because no other node can authenticate that client.
-function survey.ask(member, method)
-  if member.client == "" then
+function survey.ask(node, method)
+  local timeout_ms = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS)
+  local endpoint = cli.local_socket() or node.endpoint
+  if endpoint then
+    return cli.request_node(endpoint, timeout_ms, method, node.id)
+  end
+  if node.client == "" then
     return nil
   end
-  local timeout_ms = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS)
-  local socket = cli.local_socket()
-  if socket then
-    return cli.request_node(socket, timeout_ms, method, member.id)
-  end
-  return cli.request_node(member.client, timeout_ms, method)
+  return cli.request_node(node.client, timeout_ms, method)
 end
 
-local function new_node(member, status)
-  return {
-    id = member.id,
-    client = member.client,
-    voter = member.voter,
-    status = status,
-  }
+-- Behind a tunnel or a single published port, the members' client addresses lead nowhere, or to the
+-- wrong node. The contacted node then relays the requests.
+local function fetch_node(member, contacted)
+  local node = { id = member.id, client = member.client, voter = member.voter }
+  if member.id == contacted.id then
+    node.status = contacted
+    node.endpoint = cli.last_endpoint()
+    return node
+  end
+  local status = survey.ask(node, "status")
+  if status and status.id == node.id and status.cluster == contacted.cluster then
+    node.status = status
+  elseif not cli.local_socket() then
+    node.endpoint = cli.last_endpoint()
+    node.status = survey.ask(node, "status")
+    node.is_relayed = node.status ~= nil
+  end
+  return node
 end
 
 local function find_leader(statuses)
@@ -61,14 +74,10 @@ function survey.try_collect()
   cli.trust_members(contacted)
   local nodes = {}
   for i, member in ipairs(contacted.members) do
-    local status = contacted
-    if member.id ~= contacted.id then
-      status = survey.ask(member, "status")
-    end
-    nodes[i] = new_node(member, status)
+    nodes[i] = fetch_node(member, contacted)
   end
   if #nodes == 0 then -- The node has not joined a cluster yet.
-    nodes[1] = new_node(contacted, contacted)
+    nodes[1] = { id = contacted.id, client = contacted.client, status = contacted }
   end
   table.sort(nodes, function(a, b)
     return a.id < b.id

@@ -123,6 +123,13 @@ static int core_local_socket(lua_State *L)
     return 1;
 }
 
+/* last_endpoint() -> the endpoint that served the last successful request() */
+static int core_last_endpoint(lua_State *L)
+{
+    lua_pushstring(L, client_last_endpoint());
+    return 1;
+}
+
 /* request_id() -> a new random request ID */
 static int core_request_id(lua_State *L)
 {
@@ -156,6 +163,7 @@ static int core_set_timeout_ms(lua_State *L)
 const luaL_Reg bindings_rpc_functions[] = {
     {"each_member", core_each_member},
     {"has_timeout", core_has_timeout},
+    {"last_endpoint", core_last_endpoint},
     {"local_socket", core_local_socket},
     {"report", core_report},
     {"request", core_request},

@@ -43,6 +43,8 @@ int client_request(const struct cli *cli, const char *method, struct bytes param
 /* Like client_request(), but returns the error without reporting it. */
 enum err client_try(const struct cli *cli, const char *method, struct bytes params,
                     struct buffer *out, struct errmsg *errmsg);
+/* Returns the endpoint that served the last successful client_try(), or "". */
+const char *client_last_endpoint(void);
 /* Reports an error from client_try(). Returns the exit code. */
 int client_report_error(const struct cli *cli, const char *method, enum err e,
                         const struct errmsg *errmsg);

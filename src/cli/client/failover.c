@@ -198,6 +198,11 @@ static bool should_retry(const struct request *r, enum err e)
            (r->lost != ERR_OK && r->policy.is_idempotent && retry_is_transient(e));
 }
 
+const char *client_last_endpoint(void)
+{
+    return preferred;
+}
+
 enum err client_try(const struct cli *cli, const char *method, struct bytes params,
                     struct buffer *out, struct errmsg *errmsg)
 {

@@ -102,6 +102,32 @@ n3 candidate
 ]]
   end)
 
+  t.it("asks the contacted node for the members that it cannot reach itself", function()
+    local cli = fake_cli.new {
+      status = status "n2",
+      ["status n3"] = status "n2", -- From here, the address of n3 leads to n2.
+      ["status n1 via endpoint"] = status "n1",
+      ["status n3 via endpoint"] = status("n3", { role = "learner" }),
+      ["hooks n1 via endpoint"] = {
+        { name = "a", app = "app", event = "while_leader", state = "on", work_state = "running" },
+      },
+    }
+    cli:run "status"
+    cli:expect [[
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1
+n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
+n3|learner<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
+
+LEADER-ONLY WORK|APP|NODE|STATE
+a|app|n1|running<good>
+
+cluster c: 3 of 3 nodes reachable, quorum is 2
+n1, n3: unreachable from here, but reached through n2
+]]
+  end)
+
   t.it("reports unreachable nodes and problems in its exit code", function()
     local cli = fake_cli.new { status = status "n1", ["status n2"] = status "n2" }
     cli:run "status"

@@ -63,8 +63,16 @@ local function add_requests(core, session)
     end
     return answer(session, key, ...)
   end
-  function core.request_node(endpoint, _, method)
-    return answer(session, method .. " " .. endpoint)
+  function core.request_node(endpoint, _, method, member)
+    -- A member gives the same reply by either route, unless the test has one for the relay.
+    local relayed = ("%s %s via %s"):format(method, member, endpoint)
+    if session.replies[relayed] then
+      return answer(session, relayed)
+    end
+    return answer(session, method .. " " .. (member or endpoint))
+  end
+  function core.last_endpoint()
+    return "endpoint"
   end
   function core.each_member(visit)
     local exit_code = 0
