@@ -19,7 +19,7 @@ local unstable = {
   sorted_keys = names.sorted_keys,
   callback = { retrier = callback.retrier },
   checked_file = checked_file,
-  cluster = {},
+  cluster = { median_wall_ms = core.median_wall_ms },
   config = {
     has_secrets = core.has_secrets,
     has_reference = config.has_reference,

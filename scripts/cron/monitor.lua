@@ -142,7 +142,10 @@ end
 -- would excuse all failures until that time, so it counts only while the latest run has succeeded.
 local function find_last_success_ms(record)
   local succeeded_ms = record.succeeded_ms or 0
-  if succeeded_ms > mk.time.wall_ms() + GRACE_MAX_MS and record.last.outcome ~= "ok" then
+  if
+    succeeded_ms > mk.unstable.cluster.median_wall_ms() + GRACE_MAX_MS
+    and record.last.outcome ~= "ok"
+  then
     return 0
   end
   return succeeded_ms
@@ -247,7 +250,7 @@ end
 local function describe_health(kind, job)
   local obstacle = describe_obstacle(kind)
   local is_overdue = kind.is_late
-    or kind.is_overdue(find_deadline(kind.record, job) - mk.time.wall_ms())
+    or kind.is_overdue(find_deadline(kind.record, job) - mk.unstable.cluster.median_wall_ms())
   if not obstacle and not is_overdue then
     return nil
   end
@@ -328,7 +331,7 @@ end
 -- Returns a problem unless the cursor has the job's current schedule and keeps up with the clock.
 local function describe_scheduling(kind, job)
   local cursor = kind.record.cursor or {}
-  local now_ms = mk.time.wall_ms()
+  local now_ms = mk.unstable.cluster.median_wall_ms()
   local remedy = "Check that the leader runs this application with the same jobs, and see its log"
   if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
     remedy = (

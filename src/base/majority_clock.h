@@ -14,6 +14,8 @@ enum { MAJORITY_CLOCK_TOLERANCE_MS = 60000 };
 struct majority_clock {
     bool is_known;
     int64_t earliest_ms, latest_ms; /* Range of the majority's origins. */
+    bool has_median;                /* Another voter has reported its clock. */
+    int64_t median_ms;              /* Median of the voters' origins and the local one. */
 };
 
 /* Returns how far a clock is ahead of the majority, which is negative if it is behind. Returns 0 if

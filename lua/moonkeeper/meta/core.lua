@@ -429,6 +429,10 @@ function core.mark_error_harmless(...) end
 ---@return any ...
 function core.mark_setting_missing(...) end
 
+-- median_wall_ms() -> Unix time according to the median of the voters' clocks (src/script/api/node.c)
+---@return any ...
+function core.median_wall_ms(...) end
+
 -- members() -> array of {id, addr, http, voter, online, is_leader, is_self}, sorted by id
 -- (src/script/api/cluster.c)
 ---@return any ...

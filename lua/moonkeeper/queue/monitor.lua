@@ -235,7 +235,7 @@ local function time_left_ms(record, overdue_ms)
     since_ms = math.min(since_ms, progress_ms)
   end
   local resumed_ms = record.ended_pause and record.ended_pause.until_ms or 0
-  return math.max(since_ms, resumed_ms) + overdue_ms - core.wall_ms()
+  return math.max(since_ms, resumed_ms) + overdue_ms - core.median_wall_ms()
 end
 
 -- Passes the status of a kind to the hook `examine`. Returns its problems by key, or nil.

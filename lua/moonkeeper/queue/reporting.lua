@@ -146,7 +146,7 @@ local function export_metrics(kind)
   labels.queue = kind.queue -- The remaining series belong to this queue alone.
   local age_ms = 0
   if record.oldest_ms and not record.pause then
-    age_ms = math.max(0, core.wall_ms() - record.oldest_ms)
+    age_ms = math.max(0, core.median_wall_ms() - record.oldest_ms)
   end
   set("tasks_oldest_queued_seconds", age_ms / 1000)
   set("tasks_queued", record.queued)

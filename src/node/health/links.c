@@ -257,11 +257,25 @@ static int compare_origins(const void *left, const void *right)
     return (*a > *b) - (*a < *b);
 }
 
+/* Returns the median of the local origin and the `count` origins of the other voters, whose array
+ * must have room for one more. If two are in the middle, the leader's clock decides between them. */
+static int64_t find_median_origin_ms(struct node *n, int64_t *origins_ms, size_t count)
+{
+    const int64_t own_ms = node_wall_ms(n) - (int64_t)(node_now(n) / 1000);
+    origins_ms[count++] = own_ms;
+    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
+    const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
+    const int64_t leader_ms =
+        leader != NULL && leader->health.has_report ? leader->health.clock_origin_ms : own_ms;
+    const int64_t lower_ms = origins_ms[(count - 1) / 2];
+    return leader_ms <= lower_ms ? lower_ms : origins_ms[count / 2];
+}
+
 /* The last report of an unreachable voter still counts, so that a wrong clock does not become
  * acceptable when another node fails. */
 void health_compare_clocks(struct node *n)
 {
-    int64_t origins_ms[RAFT_MEMBERS_MAX];
+    int64_t origins_ms[RAFT_MEMBERS_MAX + 1];
     size_t count = 0;
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
@@ -283,6 +297,10 @@ void health_compare_clocks(struct node *n)
             majority.earliest_ms = origins_ms[first];
         }
         majority.latest_ms = origins_ms[last];
+    }
+    if (count > 0) {
+        majority.has_median = true;
+        majority.median_ms = find_median_origin_ms(n, origins_ms, count);
     }
     n->health.majority_clock = majority;
 }

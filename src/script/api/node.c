@@ -290,6 +290,17 @@ static int core_wall_ms(lua_State *L)
     return 1;
 }
 
+/* median_wall_ms() -> Unix time according to the median of the voters' clocks */
+static int core_median_wall_ms(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    if (!host->view.majority_clock.has_median) {
+        return core_wall_ms(L);
+    }
+    lua_pushinteger(L, host->view.majority_clock.median_ms + (int64_t)(host_now_us(host) / 1000));
+    return 1;
+}
+
 /* cluster_time_ms() -> this node's estimate of cluster time */
 static int core_cluster_time_ms(lua_State *L)
 {
@@ -683,6 +694,7 @@ void api_node_add(lua_State *L)
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
         {"clock_error_ms", core_clock_error_ms},
+        {"median_wall_ms", core_median_wall_ms},
         {"cluster_time_ms", core_cluster_time_ms},
         {"config", core_config},
         {"mark_config_validated", core_mark_config_validated},

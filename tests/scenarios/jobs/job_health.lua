@@ -66,6 +66,17 @@ t.describe("a cron job", function()
     t.eq(severity(c, "cron/a", 15000), "error")
   end)
 
+  for _, offset_ms in ipairs { 40000, cron.HOUR, -cron.HOUR } do
+    it(("is punctual for a follower whose clock is off by %d ms"):format(offset_ms), function()
+      local c <close> = start({ overdue_ms = 20000 }, { run_ms = 5000 })
+      c:skew(c:wait_leader().id % 3 + 1, offset_ms)
+      for _ = 1, 20 do
+        t.eq(severity(c, "cron/a", 4000), nil)
+        t.eq(severity(c, "cron/a/scheduler", 0), nil)
+      end
+    end)
+  end
+
   it("that succeeds in every second slot is no error", function()
     local c <close> = start({}, { run_ms = 100000 })
     for _ = 1, 30 do

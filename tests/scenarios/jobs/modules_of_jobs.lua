@@ -58,6 +58,7 @@ check(
   "derives problems from the record of a job",
   [=[
 > node.unstable = { job = { is_eligible = function() return true end } }
+>> node.unstable.cluster = { median_wall_ms = node.time.wall_ms }
 >> function causes(record)
 >>   record.counts, record.running, record.queued = {}, 0, record.queued or 0
 >>   record.cursor = { schedule = "@daily", processed = {}, considered_ms = 0 }
