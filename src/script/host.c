@@ -593,10 +593,30 @@ static void publish_metrics(struct script_host *host)
     }
 }
 
+/* The first failures of a function are a script_error, which ends when hook_failing quotes the same
+ * error. report_error() keeps later failures from raising it again. */
+static void drop_repeated_error(struct app *app, struct problems *problems)
+{
+    const char *message = strstr(app->last_error, ": "); /* It follows the name of the task. */
+    if (message == NULL) {
+        return;
+    }
+    const size_t name_size = strlen(app->name);
+    for (uint32_t i = 0; i < problems->count; i++) {
+        const struct problem *p = &problems->at[i];
+        if (p->code == PROBLEM_HOOK_FAILING && strncmp(p->subject, app->name, name_size) == 0 &&
+            p->subject[name_size] == '/' && strstr(p->cause, message) != NULL) {
+            app->last_error[0] = 0;
+            problems_remove(problems, PROBLEM_SCRIPT_ERROR, app->name);
+            return;
+        }
+    }
+}
+
 static void publish_problems(struct script_host *host)
 {
     struct problems problems = {0};
-    const struct app *app;
+    struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         app_check_health(app, &problems);
     }
@@ -608,6 +628,9 @@ static void publish_problems(struct script_host *host)
                             problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        drop_repeated_error(app, &problems);
+    }
     pthread_mutex_lock(&host->publish_lock);
     host->problems_can_change = can_change;
     problems_close(&host->published_problems);

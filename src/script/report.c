@@ -314,8 +314,10 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         }
         app_set_uncaught(app, public.message, public.traceback);
     }
-    app->last_error_us = now_us;
-    snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);
+    if (task == NULL || !hook_is_call_reported(task)) {
+        app->last_error_us = now_us;
+        snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);
+    }
     log_uncaught_limited(app, task, e);
     emit_uncaught(app, &public);
 }

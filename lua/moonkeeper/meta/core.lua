@@ -294,8 +294,8 @@ function core.health.report(...) end
 ---@return any ...
 function core.health.retry_times(...) end
 
--- health.set_failing(fn?, cause?, after_ms?, for_ms?): reports a callback from after_ms until for_ms
--- from now, unless the current task ends or calls this again. Without fn, reports nothing.
+-- health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports a callback from after_ms until
+-- for_ms from now, unless the current task ends or calls this again. Without fn, reports nothing.
 -- (src/script/api/health.c)
 ---@return any ...
 function core.health.set_failing(...) end

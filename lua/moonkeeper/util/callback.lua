@@ -9,13 +9,12 @@
 -- error is what `status` may show without revealing the app's secrets.
 local core = require "moonkeeper.core"
 
--- set_failing(fn, cause, after_ms, for_ms) shows a problem from after_ms until for_ms from now, in place of
--- the previous one of this task. Without arguments, it clears the problem.
+-- set_failing(fn, cause, after_ms, for_ms, name) shows a problem from after_ms until for_ms from now, in
+-- place of the previous one of this task. Without arguments, it clears the problem.
 local set_failing = core.health.set_failing
 local describe_error = core.health.describe_error
 local traceback = debug.traceback
 
-local UNTIL_CLEARED <const> = nil
 local KEY_BYTES_MAX = 80
 -- retry_times(n) returns the pause after n consecutive failures, and the 10 s of the rule above.
 local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
@@ -33,15 +32,18 @@ end
 --- Reports that fn keeps failing. The problem appears 10 s after `since_ms` and lasts until clear().
 ---@param text string Public text of the error, as returned by try().
 ---@param since_ms integer Time of the first failure.
----@param for_ms integer? Time from now after which the problem ends by itself.
----@param key string|false|nil What the call was for.
-function callback.report(fn, text, since_ms, for_ms, key)
+---@param opts table? `for_ms` is the time from now after which the problem ends by itself. `key` is what
+--- the call was for. `name` replaces the line of fn in the subject of the problem.
+function callback.report(fn, text, since_ms, opts)
+  opts = opts or {}
+  local key = opts.key
   local subject = key and (" for %q"):format(abbreviate(key)) or ""
   set_failing(
     fn,
     ("keeps failing%s: %s"):format(subject, text),
     math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()),
-    for_ms
+    opts.for_ms,
+    opts.name
   )
 end
 
@@ -98,7 +100,7 @@ function callback.periodic(where, fn, hang_ms, wrapper)
   local text -- text of the error, while it is reported
   return function()
     if text then
-      callback.report(fn, text, since_ms, recovery_ms)
+      callback.report(fn, text, since_ms, { for_ms = recovery_ms })
     elseif hang_ms then
       set_failing(fn, "has not returned", hang_ms)
     end
@@ -178,7 +180,7 @@ local function report_oldest(self)
   if self.set_due then
     self.set_due(failure.since_ms + ERROR_AFTER_MS)
   else
-    callback.report(self.fn, failure.text, failure.since_ms, UNTIL_CLEARED, failure.key)
+    callback.report(self.fn, failure.text, failure.since_ms, { key = failure.key })
   end
   return true
 end

@@ -74,8 +74,8 @@ static int health_clear(lua_State *L)
     return 0;
 }
 
-/* health.set_failing(fn?, cause?, after_ms?, for_ms?): reports a callback from after_ms until for_ms
- * from now, unless the current task ends or calls this again. Without fn, reports nothing. */
+/* health.set_failing(fn?, cause?, after_ms?, for_ms?, name?): reports a callback from after_ms until
+ * for_ms from now, unless the current task ends or calls this again. Without fn, reports nothing. */
 static int health_set_failing(lua_State *L)
 {
     struct callback_problem problem = {.app = thread_app(L)};
@@ -85,6 +85,7 @@ static int health_set_failing(lua_State *L)
         text_copy(problem.cause, sizeof problem.cause, luaL_checkstring(L, 2));
         problem.from_us = api_opt_deadline_us(L, 3);
         problem.until_us = api_opt_deadline_us(L, 4);
+        text_copy(problem.name, sizeof problem.name, luaL_optstring(L, 5, ""));
     }
     hook_set_callback_problem(problem.app->host->current, is_failing ? &problem : NULL);
     return 0;

@@ -259,12 +259,38 @@ static void report_lag(const struct hook *hook, struct problems *out)
     }
 }
 
-static void report_failing(const struct hook *hook, struct problems *out)
+static bool has_kept_failing(const struct hook *hook)
 {
     const struct hook_failures *f = &hook->failures;
     /* A single failure of a call that is not repeated is only a script_error. */
     const uint64_t until_us = hook_is_repeated(hook) ? host_now_us(hook->app->host) : f->last_us;
-    if (until_us - f->since_us < HOOK_ERROR_AFTER_US || f->is_batch) {
+    return until_us - f->since_us >= HOOK_ERROR_AFTER_US && !f->is_batch;
+}
+
+static bool is_callback_reported(const struct callback_problem *p)
+{
+    if (p == NULL) {
+        return false;
+    }
+    const uint64_t now_us = host_now_us(p->app->host);
+    return now_us >= p->from_us && now_us < p->until_us;
+}
+
+bool hook_is_call_reported(const struct task *task)
+{
+    const struct task *call = hook_enclosing_call(task);
+    if (call != NULL && hook_is_failing(call->owner) && has_kept_failing(call->owner)) {
+        return true;
+    }
+    /* A callback runs either in the task that owns its problem, or in a child of that task. */
+    return is_callback_reported(task->callback_problem) ||
+           (task->parent != NULL && is_callback_reported(task->parent->callback_problem));
+}
+
+static void report_failing(const struct hook *hook, struct problems *out)
+{
+    const struct hook_failures *f = &hook->failures;
+    if (!has_kept_failing(hook)) {
         return;
     }
     const struct hook_label label = label_hook(hook);
@@ -376,13 +402,16 @@ void hook_set_callback_problem(struct task *task, const struct callback_problem 
 
 static void report_callbacks(const struct script_host *host, struct problems *out)
 {
-    const uint64_t now_us = host_now_us(host);
     const struct callback_problem *p;
     LIST_FOREACH (p, &host->callback_problems, link) {
-        char subject[SCRIPT_NAME_MAX + LOCATION_SUFFIX_BYTES];
-        snprintf(subject, sizeof subject, "%s/%s:%d", p->app->name, p->origin.file, p->origin.line);
-        if (now_us >= p->from_us && now_us < p->until_us &&
-            problems_find(out, PROBLEM_HOOK_FAILING, subject) == NULL) {
+        char subject[SCRIPT_NAME_MAX + LOCATION_SUFFIX_BYTES + sizeof p->name];
+        if (p->name[0] != 0) {
+            snprintf(subject, sizeof subject, "%s/%s", p->app->name, p->name);
+        } else {
+            snprintf(subject, sizeof subject, "%s/%s:%d", p->app->name, p->origin.file,
+                     p->origin.line);
+        }
+        if (is_callback_reported(p) && problems_find(out, PROBLEM_HOOK_FAILING, subject) == NULL) {
             problems_add(out, PROBLEM_HOOK_FAILING, subject,
                          "application \"%s\": the function at %s:%d %s", p->app->name,
                          p->origin.file, p->origin.line, p->cause);

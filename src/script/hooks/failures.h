@@ -32,6 +32,7 @@ struct callback_problem {
     LIST_ENTRY(callback_problem) link;
     const struct app *app;
     struct task_location origin; /* definition of the function */
+    char name[128];              /* replaces the origin in the subject, unless it is empty */
     char cause[400];
     uint64_t from_us, until_us; /* period in which it is reported */
 };
@@ -47,6 +48,8 @@ void hook_set_callback_problem(struct task *task, const struct callback_problem 
 /* Records an uncaught error with the hook that the task works for, if any. Returns true if that hook
  * was already failing. */
 bool hook_note_error(const struct task *task, const char *message);
+/* Returns true if hook_failing is being reported for the hook or callback that the task runs. */
+bool hook_is_call_reported(const struct task *task);
 /* Counts the latest call as failed. */
 void hook_count_failure(struct hook *hook);
 /* Forgets the failures of an idle event hook if they are old and no call is to be repeated. */

@@ -198,7 +198,7 @@ function Consumer:deliver_batch()
     local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
     if not ok then
-      callback.report(self.handler, text, failing_since_ms)
+      callback.report(self.handler, text, failing_since_ms, { name = "subscription:" .. self.name })
     end
     core.log(
       "warn",
