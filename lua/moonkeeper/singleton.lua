@@ -36,6 +36,7 @@ local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
+local standbys = require "moonkeeper.singleton.standbys"
 local succession = require "moonkeeper.singleton.succession"
 local task = require "moonkeeper.api.task"
 local trial = require "moonkeeper.singleton.trial"
@@ -81,6 +82,7 @@ local resets = {} -- version of the last reset by name, also for singletons that
 local unpublished = task.event() -- set while the node status is out of date
 local has_started = false
 local prefer_monitor -- exists once a singleton has a preference
+local standby_monitor -- exists once a singleton has a health check
 
 local function list_singletons()
   local list = {}
@@ -220,6 +222,10 @@ local function check_preferences()
     end
   end
   return problems
+end
+
+local function check_standbys()
+  return standbys.check(list_singletons())
 end
 
 local function start_views()
@@ -580,6 +586,9 @@ return function(name, fn, opts)
     start_views()
   end
   self.release_account = accounts.use(self)
+  if self.check and not standby_monitor then
+    standby_monitor = health.monitor(check_standbys)
+  end
   self.metrics = new_metrics(name)
   self.leave_registry = register_work(self)
   self.task = core.spawn_daemon(run_candidate, self)

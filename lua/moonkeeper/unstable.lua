@@ -95,7 +95,7 @@ end
 --- Makes this node report a problem while its host does not allow an account, which may be nil. Leader-only
 --- work would otherwise reveal that only after an election. Returns a function that ends the reports.
 function unstable.job.use_account(user)
-  return require("moonkeeper.work.accounts").use { user = user }
+  return require("moonkeeper.work.accounts").use { user = user, is_leader_only = true }
 end
 
 --- Calls a function of mk.fs under another account; see work/files.lua.

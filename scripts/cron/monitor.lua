@@ -291,7 +291,8 @@ local function describe_failing_nodes(kind)
   }
 end
 
--- Returns why no node can run the job, or nil if one can.
+-- Returns why no node can run the job, or nil if one can. The second result is true if the return of an
+-- offline or draining node would not help.
 local function explain_missing_node(kind, job)
   local has_matching_member = false
   for _, member in ipairs(kind.members) do
@@ -309,23 +310,27 @@ local function explain_missing_node(kind, job)
     return "its nodes are offline or draining"
   end
   if job.user then
-    return "no member matches its nodes and labels and allows " .. job.user
+    return "no member matches its nodes and labels and allows " .. job.user, true
   end
-  return "no member matches its nodes and labels"
+  return "no member matches its nodes and labels", true
 end
 
 -- Returns a problem if no node can run the job. That is an error only once it holds up a run.
 local function describe_placement(kind, job)
-  local cause = explain_missing_node(kind, job)
+  local cause, is_permanent = explain_missing_node(kind, job)
   if not cause then
     return nil
   end
-  return {
+  local problem = {
     after_ms = job.overdue_ms or UNSCHEDULED_MS,
     severity = kind.record.queued > 0 and "error" or "warning",
     cause = ("job %s has no eligible node: %s"):format(job.name, cause),
     remedy = "Start, undrain or label a node that runs this app with the same jobs, or pause the job",
   }
+  if is_permanent and problem.severity == "warning" then
+    problem.unstable_code = "work_at_risk"
+  end
+  return problem
 end
 
 -- Returns a problem unless the cursor has the job's current schedule and keeps up with the clock.

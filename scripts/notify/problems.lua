@@ -26,11 +26,13 @@ local PREDICTS_OUTAGE = to_set {
   "disk_low",
   "hook_lag",
   "memory_low",
+  "no_standby",
   "quota_low",
   "repeated_exits",
   "restart_loop",
   "storage_repaired",
   "subscription_full",
+  "work_at_risk",
 }
 
 -- Problems that can stop the log, so that the leader may be unable to record a notification.
@@ -77,6 +79,10 @@ function problems.name_incident(problem, node)
   -- One bad disk causes several of these problems.
   if BLOCKS_LOG[problem.code] then
     return "log@" .. node
+  end
+  -- If such a warning comes true, the app reports an error with the same subject.
+  if problem.code == "no_standby" or problem.code == "work_at_risk" then
+    return "app_report/" .. problem.subject
   end
   local name = problem.code .. "/" .. problem.subject
   if concerns_host(problem) then

@@ -88,6 +88,7 @@ local function add_unit_problems(group, problems)
   end
   if group.observe_error then
     problems[group.name .. "/unobserved"] = {
+      unstable_code = "work_at_risk",
       severity = "warning",
       after_ms = UNOBSERVED_MS,
       cause = ("this node cannot monitor the units of %s: %s"):format(
@@ -100,6 +101,7 @@ local function add_unit_problems(group, problems)
   local is_observed = group.states and not group.observe_error
   if guards.error and is_observed and mk.unstable.job.allows(group) then
     problems.guards = {
+      unstable_code = "work_at_risk",
       severity = "warning",
       cause = "this host cannot prevent starts of units that it does not hold: " .. guards.error,
       remedy = "Check that root can write to /etc/systemd/system and run systemctl daemon-reload",

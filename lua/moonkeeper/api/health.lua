@@ -1,7 +1,8 @@
 -- mk.health: problems that an application reports, directly or through a periodic check.
 --
 -- A monitor calls a check function, which returns problems by key. Each result replaces the previous one. A
--- problem with `after_ms` is reported only when it has lasted that long.
+-- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled
+-- scripts can set `unstable_code` to "no_standby" or "work_at_risk", which replaces the code app_report.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -179,7 +180,8 @@ local function replace_problems(self, problems)
   for key, problem in pairs(selected) do
     health.report(
       key,
-      { severity = problem.severity, cause = problem.cause, remedy = problem.remedy }
+      { severity = problem.severity, cause = problem.cause, remedy = problem.remedy },
+      problem.unstable_code
     )
   end
   return has_delay

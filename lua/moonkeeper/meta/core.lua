@@ -285,7 +285,8 @@ function core.health.clear(...) end
 ---@return any ...
 function core.health.describe_error(...) end
 
--- health.report(key, {severity?, cause, remedy?}) -> true | nil, err. (src/script/api/health.c)
+-- health.report(key, {severity?, cause, remedy?}, code?) -> true | nil, err. The code is not part of
+-- the public API. (src/script/api/health.c)
 ---@return any ...
 function core.health.report(...) end
 

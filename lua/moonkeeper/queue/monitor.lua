@@ -195,6 +195,37 @@ local function check_secret(queue, name)
   }
 end
 
+-- Returns a problem if a kind keeps failing on all of its nodes but one.
+local function check_standby(queue, name, members)
+  local definition = queue.kinds.definitions[name]
+  local record = queue.kinds.records[name]
+  if not definition or not record or record.pause then
+    return nil
+  end
+  local failing = list_failing(record, members)
+  if not failing[1] then
+    return nil
+  end
+  local allowed = 0
+  local healthy = 0
+  for _, member in ipairs(members) do
+    if Placement.allows(definition, nil, member.id) then
+      allowed = allowed + 1
+      if not names.is_one_of(member.id, failing) then
+        healthy = healthy + 1
+      end
+    end
+  end
+  if healthy ~= 1 or allowed == 1 then
+    return nil
+  end
+  return {
+    unstable_code = "no_standby",
+    severity = "warning",
+    cause = queue.hooks.describe { kind = name } .. " succeeds on only one of its nodes",
+  }
+end
+
 -- Returns a problem if this node defines a serial kind that has no record, which happens if the leader's
 -- settings lack the kind.
 local function check_published(queue, name)
@@ -308,6 +339,7 @@ local function examine_changed(self, quota)
       problems = { [name] = check_published(queue, name) }
     end
     problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
+    problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
   end

@@ -182,8 +182,7 @@ function rivals.listen(describe)
 end
 
 ---@return rivals.Answer
-local function ask(self, node)
-  local wants_rank = self.rank ~= nil
+local function inquire(self, node, wants_rank)
   local answer, err = core.cluster_call(
     node,
     TOPIC,
@@ -194,6 +193,10 @@ local function ask(self, node)
     return answer
   end
   return { state = err.code == "not_found" and "absent" or "unreachable" }
+end
+
+local function ask(self, node)
+  return inquire(self, node, self.rank ~= nil)
 end
 
 rivals.ask = ask
@@ -235,6 +238,17 @@ function rivals.can_take(self, node)
     return false
   end
   return IS_READY[ask(self, node).state] == true
+end
+
+--- Returns true if a node other than this one and the holder could take the singleton.
+function rivals.has_standby(self, holder)
+  local WITHOUT_RANK <const> = false
+  for _, node in ipairs(rivals.list(self)) do
+    if node ~= holder and IS_READY[inquire(self, node, WITHOUT_RANK).state] then
+      return true
+    end
+  end
+  return false
 end
 
 local function find_highest_standby(self, list)

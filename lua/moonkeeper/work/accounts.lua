@@ -38,20 +38,36 @@ local function publish(user, is_allowed)
   )
 end
 
+local function count_nodes(job)
+  local count = 0
+  for _, member in ipairs(core.members()) do
+    if nodes.allows(job, member.id) then
+      count = count + 1
+    end
+  end
+  return count
+end
+
 -- Returns the severity of a missing account: "error" if a job has no node left, nil if no job would
--- run on this node anyway, and otherwise "warning".
+-- run on this node anyway, and otherwise "warning". Also returns the code of a warning that predicts
+-- an outage.
 local function find_severity(user)
-  local severity
+  local severity, code
   for use in pairs(uses[user] or {}) do
     if nodes.allows { nodes = use.job.nodes, labels = use.job.labels } then
       if not nodes.has_account_node(use.job) then
         return "error"
       end
       severity = "warning"
+      if use.job.is_leader_only then -- Elections take no notice of accounts.
+        code = "work_at_risk"
+      elseif not code and count_nodes(use.job) == 1 then
+        code = "no_standby"
+      end
     end
     core.checkpoint()
   end
-  return severity
+  return severity, code
 end
 
 local function check()
@@ -62,9 +78,13 @@ local function check()
   for _, user in ipairs(names.sorted_keys(uses)) do
     local cause, remedy = find_problem(user)
     publish(user, cause == nil)
-    local severity = cause and find_severity(user)
+    local severity, code
+    if cause then
+      severity, code = find_severity(user)
+    end
     if severity then
       problems["account/" .. user] = {
+        unstable_code = code,
         severity = severity,
         after_ms = SETTLE_MS,
         remedy = remedy,

@@ -15,6 +15,10 @@
 
 enum { KEY_BYTES_MAX = 255, REPORTS_MAX = 256 };
 
+static const enum problem_code report_codes[] = {PROBLEM_APP_REPORT, PROBLEM_NO_STANDBY,
+                                                 PROBLEM_WORK_AT_RISK};
+enum { REPORT_CODES_COUNT = sizeof report_codes / sizeof report_codes[0] };
+
 /* Returns the subject for the key in argument 1. Stack: [-0, +1]. Raises: invalid key. */
 static const char *push_subject(lua_State *L)
 {
@@ -39,28 +43,59 @@ static const char *push_field(lua_State *L, const char *name, const char *fallba
     return lua_tostring(L, -1);
 }
 
-/* health.report(key, {severity?, cause, remedy?}) -> true | nil, err. Stack: [-2, +1 or +2]. */
+/* Returns the problem code in an optional argument. Stack: [-0, +0]. Raises: unknown code. */
+static enum problem_code opt_code(lua_State *L, int index)
+{
+    const char *name = luaL_optstring(L, index, problem_kinds[PROBLEM_APP_REPORT].code);
+    for (size_t i = 0; i < REPORT_CODES_COUNT; i++) {
+        if (strcmp(name, problem_kinds[report_codes[i]].code) == 0) {
+            return report_codes[i];
+        }
+    }
+    return (enum problem_code)luaL_argerror(L, index, "unknown problem code");
+}
+
+static void remove_report(struct app *app, const char *subject)
+{
+    for (size_t i = 0; i < REPORT_CODES_COUNT; i++) {
+        problems_remove(&app->reports, report_codes[i], subject);
+    }
+}
+
+/* Each code has its own limit, so that predictions leave room for the errors that follow them. */
+static bool has_room(const struct app *app, enum problem_code code)
+{
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < app->reports.count; i++) {
+        count += app->reports.at[i].code == code;
+    }
+    return count < REPORTS_MAX;
+}
+
+/* health.report(key, {severity?, cause, remedy?}, code?) -> true | nil, err. The code is not part of
+ * the public API. Stack: [-3, +1 or +2]. */
 static int health_report(lua_State *L)
 {
     static const char *const known[] = {"severity", "cause", "remedy", NULL};
     luaL_checktype(L, 2, LUA_TTABLE);
     api_check_options(L, 2, known);
+    const enum problem_code code = opt_code(L, 3);
     const char *subject = push_subject(L);
     const char *severity = push_field(L, "severity", "error");
     const char *cause = push_field(L, "cause", NULL);
-    const char *remedy = push_field(L, "remedy", problem_kinds[PROBLEM_APP_REPORT].remedy);
+    const char *remedy = push_field(L, "remedy", problem_kinds[code].remedy);
     bool is_warning = strcmp(severity, "warning") == 0;
     luaL_argcheck(L, is_warning || strcmp(severity, "error") == 0, 2,
                   "severity must be \"warning\" or \"error\"");
 
     struct app *app = thread_app(L);
-    problems_remove(&app->reports, PROBLEM_APP_REPORT, subject);
-    if (app->reports.count == REPORTS_MAX) {
+    remove_report(app, subject);
+    if (!has_room(app, code)) {
         return report_fail(L, ERR_TOO_LARGE,
                            "cannot report the problem: the application already has 256 problems");
     }
-    struct problem *problem = problems_add(&app->reports, PROBLEM_APP_REPORT, subject,
-                                           "application \"%s\": %s", app->name, cause);
+    struct problem *problem =
+        problems_add(&app->reports, code, subject, "application \"%s\": %s", app->name, cause);
     problem->severity = is_warning ? SEVERITY_WARNING : SEVERITY_ERROR;
     problem_set_remedy(problem, "%s", remedy);
     lua_pushboolean(L, true);
@@ -70,7 +105,7 @@ static int health_report(lua_State *L)
 /* health.clear(key). Stack: [-1, +0]. */
 static int health_clear(lua_State *L)
 {
-    problems_remove(&thread_app(L)->reports, PROBLEM_APP_REPORT, push_subject(L));
+    remove_report(thread_app(L), push_subject(L));
     return 0;
 }
 

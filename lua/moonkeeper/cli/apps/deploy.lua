@@ -190,8 +190,14 @@ local function follow(name, id)
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
 end
 
-local DEPLOYMENT_PROBLEMS =
-  { app_report = true, hook_failing = true, hook_unmatched = true, machine_error = true }
+local DEPLOYMENT_PROBLEMS = {
+  app_report = true,
+  hook_failing = true,
+  hook_unmatched = true,
+  machine_error = true,
+  no_standby = true,
+  work_at_risk = true,
+}
 
 -- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
 local function list_problems(name)
