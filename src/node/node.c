@@ -281,6 +281,7 @@ void node_on_rejected(struct node *n, enum err verdict)
                   "this node was removed from the cluster; to rejoin, use an empty data directory "
                   "and a new invitation (moonkeeper invite)",
                   log_text("err", err_name(verdict)));
+        change_on_removed(n);
         n->ports.removed(n->ports.ctx);
     }
 }

@@ -61,6 +61,7 @@ static void prepare_request(struct node *n, const struct peer_rpc_call *q, struc
                                    .to = q->to,
                                    .deadline_us = node_now(n) + q->timeout_us,
                                    .mutating = q->mutating,
+                                   .removes_self = q->removes_self,
                                    .reply = q->reply,
                                    .ctx = q->ctx};
     TAILQ_INSERT_TAIL(&n->peer_rpc.waiting, r, link);
@@ -69,7 +70,7 @@ static void prepare_request(struct node *n, const struct peer_rpc_call *q, struc
     rpc_write_request(&n->scratch, r->msgid, bytes_of_string(q->method), params);
 }
 
-static void send_request(struct node *n, const struct peer_rpc_call *q, struct bytes params)
+void peer_rpc_send(struct node *n, const struct peer_rpc_call *q, struct bytes params)
 {
     prepare_request(n, q, params);
     peers_send_frame(n, q->to, buffer_bytes(&n->scratch));
@@ -80,7 +81,7 @@ void peer_rpc_request(struct node *n, raft_id to, const char *method, struct byt
 {
     const struct peer_rpc_call q = {
         .to = to, .method = method, .timeout_us = timeout_us, .reply = reply, .ctx = ctx};
-    send_request(n, &q, params);
+    peer_rpc_send(n, &q, params);
 }
 
 void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, struct bytes params,
@@ -92,7 +93,7 @@ void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, s
                                     .mutating = true,
                                     .reply = reply,
                                     .ctx = ctx};
-    send_request(n, &q, params);
+    peer_rpc_send(n, &q, params);
 }
 
 enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_call *q,
@@ -165,8 +166,20 @@ void peer_rpc_link_down(struct node *n, raft_id peer)
     struct peer_rpc_pending *r = TAILQ_FIRST(&n->peer_rpc.waiting);
     while (r != NULL) {
         struct peer_rpc_pending *next = TAILQ_NEXT(r, link);
-        if (r->to == peer) {
+        if (r->to == peer && !r->removes_self) {
             fail_request(n, r, ERR_UNREACHABLE);
+        }
+        r = next;
+    }
+}
+
+void peer_rpc_confirm_removal(struct node *n, struct bytes result)
+{
+    struct peer_rpc_pending *r = TAILQ_FIRST(&n->peer_rpc.waiting);
+    while (r != NULL) {
+        struct peer_rpc_pending *next = TAILQ_NEXT(r, link);
+        if (r->removes_self) {
+            complete_request(n, r, &(struct node_reply){.err = ERR_OK, .result = result});
         }
         r = next;
     }

@@ -15,6 +15,7 @@ struct peer_rpc_pending {
     raft_id to;
     uint64_t deadline_us;
     bool mutating;
+    bool removes_self;
     node_reply_fn reply;
     void *ctx;
 };
@@ -29,7 +30,8 @@ struct peer_rpc_call {
     raft_id to;
     const char *method;
     uint64_t timeout_us;
-    bool mutating; /* Has side effects, so a lost response means an unknown outcome. */
+    bool mutating;     /* Has side effects, so a lost response means an unknown outcome. */
+    bool removes_self; /* See peer_rpc_confirm_removal(). */
     node_reply_fn reply;
     void *ctx;
 };
@@ -40,6 +42,7 @@ bool peer_rpc_is_full(const struct node *n);
 /* Returns true if the limit for ordinary users has been reached. The other half of the capacity is
  * reserved for administrators. */
 bool peer_rpc_is_half_full(const struct node *n);
+void peer_rpc_send(struct node *n, const struct peer_rpc_call *q, struct bytes params);
 /* Calls a method on a peer. Fails with TIMEOUT or UNREACHABLE if no response arrives. */
 void peer_rpc_request(struct node *n, raft_id to, const char *method, struct bytes params,
                       uint64_t timeout_us, node_reply_fn reply, void *ctx);
@@ -54,6 +57,9 @@ enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_cal
                                        struct bytes params);
 void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m);
 void peer_rpc_link_down(struct node *n, raft_id peer);
+/* Completes the requests to remove this node. The leader closes the link when it commits the
+ * removal, so it cannot respond. These requests therefore outlast the link. */
+void peer_rpc_confirm_removal(struct node *n, struct bytes result);
 void peer_rpc_tick(struct node *n, uint64_t now_us);
 uint64_t peer_rpc_deadline(const struct node *n);
 

@@ -180,7 +180,25 @@ static void forward_to_leader(struct node *n, const struct change_request *q)
         reject_request(n, q, ERR_BUSY, NULL);
         return;
     }
-    peer_rpc_request_mutating(n, link->id, q->method, q->params, q->timeout_us, q->reply, q->ctx);
+    const struct membership_member *m = membership_find_name(members_current(n), q->change.name);
+    const struct peer_rpc_call call = {
+        .to = link->id,
+        .method = q->method,
+        .timeout_us = q->timeout_us,
+        .mutating = true,
+        .removes_self = q->change.kind == MEMBER_CHANGE_REMOVE && m != NULL && m->id == n->id,
+        .reply = q->reply,
+        .ctx = q->ctx,
+    };
+    peer_rpc_send(n, &call, q->params);
+}
+
+void change_on_removed(struct node *n)
+{
+    struct buffer members = {0};
+    member_list_write_all(n, &members);
+    peer_rpc_confirm_removal(n, buffer_bytes(&members));
+    buffer_close(&members);
 }
 
 /* Returns true for a join whose token matches no invitation in any retained configuration. Such

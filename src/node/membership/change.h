@@ -38,6 +38,8 @@ void change_round(struct node *n);
 void change_applied(struct node *n, struct raft_pos pos);
 /* Fails the pending change if an installed snapshot covers its entry. */
 void change_on_snapshot_installed(struct node *n);
+/* Answers the forwarded requests to remove this node, once a peer has reported the removal. */
+void change_on_removed(struct node *n);
 void change_tick(struct node *n, uint64_t now_us);
 uint64_t change_deadline(const struct node *n);
 void change_close(struct node *n);

@@ -66,9 +66,14 @@ void member_list_write(struct node *n, struct buffer *out)
 void member_list_write_all(struct node *n, struct buffer *out)
 {
     const struct membership *members = members_current(n);
-    write_array(out, members->count + members->invited_count);
+    /* A removed node need not have received the entry that removes it. */
+    const struct membership_member *removed =
+        n->is_removed ? membership_find(members, n->id) : NULL;
+    write_array(out, members->count - (removed != NULL) + members->invited_count);
     for (uint32_t i = 0; i < members->count; i++) {
-        put_member(n, out, &members->at[i]);
+        if (&members->at[i] != removed) {
+            put_member(n, out, &members->at[i]);
+        }
     }
     for (uint32_t i = 0; i < members->invited_count; i++) {
         put_invitation(n, out, &members->invited[i]);

@@ -149,9 +149,9 @@ def main():
         check(code == 0, f"deploying: {code} {err}")
         wait_until(lambda: find_holder(cluster, follower) == "n4", 20, "n4 to hold the singleton")
 
-        # A node that removes itself may exit before it replies.
-        code, _, err = cli(cluster, "members", "remove", "n4", endpoint=new)
-        check(code == 0 or code == 5 and "another node" in err, f"removing itself: {code} {err}")
+        # A node that removes itself replies before it exits.
+        code, out, err = cli(cluster, "members", "remove", "n4", endpoint=new)
+        check(code == 0 and '"n4"' not in out, f"removing itself: {code} {out} {err}")
         wait_until(lambda: len(members(cluster, follower) or ()) == 3, 10, "n4 to be removed again")
         wait_until(lambda: find_holder(cluster, follower), 10, "the singleton to move")
         wait_until(
