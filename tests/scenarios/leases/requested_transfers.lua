@@ -105,6 +105,22 @@ t.describe("a script's transfer", function()
     t.eq({ count_elections(2500), c:leader().id }, { 1, 1 })
   end, LONG)
 
+  t.it("spares other work while the preferred node stops, is down or is removed [slow]", function()
+    start()
+    c:program "work"
+    deploy { preferred = "n1", shutdown_ms = 3000 }
+    local config = { programs = { { name = "work", argv = { "work" } } } }
+    t.ok(c:deploy("leader", "bundled:leader", { config = config, trial_ms = 0 }))
+    c:run_for(1000)
+    c:stop(1)
+    t.eq(count_elections(5000), 1)
+    t.match(find_last_refusal(), "^rejected: .*n1 is unreachable")
+    t.ok(c:remove(1))
+    c:run_for(4000)
+    t.match(find_last_refusal(), "^not_found: .*no such voter")
+    t.eq(#c:programs "work", 2)
+  end, LONG)
+
   t.it("backs off while the preferred node has a wrong clock [slow]", function()
     start()
     deploy { preferred = "n1" }

@@ -16,3 +16,7 @@ mk.timer.every(1000, function()
     transfer(mk.config.get "preferred")
   end
 end)
+
+mk.on("shutdown", function()
+  mk.task.sleep(mk.config.get "shutdown_ms" or 0)
+end)

@@ -13,6 +13,8 @@ local transfer = require "moonkeeper.apps.leadership.transfer"
 local waits = require "moonkeeper.apps.leadership.waits"
 
 local TOPIC = "moonkeeper.transfer" -- see api/raft.lua
+local CONNECT_MS = 1000 -- When a cluster starts, the target may connect just after the election.
+local POLL_MS = 100
 
 ---@class requests.Request Part of the peer protocol. The reply is { successor } or { code, message }.
 ---@field app string
@@ -23,25 +25,42 @@ local function refuse(code, format, ...)
   return { code = code, message = "cannot transfer leadership: " .. format:format(...) }
 end
 
-local function is_online_follower(id)
+local function is_voter(id)
   for _, member in ipairs(core.members()) do
     if member.id == id then
-      return member.voter and member.online and not member.is_leader
+      return member.voter
     end
   end
   return false
 end
 
--- Returns why a voter would give up the leadership as soon as it has it, or nil.
+local function fetch_status(id)
+  local until_ms = core.now_ms() + CONNECT_MS
+  local status = core.request("status", id)
+  while not status and core.now_ms() < until_ms do
+    core.sleep(POLL_MS)
+    status = core.request("status", id)
+  end
+  return status
+end
+
+-- Returns why a voter cannot take the leadership or would give it up at once, or nil.
 local function find_obstacle(id)
   if nodes.is_draining(id) then
     return "is draining or drained"
   elseif nodes.is_witness(id) then
     return "is a witness"
   end
-  local status = core.request("status", id)
-  if status and status.disk.full then
+  local status = fetch_status(id)
+  if not status then
+    return "is unreachable"
+  elseif status.disk.full then
     return "has a full disk"
+  end
+  for _, problem in ipairs(status.problems) do
+    if problem.code == "shutting_down" then
+      return "is shutting down"
+    end
   end
   return nil
 end
@@ -79,8 +98,12 @@ end
 ---@param request requests.Request
 local function handle(request)
   local target = request.target
-  if target and not is_online_follower(target) then
-    return { successor = target } -- No election is expected, and the transfer has the precise result.
+  if target == core.info().id then
+    return { successor = target } -- The transfer only confirms the leadership.
+  end
+  -- Even a transfer that fails interrupts all leader-only work, so a hopeless one must not begin.
+  if target and not is_voter(target) then
+    return refuse("not_found", "no such voter")
   end
   local obstacle = target and find_obstacle(target)
   if obstacle then
