@@ -199,7 +199,25 @@ local function list_declared()
   return work
 end
 
--- Returns a warning for each preferred node that is not a member. It names the first singleton concerned.
+-- Returns a warning if a failed stop keeps the singleton from returning to a preferred node.
+local function check_return(self)
+  local failure = self.current and self.current.stop_failure
+  local reason = failure and candidate.find_reason_to_yield(self)
+  if not reason then
+    return nil
+  end
+  return {
+    severity = "warning",
+    cause = ("singleton %s stays although %s, because %s"):format(
+      self.name,
+      reason,
+      failure.reason
+    ),
+    remedy = "Repair this host, and run moonkeeper singletons move " .. self.name,
+  }
+end
+
+-- Returns the warnings about `prefer`. An unknown node is reported only for the first singleton concerned.
 local function check_preferences()
   local is_known = {}
   local problems = {}
@@ -210,6 +228,7 @@ local function check_preferences()
     return problems -- This node is still joining.
   end
   for _, self in ipairs(list_singletons()) do
+    problems["singleton_return/" .. self.name] = check_return(self)
     for _, id in ipairs(self.prefer) do
       if not is_known[id] then
         is_known[id] = true

@@ -206,8 +206,8 @@ function unstable.singleton.fail_over(singleton, reason)
   return singleton:fail_over(reason)
 end
 
---- Calls stop() before each move or drain that an operator orders, until the calling task of the work is
---- canceled. If stop() returns nil and a reason, the order fails, and this node keeps the singleton.
+--- Calls stop() before each handover for a move, a drain or `prefer`, until the calling task of the work is
+--- canceled. If stop() returns nil and a reason, the handover fails, and this node keeps the singleton.
 function unstable.singleton.guard_handovers(singleton, stop)
   return singleton:guard_handovers(stop)
 end

@@ -26,7 +26,7 @@
 --   unmanaged   The parts run on their own during maintenance.  starting
 --   stopping    The tenure is ending, and the units stop.       none
 --
--- For a move or a drain that an operator has ordered, the units stop before the tenure ends. If that fails,
+-- For a move, a drain or a return to a preferred node, the units stop before the tenure ends. If that fails,
 -- the phase returns to "starting", and the holder keeps trying to start them instead of giving up.
 --
 -- The *check* is the user's optional health check of the service. It runs every interval_ms, and `fall`
@@ -550,7 +550,7 @@ local function restart_units(group, started)
   end
 end
 
--- Runs the units, and stops them when an operator orders a move or a drain.
+-- Runs the units, and stops them for a move, a drain or a return to a preferred node.
 local function supervise_units(group, started)
   local runner = mk.task.spawn(function()
     give_up(group, run_units(group, started))

@@ -38,6 +38,7 @@ local STAGGER_MAX_MS = 500 -- delay of the least preferred node at startup
 local candidate = {
   state = state.get,
   is_eligible = state.is_eligible,
+  find_reason_to_yield = state.find_reason_to_yield,
   update = state.update,
   reset = state.reset,
   resign = tenure.resign,

@@ -1133,3 +1133,16 @@ t.it("a drain kills a slow unit, and prefer does not bypass a failed stop [slow]
   hosts:wait_running(2, PARTS, 100)
   t.eq(net:count_periods(UNIT), 3)
 end, LONG)
+
+t.it("a service that fails to stop for a preferred node stays, with a warning [slow]", function()
+  local hosts <close>, c, net = start()
+  t.ok(c:drain(1))
+  hosts.busy[2] = MOUNT
+  t.ok(c:undrain(1))
+  c:run_for(TTL_MS + 12000)
+  t.eq({ net:count_periods(MOUNT), net:count_periods(UNIT) }, { 2, 3 })
+  t.match(net:problems(2), "although the preferred node n1 is ready, .*srv.mount has not stopped")
+  hosts.busy[2] = nil
+  request_move(c)
+  hosts:wait_running(1, PARTS, 6000)
+end, LONG)

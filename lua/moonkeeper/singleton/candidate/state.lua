@@ -159,16 +159,18 @@ function state.can_claim(self)
   return not find_preferred(self)
 end
 
--- Returns true if a release for `prefer` would bypass the guard of a handover; see candidate.tenure.
-local function would_bypass_guard(held)
-  if not held or not held.is_guarded then
-    return false
+-- Returns the reason to leave the singleton to a preferred node, or nil. `prefer` does not undo a move by an
+-- operator.
+function state.find_reason_to_yield(self)
+  local preferred = not self.moved_by and find_preferred(self)
+  if preferred then
+    return ("the preferred node %s is ready"):format(preferred)
   end
-  return held.handover ~= nil or held.stop_failure ~= nil or nodes.is_draining()
+  return nil
 end
 
 -- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
--- singleton until it has a successor, and `prefer` does not undo a move by an operator.
+-- singleton until it has a successor.
 function state.find_reason_to_release(self)
   if state.is_stopped(self) then
     return "the singleton was stopped"
@@ -177,14 +179,10 @@ function state.find_reason_to_release(self)
   if obstacle and obstacle ~= "draining" then
     return reason
   end
-  if self.moved_by or would_bypass_guard(self.current) then
-    return nil
+  if self.current and self.current.is_guarded then
+    return nil -- See review_guarded().
   end
-  local preferred = find_preferred(self)
-  if preferred then
-    return ("the preferred node %s is ready"):format(preferred)
-  end
-  return nil
+  return state.find_reason_to_yield(self)
 end
 
 -- Begins to stop the work on this node. The lease is revoked once the work has stopped.
@@ -286,6 +284,18 @@ local function is_fallback(self)
   return self.last_holder ~= nil or failures.describe_latest(self, 0) ~= nil
 end
 
+-- Asks guarded work to stop for a preferred node; see candidate.tenure. After a failed stop, only an operator
+-- may interrupt the work again. A drain makes its own handover.
+local function review_guarded(self, held)
+  if held.lease.stop_error or held.handover or held.stop_failure or nodes.is_draining() then
+    return
+  end
+  local reason = state.find_reason_to_yield(self)
+  if reason then
+    held.handover = { version = 0, reason = reason }
+  end
+end
+
 -- Ends this node's tenure if it must not continue.
 local function review_tenure(self, held, order)
   local last = self.last_holder
@@ -304,6 +314,8 @@ local function review_tenure(self, held, order)
     held.pause_ms = 0
     held.successor = { node = me, moved_by = self.moved_by }
     state.release(self, "an operator has restarted it")
+  elseif held.is_guarded then
+    review_guarded(self, held)
   end
 end
 

@@ -7,8 +7,8 @@
 --
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
 --
--- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers that an operator
--- orders: it stops during step 1, and the tenure continues if that fails.
+-- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers for a move, a drain
+-- or `prefer`: it stops during step 1, and the tenure continues if that fails.
 --
 -- holder.stop(lease, err) begins step 2 and sets `lease.stop_error`. The work has stayed up once it has
 -- been up for long enough, normally 2 s; `self.stable_token` then equals the tenure's token. A failed
@@ -41,9 +41,9 @@ local tenure = {}
 
 local me = core.info().id
 
---- A move or a drain that an operator has ordered, and for which another node is ready.
+--- A move, a drain or a return to a preferred node, for which another node is ready.
 ---@class singleton.Handover
----@field version integer Log index of the order.
+---@field version integer Log index of the operator's order, or 0 for `prefer`.
 ---@field reason string
 
 --- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
@@ -71,7 +71,7 @@ local me = core.info().id
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
 ---@field is_guarded boolean? True during tenure.guard_handovers().
 ---@field handover singleton.Handover? The handover for which guarded work is stopping.
----@field stop_failure { version: integer, reason: string }? The last order for which it has failed to stop.
+---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
 local Held = {}
 Held.__index = Held
 Held.__name = "holder"
