@@ -150,6 +150,20 @@ t.describe("the warning of frequent elections [slow]", function()
     t.eq(find_warning(c:node(3)), nil)
   end, LONG)
 
+  t.it("survives the crashes of the leaders", function()
+    start()
+    for _ = 1, 6 do
+      local id = c:wait_leader().id
+      c:crash(id)
+      c:wait_leader()
+      c:restart(id)
+      c:run_for(3000)
+    end
+    for _, node in ipairs(c:nodes()) do
+      t.match(find_warning(node), "changed frequently")
+    end
+  end, LONG)
+
   t.it("is absent in a rolling restart that always stops the leader", function()
     start { n = 7 }
     for _ = 1, 7 do

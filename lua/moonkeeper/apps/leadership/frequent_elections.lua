@@ -1,12 +1,15 @@
 -- Warns of frequent elections, whatever their cause, and of a transfer that was refused to prevent them.
 --
 -- Each node counts the leaderships that it has seen end in the last ten minutes. The first of each member
--- does not count, so a rolling restart causes no warning in a cluster of any size.
+-- does not count, so a rolling restart causes no warning in a cluster of any size. A node that starts asks
+-- the others for their history, because leaders that keep crashing would otherwise forget it in turn.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
 
+local TOPIC = "moonkeeper.elections"
+local CALL_MS = 1000
 local WINDOW_MS = 600000
 local WARNING_REPETITIONS = 3
 local REFUSAL = "the app %s has asked for elections too often, so its last transfer was refused"
@@ -18,6 +21,12 @@ local endings = {} -- { leader, at_ms } for each earlier leadership, oldest firs
 
 local function is_recent(event)
   return core.now_ms() - event.at_ms < WINDOW_MS
+end
+
+local function forget_old_endings()
+  while endings[1] and not is_recent(endings[1]) do
+    table.remove(endings, 1)
+  end
 end
 
 local function count_repetitions()
@@ -43,12 +52,29 @@ local function describe_elections()
   return cause
 end
 
+-- Adopts the longest history of another member. Nodes of release 0.7 have none.
+local function fetch_endings()
+  for _, member in ipairs(core.members()) do
+    local reply = not member.is_self and core.cluster_call(member.id, TOPIC, {}, CALL_MS)
+    -- The history of another term would lack an ending, or have one that this node is about to add.
+    if reply and reply.term == current.term and #reply.endings > #endings then
+      endings = reply.endings
+      for _, ending in ipairs(endings) do
+        ending.at_ms = ending.at_ms + core.now_ms() - reply.now_ms -- Each node has its own clock.
+      end
+      host.notify()
+    end
+  end
+end
+
 local function follow_leader(status)
   if not status.leader_id or status.term == current.term then
     return
   end
   if current.leader then
     table.insert(endings, { leader = current.leader, at_ms = core.now_ms() })
+  elseif status.term > 1 then
+    core.spawn(fetch_endings)
   end
   current = { leader = status.leader_id, term = status.term }
 end
@@ -62,9 +88,7 @@ end
 --- Updates the warning, given core.status(). Returns true while it is shown.
 function frequent_elections.update(status)
   follow_leader(status)
-  while endings[1] and not is_recent(endings[1]) do
-    table.remove(endings, 1)
-  end
+  forget_old_endings()
   local cause
   if current.refusal and is_recent(current.refusal) then
     cause = REFUSAL:format(current.refusal.app)
@@ -74,5 +98,12 @@ function frequent_elections.update(status)
   host.set_problem("frequent_elections", "", cause)
   return cause ~= nil
 end
+
+-- The reply is part of the peer protocol.
+core.handle(TOPIC, function()
+  follow_leader(core.status())
+  forget_old_endings()
+  return { term = current.term, endings = endings, now_ms = core.now_ms() }
+end)
 
 return frequent_elections
