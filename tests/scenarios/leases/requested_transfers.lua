@@ -121,6 +121,15 @@ t.describe("a script's transfer", function()
     t.eq(#c:programs "work", 2)
   end, LONG)
 
+  t.it("is refused if the target is a witness [slow]", function()
+    start()
+    local record = { state = "witness" }
+    t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = record }))
+    deploy { preferred = "n3" }
+    t.eq(count_elections(3000), 0)
+    t.match(find_last_refusal(), "n3 is a witness")
+  end, LONG)
+
   t.it("backs off while the preferred node has a wrong clock [slow]", function()
     start()
     deploy { preferred = "n1" }
