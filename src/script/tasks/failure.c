@@ -221,10 +221,17 @@ static void cancel_ancestor(lua_State *L, struct task *ancestor, int index, cons
     task_cancel(ancestor, ERR_CANCELED, reason, task_unwind_deadline(ancestor));
 }
 
+/* The work has given up on a canceled task, for example after a timeout. A cancellation does not
+ * interrupt running deferred functions, however, so it does not excuse their failure. The caller of
+ * a block has an error of its own. */
+static bool is_excused(const struct task *task)
+{
+    return task->canceled != ERR_OK && (task->is_block || !task->was_canceled_late);
+}
+
 static void fail_owner(lua_State *L, const struct task *task, int index)
 {
-    /* The work has already given up on a canceled task, for example after a timeout. */
-    if (task->is_owner || task->canceled != ERR_OK) {
+    if (task->is_owner || is_excused(task)) {
         return;
     }
     struct task *owner = task->parent;
@@ -246,7 +253,7 @@ void failure_begin_call(struct task *task)
 
 static void fail_call(const struct task *failed)
 {
-    if (failed->call_id == 0 || failed->is_owner || failed->canceled != ERR_OK) {
+    if (failed->call_id == 0 || failed->is_owner || is_excused(failed)) {
         return;
     }
     /* The caller need not be an ancestor, because the tasks of a main chunk have no parent. */

@@ -177,6 +177,7 @@ struct task {
     bool was_catchable;        /* until then, a caller could have caught its error */
     bool error_is_propagated;  /* that error has been reported or passed to a scope */
     bool has_reported_error;   /* TASK_UV_REPORTED_ERROR was reported on its way to this task */
+    bool was_canceled_late;    /* its deferred functions were already running */
     bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */
     /* The task was passed to task_push(), so Lua may reference it or its user values. */
     bool is_referenced;

@@ -61,6 +61,7 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
     task_set_kill_deadline(task, end_us, overdue_reason);
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = cause;
+        task->was_canceled_late = task->shielded;
         task->canceled_us = host_now_us(task->app->host);
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);

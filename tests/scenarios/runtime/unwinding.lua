@@ -216,3 +216,22 @@ t.it("a pause of the node does not count against the time of deferred functions"
   c:run_for(1000)
   t.eq(node:eval "return cleaner:is_done()", true)
 end, { modes = { "sim" } })
+
+t.it("a cancellation during a deferred function does not excuse its failure", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "undelivered"
+  c:start()
+  local leader = c:wait_leader()
+  t.ok(leader:eval [[
+    calls = 0
+    mk.kv.subscribe("out", "in/", function()
+      calls = calls + 1
+      mk.task.with_timeout(1000, function()
+        mk.task.spawn(mk.task.defer, function() mk.task.sleep(20) error "undelivered" end)
+        mk.task.sleep(10)
+      end)
+    end)
+    return mk.kv.set("in/1", true) ]])
+  c:run_for(3000)
+  t.ge(leader:eval "calls", 2)
+end)
