@@ -16,7 +16,7 @@ end
 
 -- If the work has failed on all available nodes, the pause between elections can delay it for longer.
 t.it("mk.while_leader makes progress", function()
-  explore({ max_outage_ms = 25000 }, 2)
+  explore({ max_outage_ms = 45000 }, 2)
 end)
 
 t.it("mk.while_leader has a truthful status", function()

@@ -106,7 +106,7 @@ local TABLE = {
     function(work, _, holder)
       local broken, spared = others(holder)
       work:set_broken(holder, broken)
-      work:wait_working(2 * (work.kind.move_ms or 3000) + (work.kind.detect_ms or 0), spared)
+      work:wait_working((work.kind.two_moves_ms or 6000) + (work.kind.detect_ms or 0), spared)
     end,
   },
 

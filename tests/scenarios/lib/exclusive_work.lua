@@ -3,7 +3,8 @@ local Hosts = require "lib.systemd_hosts"
 local t = require "moonkeeper.test"
 
 local ADDRESS, UNIT, URL = "10.0.0.100", "nginx.service", "http://127.0.0.1/"
-local ROUND_MS = 65000 -- time in which the leadership visits both other nodes
+-- Failing work moves the leadership after 10, 40, 130 and 400 s. The repair occurs after 120 s.
+local FIRST_MOVE_MS, SECOND_MOVE_MS, ROUND_MS = 13000, 44000, 290000
 local BAD_CHECK = { check = { http = "http://127.0.0.1:8/" } }
 
 -- `name` is that of the singleton. The work runs the program "web", or else has a `part` on its host. `list`
@@ -33,12 +34,18 @@ local KINDS = {
     list = "programs",
     entry = { name = "web", argv = { "web" } },
     host_failure_ms = 2500,
+    move_ms = FIRST_MOVE_MS,
+    two_moves_ms = SECOND_MOVE_MS,
+    max_outage_ms = SECOND_MOVE_MS,
     repair_ms = ROUND_MS,
   },
   while_leader = {
     script = "tests/scenarios/scripts/web_on_leader.lua",
     mock = "web",
     host_failure_ms = 2500,
+    move_ms = FIRST_MOVE_MS,
+    two_moves_ms = SECOND_MOVE_MS,
+    max_outage_ms = SECOND_MOVE_MS,
     repair_ms = ROUND_MS,
   },
   vip = {
