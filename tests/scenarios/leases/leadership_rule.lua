@@ -142,7 +142,7 @@ for _, case in ipairs(CASES) do
 end
 
 t.it("a wait triples up to an hour, and expires ten minutes after it was needed", function()
-  local record = { waits = {}, left = { n1 = 0 }, movers = { a = 0 } }
+  local record = { waits = {}, left = { n1 = 0 }, displaced = {}, movers = { a = 0 } }
   waits.refresh(record, "a", 2, 0)
   for _, seconds in ipairs { 30, 90, 270, 810, 2430, 3600, 3600 } do
     waits.count_move(record, { a = true }, 0)

@@ -86,6 +86,14 @@ t.describe("a script's transfer", function()
     t.le(count_elections(60000), 4)
   end, LONG)
 
+  t.it("returns at once to a leader that has only been displaced [slow]", function()
+    start { n = 2 }
+    deploy({ takes = true, preferred = "n2" }, "taker")
+    t.eq(count_elections(2000), 1)
+    deploy { keeper = "n1" }
+    t.eq({ count_elections(4000), c:leader().id }, { 1, 1 })
+  end, LONG)
+
   t.it("always returns to a preferred node [slow]", function()
     start()
     deploy { preferred = "n1" }

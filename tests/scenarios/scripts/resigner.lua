@@ -1,4 +1,5 @@
--- Asks for a transfer every second: to the node `preferred`, to itself with `takes`, or else to any node.
+-- Asks every second for a transfer to the node `preferred`, or to any node. With `takes`, that node asks
+-- instead of the leader.
 local mk = require "moonkeeper"
 
 local function transfer(target)
@@ -11,7 +12,9 @@ end
 
 mk.timer.every(1000, function()
   if mk.config.get "takes" then
-    transfer(mk.info().id)
+    if mk.config.get("preferred", mk.info().id) == mk.info().id then
+      transfer(mk.info().id)
+    end
   elseif mk.raft.is_leader() and mk.info().id ~= mk.config.get "keeper" then
     transfer(mk.config.get "preferred")
   end

@@ -334,7 +334,7 @@ end
 ---@return leadership.Rotation
 function failing_work.refresh_rotation(now_ms)
   expire_rotation(now_ms)
-  rotation = rotation or { tried = {}, waits = {}, left = {}, movers = {} }
+  rotation = rotation or { tried = {}, waits = {}, left = {}, displaced = {}, movers = {} }
   rotation.failed_ms = now_ms
   return rotation
 end
@@ -463,7 +463,7 @@ local function receive(message)
   streaks = message.streaks
   rotation = message.turns
   if rotation and not rotation.waits then -- A leader of release 0.7 has created it.
-    rotation.waits, rotation.left, rotation.movers = {}, {}, {}
+    rotation.waits, rotation.left, rotation.displaced, rotation.movers = {}, {}, {}, {}
   end
   for _, streak in pairs(streaks) do
     streak.since_ms = streak.since_ms + now_ms - message.now_ms -- Each node has its own clock.

@@ -1,8 +1,8 @@
 -- Approves or refuses the calls of mk.raft.transfer_leadership, according to rule.lua.
 --
--- The calling app asks the leader's app manager, and then makes the approved transfer itself. The leader
--- counts as having asked to leave even if the call comes from another node. Otherwise, two nodes could keep
--- taking the leadership from each other.
+-- The calling app asks the leader's app manager, and then makes the approved transfer itself. If the call
+-- comes from another node, the leader has not asked to leave, but is *displaced*. That delays only further
+-- calls of this kind, with which two nodes could keep taking the leadership from each other.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
@@ -74,12 +74,25 @@ local function list_healthy_voters()
   return ids
 end
 
+-- Returns, by voter, when it last asked to leave or was displaced.
+local function merge_departures(rotation)
+  local times = {}
+  for _, departures in ipairs { rotation.left, rotation.displaced } do
+    for id, time_ms in pairs(departures) do
+      times[id] = math.max(times[id] or time_ms, time_ms)
+    end
+  end
+  return times
+end
+
 -- Nothing yields between the decision and its record, so concurrent requests cannot share a turn.
-local function decide(request, candidates)
+local function decide(request, candidates, is_own)
   local now_ms = core.cluster_time_ms()
   local rotation = failing_work.refresh_rotation(now_ms)
   waits.refresh(rotation, request.app, request.version, now_ms)
-  local successor, wait_ms = rule.choose_for_request(rotation, request.app, candidates, now_ms)
+  local history = is_own and rotation
+    or { waits = rotation.waits, left = merge_departures(rotation) }
+  local successor, wait_ms = rule.choose_for_request(history, request.app, candidates, now_ms)
   if wait_ms and wait_ms > 0 then
     frequent_elections.note_refusal(request.app)
     local text = "%s has recently given it up; try again in %d s"
@@ -88,7 +101,8 @@ local function decide(request, candidates)
   if wait_ms then
     waits.count_move(rotation, { [request.app] = true }, now_ms)
   end
-  rotation.left[core.info().id] = now_ms
+  local departures = is_own and rotation.left or rotation.displaced
+  departures[core.info().id] = now_ms
   rotation.movers[request.app] = now_ms
   core.log("info", "an app is transferring leadership", { to = successor, by = request.app })
   failing_work.send(successor)
@@ -96,7 +110,7 @@ local function decide(request, candidates)
 end
 
 ---@param request requests.Request
-local function handle(request)
+local function handle(request, sender)
   local target = request.target
   if target == core.info().id then
     return { successor = target } -- The transfer only confirms the leadership.
@@ -120,7 +134,7 @@ local function handle(request)
     return refuse("not_found", "no other voter can take over; see moonkeeper status")
   end
   host.notify()
-  return decide(request, candidates)
+  return decide(request, candidates, sender == core.info().id)
 end
 
 core.handle(TOPIC, handle)

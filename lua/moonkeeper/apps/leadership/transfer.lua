@@ -131,7 +131,7 @@ local function request_transfer(order)
   return core.request("transfer", order.successor, DEFAULT_TIMEOUT, order.is_urgent or false)
 end
 
---- Gives up the leadership, if this node still has it, and waits for the outcome. Returns false if that fails.
+--- Gives up the leadership, if this node still has it, and waits for the outcome. Returns false on failure.
 ---@param order transfer.Order
 function transfer.hand_over(order)
   if not core.is_leader() then

@@ -66,6 +66,7 @@ function waits.expire(rotation, now_ms)
     end
   end
   forget_before(rotation.left, limit_ms)
+  forget_before(rotation.displaced, limit_ms)
   forget_before(rotation.movers, limit_ms)
 end
 
