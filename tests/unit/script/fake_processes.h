@@ -80,6 +80,13 @@ static inline void fake_forget_failed_cleanups(void *ctx, const char *label)
     (void)ctx, (void)label;
 }
 
+static inline enum process_user_state fake_check_user(void *ctx, const char *user)
+{
+    (void)ctx;
+    (void)user;
+    return PROCESS_USER_ALLOWED;
+}
+
 static inline struct process_port fake_processes(struct fixture *f)
 {
     return (struct process_port){.ctx = f,
@@ -93,6 +100,7 @@ static inline struct process_port fake_processes(struct fixture *f)
                                  .release = fake_release,
                                  .hold = fake_hold,
                                  .lease = fake_lease,
+                                 .check_user = fake_check_user,
                                  .has_cleanup = fake_has_cleanup,
                                  .each_failed_cleanup = fake_each_failed_cleanup,
                                  .record_failed_cleanup = fake_record_failed_cleanup,
