@@ -222,8 +222,8 @@ end
 
 local COORDINATION_KINDS = { read = true, write = true, message = true }
 
---- Returns true for the library's bookkeeping: the coordination in its own tasks, the steps of taking a lock,
---- whose result is a separate action, and the use of the node's own files.
+--- Returns true for the library's bookkeeping: the coordination in its own tasks, the steps of taking a lock
+--- or a singleton, whose result is a separate action, and the use of the node's own files.
 function actions.is_internal(action)
   if action.kind == "file" then
     return action.subject:find "^%.mk%-"
@@ -231,7 +231,9 @@ function actions.is_internal(action)
   if not COORDINATION_KINDS[action.kind] then
     return false
   end
-  return action.is_library or action.entry:find "^api/lock[./]"
+  return action.is_library
+    or action.entry:find "^api/lock[./]"
+    or action.subject:find "^lock/singleton/"
 end
 
 --- Returns a phrase such as "POST http://bank.example/pay" or "kv set order/1".
