@@ -97,6 +97,15 @@ local CASES = {
   { "drained work within 30 s", { DRAINED }, STAYS, STAYS, rotation = PAUSED },
   { "drained work after 30 s", { DRAINED }, "n3", "n3", rotation = DUE },
   { "drained work during its wait", { DRAINED }, "n2", "n2", rotation = waiting("a/w", 1) },
+  { "a brief failure during a drain", { BRIEF }, "n2", STAYS, fallbacks = { "n4" } },
+  {
+    "a draining node tried",
+    { BRIEF },
+    STAYS,
+    STAYS,
+    fallbacks = { "n4" },
+    rotation = rotation({ n4 = 1 }, 0),
+  },
   { "a first failure of drained work", { DRAINED_ONCE }, STAYS, STAYS, fallbacks = { "n4" } },
   { "a failed retry of drained work", { DRAINED }, "n2", "n2", fallbacks = { "n4" } },
   {

@@ -136,6 +136,12 @@ local function is_due(cluster, successor, tried)
   return cluster.now_ms - (cluster.rotation.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
 end
 
+-- A node whose drain is not complete takes failing work back promptly, even if it no longer awaits that work.
+local function concerns_drain(cluster, failure, tried)
+  local fallback = find_least_recent(cluster.fallbacks, tried)
+  return failure.delays_drain or (fallback ~= nil and not tried[fallback])
+end
+
 --- Chooses the successor for a move that an app asks for. The result is nil if there is no candidate.
 ---@return string? successor
 ---@return integer? wait_ms The time until the move is due, or nil if the backoff does not apply.
@@ -161,7 +167,7 @@ local function find_move(cluster, failure)
     return nil
   end
   local wait_ms
-  if failure.delays_drain or not failure.work then
+  if concerns_drain(cluster, failure, tried) or not failure.work then
     if not is_due(cluster, successor, tried) then
       return nil
     end
