@@ -232,7 +232,8 @@ class Aging:
                 f"{node.name} reports: {problem['cause']}"
                 for node in self.cluster.nodes
                 for problem in node.status()["problems"]
-                if problem["code"] != "repeated_exits"  # The test has killed these nodes.
+                # The test has killed these nodes.
+                if problem["code"] not in ("repeated_exits", "frequent_elections")
             ]
 
         for queue in QUEUES:  # This is the remedy that `status` gives.

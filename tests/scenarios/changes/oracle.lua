@@ -8,7 +8,8 @@ local SETTLE_MAX_MS = 90000
 local IS_WORK = { serve = true, ["serve-slowly"] = true, fail = true }
 local IS_CLEANUP = { ["clean-singleton"] = true, ["clean-leader"] = true }
 -- Simulated wall clocks differ, and the other problems are displayed for a fixed time.
-local IS_IGNORED = { clock_skew = true, script_error = true, hook_unmatched = true }
+local IS_IGNORED =
+  { clock_skew = true, script_error = true, hook_unmatched = true, frequent_elections = true }
 
 -- Fields:
 --   programs  the result of c:programs() at the last sample

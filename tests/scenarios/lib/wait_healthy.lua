@@ -1,4 +1,5 @@
--- Waits until no node reports a problem. Simulated wall clocks differ, so clock_skew is ignored.
+-- Waits until no node reports a problem. Simulated wall clocks differ, so clock_skew is ignored. So is
+-- frequent_elections, which outlasts the faults of a test by ten minutes.
 local t = require "moonkeeper.test"
 
 local POLL_MS = 500
@@ -6,7 +7,7 @@ local POLL_MS = 500
 local function find_problem(c)
   for _, node in ipairs(c:nodes()) do
     for _, problem in ipairs(t.ok(node:status()).problems) do
-      if problem.code ~= "clock_skew" then
+      if problem.code ~= "clock_skew" and problem.code ~= "frequent_elections" then
         return ("%s: %s"):format(node, problem.cause)
       end
     end
