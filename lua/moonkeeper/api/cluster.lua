@@ -1,5 +1,6 @@
 -- mk.cluster: the members, and calls between nodes.
 local core = require "moonkeeper.core"
+local find_member = require "moonkeeper.util.find_member"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 
@@ -18,12 +19,10 @@ local function prepare_view(id)
   if not is_synced or not id then
     return is_synced, err
   end
-  for _, member in ipairs(core.members()) do
-    if member.id == id then
-      return true
-    end
+  if not find_member(id) then
+    return nil, core.error("not_found", id .. " is not a member")
   end
-  return nil, core.error("not_found", id .. " is not a member")
+  return true
 end
 
 function cluster.labels(id)

@@ -11,6 +11,7 @@
 -- that fn returns, or after an error. store:peek() and store:pages() query this node's copy of the
 -- queue.
 local core = require "moonkeeper.core"
+local find_member = require "moonkeeper.util.find_member"
 local task = require "moonkeeper.api.task"
 
 local POLL_MS = 250 -- minimum interval between two checks of the leases
@@ -33,12 +34,8 @@ function Recovery.new(queue)
 end
 
 local function is_offline(node)
-  for _, member in ipairs(core.members()) do
-    if member.id == node then
-      return not member.online
-    end
-  end
-  return false
+  local member = find_member(node)
+  return member ~= nil and not member.online
 end
 
 -- Returns how long an attempt of a kind waits for its node to come back after a shutdown of all nodes.

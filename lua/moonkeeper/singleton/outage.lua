@@ -28,6 +28,7 @@
 --   `is_stable`          the work has stayed up       none; the outage ends
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
+local find_member = require "moonkeeper.util.find_member"
 local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local raft = require "moonkeeper.api.raft"
@@ -96,15 +97,6 @@ function outages.get_progress(self)
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
 end
 
-local function is_member(node)
-  for _, member in ipairs(core.members()) do
-    if member.id == node then
-      return true
-    end
-  end
-  return false
-end
-
 -- Returns the holder and its token as far as this node knows, or nil.
 local function find_holder(self)
   if self.current then
@@ -155,7 +147,7 @@ local function is_still_stable(self, node, token)
   if self.current then
     return outages.get_progress(self).working_ms ~= nil
   end
-  return is_member(node)
+  return find_member(node) ~= nil
 end
 
 --- Begins an outage unless the holder that was last found stable is still working.
@@ -393,7 +385,7 @@ end
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
-  if node and not is_member(node) then
+  if node and not find_member(node) then
     outages.mark_active(self) -- The vacancy begins only when the lease has expired.
     return describe_nonmember(self, outage, node)
   end

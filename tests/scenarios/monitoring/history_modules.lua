@@ -272,10 +272,9 @@ t.describe("the store", function()
         core.problem = cause
       end,
     }
-    local store = fakes.require(
-      "moonkeeper.apps.history.store",
-      { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
-    )
+    local modules = { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
+    modules["moonkeeper.util.find_member"] = fakes.require("moonkeeper.util.find_member", modules)
+    local store = fakes.require("moonkeeper.apps.history.store", modules)
     store.start()
     store.wait_loaded()
     return store, core

@@ -9,6 +9,7 @@
 -- the others share a fourth record whose `count` is 7. A record is *inferred* if this node reports on behalf
 -- of another, such as the release of a singleton whose holder has crashed.
 local core = require "moonkeeper.core"
+local find_member = require "moonkeeper.util.find_member"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.apps.history.journal"
 local summarize = require "moonkeeper.util.summarize"
@@ -122,22 +123,13 @@ local function send(id)
   return true
 end
 
-local function is_member(id)
-  for _, member in ipairs(core.members()) do
-    if member.id == id then
-      return true
-    end
-  end
-  return false
-end
-
 local function send_loop(id)
   local peer = peers[id]
   loaded:wait()
   while peer.unsent:wait() do
     core.sleep(SEND_DELAY_MS)
     peer.unsent:clear()
-    while is_member(id) and not send(id) do
+    while find_member(id) and not send(id) do
       peer.unsent:wait(RETRY_MS)
       core.sleep(SEND_DELAY_MS)
       peer.unsent:clear()

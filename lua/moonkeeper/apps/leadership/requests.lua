@@ -5,6 +5,7 @@
 -- calls of this kind, with which two nodes could keep taking the leadership from each other.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
+local find_member = require "moonkeeper.util.find_member"
 local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
 local host = require "moonkeeper.apps.host"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -26,12 +27,8 @@ local function refuse(code, format, ...)
 end
 
 local function is_voter(id)
-  for _, member in ipairs(core.members()) do
-    if member.id == id then
-      return member.voter
-    end
-  end
-  return false
+  local member = find_member(id)
+  return member ~= nil and member.voter
 end
 
 local function fetch_status(id)

@@ -19,6 +19,7 @@
 -- wait is a *conflict*, and extends the trial. The entry point is Participant:step(), at the end of the file.
 local ask_for_delay = require("moonkeeper.api.health.trial").ask_for_delay
 local core = require "moonkeeper.core"
+local find_member = require "moonkeeper.util.find_member"
 local format_failure = require("moonkeeper.api.health.trial").format_failure
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
@@ -157,12 +158,8 @@ local function has_missed_rollout(rollout, id)
       return false
     end
   end
-  for _, member in ipairs(core.members()) do
-    if member.id == id then
-      return member.online
-    end
-  end
-  return false
+  local member = find_member(id)
+  return member ~= nil and member.online
 end
 
 local function check_work_has_been_tried(evidence)

@@ -5,20 +5,12 @@
 -- Every node runs the loop, because the leader may run release 0.7, which lacks it.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
+local find_member = require "moonkeeper.util.find_member"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 
 local POLL_MS = 1000
-
-local function is_member(id)
-  for _, member in ipairs(core.members()) do
-    if member.id == id then
-      return true
-    end
-  end
-  return false
-end
 
 local function is_abandoned(removal)
   if not removal.lease then
@@ -34,7 +26,7 @@ return function()
   local removals = nodes.get_removals()
   for _, id in ipairs(names.sorted_keys(removals)) do
     local removal = removals[id] -- It may have ended during an earlier request.
-    if removal and (not is_member(id) or is_abandoned(removal)) then
+    if removal and (not find_member(id) or is_abandoned(removal)) then
       local key = controls.key("node", id .. "/drain")
       core.request("propose", "kv", "delete", { key = key, if_version = removal.version }, {})
     end
