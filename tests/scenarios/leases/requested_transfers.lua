@@ -138,6 +138,18 @@ t.describe("a script's transfer", function()
     t.match(find_last_refusal(), "n3 is a witness")
   end, LONG)
 
+  t.it("is refused if the target has a full disk [slow]", function()
+    start()
+    deploy { preferred = "n1" }
+    c:disk(1, "full")
+    c:run_until(function()
+      c:propose("kv", "set", { key = "filler", value = ("x"):rep(30000) }, { timeout_ms = 100 })
+      return t.ok(c:node(1):status()).disk.full
+    end, 60000, "the preallocated log is used up")
+    t.eq(count_elections(15000), 1)
+    t.match(find_last_refusal(), "n1 has a full disk; choose another voter")
+  end, LONG)
+
   t.it("backs off while the preferred node has a wrong clock [slow]", function()
     start()
     deploy { preferred = "n1" }

@@ -118,7 +118,7 @@ local function handle(request, sender)
   end
   local obstacle = target and find_obstacle(target)
   if obstacle then
-    return refuse("rejected", "%s %s", target, obstacle)
+    return refuse("rejected", "%s %s; choose another voter, or omit the target", target, obstacle)
   end
   local candidates = target and { target } or list_healthy_voters()
   -- The requests above have yielded, and the same hook on another node may have been faster.
