@@ -12,6 +12,7 @@ endif()
 set(MK_SANITIZE "" CACHE STRING "sanitizers to build with, e.g. address,undefined or thread or memory")
 set(MK_TIMEOUT_FACTOR 1 CACHE STRING "multiplier for test timeouts")
 option(MK_FUZZ "build the libFuzzer targets (clang only)" OFF)
+option(MK_PORTABLE "link all libraries statically, except for glibc and OpenSSL" OFF)
 option(MK_TESTS "build tests and benchmarks" OFF)
 # Warnings are errors only in test builds, so that newer compilers do not break users' builds.
 # The first configuration decides, so adding the tests later does not compile the product again.
@@ -76,8 +77,8 @@ string(REGEX REPLACE "\\.so$" ".a" lua_archive "${lua_library}")
 if(EXISTS "${lua_archive}")
     set_target_properties(PkgConfig::LUA PROPERTIES INTERFACE_LINK_LIBRARIES "${lua_archive};m;${CMAKE_DL_LIBS}")
 endif()
-pkg_check_modules(EVENT REQUIRED IMPORTED_TARGET libevent_core libevent_extra libevent_pthreads)
-pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET openssl>=3.0 libevent_openssl)
+pkg_check_modules(EVENT REQUIRED IMPORTED_TARGET libevent_extra libevent_pthreads libevent_core)
+pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET libevent_openssl openssl>=3.0)
 # Only the headers are needed at build time: libcurl is loaded on first use.
 pkg_check_modules(CURL REQUIRED libcurl>=7.76)
 pkg_check_modules(XXHASH REQUIRED IMPORTED_TARGET libxxhash)
@@ -89,6 +90,14 @@ find_library(MSGPACK_LIBRARY NAMES ${MSGPACK_LIBRARIES} HINTS ${MSGPACK_LIBRARY_
 pkg_check_modules(NGHTTP2 REQUIRED IMPORTED_TARGET libnghttp2>=1.43)
 pkg_check_modules(PROTOBUF REQUIRED IMPORTED_TARGET libprotobuf-c>=1.3)
 pkg_check_modules(MD REQUIRED IMPORTED_TARGET libmd)
+if(MK_PORTABLE)
+    foreach(package EVENT OPENSSL XXHASH NGHTTP2 PROTOBUF MD)
+        get_target_property(libraries PkgConfig::${package} INTERFACE_LINK_LIBRARIES)
+        list(TRANSFORM libraries REPLACE "\\.so$" ".a")
+        list(TRANSFORM libraries REPLACE "/lib(ssl|crypto)\\.a$" "/lib\\1.so")
+        set_target_properties(PkgConfig::${package} PROPERTIES INTERFACE_LINK_LIBRARIES "${libraries}")
+    endforeach()
+endif()
 
 # Each directory of src/ is a static library. A library may depend only on libraries declared before
 # it; tests/lint/layers.sh enforces the same order for includes.
@@ -160,6 +169,9 @@ target_link_libraries(mk_cli PUBLIC mk_backup mk_daemon mk_guardian mk_scenario 
 add_executable(moonkeeper src/cli/main.c)
 target_compile_options(moonkeeper PRIVATE ${hardening_options})
 target_link_libraries(moonkeeper PRIVATE mk_cli)
+if(MK_PORTABLE)
+    target_sources(moonkeeper PRIVATE conf/portable/arc4random.c)
+endif()
 set_target_properties(moonkeeper PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
 
 # The small executable for supervisors; see src/os/process/helper.h.

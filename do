@@ -52,6 +52,8 @@ Usage: ./do COMMAND
       --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
       --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
+      --portable        Build instead an archive for any current Linux, in build-portable/archive/;
+                        requires Debian 12
   release-check         Run the checks for a release that have no result for the current files;
                         requires root, and takes several hours
       STEP...           Run only these steps, even if they have a result
@@ -85,8 +87,10 @@ check_positive() {
 
 # Package names for Debian 12 and 13. For NAME|NAME, either package is sufficient, and the last one
 # is installed if both are missing.
-library_packages="libc6-dev liblua5.4-dev libevent-dev libmsgpack-c-dev|libmsgpack-dev libxxhash-dev
-    libjansson-dev libmd-dev uthash-dev libssl-dev libcurl4-openssl-dev libnghttp2-dev libprotobuf-c-dev"
+linked_packages="liblua5.4-dev libevent-dev libxxhash-dev libmd-dev uthash-dev libnghttp2-dev
+    libprotobuf-c-dev" # The portable archive contains their code, and that of msgpack-c.
+library_packages="libc6-dev libmsgpack-c-dev|libmsgpack-dev libjansson-dev libssl-dev libcurl4-openssl-dev
+    $linked_packages"
 build_packages="gcc cmake ninja-build pkgconf|pkg-config protobuf-c-compiler $library_packages"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
@@ -450,8 +454,22 @@ do_reference() {
     exec python3 tests/docs/reference.py build/moonkeeper
 }
 
+# A binary that is built on a later release would require its glibc.
+package_portable() {
+    grep -qsx VERSION_CODENAME=bookworm /etc/os-release ||
+        usage_error "--portable requires Debian 12; run it in a container or chroot of that release"
+    # shellcheck disable=SC2086
+    install_packages $build_packages
+    build_preset portable
+    cmake --build build-portable --parallel "$(jobs)" >&2
+    # shellcheck disable=SC2086
+    exec conf/portable/build.sh build-portable "$version" $linked_packages libmsgpack-dev
+}
+
 # Builds from a copy of the sources because dpkg-buildpackage requires debian/ at the top level.
 do_package() {
+    version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
+    [ "$*" != --portable ] || package_portable
     # shellcheck disable=SC2086
     install_packages $build_packages $package_packages
     dir=build/package
@@ -464,7 +482,6 @@ do_package() {
         usage_error "unknown option \"$1\"; see ./do help"
     fi
     tree=$dir/source
-    version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
     revision=$(git rev-list --count HEAD 2>/dev/null || echo 1) # a later commit is an upgrade
     maintainer="${DEBFULLNAME:-moonkeeper} <${DEBEMAIL:-moonkeeper@$(uname -n)}>"
     rm -rf "$dir"

@@ -80,7 +80,7 @@ class HostServer(Server):
                 "/etc/patroni/token": f"{self.directory}/token",
                 "/etc/patroni/patroni.yml": self.config,
                 "/run/patroni/watchdog": self.watchdog,
-                "/usr/bin/moonkeeper": BINARY,
+                "ExecStart=moonkeeper": f"ExecStart={BINARY}",
             },
         )
         start = next(line for line in unit.splitlines() if line.startswith("ExecStart="))

@@ -66,7 +66,7 @@ python() {
 }
 
 shell() {
-    git grep -lzE '^#!/bin/(ba)?sh' -- ./do .ci tests | xargs -0 shellcheck --external-sources
+    git grep -lzE '^#!/bin/(ba)?sh' -- ./do .ci conf tests | xargs -0 shellcheck --external-sources
 }
 
 check format tests/lint/format.sh --check
