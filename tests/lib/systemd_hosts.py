@@ -25,7 +25,7 @@ SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(command.BINARY).parent
 PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, polkitd, procps, sudo"
 ENVIRONMENT = {
-    "PATH": "/usr/sbin:/usr/bin",
+    "PATH": "/usr/local/bin:/usr/sbin:/usr/bin",
     "HOME": "/root",
     "LANG": "C.UTF-8",
     "DEBIAN_FRONTEND": "noninteractive",
