@@ -62,8 +62,8 @@ Usage: ./do COMMAND
   clean                 Remove all build directories
   help                  Show this message
 
-Missing dependencies are installed with apt-get, as root or through sudo. Only test --interop,
-bench and release-check install packages that contain services.
+Missing dependencies are installed with apt-get, as root or through sudo. On other systems, they are
+listed. Only test --interop, bench and release-check install packages that contain services.
 TEXT
 }
 
@@ -136,9 +136,48 @@ apt_get() {
     return "$apt_status"
 }
 
+# has_dependency KIND NAME...: runs a probe of conf/dependencies.txt.
+has_dependency() {
+    kind=$1
+    shift
+    for probed; do
+        case $kind in
+        program) command -v "$probed" ;;
+        library) pkg-config --exists "$probed" ;;
+        header) echo "#include <$probed>" | "${CC:-cc}" -E - ;;
+        module) python3 -c "import $probed" ;;
+        file) [ -e "$probed" ] ;;
+        esac >/dev/null 2>&1 && return 0
+    done
+    return 1
+}
+
+# For systems without apt: exits with a list of everything that is missing from the given packages.
+require_packages() {
+    for_apt='' for_dnf='' for_pacman=''
+    while read -r apt dnf pacman probe; do
+        case " $* " in *" $apt "*) ;; *) continue ;; esac
+        # shellcheck disable=SC2086 # a list of words
+        if ! has_dependency $probe; then
+            for_apt="$for_apt ${apt##*|}" for_dnf="$for_dnf $dnf" for_pacman="$for_pacman $pacman"
+        fi
+    done <conf/dependencies.txt
+    [ -n "$for_apt" ] || return 0
+    log "./do $subcommand: packages are missing; install them as root with one of these commands:"
+    log "    apt-get install$for_apt"
+    log "    dnf install$for_dnf"
+    log "    pacman -S --needed$for_pacman"
+    log "On Red Hat Enterprise Linux and its derivatives, first enable the repositories CRB and EPEL."
+    log "To use dependencies in other locations, run CMake directly; see conf/guide/setup.md."
+    exit 1
+}
+
 # Installs the given packages unless they are already present.
 install_packages() {
-    command -v dpkg-query >/dev/null || return 0 # On other systems, CMake reports missing libraries.
+    if ! command -v apt-get >/dev/null || ! command -v dpkg-query >/dev/null; then
+        require_packages "$@"
+        return
+    fi
     missing=
     for package in "$@"; do
         is_installed "$package" || missing="$missing ${package##*|}"

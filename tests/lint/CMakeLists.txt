@@ -2,7 +2,7 @@
 add_test(NAME lint/reference COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/docs/reference.py $<TARGET_FILE:moonkeeper> --check)
 add_test(NAME lint/scenario_api COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/scenario_api.py $<TARGET_FILE:moonkeeper>)
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
-add_test(NAME lint/package_lock COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/package_lock.py)
+add_test(NAME lint/dependencies COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/dependencies.py)
 add_test(NAME lint/internal_methods COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/internal_methods.py)
 add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/node_layers.py $<TARGET_OBJECTS:mk_node>)
