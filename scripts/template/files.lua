@@ -17,6 +17,10 @@
 --   owner    The ownership of the last good file.
 --   kept     The hash of a destination that stays untried. If someone replaces that, the edit counts as good.
 --
+-- These hidden files are beside the destination, unless root would then obey files that another account can
+-- plant. In that case, they are in the node's own directory. Checking their owner would not suffice, because
+-- that account can also rename a file of root.
+--
 -- A *destination* is the file that a template produces, and a `set` is a list of template.File. An update
 -- calls read(), want() and stage(), and reloads the service. It then calls commit(), or restore() if the
 -- reload has failed.
@@ -26,6 +30,7 @@ local job = mk.unstable.job
 
 local PRIVATE_MODE = "0600"
 local PUBLIC_MODE = "0644"
+local PRIVATE_DIRECTORY = "template"
 local NOTES = { "mixed", "reload", "owner", "kept" }
 
 ---@class template.Content A file that does not exist has no fields.
@@ -40,6 +45,7 @@ local NOTES = { "mixed", "reload", "owner", "kept" }
 ---@field good template.Content What the service has last accepted.
 ---@field wanted template.Content What stage() installs.
 ---@field has_wrong_owner boolean Whether the destination differed from `owner` or `group` when it was read.
+---@field is_exposed boolean? Whether the hidden files are in the node's directory.
 ---@field hidden table<string, string> The undo file and the notes, by their suffix.
 
 local files = {}
@@ -55,17 +61,33 @@ local function sibling(file, suffix)
   return (file.path:gsub("[^/]+$", ".%0.mk-" .. suffix))
 end
 
--- Performs an operation as the template's user. Only a write treats a missing file as an error.
-local function access(file, operation, path, ...)
-  local spec = file.spec
-  local result, err =
-    mk.task.with_timeout(spec.timeout_ms, job.access_file, spec.user, operation, path, ...)
+-- Only a write treats a missing file as an error.
+local function check_access(operation, result, err)
   if not err then
     return result
   elseif err.code == "not_found" and operation ~= "write" then
     return nil
   end
-  error(("cannot %s a file: %s"):format(operation, err.message), 0)
+  local verb = operation == "is_exposed" and "inspect" or operation
+  error(("cannot %s a file: %s"):format(verb, err.message), 0)
+end
+
+-- Performs an operation as the template's user.
+local function access(file, operation, path, ...)
+  local spec = file.spec
+  local result, err =
+    mk.task.with_timeout(spec.timeout_ms, job.access_file, spec.user, operation, path, ...)
+  return check_access(operation, result, err)
+end
+
+local function access_hidden(file, operation, suffix, ...)
+  local path = sibling(file, suffix)
+  if not file.is_exposed then
+    return access(file, operation, path, ...)
+  end
+  local result, err =
+    mk.task.with_timeout(file.spec.timeout_ms, mk.fs[operation], PRIVATE_DIRECTORY .. path, ...)
+  return check_access(operation, result, err)
 end
 
 -- Writes the undo file or a note, or removes it if the text is nil.
@@ -73,9 +95,9 @@ local function set_hidden(file, suffix, text)
   if file.hidden[suffix] == text then
     return
   elseif text then
-    access(file, "write", sibling(file, suffix), text, { mode = PRIVATE_MODE })
+    access_hidden(file, "write", suffix, text, { mode = PRIVATE_MODE })
   else
-    access(file, "remove", sibling(file, suffix))
+    access_hidden(file, "remove", suffix)
   end
   file.hidden[suffix] = text
 end
@@ -85,16 +107,16 @@ local function hash(text)
 end
 
 local function matches_id(setting, name, id)
-  return setting == nil or setting == name or setting == id
+  return setting == nil or setting == name or setting == tostring(id)
 end
 
 -- Reads the destination and its hidden files.
 local function load(file)
   local spec = file.spec
-  file.hidden = { undo = access(file, "read", sibling(file, "undo")) }
+  file.hidden = { undo = access_hidden(file, "read", "undo") }
   if file.hidden.undo then
     for _, name in ipairs(NOTES) do
-      file.hidden[name] = access(file, "read", sibling(file, name))
+      file.hidden[name] = access_hidden(file, "read", name)
     end
   end
   file.present = {}
@@ -315,6 +337,7 @@ function files.read(specs)
   local is_good = false
   for i, spec in ipairs(specs) do
     local file = { spec = spec, path = files.path(spec) }
+    file.is_exposed = access(file, "is_exposed", file.path)
     load(file)
     set[i] = file
     if file.hidden.undo then

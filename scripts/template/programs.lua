@@ -2,7 +2,7 @@
 -- All functions raise errors. A program can quote a rendering, so its output goes only to the app's log.
 --
 -- A unit is started only if it went down in a reload by this app, which the note `reload` records. A note is
--- a hidden file beside a destination (see template.files), and `set` is a list of template.File.
+-- a hidden file of a destination (see template.files), and `set` is a list of template.File.
 local mk = require "moonkeeper"
 local files = require "template.files"
 

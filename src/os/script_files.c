@@ -38,6 +38,7 @@ struct job {
     char path[FILES_PATH_MAX + 1];
     struct slice data;
     bool starts_line;
+    bool no_follow;
     int mode;
     struct files_ownership ownership;
 };
@@ -68,10 +69,15 @@ static bool resolve_path(const char *dir, const struct job *job, char out[PATH_M
         return false;
     }
     const bool follows_links = job->operation == FILES_WRITE || job->operation == FILES_APPEND;
-    if (!follows_links || realpath(named, out) == NULL) {
+    if (!follows_links || job->no_follow || realpath(named, out) == NULL) {
         memcpy(out, named, (size_t)size + 1);
     }
     return true;
+}
+
+static bool read_status(const struct job *job, const char *full_path, struct stat *out)
+{
+    return fstatat(AT_FDCWD, full_path, out, job->no_follow ? AT_SYMLINK_NOFOLLOW : 0) == 0;
 }
 
 static enum err read_all(int descriptor, size_t size, struct buffer *out)
@@ -102,11 +108,13 @@ static bool is_checked_copy(const char *full_path)
 }
 
 /* Reads regular files only, because a pipe or device could block forever. */
-static enum err read_file(const char *full_path, struct buffer *result, struct errmsg *errmsg)
+static enum err read_file(const struct job *job, const char *full_path, struct buffer *result,
+                          struct errmsg *errmsg)
 {
     struct stat info;
     struct buffer content = {0};
-    int descriptor = open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
+    int descriptor =
+        open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK | (job->no_follow ? O_NOFOLLOW : 0));
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
@@ -207,7 +215,7 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
 {
     const int mode = job->mode;
     struct stat old;
-    bool exists = stat(full_path, &old) == 0;
+    bool exists = read_status(job, full_path, &old) && !S_ISLNK(old.st_mode);
     enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
     if (e != ERR_OK) {
         return e;
@@ -312,10 +320,10 @@ static enum err append_unsynced(const char *dir, const struct job *job, char ful
     return e;
 }
 
-static enum err stat_file(const char *full_path, struct buffer *result)
+static enum err stat_file(const struct job *job, const char *full_path, struct buffer *result)
 {
     struct stat info;
-    if (stat(full_path, &info) != 0) {
+    if (!read_status(job, full_path, &info)) {
         return err_from_errno(errno);
     }
     bool is_file = S_ISREG(info.st_mode);
@@ -424,11 +432,11 @@ static enum err run_operation(const char *dir, const struct job *job, struct buf
     }
     switch (job->operation) {
     case FILES_READ:
-        return read_file(full_path, result, errmsg);
+        return read_file(job, full_path, result, errmsg);
     case FILES_WRITE:
         return write_file(dir, job, full_path);
     case FILES_STAT:
-        return stat_file(full_path, result);
+        return stat_file(job, full_path, result);
     case FILES_LIST:
         return list_dir(job->path, full_path, result, errmsg);
     case FILES_REMOVE:
@@ -522,6 +530,7 @@ static struct job *job_new(const struct files_request *request)
     job->operation = request->operation;
     job->mode = request->mode;
     job->ownership = request->ownership;
+    job->no_follow = request->no_follow;
     job->starts_line = request->starts_line;
     snprintf(job->path, sizeof job->path, "%s", request->path);
     job->data = slice_copy(request->data);

@@ -57,6 +57,8 @@ struct files_request {
     const char *path;
     struct bytes data; /* for writing and appending */
     bool starts_line;  /* FILES_APPEND: first end the file's last line if it has no newline. */
+    /* FILES_READ, FILES_WRITE and FILES_STAT do not follow a link in the last component. */
+    bool no_follow;
     /* The exact permission bits. FILES_WRITE and FILES_APPEND also accept FILES_MODE_DEFAULT, which
      * preserves those of an existing file. */
     int mode;

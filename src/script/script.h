@@ -117,6 +117,7 @@ struct script_node {
     const char *cluster;
     uint64_t election_ms;        /* longest election timeout; 0 in a check without a node */
     uint64_t stall_tolerance_ms; /* see outage.h; likewise 0 without a node */
+    bool is_root;                /* The process runs as root. */
 };
 
 /* Entries that a commit hook has passed. */

@@ -378,6 +378,10 @@ function core.is_leader(...) end
 ---@return any ...
 function core.is_node_stopping(...) end
 
+-- is_root() -> true if the node runs as root (src/script/api/node.c)
+---@return any ...
+function core.is_root(...) end
+
 -- join_children() -> first child error, or nil. Cancellation propagates to the children instead of
 -- interrupting the wait. (src/script/api/task.c)
 ---@return any ...

@@ -1,5 +1,6 @@
 -- File access with the permissions of a job's `user`, outside the node's sandbox. The account's runner starts
--- `moonkeeper file` for each operation, which shares its implementation with mk.fs.
+-- `moonkeeper file` for each operation, which shares its implementation with mk.fs. A node that runs as root
+-- uses that command too, because it distrusts the links of other accounts (src/cli/admin/root_path.h).
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -40,25 +41,15 @@ local function run_as(user, operation, path, data, opts)
     )
 end
 
--- Returns { uid, gid, owner, group }, which are all strings.
-local function inspect(user, path)
-  local result, err = exec.run({ "stat", "-L", "-c", "%u:%g:%U:%G", path }, { user = user })
-  if not result then
-    return nil, core.error("io", err.message)
-  end
-  local uid, gid, owner, group = result.stdout:match "^(%d+):(%d+):(.*):(.*)\n"
-  if not uid then
-    return nil, core.error("io", ("%s: stat %s"):format(path, program.describe_exit(result)))
-  end
-  return { uid = uid, gid = gid, owner = owner, group = group }
-end
-
 --- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller must have
 --- validated the arguments. Also fails with `denied` if the host does not allow the account.
 ---
---- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]", and "inspect" returns a file's
---- ownership. Simulated files have none.
----@param operation "read"|"write"|"stat"|"remove"|"inspect"
+--- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]". There are two more operations,
+--- which return nil in the simulator:
+---
+---   inspect      Returns { uid, gid, owner, group }.
+---   is_exposed   Returns true if the user is root, and another account could create or replace the file.
+---@param operation "read"|"write"|"stat"|"remove"|"inspect"|"is_exposed"
 ---@param path string Absolute path.
 return function(user, operation, path, data, opts)
   local err = account.find_error(user, "moonkeeper file")
@@ -66,17 +57,13 @@ return function(user, operation, path, data, opts)
     return nil, err
   end
   local is_real = not core.info().simulated
-  if operation == "inspect" then
-    if is_real then
-      return inspect(user, path)
-    end
-    return nil
-  end
   opts = opts or {}
   -- Looking up a name can block on the network, so the node leaves it to a process even without a user.
-  local needs_process = user or opts.ownership
+  local needs_process = user or core.is_root() or opts.ownership or operation == "inspect"
   if is_real and needs_process then
     return run_as(user, operation, path, data, opts)
+  elseif operation == "inspect" or operation == "is_exposed" then
+    return nil
   elseif operation == "write" then
     return core.fs.write(path, data, { mode = opts.mode })
   end

@@ -1,20 +1,20 @@
-/* moonkeeper file: one operation of mk.fs under another account. See
+/* moonkeeper file: one operation of mk.fs as root or under another account. See
  * lua/moonkeeper/work/files.lua. */
+#include <errno.h>
 #include <grp.h>
-#include <limits.h>
 #include <pwd.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
-#include "cli/admin/paths.h"
+#include "cli/admin/root_path.h"
 #include "cli/cli.h"
 #include "cli/read_file.h"
 #include "os/script_files.h"
-
-enum { LINK_DEPTH_MAX = 8 };
+#include "wire/writer.h"
 
 static const char *const operations[] = {[FILES_READ] = "read",
                                          [FILES_WRITE] = "write",
@@ -64,32 +64,21 @@ static enum err parse_ownership(char *text, struct files_ownership *out, struct 
     return ERR_OK;
 }
 
-/* Switches from root to the first other account that owns a directory through which the kernel will
- * resolve the path. That account could otherwise plant a symbolic link, and thereby have root read
- * or replace any file. A directory of root is trusted, even if others may write to it. */
-static enum err become_owner_of_path(const char *path, int links_left, struct errmsg *errmsg)
+static enum err inspect_ownership(const struct files_request *request, struct buffer *result,
+                                  struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
-    for (const char *slash = path; e == ERR_OK && *slash != 0 && geteuid() == 0;) {
-        const char *end = strchrnul(slash + 1, '/');
-        char prefix[PATH_MAX], link[PATH_MAX], target[PATH_MAX];
-        snprintf(prefix, sizeof prefix, "%.*s", (int)(end - path), path);
-        const ssize_t link_size = readlink(prefix, link, sizeof link);
-        if (link_size > 0) {
-            const int base_size = link[0] == '/' ? 0 : (int)(slash + 1 - path);
-            const int size =
-                snprintf(target, sizeof target, "%.*s%.*s", base_size, path, (int)link_size, link);
-            if (links_left == 0 || size >= (int)sizeof target) {
-                return err_format(errmsg, ERR_IO, "too many levels of symbolic links");
-            }
-            e = become_owner_of_path(target, links_left - 1, errmsg);
-        }
-        if (e == ERR_OK && *end == '/') {
-            e = paths_become_untrusted_owner(prefix, errmsg);
-        }
-        slash = end;
+    struct stat info;
+    if ((request->no_follow ? lstat(request->path, &info) : stat(request->path, &info)) != 0) {
+        return err_format(errmsg, err_from_errno(errno), "%s", strerror(errno));
     }
-    return e;
+    const struct passwd *owner = getpwuid(info.st_uid);
+    const struct group *group = getgrgid(info.st_gid);
+    write_map(result, 4);
+    write_u64_field(result, "uid", info.st_uid);
+    write_u64_field(result, "gid", info.st_gid);
+    write_text_field(result, "owner", owner != NULL ? owner->pw_name : "");
+    write_text_field(result, "group", group != NULL ? group->gr_name : "");
+    return ERR_OK;
 }
 
 /* Performs the request with the data on standard input. */
@@ -111,10 +100,37 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
     return e;
 }
 
+static enum err run_operation(const char *name, struct files_request request, size_t input_bytes,
+                              struct buffer *result, struct errmsg *errmsg)
+{
+    const bool asks_exposure = strcmp(name, "is_exposed") == 0;
+    const bool follows_last = !asks_exposure && strcmp(name, "remove") != 0;
+    struct root_path resolved;
+    enum err e = root_path_resolve(request.path, follows_last, &resolved, errmsg);
+    if (asks_exposure && (e == ERR_OK || e == ERR_NOT_FOUND)) {
+        write_bool(result, resolved.is_exposed);
+        return ERR_OK;
+    }
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (resolved.pinned[0] != 0) {
+        request.path = resolved.pinned;
+        request.no_follow = true;
+    }
+    if (strcmp(name, "inspect") == 0) {
+        return inspect_ownership(&request, result, errmsg);
+    }
+    if (!parse_operation(name, &request.operation)) {
+        return err_format(errmsg, ERR_INVALID, "unknown operation %s", name);
+    }
+    return run_with_input(request, input_bytes, result, errmsg);
+}
+
 int cmd_file(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
-        .synopsis = "file read|write|stat|remove PATH INPUT_BYTES [MODE [OWNER:GROUP]]",
+        .synopsis = "file OPERATION PATH INPUT_BYTES [MODE [OWNER:GROUP]]",
         .description =
             "Accesses a file for a script. Prints the result in MessagePack, or else an error "
             "code and a message. Only a node starts this command.",
@@ -127,16 +143,15 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     }
     struct files_request request = {
         .path = argv[1], .mode = count >= 4 ? (int)strtol(argv[3], NULL, 8) : FILES_MODE_DEFAULT};
-    if (!parse_operation(argv[0], &request.operation) || request.path[0] != '/' ||
-        strlen(request.path) > FILES_PATH_MAX) {
-        return cli_usage_error(cli, "invalid operation or path");
+    if (request.path[0] != '/' || strlen(request.path) > FILES_PATH_MAX) {
+        return cli_usage_error(cli, "invalid path");
     }
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     const uid_t user = geteuid();
     enum err e = count == 5 ? parse_ownership(argv[4], &request.ownership, &errmsg) : ERR_OK;
-    e = e != ERR_OK ? e : become_owner_of_path(request.path, LINK_DEPTH_MAX, &errmsg);
-    e = e != ERR_OK ? e : run_with_input(request, strtoul(argv[2], NULL, 10), &result, &errmsg);
+    e = e != ERR_OK ? e
+                    : run_operation(argv[0], request, strtoul(argv[2], NULL, 10), &result, &errmsg);
     if (e != ERR_OK) {
         printf("%s %s", err_name(e), errmsg.text);
         if (geteuid() != user) {

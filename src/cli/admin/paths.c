@@ -56,18 +56,18 @@ enum err paths_make_directory(const char *path, const struct passwd *owner, stru
     return ERR_OK;
 }
 
-enum err paths_become_untrusted_owner(const char *directory, struct errmsg *errmsg)
+enum err paths_become_untrusted_owner(const char *directory, const struct stat *info,
+                                      struct errmsg *errmsg)
 {
-    struct stat info;
-    if (geteuid() != 0 || stat(directory, &info) != 0 || info.st_uid == 0) {
+    if (geteuid() != 0 || info->st_uid == 0) {
         return ERR_OK;
     }
-    const struct passwd *user = getpwuid(info.st_uid);
-    gid_t group = user != NULL ? user->pw_gid : info.st_gid;
+    const struct passwd *user = getpwuid(info->st_uid);
+    gid_t group = user != NULL ? user->pw_gid : info->st_gid;
     if ((user != NULL ? initgroups(user->pw_name, group) : setgroups(1, &group)) != 0 ||
-        setgid(group) != 0 || setuid(info.st_uid) != 0) {
+        setgid(group) != 0 || setuid(info->st_uid) != 0) {
         return err_format(errmsg, ERR_INVALID, "cannot switch to user %u, the owner of %s: %s",
-                          (unsigned)info.st_uid, directory, strerror(errno));
+                          (unsigned)info->st_uid, directory, strerror(errno));
     }
     if (user != NULL) {
         setenv("HOME", user->pw_dir, 1);
@@ -77,8 +77,12 @@ enum err paths_become_untrusted_owner(const char *directory, struct errmsg *errm
 
 enum err paths_become_owner(const char *directory, struct errmsg *errmsg)
 {
+    struct stat info;
+    if (stat(directory, &info) != 0) {
+        return ERR_OK;
+    }
     const uid_t previous = geteuid();
-    enum err e = paths_become_untrusted_owner(directory, errmsg);
+    enum err e = paths_become_untrusted_owner(directory, &info, errmsg);
     if (geteuid() != previous) {
         prctl(PR_SET_DUMPABLE, 1, 0, 0, 0); /* setuid() clears the dumpable flag. */
     }

@@ -4,6 +4,7 @@
 
 #include <pwd.h>
 #include <stdbool.h>
+#include <sys/stat.h>
 
 #include "base/err.h"
 
@@ -27,8 +28,10 @@ enum err paths_make_directory(const char *path, const struct passwd *owner, stru
 /* When running as root, permanently switches to the directory's owner so that new files stay
  * readable by that user. The process must be single-threaded. Errors: INVALID. */
 enum err paths_become_owner(const char *directory, struct errmsg *errmsg);
-/* Like paths_become_owner(), but that user cannot inspect or trace the process afterward. */
-enum err paths_become_untrusted_owner(const char *directory, struct errmsg *errmsg);
+/* Like paths_become_owner(), but that user cannot inspect or trace the process afterward. The
+ * owner is taken from info, and directory is only for messages. */
+enum err paths_become_untrusted_owner(const char *directory, const struct stat *info,
+                                      struct errmsg *errmsg);
 /* Removes a directory recursively, ignoring errors. */
 void paths_remove_tree(const char *path);
 

@@ -265,6 +265,13 @@ static int core_info(lua_State *L)
     return 1;
 }
 
+/* is_root() -> true if the node runs as root */
+static int core_is_root(lua_State *L)
+{
+    lua_pushboolean(L, thread_app(L)->host->options.node.is_root);
+    return 1;
+}
+
 /* now_ms() -> monotonic time */
 static int core_now_ms(lua_State *L)
 {
@@ -690,6 +697,7 @@ void api_node_add(lua_State *L)
         {"is_leader", core_is_leader},
         {"is_node_stopping", core_is_node_stopping},
         {"info", core_info},
+        {"is_root", core_is_root},
         {"outage_ms", core_outage_ms},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},

@@ -100,6 +100,37 @@ class Template(unittest.TestCase):
             deploy('template = "good 2", group = "missing"', 65534, 4242),
         )
 
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    def test_root_ignores_what_other_accounts_have_planted(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
+        os.chmod(".", 0o755)
+
+        def deploy(path, text):
+            pathlib.Path("settings.lua").write_text(
+                f"""return {{ templates = {{ {{ destination = "{path.absolute()}",
+                template = "{text}", reload = {{ "grep", "good", "{{file}}" }} }} }} }}"""
+            )
+            command = "apps deploy own bundled:template --config settings.lua --trial 100ms"
+            return moonkeeper(
+                "--timeout", f"{TIMEOUT}s", *command.split(), env={"MOONKEEPER_DATA_DIR": node.data}
+            ).stderr
+
+        for name, owner, mode in ("owned", 65534, 0o755), ("shared", 0, 0o775):
+            os.mkdir(name)
+            os.chmod(name, mode)
+            os.chown(name, owner, 65534)
+            path = pathlib.Path(name, "file")
+            path.write_text("good")
+            path.with_name(".file.mk-undo").write_text("mode=0666\ngood, but planted")
+            self.assertIn("exited with code 1", deploy(path, "bad"))
+            self.assertEqual((path.read_text(), path.stat().st_uid), ("good", owner))
+
+        self.path.write_text("private")
+        link = pathlib.Path("shared/link")
+        link.symlink_to(self.path)
+        self.assertIn("could have planted", deploy(link, "good"))
+        self.assertEqual(self.path.read_text(), "private")
+
     def test_incomplete_input_does_not_replace_a_file(self):
         for data, code in (b"first", 0), (b"sec", 1):
             done = subprocess.run(
@@ -146,6 +177,58 @@ class OtherAccounts(unittest.TestCase):
         self.assertEqual(secret.read_text(), "swordfish")
         self.assertEqual(self.access("write", self.directory / "new", b"text").returncode, 0)
         self.assertEqual((self.directory / "new").stat().st_uid, self.NOBODY)
+
+    def make_directory(self, name, mode):
+        path = self.top / name
+        path.mkdir()
+        path.chmod(mode)
+        return path
+
+    def test_root_follows_only_links_that_nobody_else_could_have_planted(self):
+        secret = self.top / "secret"
+        secret.write_text("swordfish")
+        self.make_directory("group", 0o775)
+        self.make_directory("sticky", 0o1757)
+        for name in "group/file", "sticky/file", "foreign", "trusted":
+            (self.top / name).symlink_to(secret)
+        os.lchown(self.top / "foreign", self.NOBODY, self.NOBODY)
+        (self.top / "group/up").symlink_to("..")
+        (self.top / "indirect").symlink_to("group/file")
+        for name in "group/file", "sticky/file", "foreign", "group/up/secret", "indirect":
+            for operation in "read", "write", "stat", "inspect":
+                self.assertIn(b"could have planted", self.access(operation, self.top / name).stdout)
+        self.assertEqual(self.access("remove", self.top / "group/up/secret").returncode, 1)
+        self.assertEqual(self.access("remove", self.top / "group/file").returncode, 0)
+        self.assertIn(b"swordfish", self.access("read", self.top / "trusted").stdout)
+
+    def test_a_path_is_exposed_if_another_account_can_change_any_component(self):
+        for name, mode in ("group", 0o775), ("sticky", 0o1777):
+            self.make_directory(name, mode)
+            self.make_directory(f"{name}/private", 0o700)
+        true, false = b"\xc3", b"\xc2"  # MessagePack
+        for name in "group", "group/private", "sticky", "sticky/missing", "service/conf":
+            self.assertEqual(self.access("is_exposed", self.top / name / "f").stdout, true, name)
+        for name in ".", "missing", "sticky/private":
+            self.assertEqual(self.access("is_exposed", self.top / name / "f").stdout, false, name)
+
+    def test_links_that_appear_after_the_check_are_not_followed(self):
+        secret = self.top / "secret"
+        secret.write_text("swordfish")
+        self.make_directory("group", 0o775)
+        data = bytes(2 << 20)
+        for operation, code in ("read", 1), ("write", 0):
+            directory = self.make_directory(f"group/{operation}", 0o775)
+            with subprocess.Popen(
+                [BINARY, "file", operation, directory / "secret", str(len(data))],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+            ) as process:
+                # The process reads its input after the check, and the data exceeds the pipe's capacity.
+                process.stdin.write(data)
+                (directory / "secret").symlink_to(secret)
+                directory.rename(directory.with_suffix(".moved"))
+                directory.symlink_to(self.top)
+            self.assertEqual((process.returncode, secret.read_text()[:20]), (code, "swordfish"))
 
     def test_a_loop_of_links_is_an_error(self):
         (self.top / "loop").symlink_to("loop")

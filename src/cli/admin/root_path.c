@@ -1,0 +1,123 @@
+#include "cli/admin/root_path.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "cli/admin/paths.h"
+
+enum { LINKS_MAX = 40 };
+
+/* Each step starts from a descriptor, so a rename cannot invalidate the steps before it. */
+struct walk {
+    int directory_fd;
+    struct stat directory;
+    char name[NAME_MAX + 1]; /* current component */
+    char rest[PATH_MAX];     /* what follows it */
+    int links_count;
+    bool is_exposed; /* Another account can replace a directory that has been entered. */
+};
+
+/* If an ACL grants write access, the group bits include it. */
+static bool is_shared(const struct stat *directory)
+{
+    return directory->st_uid != 0 || (directory->st_mode & (S_IWGRP | S_IWOTH)) != 0;
+}
+
+static enum err fail_with(int errnum, struct errmsg *errmsg)
+{
+    return err_format(errmsg, err_from_errno(errnum), "%s",
+                      errnum == ENOENT ? "no such directory" : strerror(errnum));
+}
+
+static enum err enter_directory(struct walk *w, const char *name, struct errmsg *errmsg)
+{
+    /* In a sticky directory such as /tmp, only root can replace a subdirectory of root. */
+    if (is_shared(&w->directory) && (w->directory.st_mode & S_ISVTX) == 0) {
+        w->is_exposed = true;
+    }
+    const int fd = openat(w->directory_fd, name, O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+    if (fd < 0) {
+        return fail_with(errno, errmsg);
+    }
+    if (w->directory_fd >= 0) {
+        close(w->directory_fd);
+    }
+    w->directory_fd = fd;
+    if (fstat(fd, &w->directory) != 0) {
+        return fail_with(errno, errmsg);
+    }
+    return paths_become_untrusted_owner(name, &w->directory, errmsg);
+}
+
+static enum err follow_link(struct walk *w, const struct stat *link, struct errmsg *errmsg)
+{
+    /* The owner alone proves nothing, because another account can rename a link of root. */
+    if (link->st_uid != 0 || is_shared(&w->directory)) {
+        return err_format(errmsg, ERR_DENIED,
+                          "another account could have planted the symbolic link \"%s\"; remove the "
+                          "link, or use the path of its target",
+                          w->name);
+    }
+    char target[PATH_MAX];
+    const ssize_t size = readlinkat(w->directory_fd, w->name, target, sizeof target);
+    if (size < 0) {
+        return fail_with(errno, errmsg);
+    }
+    const size_t rest_size = strlen(w->rest) + 1;
+    if (++w->links_count > LINKS_MAX || (size_t)size + rest_size > sizeof w->rest) {
+        return err_format(errmsg, ERR_IO, "too many levels of symbolic links");
+    }
+    memmove(w->rest + size, w->rest, rest_size);
+    memcpy(w->rest, target, (size_t)size);
+    return w->rest[0] == '/' ? enter_directory(w, "/", errmsg) : ERR_OK;
+}
+
+static enum err resolve_component(struct walk *w, bool follows_last, struct errmsg *errmsg)
+{
+    const char *start = w->rest + strspn(w->rest, "/");
+    const size_t size = strcspn(start, "/");
+    if (size >= sizeof w->name) {
+        return fail_with(ENAMETOOLONG, errmsg);
+    }
+    memcpy(w->name, start, size);
+    w->name[size] = 0;
+    memmove(w->rest, start + size, strlen(start + size) + 1);
+
+    const bool is_last = w->rest[0] == 0;
+    struct stat info;
+    if (fstatat(w->directory_fd, w->name, &info, AT_SYMLINK_NOFOLLOW) != 0) {
+        return is_last && errno == ENOENT ? ERR_OK : fail_with(errno, errmsg);
+    }
+    if (S_ISLNK(info.st_mode) && (follows_last || !is_last)) {
+        return follow_link(w, &info, errmsg);
+    }
+    return is_last ? ERR_OK : enter_directory(w, w->name, errmsg);
+}
+
+enum err root_path_resolve(const char *path, bool follows_last, struct root_path *out,
+                           struct errmsg *errmsg)
+{
+    *out = (struct root_path){0};
+    if (geteuid() != 0) {
+        return ERR_OK;
+    }
+    struct walk w = {.directory_fd = AT_FDCWD};
+    snprintf(w.rest, sizeof w.rest, "%s", path);
+    enum err e = enter_directory(&w, "/", errmsg);
+    while (e == ERR_OK && w.rest[0] != 0 && geteuid() == 0) {
+        e = resolve_component(&w, follows_last, errmsg);
+    }
+    out->is_exposed = w.is_exposed || is_shared(&w.directory);
+    if (e == ERR_OK && out->is_exposed && geteuid() == 0) {
+        snprintf(out->pinned, sizeof out->pinned, "/proc/self/fd/%d/%s", w.directory_fd, w.name);
+    } else if (w.directory_fd >= 0) {
+        close(w.directory_fd);
+    }
+    /* Only root can create the missing directory, so the operation itself may look for it. */
+    return e == ERR_NOT_FOUND && !out->is_exposed ? ERR_OK : e;
+}

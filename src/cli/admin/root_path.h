@@ -1,0 +1,27 @@
+/* Path resolution for root, which other accounts must not be able to redirect.
+ *
+ * A directory is *shared* if an account other than root can write to it. Root follows a symbolic
+ * link only if it owns the link and the link's directory is not shared. At the first directory that
+ * another account owns, the process becomes that account, and thus has no privileges to protect. */
+#ifndef MK_CLI_ADMIN_ROOT_PATH_H
+#define MK_CLI_ADMIN_ROOT_PATH_H
+
+#include <stdbool.h>
+
+#include "base/err.h"
+#include "port/files.h"
+
+struct root_path {
+    bool is_exposed; /* Another account can change which file the path names. */
+    /* If not empty, the caller must use this path instead, and must not follow a link in its last
+     * component. It leads through a descriptor that stays open until the process exits. */
+    char pinned[FILES_PATH_MAX + 1];
+};
+
+/* Resolves an absolute path, whose last component need not exist. Only zeroes *out unless the
+ * process runs as root. The process must be single-threaded. Errors: DENIED (untrusted link),
+ * NOT_FOUND (directory of an exposed path), INVALID, IO. */
+enum err root_path_resolve(const char *path, bool follows_last, struct root_path *out,
+                           struct errmsg *errmsg);
+
+#endif
