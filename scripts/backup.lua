@@ -6,7 +6,6 @@
 -- for a missed backup. backup.monitor uses this record to report health problems and metrics.
 local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
-local run_with_file = require "backup.run_with_file"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local CLOCK_POLL_MS = 1000 -- polling interval while the wall clock is wrong
@@ -41,12 +40,17 @@ end
 mk.unstable.job.use_account(settings.user)
 
 local KEY = settings.prefix .. "/last"
-local RUN_OPTIONS =
-  { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false }
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 
--- Takes the results of mk.exec.run. Returns the stdout of the command, or nil and an error message.
-local function check_run(label, result, err)
+-- Returns the stdout of the command, or nil and an error message. `user` and `stdin_file` are optional.
+local function run(label, argv, user, stdin_file)
+  local result, err = mk.exec.run(argv, {
+    user = user,
+    stdin_file = stdin_file,
+    timeout_ms = settings.timeout_ms,
+    tail_bytes = OUTPUT_BYTES,
+    net_admin = false,
+  })
   if not result then
     return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err))
   end
@@ -65,7 +69,7 @@ end
 -- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
 local function run_backup(...)
   local argv = { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... }
-  local file, reason = check_run("moonkeeper backup", mk.exec.run(argv, RUN_OPTIONS))
+  local file, reason = run("moonkeeper backup", argv)
   if not file then
     return nil, reason
   end
@@ -119,7 +123,8 @@ local function upload(file)
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
   local label = mk.unstable.config.conceal(settings.argv[1])
-  local uploaded, reason = check_run(label, run_with_file(argv, file, settings.user, RUN_OPTIONS))
+  -- A pipe would end if the node crashed, and the command would take a part of the file for the whole.
+  local uploaded, reason = run(label, argv, settings.user, file)
   if not uploaded then
     return nil, reason
   end

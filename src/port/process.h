@@ -91,6 +91,9 @@ struct process_spec {
     /* Account to run as, or NULL. The name must be usable in a file name. The program inherits the
      * environment and working directory of that account's runner instead of the node's. */
     const char *user;
+    /* Regular file to use as stdin, or NULL. It is opened as the node's user, and must not be a
+     * symbolic link. The simulator ignores it. */
+    const char *input_path;
     bool input;                 /* Connect stdin to a pipe; otherwise stdin is empty. */
     bool read[PROCESS_STREAMS]; /* Capture the stream instead of discarding it. */
     uint64_t token;             /* Fencing token of the associated leadership, or 0. */

@@ -44,7 +44,7 @@ NOTIFY = """return { user = "app", events = { "leader_elected" },
   argv = { "sh", "-c", 'grep -q "${NOTIFY_EVENT:?}" && echo notify $(id -un) >>~/log' } }"""
 BACKUPS = "/var/lib/moonkeeper/backups"
 BACKUP = """return { user = "app", directory = "%s",
-  argv = { "sh", "-c", "cat >~/upload && echo backup $(id -un) >>~/log" } }"""
+  argv = { "sh", "-c", "test -f /dev/stdin && cat >~/upload && echo backup $(id -un) >>~/log" } }"""
 
 
 class Instances:

@@ -44,6 +44,7 @@ local option_types = {
   env = "table",
   cwd = "string",
   stdin = true,
+  stdin_file = "string",
   stdout = outputs,
   stderr = outputs,
   stop_signal = "string",
@@ -81,6 +82,9 @@ local function check_args(argv, opts, level)
   local is_valid_tail = math.type(opts.tail_bytes) == "integer" and opts.tail_bytes >= 1
   if opts.tail_bytes and not is_valid_tail then
     error("tail_bytes must be a positive integer", level + 1)
+  end
+  if opts.stdin and opts.stdin_file then
+    error("stdin and stdin_file cannot be combined", level + 1)
   end
   if opts.stop_signal then
     core.signal_number(opts.stop_signal)
@@ -491,6 +495,7 @@ local function build_spec(opts, output, lease)
     drops_net_admin = opts.net_admin == false,
     nice = opts.nice,
     input = opts.stdin and true or false,
+    input_path = opts.stdin_file,
     stdout = output.stdout ~= "drop",
     stderr = output.stderr ~= "drop",
     stop_signal = opts.stop_signal or STOP_SIGNAL,

@@ -759,6 +759,7 @@ function mk.singleton(name, fn, opts) end
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
 ---@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. No more of the stream is read until the function returns.
 ---@field quiet boolean? Do not log the output. It still reaches `on_output` and `tail`.
+---@field stdin_file string? Path of a regular file, not a symbolic link, to use as standard input. It is opened as the node's user and from the node's working directory, regardless of `user` and `cwd`. The simulator ignores it.
 
 ---@class mk.RunOptions: mk.ExecOptions
 ---@field check boolean? If true, raises an error unless the program exits with 0 in time, and `stderr` defaults to "log". False tells `lint` that the outcome is ignored on purpose.

@@ -69,6 +69,7 @@ static void command_free(struct command *c)
     free_strings(c->spec.argv);
     free_strings(c->spec.env);
     free((void *)(uintptr_t)c->spec.cwd);
+    free((void *)(uintptr_t)c->spec.input_path);
     free((void *)(uintptr_t)c->spec.user);
     buffer_close(&c->data);
     free(c);
@@ -91,6 +92,7 @@ static void port_start(void *ctx, uint64_t call, uint64_t process, const struct 
     copy.argv = copy_strings(spec->argv);
     copy.env = copy_strings(spec->env);
     copy.cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL;
+    copy.input_path = spec->input_path != NULL ? alloc_string(spec->input_path) : NULL;
     copy.user = spec->user != NULL ? alloc_string(spec->user) : NULL;
     command(ctx, (struct command){
                      .kind = COMMAND_START, .call = call, .process = process, .spec = copy});

@@ -183,7 +183,8 @@ static void fail_job(struct job *j, int errnum)
     j->state = JOB_ENDING;
 }
 
-/* Accepts only the kinds of file that a node sends: pipes or /dev/null, and a memory file. */
+/* Accepts only the kinds of file that a node sends: pipes or /dev/null, a regular file as stdin, and
+ * a memory file for the scopes. */
 static bool has_valid_fds(const struct job *j)
 {
     struct stat null, info;
@@ -191,8 +192,12 @@ static bool has_valid_fds(const struct job *j)
         return false;
     }
     for (size_t i = 0; i < RUNNER_STDIO; i++) {
-        if (fstat(j->fds.items[i], &info) != 0 ||
-            !(S_ISFIFO(info.st_mode) || (S_ISCHR(info.st_mode) && info.st_rdev == null.st_rdev))) {
+        if (fstat(j->fds.items[i], &info) != 0) {
+            return false;
+        }
+        const bool is_null = S_ISCHR(info.st_mode) && info.st_rdev == null.st_rdev;
+        const bool is_input_file = i == STDIN_FILENO && S_ISREG(info.st_mode);
+        if (!S_ISFIFO(info.st_mode) && !is_null && !is_input_file) {
             return false;
         }
     }

@@ -100,6 +100,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .environment = spec->env,
         .cwd = spec->cwd,
         .stdio = ends.child,
+        .input_path = spec->input_path,
         .deadline_us = process_deadline_us(spec->lease_until_us, spec->hold_until_us),
         .stop_us = spec->stop_us,
         .stop_signal = spec->stop_signal,

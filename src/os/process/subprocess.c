@@ -416,6 +416,12 @@ static void fail_start(struct subprocess *r, const struct supervisor_event *even
                        "cannot run %s as %s: cannot use the account's runner: %s; see systemctl "
                        "status moonkeeper-runner@%s",
                        r->program, r->user, strerror(event->errnum), r->user);
+    } else if (r->user != NULL && event->errnum == EPROTO) {
+        e = err_format(
+            &errmsg, ERR_IO,
+            "cannot run %s as %s: the account's runner has rejected the request, and may "
+            "be older than the node; run systemctl restart moonkeeper-runner@%s",
+            r->program, r->user, r->user);
     } else if (event->errnum == ETIME) {
         struct clock_port clock = loop_clock();
         e = clock_now_us(&clock) >= r->lease_until_us

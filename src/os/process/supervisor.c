@@ -103,6 +103,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .restart = spec->restart,
                                      .has_cwd = spec->cwd != NULL,
                                      .has_runner = spec->runner != NULL,
+                                     .has_input_path = spec->input_path != NULL,
                                      .deferral = spec->deferral,
                                      .owner = getpid()};
     struct buffer strings = {0};
@@ -116,6 +117,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
     }
     add_string(&strings, spec->cwd != NULL ? spec->cwd : "", &unused);
     add_string(&strings, spec->runner != NULL ? spec->runner : "", &unused);
+    add_string(&strings, spec->input_path != NULL ? spec->input_path : "", &unused);
     head.size_bytes = sizeof head + strings.size;
     if (spec->detached) {
         sigemptyset(&head.mask);
@@ -542,6 +544,10 @@ enum err supervisor_failure(const struct supervisor_event *event, const char *pr
     if (event->cwd) {
         return err_format(errmsg, e, "cannot run %s: cannot enter %s: %s", program, cwd,
                           strerror(event->errnum));
+    }
+    if (event->input) {
+        return err_format(errmsg, e, "cannot run %s: cannot open its input file: %s", program,
+                          event->errnum != 0 ? strerror(event->errnum) : "not a regular file");
     }
     bool is_looked_up = event->errnum == ENOENT && strchr(program, '/') == NULL;
     return err_format(errmsg, e, "cannot run %s: %s%s", program, strerror(event->errnum),

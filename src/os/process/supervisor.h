@@ -55,6 +55,8 @@ struct supervisor_spec {
     const char *const *environment;
     const char *cwd;  /* NULL: inherit */
     const int *stdio; /* three descriptors, each greater than 2; NULL: inherit */
+    /* File that replaces stdin, or NULL. The owner's child opens it, because that can block. */
+    const char *input_path;
     uint64_t deadline_us;
     uint64_t stop_us; /* delay between stop_signal and SIGKILL for leftover processes */
     int stop_signal;
@@ -98,6 +100,7 @@ struct supervisor_event {
      * not be locked, or 0; see SUPERVISOR_UNLOCKED_WARNING. */
     int errnum;
     bool cwd;     /* FAILED: chdir() failed */
+    bool input;   /* FAILED: input_path could not be opened; errnum is 0 if it has the wrong type */
     bool runner;  /* FAILED: the request did not reach the runner */
     int status;   /* EXITED: the program's wait(2) status */
     bool expired; /* EXITED: killed at the deadline */

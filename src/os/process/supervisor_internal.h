@@ -47,6 +47,7 @@ struct supervisor_shared {
     bool restart;
     bool has_cwd;
     bool has_runner;
+    bool has_input_path;
     struct supervisor_deferral deferral;
     pid_t owner;
     sigset_t mask; /* the program's signal mask */
@@ -62,7 +63,7 @@ struct supervisor_shared {
     atomic_bool cleanup_done; /* the owner has finished its own cleanup */
     size_t size_bytes;
     size_t arguments_count, environment_count, cleanup_argc;
-    char strings[]; /* NUL-terminated argv, environment, cleanup_argv, cwd and runner */
+    char strings[]; /* NUL-terminated argv, environment, cleanup_argv, cwd, runner and input_path */
 };
 
 /* Returns the deadline. An extension that arrives after the monitor has acted does not count. */

@@ -42,7 +42,7 @@ enum { STDIO = 3, CGROUP_FD = 2 * STDIO };
 
 struct supervisor_state {
     struct supervisor_shared *shared;
-    char **argv, **environment, **cleanup_argv, *cwd, *runner;
+    char **argv, **environment, **cleanup_argv, *cwd, *runner, *input_path;
     int owner_fd;
     int cgroup_fd;      /* -1: none */
     char oom_score[24]; /* the program's oom_score_adj; empty: inherited */
@@ -445,7 +445,10 @@ static bool map_shared(struct supervisor_state *s, int fd)
     s->environment = unpack_strings(&at, s->shared->environment_count);
     s->cleanup_argv = unpack_strings(&at, s->shared->cleanup_argc);
     s->cwd = s->shared->has_cwd ? at : NULL;
-    s->runner = s->shared->has_runner ? at + strlen(at) + 1 : NULL;
+    at += strlen(at) + 1;
+    s->runner = s->shared->has_runner ? at : NULL;
+    at += strlen(at) + 1;
+    s->input_path = s->shared->has_input_path ? at : NULL;
     return true;
 }
 
@@ -563,6 +566,24 @@ static int run_proxy(const struct supervisor_state *s, int scopes_fd)
     return supervisor_run_proxy(&spec, &s->shared->deadline_us, s->owner_fd);
 }
 
+/* Replaces stdin with the input file. On failure, sends the final event and returns false. */
+static bool redirect_input(const struct supervisor_state *s)
+{
+    struct supervisor_event failure = {.kind = SUPERVISOR_FAILED, .input = true};
+    struct stat info;
+    /* Without O_NONBLOCK, opening a FIFO would wait for a writer. */
+    const int fd = open(s->input_path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_NOCTTY);
+    if (fd < 0 || fstat(fd, &info) != 0 || fcntl(fd, F_SETFL, 0) != 0 ||
+        dup2(fd, STDIN_FILENO) < 0) {
+        failure.errnum = errno == ELOOP ? 0 : errno;
+    } else if (S_ISREG(info.st_mode)) {
+        close(fd);
+        return true;
+    }
+    send_event(s, &failure);
+    return false;
+}
+
 static int parse_fd(const char *number)
 {
     return (int)strtol(number, NULL, 10);
@@ -585,6 +606,9 @@ static int run(char **argv)
     if (!map_shared(&s, parse_fd(argv[SUPERVISOR_SHARED])) || getppid() != s.shared->owner ||
         prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
         return EXIT_FAILURE;
+    }
+    if (s.input_path != NULL && !redirect_input(&s)) {
+        return EXIT_SUCCESS; /* No process is left. */
     }
     int scopes_fd = parse_fd(argv[SUPERVISOR_SCOPES]);
     if (s.runner != NULL) {

@@ -402,7 +402,7 @@ static int core_process_is_running(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, drops_net_admin, nice, user, id})
+ *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -439,6 +439,10 @@ static int core_process_start(lua_State *L)
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };
     spec.user = lua_getfield(L, 2, "user") != LUA_TNIL ? check_user(L, -1) : NULL;
+    if (lua_getfield(L, 2, "input_path") != LUA_TNIL) {
+        check_text(L, lua_gettop(L), "stdin_file");
+        spec.input_path = lua_tostring(L, -1);
+    }
     spec.token = task->lead != NULL ? task->lead->lead.token : 0;
     spec.hold_until_us = get_deadline_option(L);
     read_stop_options(L, &spec);

@@ -189,15 +189,8 @@ end)
 for _, script in ipairs { "backup", "notify" } do
   t.it(script .. " keeps the output of its program from observers if it has a secret", function()
     local c <close> = t.cluster { n = 1 }
-    local failure, shells = { run_ms = 5, code = 7, stderr = "wrong password sesame" }, 0
-    c:program("send", failure)
-    c:program(
-      "sh",
-      function() -- backup uses one shell to create the file, and another to upload it.
-        shells = shells + 1
-        return shells % 2 == 1 and { run_ms = 5, stdout = "/backups/file" } or failure
-      end
-    )
+    c:program("send", { run_ms = 5, code = 7, stderr = "wrong password sesame" })
+    c:program("sh", { run_ms = 5, stdout = "/backups/file" })
     c:start()
     c:wait_leader()
     write_secret(c, 1)

@@ -51,14 +51,12 @@ t.describe("the backup script", function()
 
   t.it("passes the backup file to the configured command", function(mode)
     local c <close> = cluster(mode, { argv = { "upload", "{name}", "${name}" } })
+    c:program("upload", { run_ms = 10 })
     c:start()
     c:run_for(5 * MINUTE)
-    local runs = c:programs "sh"
-    t.eq(#runs, 2)
-    t.eq(
-      runs[2].arguments,
-      ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup ${name}'):format(FILE)
-    )
+    local runs = c:programs "upload"
+    t.eq(#runs, 1)
+    t.eq(runs[1].arguments, "test-20240101T120000Z-7.backup ${name}")
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("catches up on a backup missed during an outage [long]", function(mode)
@@ -107,7 +105,7 @@ t.describe("the backup script", function()
         mode,
         { argv = { "upload" }, schedule = "45 * * * *" },
         function(_, argv)
-          if argv[5] == "upload" or (argv[5] == "--verify" and not is_readable) then
+          if argv[5] == "--verify" and not is_readable then
             return { code = 1 }
           end
           if argv[5] ~= "--verify" then
@@ -117,6 +115,7 @@ t.describe("the backup script", function()
           return { stdout = FILE }
         end
       )
+      c:program("upload", { run_ms = 10, code = 1 })
       c:start()
       c:run_for(20 * MINUTE)
       t.ge(last(c).failed, 3)

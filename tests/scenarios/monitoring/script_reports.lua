@@ -186,19 +186,19 @@ metric backup_failed_total 3
 metric backup_last_duration_seconds 2
 problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup timed
     out. Check the upload command and the leader's backup directory (permissions, free space)
-> c:program("sh", { run_ms = 1000, stdout = "d/file\n" })
+> c:program("sh", { run_ms = 1000, stdout = "d/file\n" }) c:program("up", { run_ms = 1000 })
 >> is_quiet.sh = false
 >> wait(243)
 >> fields(get "own/last", "file node completed failed err")
 {completed=1 failed=3 file=d/file node=n1}
 238s run: sh -c exec "$MOONKEEPER_PROGRAM" backup -o simple "$@" sh --keep 7 d
-239s run: sh -c exec "$@" < "$0" d/file up file
+239s run: up file
 info: backup: completed {file=d/file}
 metric backup_completed_total 1
 metric backup_last_success_timestamp_seconds 423
 problem app/backup is gone
-> c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2 or 0 } end)
->> is_quiet.sh = true
+> c:program("sh", { run_ms = 0 }) c:program("up", { run_ms = 0, code = 2 })
+>> is_quiet.sh = true is_quiet.up = true
 >> wait(60)
 error: backup: failed {reason=up failed (2) retry_in_ms=60000}
 metric backup_failed_total 4

@@ -9,12 +9,11 @@ local SETTINGS = {
   backup = { argv = { "program" }, user = "ann", directory = "/backups", timeout_ms = 2000 },
 }
 
-local function start(script, program, cat)
+local function start(script, program)
   local c = t.cluster { n = 1, scripts = { "bundled:" .. script }, config = SETTINGS[script] }
   c:allow_user "ann"
   c:program("program", program)
   c:program("sh", { run_ms = 10, stdout = "/backups/file\n" })
-  c:program("cat", cat or { run_ms = 10, stdout = "contents" })
   c:start()
   return c
 end
@@ -31,26 +30,22 @@ for _, script in ipairs { "leader", "notify", "backup" } do
 end
 
 t.describe("an upload under another account", function()
-  local function read_all(_, _, process)
-    t.eq(process.read_stdin(), "contents")
-  end
   local function fetch_record(c)
     c:run_for(5000)
     return t.ok(c:wait_leader():eval "return (mk.kv.get 'backup/last')")
   end
 
-  t.it("receives the file", function()
-    local c <close> = start("backup", read_all)
+  t.it("completes the backup", function()
+    local c <close> = start("backup", { run_ms = 10 })
     t.eq(fetch_record(c).completed, 1)
   end)
 
   for _, case in ipairs {
-    { "the file is unreadable", "cannot read", {}, { run_ms = 10, stdout = "con", code = 1 } },
     { "it hangs", "timed out", {} },
     { "it exits with an error", "failed %(3%)", { run_ms = 0, code = 3 } },
   } do
     t.it("fails if " .. case[1], function()
-      local c <close> = start("backup", case[3], case[4])
+      local c <close> = start("backup", case[3])
       t.match(fetch_record(c).err, case[2])
       t.ok(c:programs("program")[1].ended_ms)
     end)

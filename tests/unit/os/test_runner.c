@@ -209,6 +209,39 @@ static void program_gets_pipes_signals_and_the_runners_environment(void **state)
     assert_false(supervisor_has_survivors(p.supervisor));
 }
 
+static void expect_input_failure(const char *path, int errnum)
+{
+    struct spawned p = launch("true", (struct process_spec){.input_path = path});
+    const struct supervisor_event event = next_event(&p);
+    assert_int_equal(event.kind, SUPERVISOR_FAILED);
+    assert_true(event.input);
+    assert_int_equal(event.errnum, errnum);
+}
+
+static void input_is_the_file_itself_and_never_a_link_or_a_pipe(void **state)
+{
+    (void)state;
+    start_runner(getuid());
+    char path[64];
+    snprintf(path, sizeof path, "%s/log", f.dir);
+    expect_input_failure(path, ENOENT);
+    assert_int_equal(symlink("/etc/passwd", path), 0);
+    expect_input_failure(path, 0);
+    assert_int_equal(unlink(path), 0);
+    assert_int_equal(mkfifo(path, 0600), 0);
+    expect_input_failure(path, 0);
+    assert_int_equal(unlink(path), 0);
+
+    int fd = creat(path, 0600);
+    assert_int_equal(write(fd, "data", 4), 4);
+    close(fd);
+    struct spawned p =
+        launch("test -f /dev/stdin && cat", (struct process_spec){.input_path = path});
+    expect_start(&p);
+    expect_text(p.output[PROCESS_STDOUT], "data");
+    expect_exit(&p, 0);
+}
+
 static void nice_value_reaches_the_program_but_not_its_environment(void **state)
 {
     (void)state;
@@ -473,6 +506,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(program_gets_pipes_signals_and_the_runners_environment),
+        TEST(input_is_the_file_itself_and_never_a_link_or_a_pipe),
         TEST(nice_value_reaches_the_program_but_not_its_environment),
         TEST(other_users_are_refused),
         TEST(invalid_requests_and_descriptors_are_rejected),
