@@ -27,6 +27,14 @@ enum { MEMORY_BYTES_MAX = 32 << 20, VALUES_BYTES_MAX = 1 << 20, CPU_TIME_S = 3 }
 
 /* ---- the child process ---------------------------------------------------------------------- */
 
+/* Takes a path. Returns true if it exists and is not a regular file. [-1, +1, e] */
+static int is_special_file(lua_State *L)
+{
+    struct stat status;
+    lua_pushboolean(L, stat(luaL_checkstring(L, 1), &status) == 0 && !S_ISREG(status.st_mode));
+    return 1;
+}
+
 /* Takes the path and a list for the paths that are read. Returns the encoded settings, and whether
  * they are empty. [-2, +2, e] */
 static int evaluate_protected(lua_State *L)
@@ -38,7 +46,8 @@ static int evaluate_protected(lua_State *L)
     if (luaL_loadbuffer(L, (const char *)sandbox.data, sandbox.size, "=" SANDBOX) != LUA_OK) {
         return lua_error(L);
     }
-    lua_call(L, 0, 1);
+    lua_pushcfunction(L, is_special_file);
+    lua_call(L, 1, 1);
     lua_insert(L, 1);
     lua_call(L, 2, 2);
     struct errmsg errmsg = {""};

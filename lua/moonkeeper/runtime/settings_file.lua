@@ -1,5 +1,7 @@
 -- The environment of an app's settings file. It has no effects, and can load only the Lua files in and
 -- below the parent of its directory. src/config/settings_file.c limits its time and memory.
+local is_special_file = ... ---@type fun(path: string): boolean
+
 local FILE_BYTES_MAX = 1 << 20
 
 -- Metatables are omitted, because the settings are stored without them, and would lose inherited values.
@@ -45,6 +47,10 @@ local function run_file(evaluation, path, environment)
     end
   end
   table.insert(evaluation.paths, path)
+  -- A FIFO or a device can block forever. The outermost file may be one, because the user has named it.
+  if #running > 0 and is_special_file(path) then
+    raise("cannot load %s: not a regular file", path)
+  end
   local chunk, syntax_error = load(read(path), "@" .. path, "t", environment)
   if not chunk then
     error(syntax_error, 0)

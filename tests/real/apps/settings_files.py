@@ -244,7 +244,11 @@ class Settings(unittest.TestCase):
     def test_a_settings_file_is_bounded_and_has_no_effects(self):
         os.mkdir("env")
         write("env/base.lua", "return require 's'")
+        os.mkfifo("env/fifo.lua")
+        os.symlink("/dev/null", "env/device.lua")
         for text, error in (
+            ("return dofile 'device.lua'", "env/device.lua: not a regular file"),
+            ("return require 'fifo'", "env/fifo.lua: not a regular file"),
             ("return require 'base'", "env/s.lua -> env/base.lua -> env/s.lua"),
             ("return require 'none'", "cannot read env/none.lua"),
             ("return dofile '../../base.lua'", "at most one directory above"),
@@ -290,17 +294,18 @@ class Settings(unittest.TestCase):
             write("s.lua", "return { %s }" % settings)
             self.assert_accepts(moonkeeper("apps", "lint", "a", "app.lua", "-c", "s.lua"))
 
-    def test_a_script_from_a_pipe_is_not_lost(self):
+    def test_a_script_or_settings_from_a_pipe_are_not_lost(self):
         write("s.lua", "return {}")
-        done = subprocess.run(
-            [BINARY, "apps", "lint", "a", "/dev/stdin", "-c", "s.lua"],
-            input="error 'has arrived'",
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT,
-            env=environment(),
-        )
-        self.assert_rejects(done, "has arrived")
+        for script, settings in ("/dev/stdin", "s.lua"), ("bundled:etcd", "/dev/stdin"):
+            done = subprocess.run(
+                [BINARY, "apps", "lint", "a", script, "-c", settings],
+                input="error 'has arrived'",
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT,
+                env=environment(),
+            )
+            self.assert_rejects(done, "has arrived")
 
     def test_a_scenario_rejects_settings_as_a_script(self):
         write("s.lua", "return { jobs = {} }")
