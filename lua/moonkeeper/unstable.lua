@@ -25,6 +25,7 @@ local unstable = {
     has_reference = config.has_reference,
     on_list_change = config.on_list_change,
     conceal = config.conceal,
+    replace_with_source = config.replace_with_source,
     redact = core.public_error,
   },
   health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.api.health").publish },

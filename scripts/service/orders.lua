@@ -107,7 +107,7 @@ function orders.format_parts(entry)
   local words = { table.unpack(entry.units or {}) }
   for _, vip in ipairs(entry.addresses or {}) do
     local cidr = vip.cidr or address.parse(vip.address).cidr
-    table.insert(words, cidr .. "@" .. mk.unstable.config.conceal(vip.interface))
+    table.insert(words, cidr .. "@" .. mk.unstable.config.replace_with_source(vip.interface))
   end
   if entry.check and entry.check.user then
     table.insert(words, entry.check.user)

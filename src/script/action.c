@@ -38,7 +38,7 @@ void action_add_call(struct action *a, struct bytes text)
 void action_add_subject(struct action *a, struct bytes text)
 {
     if (a->subject[0] != 0 && text.size > 0) {
-        display_append(bytes_of_string(" "), (struct bytes){0}, a->subject, sizeof a->subject);
+        display_append(bytes_of_string(" "), NULL, a->subject, sizeof a->subject);
     }
     display_append(text, a->secrets, a->subject, sizeof a->subject);
 }

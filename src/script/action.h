@@ -33,8 +33,8 @@ struct action {
     char call[ACTION_CALL_MAX];
     /* The URL, the arguments, the key, the topic, or a lease such as "the lock deploy". */
     char subject[ACTION_SUBJECT_MAX];
-    bool is_blocking;     /* a read that waits for a change */
-    struct bytes secrets; /* borrowed; to be hidden in further text, see display_append() */
+    bool is_blocking;              /* a read that waits for a change */
+    const struct secrets *secrets; /* borrowed; to be masked in further text */
 };
 
 void action_add_call(struct action *a, struct bytes text);

@@ -170,7 +170,7 @@ struct app {
     char *withheld_error; /* replaces the text of errors; NULL unless the app has secrets */
     struct harmless_error harmless_errors[HARMLESS_ERRORS_MAX]; /* latest first */
     struct buffer lint_warnings;                                /* lines from the strict check */
-    struct slice secret_values;                                 /* see struct script_app */
+    struct secrets *secrets;                                    /* values to be masked */
     struct dead_task *dead_tasks;                               /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
     struct slice reconfigure_policy;                 /* opaque; see core.on_reconfigure() */

@@ -2,13 +2,16 @@
 
 #include <lauxlib.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/min.h"
 #include "script/apps/manager.h"
 #include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/secrets.h"
 #include "script/tasks/failure.h"
 #include "wire/reason.h"
 #include "wire/writer.h"
@@ -171,8 +174,8 @@ size_t report_fields(const struct app *app, const struct task *task,
     return count;
 }
 
-void report_log(const struct app *app, enum log_level level, struct bytes message,
-                const struct log_field *fields, size_t fields_count)
+static void write_line(const struct app *app, enum log_level level, struct bytes message,
+                       const struct log_field *fields, size_t fields_count)
 {
     const struct script_host *host = app->host;
     const struct log_record record = {.app = app->name,
@@ -183,6 +186,39 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
                                       .fields_count = fields_count};
     log_buffer_add(host->log_buffer, &record);
     log_write(host->options.log, level, message, fields, fields_count);
+}
+
+/* Tools select lines by these fields, so they must survive a reference with the same value. */
+static bool is_selector(const char *key)
+{
+    return strcmp(key, "app") == 0 || strcmp(key, "job") == 0 || strcmp(key, "stream") == 0;
+}
+
+void report_log(const struct app *app, enum log_level level, struct bytes message,
+                const struct log_field *fields, size_t fields_count)
+{
+    if (app->secrets == NULL) {
+        write_line(app, level, message, fields, fields_count);
+        return;
+    }
+    struct buffer masked_message = {0};
+    struct buffer *texts = alloc_zeroed(fields_count, sizeof *texts);
+    struct log_field *masked = alloc_zeroed(fields_count, sizeof *masked);
+    secrets_mask(app->secrets, message, &masked_message);
+    for (size_t i = 0; i < fields_count; i++) {
+        masked[i] = fields[i];
+        if (fields[i].kind == LOG_FIELD_TEXT && !is_selector(fields[i].key)) {
+            secrets_mask(app->secrets, fields[i].text, &texts[i]);
+            masked[i].text = buffer_bytes(&texts[i]);
+        }
+    }
+    write_line(app, level, buffer_bytes(&masked_message), masked, fields_count);
+    for (size_t i = 0; i < fields_count; i++) {
+        buffer_close(&texts[i]);
+    }
+    free(masked);
+    free(texts);
+    buffer_close(&masked_message);
 }
 
 void report_own_line(struct app *app, enum log_level level, struct bytes message,

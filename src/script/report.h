@@ -37,8 +37,8 @@ enum { REPORT_FIELDS_MAX = 4 };
 size_t report_fields(const struct app *app, const struct task *task,
                      struct log_field out[REPORT_FIELDS_MAX]);
 
-/* Writes a line to the node's log and to the buffer that `moonkeeper apps logs` reads. The caller
- * checks that the log exists and accepts the level. */
+/* Writes a line to the node's log and to the buffer that `moonkeeper apps logs` reads, with the
+ * app's secrets masked. The caller checks that the log exists and accepts the level. */
 void report_log(const struct app *app, enum log_level level, struct bytes message,
                 const struct log_field *fields, size_t fields_count);
 

@@ -57,40 +57,23 @@ local function strip_hidden(values)
     if reference.source then
       local secret = tree.descend(values, reference.keys)
       sources[secret] = reference.source
+      core.add_secret(secret, reference.source)
     end
   end
   references_of[values] = resolved
   return missing
 end
 
--- Replaces each secret in a text with "<source>", unless it is part of a longer word.
-local function conceal_within(text)
-  local secrets = names.sorted_keys(sources)
-  -- One secret can contain another, so the longest is replaced first.
-  table.sort(secrets, function(a, b)
-    return #a > #b
-  end)
-  for _, secret in ipairs(secrets) do
-    local escaped = secret:gsub("%p", "%%%0")
-    -- The empty captures yield the position of the match and the position after it.
-    text = text:gsub("()" .. escaped .. "()", function(first, after)
-      local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
-      if neighbors:find "%w" then
-        return nil -- gsub keeps the match.
-      end
-      return "<" .. sources[secret] .. ">"
-    end)
-  end
-  return text
+-- Returns "<source>" if a value has come from a reference, and otherwise the value. Unlike conceal(), it
+-- ignores the secrets of earlier generations, so results can be compared across a restart of the node.
+function config.replace_with_source(value)
+  return sources[value] and "<" .. sources[value] .. ">" or value
 end
 
 -- Returns a copy of any value in which the secrets are replaced with their sources.
 function config.conceal(value)
-  if sources[value] then
-    return "<" .. sources[value] .. ">"
-  end
   if type(value) == "string" then
-    return conceal_within(value)
+    return core.mask_secrets(value)
   end
   if type(value) ~= "table" then
     return value

@@ -26,6 +26,10 @@ function core.abandon_cleaner(...) end
 ---@return any ...
 function core.add_lint_warning(...) end
 
+-- add_secret(value, source): masks the value as "<source>" from now on (src/script/api/node.c)
+---@return any ...
+function core.add_secret(...) end
+
 -- append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it.
 -- (src/script/api/fs.c)
 ---@return any ...
@@ -433,6 +437,11 @@ function core.mark_error_harmless(...) end
 -- mark_setting_missing(): records that the script accessed a missing setting (src/script/api/node.c)
 ---@return any ...
 function core.mark_setting_missing(...) end
+
+-- mask_secrets(text) -> the text with the app's secrets masked; see script/secrets.h
+-- (src/script/api/node.c)
+---@return any ...
+function core.mask_secrets(...) end
 
 -- median_wall_ms() -> Unix time according to the median of the voters' clocks (src/script/api/node.c)
 ---@return any ...

@@ -68,7 +68,7 @@ local function run_check(self)
     return "the health check raised an error: " .. describe_error("check", verdict_or_err, reason)
   end
   if not verdict_or_err then
-    return error_text(reason or "the health check failed")
+    return core.mask_secrets(error_text(reason or "the health check failed"))
   end
 end
 

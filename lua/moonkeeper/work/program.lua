@@ -134,7 +134,7 @@ function program.save_output(process)
     app = core.info().app,
     job = process.job,
     time_ms = core.wall_ms(),
-    output = process.recent_errors or tail,
+    output = core.mask_secrets(process.recent_errors or tail),
   })
 end
 

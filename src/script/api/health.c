@@ -5,6 +5,7 @@
 #include "base/text.h"
 #include "script/api/api.h"
 #include "script/apps/app.h"
+#include "script/debug/display.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/failures.h"
 #include "script/host.h"
@@ -87,6 +88,9 @@ static int health_report(lua_State *L)
     bool is_warning = strcmp(severity, "warning") == 0;
     luaL_argcheck(L, is_warning || strcmp(severity, "error") == 0, 2,
                   "severity must be \"warning\" or \"error\"");
+
+    cause = display_push_masked(L, bytes_of_string(cause));
+    remedy = display_push_masked(L, bytes_of_string(remedy));
 
     struct app *app = thread_app(L);
     remove_report(app, subject);

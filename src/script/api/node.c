@@ -13,6 +13,7 @@
 #include "script/debug/display.h"
 #include "script/outage.h"
 #include "script/report.h"
+#include "script/secrets.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -620,6 +621,24 @@ static int core_has_secrets(lua_State *L)
     return 1;
 }
 
+/* add_secret(value, source): masks the value as "<source>" from now on */
+static int core_add_secret(lua_State *L)
+{
+    size_t size;
+    const char *value = luaL_checklstring(L, 1, &size);
+    secrets_add(&thread_app(L)->secrets, bytes_of(value, size), luaL_checkstring(L, 2));
+    return 0;
+}
+
+/* mask_secrets(text) -> the text with the app's secrets masked; see script/secrets.h */
+static int core_mask_secrets(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    display_push_masked(L, bytes_of(text, size));
+    return 1;
+}
+
 /* user_files() -> the text of the app's source files by path, or nothing for a bundled script */
 static int core_user_files(lua_State *L)
 {
@@ -716,6 +735,8 @@ void api_node_add(lua_State *L)
         {"saved", core_saved},
         {"log", core_log},
         {"report_error", core_report_error},
+        {"add_secret", core_add_secret},
+        {"mask_secrets", core_mask_secrets},
         {"has_secrets", core_has_secrets},
         {"user_files", core_user_files},
         {"mark_error_harmless", core_mark_error_harmless},

@@ -20,6 +20,7 @@
 #include "script/http/serve.h"
 #include "script/report.h"
 #include "script/sandbox/sandbox.h"
+#include "script/secrets.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
@@ -263,8 +264,9 @@ void app_add_secrets(struct app *app, const char *secrets, struct bytes values)
                       app->name, secrets);
     free(app->withheld_error);
     app->withheld_error = alloc_string(buffer_text(&text));
-    slice_close(&app->secret_values);
-    app->secret_values = slice_copy(values);
+    for (struct reader r = reader_of(values); r.err == ERR_OK && reader_left(&r) > 0;) {
+        secrets_add(&app->secrets, read_str_or_bin(&r, SIZE_MAX), NULL);
+    }
     buffer_close(&text);
 }
 
@@ -414,7 +416,7 @@ void app_free(struct app *app)
     pthread_mutex_unlock(&app->host->publish_lock);
     free(app->path);
     slice_close(&app->config);
-    slice_close(&app->secret_values);
+    secrets_free(app->secrets);
     sources_close(&app->sources);
     line_counts_close(&app->line_counts);
     app_set_uncaught(app, NULL, NULL);

@@ -15,6 +15,7 @@
 #include "script/hooks/hook.h"
 #include "script/http/serve.h"
 #include "script/report.h"
+#include "script/secrets.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
 
@@ -127,7 +128,8 @@ static void start_main_chunk(struct handover *h)
 {
     bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
     if (old_has_secrets && h->saved.size > 0 && h->staged->withheld_error == NULL) {
-        app_add_secrets(h->staged, "a secret in mk.saved", slice_bytes(h->old->secret_values));
+        app_add_secrets(h->staged, "a secret in mk.saved", (struct bytes){0});
+        secrets_add_all(&h->staged->secrets, h->old->secrets);
     }
     struct task *task;
     TAILQ_FOREACH (task, &h->staged->tasks, app_link) {

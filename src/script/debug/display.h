@@ -5,11 +5,14 @@
 #include <lua.h>
 
 #include "base/bytes.h"
+#include "script/secrets.h"
 
 /* Appends text to the string `out` as a single line, which ends with "..." if it does not fit. Each
- * occurrence of a secret becomes "<secret>"; see script_app.secret_values. A secret of less than
- * six bytes must be the whole text, because it would also occur by chance. */
-void display_append(struct bytes text, struct bytes secrets, char *out, size_t capacity);
+ * occurrence of a secret becomes "<secret>". */
+void display_append(struct bytes text, const struct secrets *secrets, char *out, size_t capacity);
+
+/* Pushes and returns the text with the app's secrets masked. Stack: [-0, +1]. */
+const char *display_push_masked(lua_State *L, struct bytes text);
 
 /* Like luaL_tolstring(), but shows the contents of a table that has no __tostring metamethod; see
  * lua/moonkeeper/runtime/format_table.lua. Must be called in a task. Stack: [-0, +1]. */

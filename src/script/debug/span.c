@@ -39,7 +39,7 @@ static void mark_changed(struct tracing *t)
 static struct action new_action(const struct app *app, enum script_action_kind kind,
                                 const char *call, const char *subject)
 {
-    struct action what = {.kind = kind, .secrets = slice_bytes(app->secret_values)};
+    struct action what = {.kind = kind, .secrets = app->secrets};
     action_add_call(&what, bytes_of_string(call));
     action_add_subject(&what, bytes_of_string(subject));
     return what;
@@ -96,7 +96,7 @@ struct span *span_begin_label(struct app *app, const char *subject)
 
 struct span *span_begin_request(struct app *app, const struct script_request *request)
 {
-    struct action what = {.secrets = slice_bytes(app->secret_values)};
+    struct action what = {.secrets = app->secrets};
     struct action_params params;
     if (app->traces_only_errors || !action_describe_request(request, &what, &params)) {
         return NULL;

@@ -333,7 +333,7 @@ class Apps(unittest.TestCase):
         self.assertIn(
             "may contain <config.name>", self.deploy(self.script, "--config", config, code=1).stderr
         )
-        self.assertIn("cannot greet SWORD(FISH", self.cli("apps", "logs", "app").stdout)
+        self.assertIn("cannot greet <file ", self.cli("apps", "logs", "app").stdout)
         self.assertIn("app: no version has passed its trial", self.cli("apps", "list").stdout)
         jobs = self.write(
             "jobs.lua",
@@ -405,7 +405,7 @@ class Apps(unittest.TestCase):
                 TIMEOUT,
                 "the error of " + name,
             )
-            self.assertIn("swordfish", self.cli("apps", "logs", name).stdout)
+            self.assertRegex(self.cli("apps", "logs", name).stdout, r"<file \S+/secret>")
         log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())
         self.assertFalse(b"swordfish" in log or "swordfish" in self.cli("events").stdout)
 

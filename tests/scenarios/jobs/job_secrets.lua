@@ -1,4 +1,5 @@
 -- A job needs the values of its references only on the nodes where it may run.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -99,9 +100,9 @@ t.it("a script that has not provided for a missing secret never sees its placeho
       references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } }
     )
   end
-  local core =
+  local fake_core =
     fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
-  local config = fakes.require("moonkeeper.api.config", { ["moonkeeper.core"] = core })
+  local config = fakes.require("moonkeeper.api.config", { ["moonkeeper.core"] = fake_core })
   t.error_matches(function()
     config.get "job"
   end, "MK_UNSET does not exist")
@@ -148,6 +149,42 @@ t.it("the stored output of a run omits a secret that the program has printed [sl
   c:run_for(1000)
   local run = t.ok(c:query("mk.jobs", "run", { queue = "tasks", id = id }))
   t.match(mk.json.encode(run), "password <file /secret>")
+end)
+
+t.it("a secret is masked in log lines, problems and events", function()
+  local c <close> = t.cluster { n = 1, event_history = true }
+  c:allow_errors "."
+  c:program("dump", { run_ms = 5, stderr = "output -psesame\n" })
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local code = [[
+    local key = mk.config.get "key"
+    local is_healthy = true
+    local function check() return is_healthy, "check " .. key end
+    local function work() is_healthy = false mk.task.sleep(9000) end
+    mk.singleton("a", work, { check = check, interval_ms = 100 })
+    mk.task.spawn(function()
+      mk.task.sleep(1000)
+      print("print " .. key)
+      mk.log.info("a", { a = "field " .. key })
+      mk.exec.spawn({ "dump" }):wait()
+      mk.health.report("a", { cause = "cause " .. key, remedy = "remedy " .. key })
+      mk.history.record("a", "event " .. key)
+      error("error " .. key)
+    end)]]
+  local config = { code = code, key = { from_file = "/secret" } }
+  t.ok(c:deploy("app", "tests/scenarios/scripts/traced.lua", { config = config, trial_ms = 0 }))
+  c:run_for(3000)
+  local visible = mk.json.encode {
+    t.ok(core.request("node_call", c.number, 1, "app_logs", mk.array { "n1", "app" })),
+    t.ok(core.request("node_call", c.number, 1, "events", mk.array {})),
+    t.ok(c:node(1):status()),
+  }
+  for place in ("check print field output cause remedy event error"):gmatch "%a+" do
+    t.match(visible, place .. " %-?p?<file /secret>")
+  end
+  t.eq(visible:match "sesame", nil)
 end)
 
 t.it("a withheld error still has its line [slow]", function()

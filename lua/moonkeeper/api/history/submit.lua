@@ -6,5 +6,6 @@ local core = require "moonkeeper.core"
 --- lapse of a lease (history.Lapse), the recorder appends the cause to the message.
 return function(event)
   event.app = core.info().app
+  event.message = event.message and core.mask_secrets(event.message)
   core.emit("moonkeeper.history", event)
 end

@@ -41,7 +41,8 @@ end
 -- Returns what may leave the node of the error of an app with secrets. An error can quote a part of a secret,
 -- so that is normally just its location.
 local function withhold_error(request, bundle, text)
-  core.log("warn", "a dry run has failed", { name = request.app, err = text })
+  local masked = references.conceal_within(SECRETS_OWNER, text):sub(1, ERROR_BYTES_MAX)
+  core.log("warn", "a dry run has failed", { name = request.app, err = masked })
   -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
   -- that the app has secrets, shows whether this is one of them.
   bundle.has_secrets = true
@@ -144,11 +145,10 @@ local function check_bundle(request, reply)
     reply.filters = list_filters(found.filters)
     return nil
   end
-  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   if secrets then
-    return withhold_error(request, bundle, text)
+    return withhold_error(request, bundle, result.stderr)
   end
-  return text
+  return result.stderr:sub(1, ERROR_BYTES_MAX)
 end
 
 local function decode_policy(app)
