@@ -87,6 +87,11 @@ function unstable.http.user_of(token)
   return core.request("user_of", token)
 end
 
+--- Adds a credential that was refused in the body of a request to the audit trail.
+function unstable.http.record_refused_credential(req, reason)
+  core.request("credential_refused", req.remote, reason)
+end
+
 --- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see
 --- unstable/shutdown.lua.
 function unstable.job.quorum_guard(suspend)

@@ -93,6 +93,8 @@ function cluster.authenticate(request, req)
   if req.authenticated and not req.user then
     messages.fail(codes.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
   end
+  -- The name is omitted, because a client may have swapped it with the password.
+  mk.unstable.http.record_refused_credential(req, "invalid etcd user name or password")
   messages.fail(
     codes.INVALID_ARGUMENT,
     "etcdserver: authentication failed, invalid user ID or password"

@@ -208,6 +208,14 @@ void log_write(const struct log *log, enum log_level level, struct bytes message
     buffer_close(&line);
 }
 
+void log_write_audit(const struct log *log, enum log_level level, const char *message,
+                     const struct log_field *fields, size_t fields_count)
+{
+    if (log != NULL && log->level != LOG_LEVEL_OFF) {
+        log_write(log, level, bytes_of_string(message), fields, fields_count);
+    }
+}
+
 /* Returns the slot of a message, claiming one if necessary, or NULL if none is free. */
 static struct log_message_limit *find_limit(struct log_message_limits *limits, const char *message)
 {

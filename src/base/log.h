@@ -99,6 +99,11 @@ void log_write(const struct log *log, enum log_level level, struct bytes message
 void log_write_limited(const struct log *log, enum log_level level, const char *message,
                        const struct log_field *fields, size_t fields_count);
 
+/* Writes a record of the audit trail, unless the log is NULL or off. Neither the log's level nor
+ * log->limits applies. */
+void log_write_audit(const struct log *log, enum log_level level, const char *message,
+                     const struct log_field *fields, size_t fields_count);
+
 #define LOG_AT(log_, level_, message_, ...)                                        \
     do {                                                                           \
         const struct log *log_sink_ = (log_);                                      \

@@ -13,24 +13,6 @@
 _Static_assert((int)RPC_IDENTITY_BYTES == (int)TOKEN_HASH_BYTES,
                "a connection identity must have the size of a token hash");
 
-void daemon_access_log_failure(struct daemon_access *a, const char *client)
-{
-    struct clock_port clock = loop_clock();
-    if (log_limit_allows(&a->warnings, clock_now_us(&clock))) {
-        log_warn(a->log, "authentication failed: unknown token", log_text("client", client),
-                 log_u64("suppressed", a->warnings.last_suppressed));
-    }
-}
-
-void daemon_access_log_certificate(struct daemon_access *a, const char *client, const char *reason)
-{
-    struct clock_port clock = loop_clock();
-    if (log_limit_allows(&a->warnings, clock_now_us(&clock))) {
-        log_warn(a->log, "authentication failed", log_text("client", client),
-                 log_text("err", reason), log_u64("suppressed", a->warnings.last_suppressed));
-    }
-}
-
 static enum err check_signature(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                                 struct user *out, struct errmsg *errmsg)
 {
@@ -70,7 +52,7 @@ enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, st
     if (e == ERR_OK) {
         rpc_call_set_identity(call, out->token.data);
     } else if (e == ERR_DENIED) {
-        daemon_access_log_failure(a, rpc_call_client(call));
+        node_record_refused_credential(a->node, rpc_call_client(call), errmsg->text);
     }
     return e;
 }
@@ -207,6 +189,28 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
     return e;
 }
 
+void daemon_access_audit_http(struct daemon_access *a, struct http_credentials credentials,
+                              const char *client)
+{
+    const bool has_header = credentials.authorization != NULL && credentials.authorization[0] != 0;
+    if (!a->requires_tokens || (!has_header && credentials.certificate == NULL)) {
+        return;
+    }
+    struct user user = user_unauthenticated;
+    struct errmsg errmsg = {""};
+    enum err e = find_http_user(a, credentials, &user, &errmsg);
+    if (e == ERR_DENIED) {
+        node_record_refused_credential(a->node, client, errmsg.text);
+    } else if (e == ERR_OK && user.name.size == 0) {
+        node_record_refused_credential(a->node, client, "malformed token");
+    }
+}
+
+static void audit_http(void *ctx, struct http_credentials credentials, const char *client)
+{
+    daemon_access_audit_http(ctx, credentials, client);
+}
+
 static share_id identify_rpc(void *ctx, struct rpc_call *call)
 {
     struct user user;
@@ -246,6 +250,7 @@ const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
                                               .identify_rpc = identify_rpc,
                                               .identify_http = identify_http,
                                               .can_verify_http = can_verify_http,
+                                              .audit_http = audit_http,
                                               .version = users_version};
     return a->requires_tokens ? &a->authenticator : NULL;
 }

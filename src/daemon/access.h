@@ -10,18 +10,14 @@
 #ifndef MK_DAEMON_ACCESS_H
 #define MK_DAEMON_ACCESS_H
 
-#include "base/log.h"
-#include "base/log_limit.h"
 #include "net/http/server.h"
 #include "net/rpc/server.h"
 #include "node/node.h"
 
 struct daemon_access {
     struct node *node;
-    const struct log *log;
     bool requires_tokens;
     bool has_open_metrics; /* /metrics requires no token */
-    struct log_limit warnings;
     struct authenticator authenticator, job_authenticator;
     char account_name[USER_ACCOUNT_NAME_BYTES]; /* user of the current call on the job socket */
     uint8_t member_key[TLS_HASH_BYTES];         /* key presented by the current call */
@@ -62,10 +58,9 @@ struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *
 /* Returns true if the stream's user and permissions are unchanged. Call before each write. */
 bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
                               struct daemon_stream_auth *auth);
-/* Logs an authentication failure. The message is rate-limited and does not include the token. */
-void daemon_access_log_failure(struct daemon_access *a, const char *client);
-/* Like daemon_access_log_failure(), for a rejected client certificate. */
-void daemon_access_log_certificate(struct daemon_access *a, const char *client, const char *reason);
+/* Adds the credentials to the audit trail if they are present and invalid. */
+void daemon_access_audit_http(struct daemon_access *a, struct http_credentials credentials,
+                              const char *client);
 /* Authenticates the call's connection. params is [token] or [public key, signature]
  * (net/rpc/login.h). Errors: INVALID, DENIED, or any error from node_find_user(). */
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,

@@ -105,7 +105,7 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, &user, &errmsg)
                                 : daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
     if (e == ERR_DENIED) { /* The token has been revoked since the login. */
-        daemon_access_log_failure(c->access, rpc_call_client(call));
+        node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg.text);
     }
     if (e == ERR_OK && user.permissions.size == 0 && rpc_call_is_login_postponed(call)) {
         e = err_format(&errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
@@ -121,6 +121,9 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     struct buffer join_params = {0};
     if (e == ERR_OK && bytes_is(method, "members_join")) {
         e = invitation_authenticate(call, params, &join_params, &errmsg);
+        if (e != ERR_OK) {
+            node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg.text);
+        }
         params = buffer_bytes(&join_params);
     }
     if (e != ERR_OK) {

@@ -703,7 +703,6 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     e = e != ERR_OK ? e : open_with_retries(d, open_node, errmsg);
     e = e != ERR_OK ? e : open_scripts(d, errmsg);
     d->access = (struct daemon_access){.node = d->node,
-                                       .log = d->log,
                                        .requires_tokens =
                                            addresses_require_tokens(d->config, &d->addresses),
                                        .has_open_metrics = d->config->open_metrics};

@@ -520,16 +520,13 @@ static enum err authenticate(struct daemon_http *h, struct http_call *call, bool
 {
     char client[ADDRESS_TEXT_MAX];
     enum err e = daemon_access_http(h->access, call, &h->user, errmsg);
-    if (e != ERR_DENIED) {
-        return e;
+    if (is_for_script) { /* daemon/routes.c audits the credentials. */
+        return e == ERR_DENIED ? ERR_OK : e;
     }
-    if (daemon_access_uses_certificate(http_credentials(call))) {
-        /* A script cannot examine a certificate, so it could not explain the rejection. */
-        daemon_access_log_certificate(h->access, http_remote(call, client), errmsg->text);
-    } else if (!is_for_script) { /* A script may recognize the token. */
-        daemon_access_log_failure(h->access, http_remote(call, client));
+    if (h->user.name.size == 0) {
+        daemon_access_audit_http(h->access, http_credentials(call), http_remote(call, client));
     }
-    return is_for_script ? ERR_OK : e;
+    return e;
 }
 
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)

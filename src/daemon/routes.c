@@ -34,6 +34,7 @@ struct route_request {
     /* Accessed only by the loop. */
     struct http_call *call; /* NULL once the response is finished or aborted */
     struct daemon_stream_auth auth;
+    bool is_audit_deferred; /* The response decides whether a token counts as refused. */
     enum { RESPONSE_PENDING, RESPONSE_DEFERRED, RESPONSE_STREAMING } response;
     LIST_ENTRY(route_request) link; /* linked while deferred or streaming */
     size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
@@ -150,6 +151,15 @@ static void set_headers(struct http_call *call, const struct http_reply *reply, 
     }
 }
 
+static void audit_credentials(const struct route_request *a)
+{
+    char remote[ADDRESS_TEXT_MAX];
+    if (a->routes->access != NULL) {
+        daemon_access_audit_http(a->routes->access, http_credentials(a->call),
+                                 http_remote(a->call, remote));
+    }
+}
+
 static void send_response(struct route_request *a)
 {
     struct http_reply reply;
@@ -157,6 +167,9 @@ static void send_response(struct route_request *a)
     if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK) {
         http_fail(a->call, 500, ERR_IO, "invalid response from script");
         return;
+    }
+    if (a->is_audit_deferred && reply.status >= 400 && reply.status <= 403) {
+        audit_credentials(a); /* etcd refuses a token with 400. */
     }
     buffer_add_format(&type, TEXT);
     set_headers(a->call, &reply, &type);
@@ -425,6 +438,13 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     a->call = call;
     a->account = http_account(call);
     a->auth = daemon_access_stream_auth(d->access, user);
+    if (user->name.size == 0 && request->method != HTTP_GRPC) { /* The listener audits gRPC. */
+        /* A public route may have its own tokens, but cannot examine a certificate. */
+        a->is_audit_deferred = !daemon_access_uses_certificate(http_credentials(call));
+        if (!a->is_audit_deferred) {
+            audit_credentials(a);
+        }
+    }
     pthread_mutex_init(&a->lock, NULL);
     mailbox_register(d->replies, &a->item);
     a->number =

@@ -29,6 +29,9 @@ struct authenticator {
     share_id (*identify_http)(void *ctx, struct http_credentials credentials);
     /* Returns false if the node is too far behind to tell whether the credentials are valid. */
     bool (*can_verify_http)(void *ctx, struct http_credentials credentials);
+    /* Records invalid credentials. Called for the requests that may be rejected before a handler
+     * sees them: gRPC calls, and HTTP requests that are too large for an unauthenticated client. */
+    void (*audit_http)(void *ctx, struct http_credentials credentials, const char *client);
     /* Returns a number that changes whenever earlier results may have become invalid. */
     uint64_t (*version)(void *ctx);
 };

@@ -278,6 +278,8 @@ void node_record_admin_request(struct node *n, const char *method, const struct 
 /* Adds a request for which the user lacks a permission to the audit trail. */
 void node_record_denial(struct node *n, const char *method, const struct user *user,
                         const char *reason);
+/* Adds a refused token, certificate or invitation to the audit trail. The reason must not quote it. */
+void node_record_refused_credential(struct node *n, const char *client, const char *reason);
 /* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
 /* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown

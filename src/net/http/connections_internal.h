@@ -46,6 +46,7 @@ struct connection {
     struct applicant applicant;
     bool in_handshake;
     bool is_refused; /* 503 has been sent, and all input is discarded */
+    bool is_audited; /* the credentials of an oversized request have been audited */
     size_t discarded_bytes;
     struct event *wakeup;            /* watches the socket in place of evhttp; may be NULL */
     struct evhttp_request *deferred; /* request that is waiting for a step, or NULL */

@@ -44,6 +44,15 @@ share_id http_user_identify(struct connection *c)
     return a->identify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)));
 }
 
+static void audit_credentials(struct connection *c, const char *authorization)
+{
+    const struct authenticator *a = c->set->options.authenticator;
+    if (a != NULL) {
+        a->audit_http(a->ctx, credentials_of(c, authorization),
+                      http_connections_remote(c->set, c->bev));
+    }
+}
+
 /* Responds with 503 in place of evhttp, which sees no further input. The connection stays open until
  * the client closes it or misses the authentication deadline, because a reset could destroy the
  * response while the client is still sending. */
@@ -86,6 +95,9 @@ void http_user_authenticate_early(struct connection *c)
         refuse_for_now(c, SHARE_EXCEEDED("HTTP connections (limits.http_clients)"));
     } else if (!a->can_verify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)))) {
         refuse_for_now(c, "cannot verify the token yet; try again or use another node");
+    } else if (!c->is_audited) {
+        c->is_audited = true;
+        audit_credentials(c, buffer_text(&c->authorization));
     }
 }
 
@@ -134,6 +146,7 @@ struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc
     const struct http_connections_options *o = &c->set->options;
     const char *token = grpc_stream_header(stream, "authorization");
     bool has_credentials = token != NULL || c->has_certificate, lacks_slot = false;
+    audit_credentials(c, token);
     if (c->user == SHARE_UNAUTHENTICATED && has_credentials) {
         buffer_clear(&c->authorization);
         buffer_add_bytes(&c->authorization, bytes_of_string(token != NULL ? token : ""));

@@ -238,12 +238,30 @@ static void handle_exit_proof(struct link_in *i, const struct exit_proof *proof)
     }
 }
 
+static void audit_denial(struct link_in *i, enum err verdict, const char *reason)
+{
+    struct links *l = i->links;
+    if (log_limit_allows(&l->denials, links_now_us(l))) {
+        char source[ADDRESS_TEXT_MAX];
+        const struct log_field fields[] = {
+            log_text("source", socket_address_text(&i->source, source)),
+            log_text("err", err_name(verdict)), log_text("reason", reason),
+            log_u64("suppressed", l->denials.last_suppressed)};
+        log_write_audit(l->log, LOG_LEVEL_WARN, "cannot authenticate peer", fields,
+                        sizeof fields / sizeof *fields);
+    }
+}
+
 /* Rejects an unauthenticated peer with a fixed message that discloses nothing about this node. */
 static void deny(struct link_in *i, enum err verdict, const char *reason)
 {
     struct handshake_reply a = {.verdict = verdict};
     memcpy(a.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
-    log_warning(i, "cannot authenticate peer", verdict, reason);
+    if (i->stream.tls != NULL) {
+        audit_denial(i, verdict, reason);
+    } else { /* The peer has presented no credential. */
+        log_warning(i, "cannot authenticate peer", verdict, reason);
+    }
     send_reply(i, &a);
     link_in_close(i);
 }

@@ -205,6 +205,7 @@ struct links {
     struct admission_queue *applicants;
     struct foreign_hosts foreign_hosts;
     struct log_limit warnings; /* rate limit for inbound connection warnings */
+    struct log_limit denials;  /* separate, so that other warnings cannot hide a refused key */
     uint8_t scratch[FRAME_SCRATCH_BYTES];
 };
 

@@ -27,6 +27,7 @@ struct record {
     struct buffer detail;
     bool is_owner, is_logged, is_control_record;
     bool is_read;        /* METHOD_READS_APP */
+    bool is_join;        /* recorded only if its invitation is refused */
     bool is_download;    /* METHOD_DOWNLOADS */
     bool is_first_chunk; /* the request starts a download */
 };
@@ -66,7 +67,7 @@ static void write_log_line(struct record *r)
     if (r->detail_name != NULL) {
         fields[count++] = log_raw(r->detail_name, buffer_bytes(&r->detail));
     }
-    users_log_audit(r->n, "administrative request", fields, count);
+    log_write_audit(r->n->ports.log, LOG_LEVEL_INFO, "administrative request", fields, count);
     r->is_logged = true;
 }
 
@@ -86,7 +87,20 @@ static void log_denial(const struct record *r, const char *reason)
         log_text("method", r->method), log_text("by", r->is_owner ? "(host)" : r->user),
         log_text("client", r->address), log_text("reason", reason != NULL ? reason : ""),
         log_u64("suppressed", limit->last_suppressed)};
-    users_log_audit(r->n, "request denied", fields, sizeof fields / sizeof *fields);
+    log_write_audit(r->n->ports.log, LOG_LEVEL_INFO, "request denied", fields,
+                    sizeof fields / sizeof *fields);
+}
+
+void node_record_refused_credential(struct node *n, const char *client, const char *reason)
+{
+    struct log_limit *limit = &n->users.refused_credentials;
+    if (!log_limit_allows_burst(limit, node_now(n), DENIALS_MAX)) {
+        return;
+    }
+    const struct log_field fields[] = {log_text("client", client), log_text("err", reason),
+                                       log_u64("suppressed", limit->last_suppressed)};
+    log_write_audit(n->ports.log, LOG_LEVEL_WARN, "authentication failed", fields,
+                    sizeof fields / sizeof *fields);
 }
 
 /* lua/moonkeeper/apps/history/recorder.lua receives the event. */
@@ -111,7 +125,7 @@ static uint64_t get_backup_index(const struct node_reply *reply)
 
 static bool needs_record(const struct record *r, const struct node_reply *reply)
 {
-    if (r->is_read) {
+    if (r->is_read || r->is_join) {
         return false;
     }
     /* A client must not be able to avoid the record by skipping the first chunk. */
@@ -126,7 +140,9 @@ static bool needs_record(const struct record *r, const struct node_reply *reply)
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct record *r = ctx;
-    if (reply->err == ERR_DENIED) {
+    if (reply->err == ERR_DENIED && r->is_join) {
+        node_record_refused_credential(r->n, r->address, reply->message);
+    } else if (reply->err == ERR_DENIED) {
         log_denial(r, reply->message);
     } else if (needs_record(r, reply)) {
         if (r->is_download) {
@@ -154,7 +170,7 @@ static struct audit_reply await_reply(const struct call *c, const struct record 
     struct record *r = NEW(struct record);
     *r = *record;
     r->reply = (struct audit_reply){c->caller->reply, c->caller->ctx};
-    const bool has_effects = !r->is_read && !r->is_download;
+    const bool has_effects = !r->is_read && !r->is_join && !r->is_download;
     if (has_effects && user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
         write_log_line(r);
     }
@@ -175,8 +191,16 @@ void node_record_denial(struct node *n, const char *method, const struct user *u
     log_denial(&r, reason);
 }
 
+static bool is_join(const struct call *c)
+{
+    return strcmp(c->method->name, "members_join") == 0;
+}
+
 bool audit_covers_method(const struct call *c)
 {
+    if (is_join(c)) {
+        return c->caller->user != NULL;
+    }
     const char *permission = c->method->permission;
     return c->caller->user != NULL && permission != NULL &&
            (c->method->flags & METHOD_POLLED) == 0 &&
@@ -197,7 +221,8 @@ static void log_console_input(const struct call *c, const struct record *r)
     const struct log_field fields[] = {
         log_text("subject", r->subject), log_text("by", r->is_owner ? "(host)" : r->user),
         log_text("client", r->address), log_raw("source", get_text_param(c, 2))};
-    users_log_audit(c->n, "console input", fields, sizeof fields / sizeof *fields);
+    log_write_audit(c->n->ports.log, LOG_LEVEL_INFO, "console input", fields,
+                    sizeof fields / sizeof *fields);
 }
 
 /* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". */
@@ -225,6 +250,7 @@ struct audit_reply audit_method(const struct call *c)
     const struct bytes first = view_at(c->params, 0);
     char text[TEXT_BYTES];
     r.is_read = (c->method->flags & METHOD_READS_APP) != 0;
+    r.is_join = is_join(c);
     r.is_download = (c->method->flags & METHOD_DOWNLOADS) != 0;
     if ((c->method->flags & METHOD_ACTS_ON_APP) != 0) {
         describe_app_request(c, &r);

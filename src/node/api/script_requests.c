@@ -112,6 +112,17 @@ static void record_route_denial(struct node *n, const struct script_request *req
     script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
 }
 
+/* Audits a credential that a script has refused: [address, reason]. */
+static void record_refused_credential(struct node *n, const struct script_request *request)
+{
+    const struct bytes params = slice_bytes(request->params);
+    struct errmsg client, reason;
+    node_record_refused_credential(
+        n, view_as_text(view_at(params, 0), client.text, sizeof client.text),
+        view_as_text(view_at(params, 1), reason.text, sizeof reason.text));
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
+}
+
 static void forward_message_reply(struct node *n, const struct script_request *request)
 {
     script_messages_reply(n, slice_bytes(request->params));
@@ -132,6 +143,7 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "tenures", .handle = tenures_report, .ignores_user = true},
     {.name = "route_denied", .handle = record_route_denial, .ignores_user = true},
+    {.name = "credential_refused", .handle = record_refused_credential, .ignores_user = true},
     {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},
     {.name = "user_of", .handle = find_user},

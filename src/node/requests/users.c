@@ -80,14 +80,6 @@ static struct log_field actor_field(struct bytes name)
     return name.size > 0 ? log_raw("by", name) : log_text("by", "(host)");
 }
 
-void users_log_audit(const struct node *n, const char *message, const struct log_field *fields,
-                     size_t fields_count)
-{
-    if (n->ports.log != NULL && n->ports.log->level <= LOG_LEVEL_INFO) {
-        log_write(n->ports.log, LOG_LEVEL_INFO, bytes_of_string(message), fields, fields_count);
-    }
-}
-
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
 {
     if (!bytes_is(command->machine, AUTH_USERS_MACHINE)) {
@@ -99,7 +91,8 @@ void users_log_change(struct node *n, const struct machine_command *command, str
         const struct log_field fields[] = {
             log_raw("change", bytes_is(change, "wake") ? bytes_of_string("grace_ended") : change),
             log_raw("user", name), actor_field(actor), log_u64("index", command->at.index)};
-        users_log_audit(n, "user changed", fields, sizeof fields / sizeof fields[0]);
+        log_write_audit(n->ports.log, LOG_LEVEL_INFO, "user changed", fields,
+                        sizeof fields / sizeof fields[0]);
     }
 }
 

@@ -27,6 +27,7 @@ struct users {
     struct known_user *all;
     uint32_t count;
     struct user_audit others_audit; /* shared by the clients that are not in `all` */
+    struct log_limit refused_credentials;
 };
 
 void users_close(struct node *n);
@@ -50,9 +51,6 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
 void users_machine_changed(struct node *n, struct bytes machine);
 /* Returns a record that is valid until the next lookup of a user. Accepts any name. */
 struct user_audit *users_find_audit(struct node *n, struct bytes name);
-/* Writes a line that is exempt from the log's rate limits. */
-void users_log_audit(const struct node *n, const char *message, const struct log_field *fields,
-                     size_t fields_count);
 /* Logs a successfully applied command if it belongs to the users state machine. */
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
 /* Returns the name of the user with this ID, or a description in parentheses. The result is valid

@@ -11,6 +11,8 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import node_log  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main, moonkeeper  # noqa: E402
+from etcd_grpc import EtcdClient  # noqa: E402
+from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
 from secured import (
     ENDLESS_QUERY,
@@ -142,6 +144,50 @@ class Audit(unittest.TestCase):
                 "request denied", 1, reason=f'user "curious" needs the permission "{permission}"'
             )
         self.expect_lines("request denied", 20, by="flood")
+
+    def test_each_refused_credential_is_logged_once_even_at_the_level_error(self):
+        source = (
+            """mk.http.route("GET", "/own", function() return {} end, { permission = "public" })"""
+        )
+        self.cli(self.boss, "apps", "console", "worker", source)
+        self.cli(self.boss, "apps", "log-level", "error")
+        self.addCleanup(self.cli, self.boss, "apps", "log-level", "info")
+        revoked = users(self.node, "add", "former", "--observe")
+        self.cli(self.boss, "users", "remove", "former")
+        self.expect_lines("administrative request", 1, subject="former", by="boss")
+        self.assertEqual(request(self.node, "GET", "/own", token="of-the-script")[0], 200)
+        self.assertEqual(request(self.node, "GET", "/status")[0], 401)
+
+        def call(*arguments):
+            self.assertRaises(RpcError, self.connect(None).call, *arguments)
+
+        def post(path, body, authorization=""):
+            with contextlib.closing(https(self.node)) as connection:
+                connection.request("POST", path, body, {"Authorization": authorization})
+                self.assertGreaterEqual(connection.getresponse().status, 400)
+
+        def grpc(token, method, fields):
+            with contextlib.closing(EtcdClient(self.node.http, token, tls=True)) as client:
+                self.assertRaises(GrpcError, client.call, method, **fields)
+
+        attempts = (
+            (call, "login", revoked),
+            (call, "members_join", "guess", 7, "127.0.0.1:1"),
+            (call, "members_join", ["key", "signature"]),
+            (post, "/status", "", revoked),
+            (post, "/status", "", "guess"),
+            (post, "/v3/kv/range", "{}", revoked),
+            (post, "/v3/watch", "{}", "guess"),
+            (post, "/v3/kv/put", " " * 9000, revoked),
+            (post, "/v3/auth/authenticate", json.dumps({"name": "guess", "password": self.boss})),
+            (grpc, revoked, "Range", {"key": b"a"}),
+            (grpc, "guess", "Range", {"key": b"a" * 9000}),
+            (grpc, None, "Authenticate", {"name": "boss", "password": "guess"}),
+        )
+        for count, (attempt, *arguments) in enumerate(attempts, 1):
+            attempt(*arguments)
+            self.expect_lines("authentication failed", count)
+        self.assertNotIn("guess", str(node_log.lines(self.node, "authentication failed")))
 
     def test_an_update_applies_to_open_connections_and_keeps_leases(self):
         client = self.connect(users(self.node, "add", "moving", "--write", "app/"))

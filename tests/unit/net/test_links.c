@@ -1142,6 +1142,7 @@ static void enrolling_joiner_requires_secret(void **state)
     handshake_encode(&o.self, &hello);
     push_copy(&q, buffer_bytes(&hello));
     push_copy(&q, bytes_of_string("n2 is one of us"));
+    nodes[2].log.log.level = LOG_LEVEL_ERROR; /* The refusal is an audit record. */
     assert_int_equal(frame_queue_send(&q, &s), ERR_OK);
     run_until(loop, nodes[2].log.lines > 0);
     assert_non_null(strstr(nodes[2].log.last, "cannot authenticate peer"));
