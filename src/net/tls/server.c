@@ -95,6 +95,7 @@ static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c
     SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
     if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||
+        SSL_CTX_set_cipher_list(c, "ECDHE+AESGCM:ECDHE+CHACHA20") != 1 ||
         SSL_CTX_set_num_tickets(c, 0) != 1 || !set_groups(c) ||
         (o->certificate_file == NULL && !tls_key_use(o->key, c))) {
         return err_format(errmsg, ERR_IO, "cannot set up TLS for HTTP: %s", tls_pop_error());

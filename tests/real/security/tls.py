@@ -414,6 +414,24 @@ class Renewal(unittest.TestCase):
         with context.wrap_socket(socket.create_connection(("127.0.0.1", node.http))) as s:
             return s.getpeercert(binary_form=True)
 
+    def test_only_aead_ciphers_are_offered(self):
+        self.make("rsa")
+        files = f'certificate = "{self.path("pem")}", key = "{self.path("key")}"'
+        with Cluster(
+            BINARY, n=1, extra=TLS.replace("}", f", {files} }}"), election_ms=SHORT_ELECTION_MS
+        ) as cluster:
+
+            def connect(ciphers):
+                context = ssl._create_unverified_context()
+                context.maximum_version = ssl.TLSVersion.TLSv1_2
+                context.set_ciphers(ciphers)
+                address = "127.0.0.1", cluster.nodes[0].http
+                context.wrap_socket(socket.create_connection(address)).close()
+
+            connect("AESGCM")
+            connect("CHACHA20")
+            self.assertRaises(ssl.SSLError, connect, "ALL:!AESGCM:!CHACHA20")
+
     def test_a_certificate_that_expires_soon_is_a_warning_until_it_is_renewed(self):
         key = Key(self.directory)
         path = write(self.directory, key.issue(key, key.name, valid=(-90 * DAY, DAY)))
