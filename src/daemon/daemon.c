@@ -488,12 +488,11 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
 
 static enum err open_keys(struct daemon *d, struct errmsg *errmsg)
 {
-    const struct daemon_keys_options options = {
-        .config = d->config,
-        .addresses = &d->addresses,
-        .fs = posix_fs_port(d->fs),
-        .log = d->log,
-    };
+    const struct daemon_keys_options options = {.config = d->config,
+                                                .addresses = &d->addresses,
+                                                .fs = posix_fs_port(d->fs),
+                                                .log = d->log,
+                                                .is_starting = true};
     enum err e = daemon_keys_open(&options, &d->keys, errmsg);
     if (d->keys.defects.lacks_memory_count) {
         admission_assume_tls_memory(d->admission);

@@ -6,6 +6,7 @@
 
 #include <arpa/inet.h>
 
+#include "net/tls/hosts.h"
 #include "store/small_file.h"
 #include "store/vital_files.h"
 
@@ -60,6 +61,50 @@ static void collect_hosts(const struct daemon_keys_options *o, struct buffer *ou
     }
 }
 
+/* Appends the DNS names that the node had at its first start. If that is now, they are `current`. */
+static void add_first_names(const struct daemon_keys_options *o, const char *current,
+                            struct buffer *out)
+{
+    static const char file[] = "names";
+    struct buffer text = {0};
+    struct errmsg reason = {""};
+    enum err e = small_file_read(o->fs, file, &text, &reason);
+    if (e != ERR_OK && e != ERR_NOT_FOUND) {
+        log_warn(o->log, "cannot read the certificate names", log_text("error", reason.text));
+    }
+    if (e != ERR_OK) {
+        buffer_clear(&text);
+        buffer_add_format(&text, "%s\n", current);
+    }
+    const char *line = buffer_text(&text);
+    buffer_add(out, line, strcspn(line, "\n"));
+    /* The file matters only after a change of names, so a full disk must not prevent the start. */
+    if (e != ERR_OK && o->is_starting &&
+        small_file_replace(o->fs, file, &text, &reason) != ERR_OK) {
+        log_warn(o->log, "cannot save the certificate names", log_text("error", reason.text));
+    }
+    buffer_close(&text);
+}
+
+/* The default leaf gets the current addresses and the first DNS names; see net/tls/key.h. */
+static enum err certify_key(const struct daemon_keys_options *o, struct bytes pem,
+                            struct tls_key **out, struct errmsg *errmsg)
+{
+    struct buffer hosts = {0}, names = {0}, defaults = {0};
+    collect_hosts(o, &hosts);
+    const char *rest = buffer_text(&hosts);
+    for (struct tls_host host; tls_hosts_next(&rest, &host);) {
+        buffer_add_format(host.is_address ? &defaults : &names, "%s ", host.text);
+    }
+    add_first_names(o, buffer_text(&names), &defaults);
+    enum err e = tls_key_open(pem, buffer_text(&defaults), out, errmsg);
+    e = e != ERR_OK ? e : tls_key_add_names(*out, buffer_text(&names), errmsg);
+    buffer_close(&hosts);
+    buffer_close(&names);
+    buffer_close(&defaults);
+    return e;
+}
+
 /* ---- the key -------------------------------------------------------------------------------- */
 
 /* Generates the key under the directory lock, so that concurrent processes cannot create different
@@ -93,12 +138,11 @@ static enum err load_or_generate_key(const struct fs_port *fs, struct buffer *pe
 static enum err open_key(const struct daemon_keys_options *o, struct tls_key **out,
                          struct errmsg *errmsg)
 {
-    struct buffer pem = {0}, hosts = {0};
+    struct buffer pem = {0};
     struct errmsg reason = {""};
     enum err e = load_or_generate_key(o->fs, &pem, errmsg);
     if (e == ERR_OK) {
-        collect_hosts(o, &hosts);
-        e = tls_key_open(buffer_bytes(&pem), buffer_text(&hosts), out, &reason);
+        e = certify_key(o, buffer_bytes(&pem), out, &reason);
         e = e == ERR_OK ? e
                         : err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx),
                                      vital_file_name(VITAL_KEY), reason.text);
@@ -107,7 +151,6 @@ static enum err open_key(const struct daemon_keys_options *o, struct tls_key **o
         explicit_bzero(pem.data, pem.size);
     }
     buffer_close(&pem);
-    buffer_close(&hosts);
     return e;
 }
 

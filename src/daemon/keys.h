@@ -23,6 +23,7 @@ struct daemon_keys_options {
     const struct addresses *addresses;
     const struct fs_port *fs; /* the data directory; the store need not be open */
     const struct log *log;
+    bool is_starting; /* false for commands that only prepare the data directory */
 };
 
 /* Loads or generates the key if any listener uses TLS. Errors: LOCKED, IO, CORRUPT, INVALID. */

@@ -14,7 +14,9 @@ int cmd_certificates(struct cli *cli, int argc, char **argv)
             "Print the certificates of all nodes, for use by HTTPS clients:\n\n"
             "    moonkeeper certificates > nodes.pem\n"
             "    curl --cacert nodes.pem https://10.0.0.1:7119/status\n\n"
-            "The certificates do not expire and remain valid if node names or addresses change.",
+            "The certificates do not expire. Each is valid for any IP address, but only for the\n"
+            "DNS names of its node. Export them again after a membership change, and before\n"
+            "clients use a new DNS name.",
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {

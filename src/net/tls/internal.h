@@ -22,7 +22,10 @@ enum { TLS_CHAIN_LENGTH_MAX = 5 };
 struct tls_key {
     EVP_PKEY *pair;
     X509 *ca;
-    X509 *certificate;
+    X509 *certificate; /* the default leaf */
+    char *hosts;       /* of the default leaf */
+    STACK_OF(X509) * added_leaves;
+    long last_serial;
     uint8_t hash[TLS_HASH_BYTES];
 };
 
@@ -38,6 +41,8 @@ bool tls_write_certificate(const X509 *certificate, struct buffer *pem);
 
 /* Installs the key and its certificates in a context. */
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
+/* Returns a leaf that is valid for a DNS name, preferably the default leaf, or NULL. */
+X509 *tls_key_find_leaf(const struct tls_key *k, const char *name);
 /* Hashes a certificate's public key. */
 bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
 /* See tls_new_web_client(). */

@@ -4,10 +4,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include <arpa/inet.h>
 #include <sha2.h>
 
 #include "base/alloc.h"
+#include "net/tls/hosts.h"
 #include "net/tls/internal.h"
 
 /* ---- hashes --------------------------------------------------------------------------------- */
@@ -93,28 +93,6 @@ void tls_hashes_close(struct tls_hashes *h)
 
 /* ---- certificates ---------------------------------------------------------------------------- */
 
-/* Converts "host 10.0.0.1" to "DNS:host,IP:10.0.0.1". Skips names with special characters, which
- * could inject entries. */
-static void format_alt_names(const char *hosts, struct buffer *out)
-{
-    static const char plain[] =
-        "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.:-_*";
-    for (const char *at = hosts; *at != 0; at += strspn(at, " ")) {
-        char host[256];
-        struct in6_addr number;
-        size_t size = strcspn(at, " ");
-        snprintf(host, sizeof host, "%.*s", (int)size, at);
-        bool is_number =
-            inet_pton(AF_INET, host, &number) == 1 || inet_pton(AF_INET6, host, &number) == 1;
-        if (size > 0 && size < sizeof host && strspn(host, plain) == size &&
-            (is_number || strchr(host, ':') == NULL)) {
-            buffer_add_format(out, "%s%s:%s", out->size > 0 ? "," : "", is_number ? "IP" : "DNS",
-                              host);
-        }
-        at += size;
-    }
-}
-
 bool tls_add_extension(X509 *certificate, X509 *issuer, int kind, const char *value)
 {
     X509V3_CTX about = {0};
@@ -166,40 +144,91 @@ bool tls_write_certificate(const X509 *certificate, struct buffer *pem)
     return is_written;
 }
 
-/* Requires k->ca, which issues both certificates of a node. */
-static bool set_issuer(const struct tls_key *k, X509 *certificate)
+/* Requires k->ca, which issues all certificates of a node. */
+static bool sign_certificate(struct tls_key *k, X509 *certificate)
 {
-    return ASN1_INTEGER_set(X509_get_serialNumber(certificate), certificate == k->ca) == 1 &&
-           X509_set_issuer_name(certificate, X509_get_subject_name(k->ca)) == 1;
+    return ASN1_INTEGER_set(X509_get_serialNumber(certificate), ++k->last_serial) == 1 &&
+           X509_set_issuer_name(certificate, X509_get_subject_name(k->ca)) == 1 &&
+           X509_sign(certificate, k->pair, EVP_sha256()) > 0;
 }
 
-static bool make_ca(struct tls_key *k)
+/* Replaces k->ca. The subject and the key never change, so earlier exports remain valid. */
+static bool make_ca(struct tls_key *k, const char *hosts)
 {
     char name[64], hash[TLS_HASH_TEXT_MAX];
+    struct buffer constraints = {0};
+    tls_hosts_format_constraints(hosts, &constraints);
     /* The name must be unique per key, because clients look up issuers by name. */
     snprintf(name, sizeof name, "moonkeeper %.16s", tls_hash_text(k->hash, hash));
+    X509_free(k->ca);
     k->ca = tls_new_certificate(k->pair, name);
-    return k->ca != NULL && set_issuer(k, k->ca) &&
-           tls_add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
-           tls_add_extension(k->ca, k->ca, NID_key_usage,
-                             "critical,keyCertSign,digitalSignature") &&
-           X509_sign(k->ca, k->pair, EVP_sha256()) > 0;
+    /* The constraints are not critical, so that a client that lacks them can still connect. */
+    bool made =
+        k->ca != NULL &&
+        tls_add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
+        tls_add_extension(k->ca, k->ca, NID_key_usage, "critical,keyCertSign,digitalSignature") &&
+        (constraints.size == 0 ||
+         tls_add_extension(k->ca, k->ca, NID_name_constraints, buffer_text(&constraints))) &&
+        sign_certificate(k, k->ca);
+    buffer_close(&constraints);
+    return made;
 }
 
-static bool make_certificate(struct tls_key *k, const char *hosts)
+/* Creates a leaf for k->hosts and added_name, which may be empty. Returns NULL on failure. */
+static X509 *new_leaf(struct tls_key *k, const char *added_name)
 {
-    struct buffer names = {0};
-    format_alt_names(hosts, &names);
-    k->certificate = tls_new_certificate(k->pair, "moonkeeper");
-    bool made =
-        k->certificate != NULL && set_issuer(k, k->certificate) &&
-        tls_add_extension(k->certificate, k->ca, NID_authority_key_identifier, "keyid") &&
-        tls_add_extension(k->certificate, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
-        (names.size == 0 ||
-         tls_add_extension(k->certificate, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
-        X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
+    struct buffer hosts = {0}, names = {0};
+    buffer_add_format(&hosts, "%s %s", k->hosts, added_name);
+    tls_hosts_format_alt_names(buffer_text(&hosts), &names);
+    X509 *leaf = tls_new_certificate(k->pair, "moonkeeper");
+    bool made = leaf != NULL &&
+                tls_add_extension(leaf, k->ca, NID_authority_key_identifier, "keyid") &&
+                tls_add_extension(leaf, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
+                (names.size == 0 ||
+                 tls_add_extension(leaf, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
+                sign_certificate(k, leaf);
+    buffer_close(&hosts);
     buffer_close(&names);
-    return made;
+    if (!made) {
+        X509_free(leaf);
+        return NULL;
+    }
+    return leaf;
+}
+
+static enum err fail_certificate(struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_IO, "cannot create a certificate: %s", tls_pop_error());
+}
+
+X509 *tls_key_find_leaf(const struct tls_key *k, const char *name)
+{
+    if (X509_check_host(k->certificate, name, 0, 0, NULL) == 1) {
+        return k->certificate;
+    }
+    for (int i = 0; i < sk_X509_num(k->added_leaves); i++) {
+        if (X509_check_host(sk_X509_value(k->added_leaves, i), name, 0, 0, NULL) == 1) {
+            return sk_X509_value(k->added_leaves, i);
+        }
+    }
+    return NULL;
+}
+
+enum err tls_key_add_names(struct tls_key *k, const char *names, struct errmsg *errmsg)
+{
+    struct buffer permitted = {0};
+    buffer_add_format(&permitted, "%s", k->hosts);
+    bool made = true;
+    for (struct tls_host name; made && tls_hosts_next(&names, &name);) {
+        if (tls_key_find_leaf(k, name.text) == NULL) {
+            X509 *leaf = new_leaf(k, name.text);
+            made = leaf != NULL && sk_X509_push(k->added_leaves, leaf) > 0;
+            buffer_add_format(&permitted, " %s", name.text);
+        }
+    }
+    made = made && make_ca(k, buffer_text(&permitted));
+    buffer_close(&permitted);
+    return made ? ERR_OK : fail_certificate(errmsg);
 }
 
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context)
@@ -252,14 +281,16 @@ enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
 {
     enum err e = ERR_OK;
     struct tls_key *k = NEW(struct tls_key);
+    k->hosts = alloc_string(hosts);
+    k->added_leaves = sk_X509_new_null();
     BIO *text = BIO_new_mem_buf(pem.data, (int)pem.size);
     char no_password[] = "";
     k->pair = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
     BIO_free(text);
     if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {
         e = err_format(errmsg, ERR_CORRUPT, "no valid private key: %s", tls_pop_error());
-    } else if (!make_ca(k) || !make_certificate(k, hosts)) {
-        e = err_format(errmsg, ERR_IO, "cannot create a certificate: %s", tls_pop_error());
+    } else if (!make_ca(k, hosts) || (k->certificate = new_leaf(k, "")) == NULL) {
+        e = fail_certificate(errmsg);
     }
     if (e != ERR_OK) {
         tls_key_free(k);
@@ -274,6 +305,8 @@ void tls_key_free(struct tls_key *k)
     if (k == NULL) {
         return;
     }
+    free(k->hosts);
+    sk_X509_pop_free(k->added_leaves, X509_free);
     X509_free(k->certificate);
     X509_free(k->ca);
     EVP_PKEY_free(k->pair);

@@ -1,9 +1,12 @@
 /* A node's key pair. Peers and the CLI identify a node only by the SHA-256 of its
  * SubjectPublicKeyInfo.
  *
- * For HTTPS clients, two non-expiring certificates are generated from this key at startup: a leaf
- * with the current names and addresses, and a CA for `curl --cacert`. An exported CA therefore
- * stays valid when the names change. */
+ * For HTTPS clients, non-expiring certificates are generated from this key at startup: a default
+ * leaf, and a CA for `curl --cacert` that is limited to the node's DNS names.
+ *
+ * A client rejects a leaf if its copy of the CA forbids any of the leaf's names, even one that the
+ * client does not use. The DNS names of the default leaf must therefore never change. Each later
+ * name gets a leaf of its own, which only the clients that ask for that name (SNI) receive. */
 #ifndef MK_NET_TLS_KEY_H
 #define MK_NET_TLS_KEY_H
 
@@ -26,6 +29,9 @@ enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg);
  * Errors: IO; CORRUPT if pem is not a private key. */
 enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
                       struct errmsg *errmsg);
+/* Creates a leaf for each of the space-separated DNS names that has none, and extends the CA to
+ * them. Call it at most once, before the key is used. Errors: IO. */
+enum err tls_key_add_names(struct tls_key *k, const char *names, struct errmsg *errmsg);
 /* Accepts NULL. */
 void tls_key_free(struct tls_key *k);
 const uint8_t *tls_key_hash(const struct tls_key *k);

@@ -76,6 +76,14 @@ static int select_protocol(SSL *ssl, const unsigned char **out, unsigned char *o
     return SSL_TLSEXT_ERR_OK;
 }
 
+/* Presents the generated leaf for the name that the client has asked for, if there is one. */
+static int select_leaf(SSL *ssl, void *key)
+{
+    const char *name = SSL_get_servername(ssl, TLSEXT_NAMETYPE_host_name);
+    X509 *leaf = name != NULL ? tls_key_find_leaf(key, name) : NULL;
+    return leaf == NULL || SSL_use_certificate(ssl, leaf) == 1;
+}
+
 /* Excludes the finite-field groups, with which a client can multiply the cost of a handshake. */
 static bool set_groups(SSL_CTX *c)
 {
@@ -100,7 +108,11 @@ static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c
         (o->certificate_file == NULL && !tls_key_use(o->key, c))) {
         return err_format(errmsg, ERR_IO, "cannot set up TLS for HTTP: %s", tls_pop_error());
     }
-    return o->certificate_file != NULL ? load_certificate_files(o, c, errmsg) : ERR_OK;
+    if (o->certificate_file != NULL) {
+        return load_certificate_files(o, c, errmsg);
+    }
+    SSL_CTX_set_cert_cb(c, select_leaf, (void *)(uintptr_t)o->key);
+    return ERR_OK;
 }
 
 /* Asks clients for an optional certificate. The request lists the accepted issuers; otherwise, a

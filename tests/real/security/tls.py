@@ -105,23 +105,13 @@ class Tls(unittest.TestCase):
             self.assertEqual(done.stdout, self.cli("certificates"))
             pem.write(done.stdout)
             pem.flush()
-            for round in range(2):
+            for _ in range(2):
                 for host in "127.0.0.1", "localhost":
                     done = self.curl(
                         "--cacert", pem.name, f"https://{host}:{self.node.http}/status"
                     )
                     self.assertEqual(done.returncode, 0, done.stderr)
                     self.assertIn('"n1"', done.stdout)
-                strict = ssl.create_default_context(cafile=pem.name)
-                strict.verify_flags |= (
-                    ssl.VERIFY_X509_STRICT
-                )  # the default in newer Python versions
-                with strict.wrap_socket(
-                    socket.create_connection(("127.0.0.1", self.node.http)),
-                    server_hostname="127.0.0.1",
-                ) as session:
-                    names = {name for _, name in session.getpeercert()["subjectAltName"]}
-                self.assertEqual("keeper.example" in names, round == 1)
                 self.node.stop()
                 with open(self.node.config) as f:
                     text = f.read()

@@ -47,7 +47,7 @@ KINDS = {
     ),
     "scripts' copies": Kind(f"files/queues/{COPY}* files/{COPY}service-*", HARMLESS, HARMLESS),
     "conveniences": Kind(
-        """lock watermark addresses crashes removed wal/*.spare snapshot/changes files/.mk-history
+        """lock watermark addresses names crashes removed wal/*.spare snapshot/changes files/.mk-history
         files/.mk-running files/.mk-exits files/.mk-failure-output
         files/.mk-witness files/.mk-app-crashes files/.mk-trace/* files/.mk-output/*.app files/.mk-output/*/*""",
         HARMLESS,
