@@ -86,6 +86,53 @@ static enum err log_in(struct rpc_client *client, const char *token, uint64_t ti
     return tolerate_rotation(e != ERR_OK ? copy_error_message(e, &outcome, errmsg) : ERR_OK);
 }
 
+static void add_member_keys(struct bytes members, struct tls_hashes *out)
+{
+    for (uint32_t i = 0; i < view_count(members); i++) {
+        char key[TLS_HASH_TEXT_MAX];
+        if (*view_text(view_at(members, i), "key", key, sizeof key) != 0) {
+            (void)tls_hashes_add(out, key, NULL);
+        }
+    }
+}
+
+static bool has_former_member(const struct tls_hashes *keys, struct bytes members)
+{
+    struct tls_hashes current = {{0}};
+    add_member_keys(members, &current);
+    bool found = false;
+    /* A node that is still joining knows no keys. */
+    for (size_t at = 0; at < keys->all.size && current.all.size > 0; at += TLS_HASH_BYTES) {
+        found = found || !tls_hashes_contain(&current, keys->all.data + at);
+    }
+    tls_hashes_close(&current);
+    return found;
+}
+
+/* Warns if the token lists a former member. The check costs a round trip, so a process makes it
+ * only once. Errors: UNREACHABLE, TIMEOUT, CANCELED. */
+static enum err check_token_keys(const struct cli *cli, struct rpc_client *client,
+                                 uint64_t timeout_us, struct errmsg *errmsg)
+{
+    static bool has_checked;
+    if (has_checked || !credentials_trusts_token_keys(cli)) {
+        return ERR_OK;
+    }
+    has_checked = true;
+    struct rpc_outcome outcome;
+    enum err e =
+        rpc_client_call(client, "members", (struct bytes){0}, timeout_us, &outcome, errmsg);
+    if (e == ERR_OK && has_former_member(cli->trusted, outcome.result)) {
+        fputs("warning: the token lists a former member, and stops working when none of its nodes "
+              "remains. Replace it with the output of moonkeeper users refresh\n",
+              stderr);
+    }
+    if (outcome.error.message.size > 0) {
+        return ERR_OK; /* The node has refused the request, but the connection is usable. */
+    }
+    return e == ERR_OUTCOME_UNKNOWN ? ERR_UNREACHABLE : e;
+}
+
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
                      int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
 {
@@ -101,6 +148,7 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
             : rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
     if (e == ERR_OK && cli != NULL && cli->token != NULL) {
         e = log_in(*out, cli->token, timeout_us, errmsg);
+        e = e != ERR_OK ? e : check_token_keys(cli, *out, timeout_us, errmsg);
         if (e != ERR_OK) {
             rpc_client_close(*out);
             *out = NULL;
@@ -238,13 +286,7 @@ int client_request(const struct cli *cli, const char *method, struct bytes param
 
 void client_add_keys(struct bytes status, struct tls_hashes *out)
 {
-    struct bytes members = view_get(status, "members");
-    for (uint32_t i = 0; i < view_count(members); i++) {
-        char key[TLS_HASH_TEXT_MAX];
-        if (*view_text(view_at(members, i), "key", key, sizeof key) != 0) {
-            (void)tls_hashes_add(out, key, NULL);
-        }
-    }
+    add_member_keys(view_get(status, "members"), out);
 }
 
 void client_trust_members(struct cli *cli, struct bytes status)

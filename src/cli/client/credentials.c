@@ -109,6 +109,11 @@ bool credentials_has_token_file(void)
     return token.file != NULL;
 }
 
+bool credentials_trusts_token_keys(const struct cli *cli)
+{
+    return cli->trusted == &token.keys;
+}
+
 void credentials_reload_token(void)
 {
     if (token.file != NULL) {
