@@ -550,7 +550,7 @@ static enum err restore_node(const struct restore_env *r, const struct restore_m
 }
 
 enum err restore_from_survivor(const struct restore_env *r, const struct survivor *source,
-                               struct errmsg *errmsg)
+                               struct restore_review *review, struct errmsg *errmsg)
 {
     const struct membership_member *member = membership_find(&source->members, source->node_id);
     const struct restore_member self = {.cluster = source->cluster,
@@ -583,6 +583,9 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
     if (err == ERR_OK) {
         err = restore_node(r, &self, n, &disk, errmsg);
         inline_disk_run(&disk);
+        if (err == ERR_OK) { /* The new cluster exists even if the review fails. */
+            (void)restore_review_build(n->state, review, errmsg);
+        }
         node_free(n);
     }
     free(page);

@@ -74,9 +74,10 @@ static inline bool survivor_is_damaged(const struct survivor *s)
 
 /* Inspects a data directory without modifying it. Errors: NOT_FOUND, CORRUPT, VERSION, IO. */
 enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg);
-/* Creates the cluster in place from the surviving node's entire log. Errors: LOCKED (node is
- * running), STUCK (an entry cannot be applied); see also restore_inspect(). */
+/* Creates the cluster in place from the surviving node's entire log, and fills in review, which the
+ * caller must close. Errors: LOCKED (node is running), STUCK (an entry cannot be applied); see also
+ * restore_inspect(). */
 enum err restore_from_survivor(const struct restore_env *r, const struct survivor *source,
-                               struct errmsg *errmsg);
+                               struct restore_review *review, struct errmsg *errmsg);
 
 #endif

@@ -6,6 +6,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local Handover = require "moonkeeper.cli.members.handover"
 local token = require "moonkeeper.cli.token"
+local user_list = require "moonkeeper.cli.user_list"
 
 local MINUTE_MS = 60000
 local DEFAULT_LIFETIME <const> = nil -- of an invitation
@@ -124,6 +125,24 @@ local function is_last_server(id, records)
   return has_witness and #servers == 1 and servers[1] == id
 end
 
+-- Returns what clients must do once the key of `id` is gone. The users are omitted if the contacted
+-- node cannot list them.
+local function describe_client_update(id)
+  local text = (
+    "Clients still trust the key of the removed %s, and are locked out when none of the "
+    .. "nodes that they know remains. Once any new member has joined, update each token with "
+    .. "moonkeeper users refresh, and each ca.pem with moonkeeper certificates"
+  ):format(id)
+  local names = {}
+  for i, user in ipairs(user_list.fetch "local" or {}) do
+    names[i] = user.name
+  end
+  if #names == 0 then
+    return text
+  end
+  return text .. "\nUsers: " .. table.concat(names, ", ")
+end
+
 local function remove(id, _, flags)
   -- The read is local and may fail, so that it never keeps an operator from repairing a cluster.
   local records = control.try_list("node", "local") or {}
@@ -135,6 +154,9 @@ local function remove(id, _, flags)
     )
   end
   local report = prepare_report(id, "id")
+  -- The contacted node may be the one that is removed, so it cannot be asked afterward.
+  local key = find_member(cli.request "members" or {}, id).key or ""
+  local client_update = key ~= "" and describe_client_update(id)
   local handover = Handover.new(id, records)
   if not flags["no-handover"] then
     handover:run()
@@ -159,6 +181,9 @@ local function remove(id, _, flags)
   end
   handover:finish()
   report(members)
+  if client_update then
+    cli.note(client_update)
+  end
   local voters, learners = count_roles(members)
   if voters == 2 then
     local advice = "To add a third, run moonkeeper invite"
@@ -176,7 +201,8 @@ local function replace(id)
   local next_step = "To replace it, start a node with the same address and a new data directory, "
     .. "and set `id` and `cluster` in its configuration."
   local invited = find_member(members, id).invited
-  if invited and invited.hosts > 0 then
+  local has_keys = invited and invited.hosts > 0
+  if has_keys then
     -- The token lists the members after the change, so the new node does not trust the replaced one.
     local text = token.format(secret, members)
     cli.confirm({ id = id, token = text, changed = true }, "moonkeeper join %s", text)
@@ -185,10 +211,9 @@ local function replace(id)
     cli.print { id = id, changed = true }
   end
   cli.note(("The old %s has been permanently removed. %s"):format(id, next_step))
-  cli.note(
-    "User tokens still work with the other nodes. To add the new node to a token: "
-      .. "moonkeeper users refresh"
-  )
+  if has_keys then
+    cli.note(describe_client_update(id))
+  end
 end
 
 local ACTIONS = {

@@ -2,11 +2,11 @@
 -- the first `users add` installs.
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
-local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"
 local token = require "moonkeeper.cli.token"
+local user_list = require "moonkeeper.cli.user_list"
 
-local MACHINE = "mk.users"
+local MACHINE = user_list.MACHINE
 local PERMISSIONS_MAX = 64
 local BUNDLED_MACHINES =
   { kv = true, ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.quota"] = true, ["mk.users"] = true }
@@ -47,19 +47,7 @@ local function permission_flags()
 end
 
 local function fetch_users()
-  local users = mk.array {}
-  local after
-  repeat
-    local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
-    if err and err.code == "not_found" then
-      break -- Without the state machine there are no users.
-    end
-    for _, user in ipairs(cli.check(page, err).users) do
-      users[#users + 1] = user
-    end
-    after = page.next
-  until not after
-  return users
+  return cli.check(user_list.fetch())
 end
 
 local function sort_permissions(user)
@@ -174,9 +162,39 @@ local function add(args, flags)
   print_token(user.name, text)
 end
 
+-- A user with `programs` can act as an administrator through a program.
+local function can_invite(user)
+  for _, permission in ipairs(user.permissions) do
+    if permission == "admin" or permission == "programs" then
+      return true
+    end
+  end
+  return false
+end
+
+-- An invitation does not record who created it, so all open ones are listed.
+local function note_invitations(name, members)
+  local commands = {}
+  for _, member in ipairs(members) do
+    if member.invited and member.invited.left_ms > 0 then
+      commands[#commands + 1] = "  moonkeeper members remove " .. member.id
+    end
+  end
+  if #commands > 0 then
+    cli.note(
+      (
+        "%s may hold an open invitation, which gives full control of the cluster. "
+        .. "To revoke the invitations, run:"
+      ):format(name)
+    )
+    cli.note(table.concat(commands, "\n"))
+  end
+end
+
 local function update(args, flags)
   local user = read_user("update", args[1], flags)
-  local old = sort_permissions(require_user(user.name))
+  local former = require_user(user.name)
+  local old = sort_permissions(former)
   local new = sort_permissions(user)
   local result =
     { name = user.name, permissions = new, changed = cli.to_json(old) ~= cli.to_json(new) }
@@ -192,6 +210,9 @@ local function update(args, flags)
     table.concat(new, ", "),
     table.concat(old, ", ")
   )
+  if can_invite(former) and not can_invite(user) then
+    note_invitations(user.name, cli.request "members" or {})
+  end
 end
 
 local function rotate(args, flags)
@@ -214,6 +235,10 @@ end
 
 local function remove(args)
   local name = args[1]
+  -- These reads come first, because administrators can remove themselves. A failure must not
+  -- prevent the revocation.
+  local user = cli.find_named(user_list.fetch() or {}, name)
+  local members = user and can_invite(user) and cli.request "members"
   local removed =
     cli.check_deletion(cli.request_machine("propose", MACHINE, "remove", { name = name }))
   cli.confirm_quietly(
@@ -221,6 +246,9 @@ local function remove(args)
     removed and "removed the user %s" or "nothing was removed: there is no user %s",
     name
   )
+  if members then
+    note_invitations(name, members)
+  end
 end
 
 local function refresh()

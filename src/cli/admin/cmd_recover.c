@@ -95,6 +95,23 @@ static bool confirm_recovery(const struct survivor *s)
     return strcmp(reply, s->name) == 0;
 }
 
+/* Recovery removes all members but the survivor, which keeps its key. */
+static void advise_client_update(const struct survivor *s, struct restore_review *review)
+{
+    static const uint8_t no_key[MEMBER_KEY_BYTES];
+    if (s->members.count <= 1 || memcmp(s->members.at[0].key, no_key, sizeof no_key) == 0) {
+        return;
+    }
+    fflush(stdout);
+    fputs(
+        "\nClients still trust the former members. Once the new members have joined, update\n"
+        "each token with moonkeeper users refresh, and each ca.pem with moonkeeper certificates\n",
+        stderr);
+    if (review->users.size > 0) {
+        fprintf(stderr, "Users: %s\n", buffer_text(&review->users));
+    }
+}
+
 static int recover(struct cli *cli, const char *directory, bool yes)
 {
     struct posix_fs *fs;
@@ -117,7 +134,12 @@ static int recover(struct cli *cli, const char *directory, bool yes)
         err == ERR_OK &&
         (yes || (cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO) && confirm_recovery(&found)));
     if (confirmed) {
-        err = restore_from_survivor(&r, &found, &errmsg);
+        struct restore_review review = {0};
+        err = restore_from_survivor(&r, &found, &review, &errmsg);
+        if (err == ERR_OK) {
+            advise_client_update(&found, &review);
+        }
+        restore_review_close(&review);
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {

@@ -123,10 +123,14 @@ class Disaster(unittest.TestCase):
 
     def test_recover_from_one_survivor(self):
         *lost, survivor = self.hosts.nodes
+        self.run_on(survivor, "users", "add", "billing", "--observe")
+        self.hosts.wait_settled()
         self.assertEqual(survivor.stop(), 0)
         self.lose(lost)
-        for _ in range(2):  # Repeating the recovery must preserve the data and the key.
-            self.assertIn("last entry", self.run_on(survivor, "recover", "--yes"))
+        advice = survivor.moonkeeper("recover", "--yes", check=True).stderr
+        self.assertRegex(advice, "users refresh.*ca.pem.*\nUsers: billing")
+        # Repeating the recovery must preserve the data and the key.
+        self.assertIn("last entry", self.run_on(survivor, "recover", "--yes"))
         survivor.start()
         self.hosts.wait_leader(among=[survivor])
         self.join(self.run_on(survivor, "invite", "--hosts", "2"), lost)

@@ -380,13 +380,14 @@ $ members replace n5
 > members_replace n5 hash nil 5000
 ! The old n5 has been permanently removed. To replace it, start a node with the same address and a new data
     directory, and set `id` and `cluster` in its configuration.
-! User tokens still work with the other nodes. To add the new node to a token: moonkeeper users refresh
 $ members replace open
 > members_replace open hash nil 5000
 moonkeeper join secret@n1:2#k
 ! The old open has been permanently removed. Within 24 hours, run this command on the replacement host and
     start its node.
-! User tokens still work with the other nodes. To add the new node to a token: moonkeeper users refresh
+! Clients still trust the key of the removed open, and are locked out when none of the nodes that they know
+    remains. Once any new member has joined, update each token with moonkeeper users refresh, and each ca.pem
+    with moonkeeper certificates
 ]]
 end)
 
@@ -438,6 +439,7 @@ t.it("users adds, rotates and lists users", function()
     ["mk.users remove"] = {},
     ["mk.users list"] = sequence(
       { users = { user "ann" } },
+      failure "timeout", -- This does not prevent the removal.
       failure "not_found",
       failure "denied",
       { users = { user "ann" }, next = "ann" },

@@ -266,7 +266,10 @@ static enum err recover(struct fixture *b, struct errmsg *errmsg)
 {
     struct survivor found;
     enum err err = restore_inspect(&b->r, &found, errmsg);
-    return err == ERR_OK ? restore_from_survivor(&b->r, &found, errmsg) : err;
+    struct restore_review review = {0};
+    err = err == ERR_OK ? restore_from_survivor(&b->r, &found, &review, errmsg) : err;
+    restore_review_close(&review);
+    return err;
 }
 
 static void must_recover(struct fixture *b)
@@ -604,7 +607,8 @@ static void libraries_are_tested_before_any_file_is_used(void **ctx)
     const struct restore_env none = {0};
     fesetround(FE_UPWARD);
     const enum err restored = restore_from_backup(&none, NULL, NULL, NULL, NULL);
-    const enum err recovered = restore_from_survivor(&none, &(struct survivor){0}, NULL);
+    const enum err recovered =
+        restore_from_survivor(&none, &(struct survivor){0}, &(struct restore_review){0}, NULL);
     fesetround(FE_TONEAREST);
     assert_int_equal(restored, ERR_VERSION);
     assert_int_equal(recovered, ERR_VERSION);
