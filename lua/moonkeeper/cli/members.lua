@@ -131,7 +131,8 @@ local function describe_client_update(id)
   local text = (
     "Clients still trust the key of the removed %s, and are locked out when none of the "
     .. "nodes that they know remains. Once any new member has joined, update each token with "
-    .. "moonkeeper users refresh, and each ca.pem with moonkeeper certificates"
+    .. "moonkeeper users refresh, and each ca.pem with moonkeeper certificates. If the host was "
+    .. "compromised, run moonkeeper users rotate NAME --grace 0 for each user now"
   ):format(id)
   local names = {}
   for i, user in ipairs(user_list.fetch "local" or {}) do

@@ -57,8 +57,8 @@ static enum err write_file(const char *path, struct bytes text, struct errmsg *e
         buffer_close(&existing);
         return same ? ERR_OK
                     : err_format(errmsg, ERR_EXISTS,
-                                 "configuration file %s already exists; remove it or choose "
-                                 "another file with -c",
+                                 "configuration file %s already exists; repeat the flags that "
+                                 "created it, remove it, or choose another file with -c",
                                  path);
     }
     struct buffer new_path = {0};

@@ -387,7 +387,8 @@ moonkeeper join secret@n1:2#k
     start its node.
 ! Clients still trust the key of the removed open, and are locked out when none of the nodes that they know
     remains. Once any new member has joined, update each token with moonkeeper users refresh, and each ca.pem
-    with moonkeeper certificates
+    with moonkeeper certificates. If the host was compromised, run moonkeeper users rotate NAME --grace 0 for
+    each user now
 ]]
 end)
 

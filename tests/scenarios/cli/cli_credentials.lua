@@ -37,7 +37,8 @@ $ members remove n1 --no-handover --output=simple
 > members_remove n1 5000
 ! Clients still trust the key of the removed n1, and are locked out when none of the nodes that they know
     remains. Once any new member has joined, update each token with moonkeeper users refresh, and each ca.pem
-    with moonkeeper certificates
+    with moonkeeper certificates. If the host was compromised, run moonkeeper users rotate NAME --grace 0 for
+    each user now
 Users: ops, web
 $ members remove open --output=simple
 > members_remove open 5000
