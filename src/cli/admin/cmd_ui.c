@@ -181,14 +181,13 @@ static void stop_loop(void *ctx)
     loop_stop(ctx);
 }
 
-static int serve(struct ui *ui, uint16_t port)
+static int serve(struct ui *ui, const struct address *listen)
 {
     enum { CONNECTIONS_MAX = 256, BODY_BYTES_MAX = 1024 };
     make_secret(ui->code);
     make_secret(ui->session);
-    const struct http_server_options options = {.listen = {.host = "127.0.0.1", .port = port},
-                                                .connections_max = CONNECTIONS_MAX,
-                                                .body_bytes_max = BODY_BYTES_MAX};
+    const struct http_server_options options = {
+        .listen = *listen, .connections_max = CONNECTIONS_MAX, .body_bytes_max = BODY_BYTES_MAX};
     const struct http_server_callbacks callbacks = {.ctx = ui, .on_request = on_request};
     struct loop *loop = loop_new();
     struct http_server *server = NULL;
@@ -212,8 +211,11 @@ static int serve(struct ui *ui, uint16_t port)
 int cmd_ui(struct cli *cli, int argc, char **argv)
 {
     const char *port_text = NULL;
+    bool is_published = false;
     const struct flag flags[] = {
         {"port", 0, "N", "port on 127.0.0.1 (default: any free port)", &port_text, NULL},
+        {"publish", 0, NULL, "listen on all addresses, without TLS (for containers)", NULL,
+         &is_published},
     };
     const struct usage usage = {
         .synopsis = "ui [--port N]",
@@ -241,5 +243,7 @@ int cmd_ui(struct cli *cli, int argc, char **argv)
         exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
     }
     buffer_close(&status);
-    return exit_code != EXIT_OK ? exit_code : serve(&ui, (uint16_t)port);
+    struct address listen = {.port = (uint16_t)port};
+    snprintf(listen.host, sizeof listen.host, "%s", is_published ? "0.0.0.0" : "127.0.0.1");
+    return exit_code != EXIT_OK ? exit_code : serve(&ui, &listen);
 }

@@ -76,6 +76,16 @@ static void on_node_exit(void *ctx, unsigned node, int exit_status)
     d->restart_at_us[node] = retry_now_us() + RESTART_DELAY_US;
 }
 
+static void on_token(void *ctx, const char *token)
+{
+    (void)ctx;
+    fflush(stdout);
+    fprintf(stderr,
+            "moonkeeper dev: clients need this token; in a browser, enter it as the password:\n"
+            "  export MOONKEEPER_TOKEN=%s\n",
+            token);
+}
+
 /* Handles console input: "kill" kills the leader, "kill n2" kills the named node, and "reset"
  * starts again with empty data. */
 static void on_input(void *ctx, const char *text)
@@ -134,6 +144,9 @@ static void print_banner(const struct dev *d, const struct local_options *o)
     for (unsigned i = 0; i < size; i++) {
         printf("  %s  client %s  http://%s\n", local_cluster_id(c, i), local_cluster_client(c, i),
                local_cluster_http(c, i));
+    }
+    if (o->is_published) {
+        printf("These ports listen on all addresses, without TLS. Their token follows below.\n");
     }
     if (o->settings != NULL) {
         printf("%s has the settings of %s.\n", o->settings->path, o->settings->script);
@@ -283,12 +296,16 @@ static int open_and_run(struct dev *d, const struct local_options *o)
 int cmd_dev(struct cli *cli, int argc, char **argv)
 {
     const char *nodes = NULL, *port = NULL, *data_dir = NULL, *config = NULL;
+    bool is_published = false;
     const struct flag flags[] = {
         {"config", 'c', "FILE", "settings of the only script, or a node configuration", &config,
          NULL},
         {"nodes", 'n', "N", "number of nodes (default: 3)", &nodes, NULL},
         {"port", 'p', "PORT", "first client port, +10 per node (default: 7117)", &port, NULL},
         {"data-dir", 0, "DIR", "persistent data directory (default: temporary)", &data_dir, NULL},
+        {"publish", 0, NULL,
+         "accept clients on all addresses, with a token but without TLS (for containers)", NULL,
+         &is_published},
     };
     const struct usage usage = {
         .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
@@ -325,6 +342,8 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .scripts = argv,
         .scripts_count = (unsigned)count,
         .log_level = cli->log_level,
+        .is_published = is_published,
+        .on_token = on_token,
         .on_line = on_line,
         .on_exit = on_node_exit,
         .on_input = on_input,

@@ -18,7 +18,9 @@
 #include "base/bytes.h"
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
+#include "cli/client/retry.h"
 #include "cli/dev/app_settings.h"
+#include "daemon/addresses.h"
 #include "os/loop.h"
 #include "os/process/child.h"
 #include "scenario/lua_text.h"
@@ -27,6 +29,7 @@
 
 enum {
     REQUEST_TIMEOUT_US = 200000,
+    TOKEN_RETRY_US = 500000,
     STOP_PUMP_MS = 10, /* short enough to stop the leader before it notices quorum loss */
     REAP_TRIES = 2000, /* 1 ms polls while reaping killed processes */
 };
@@ -34,6 +37,7 @@ enum {
 struct local_node {
     char id[16];
     char client[ADDRESS_TEXT_MAX], peer[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
+    char endpoint[ADDRESS_TEXT_MAX]; /* client address or socket that requires no token */
     char *config_path;
     struct local_cluster *cluster;
     struct child *guardian; /* NULL if not running */
@@ -62,6 +66,11 @@ struct local_cluster {
     size_t input_size;
     unsigned last; /* leader to stop last; the node count if none */
     struct local_node nodes[LOCAL_NODES_MAX];
+    struct {
+        bool is_needed, is_revoked;
+        struct child *command; /* `users remove` or `users add`; NULL if neither is running */
+        uint64_t retry_at_us;
+    } token;
 };
 
 /* ---- flags ---------------------------------------------------------------------------------- */
@@ -98,6 +107,20 @@ static void add_quoted(struct buffer *out, const char *text)
     buffer_add_u8(out, '"');
 }
 
+/* Sets every address, because a base configuration must not move the peer port off loopback. */
+static void add_addresses(const struct local_node *n, bool is_published, struct buffer *out)
+{
+    const char *host = is_published ? "0.0.0.0" : "127.0.0.1";
+    buffer_add_format(out, "  peer = \"%s\", client = \"%s%s\", http = \"%s%s\",\n", n->peer, host,
+                      strchr(n->client, ':'), host, strchr(n->http, ':'));
+    buffer_add_format(out, "  advertise = { peer = \"%s\", client = \"%s\", http = \"%s\" },\n",
+                      n->peer, n->client, n->http);
+    if (is_published) {
+        /* A browser would reject the generated certificate, so only TLS is turned off. */
+        buffer_add_format(out, "  insecure = true, tokens = true,\n");
+    }
+}
+
 static void add_config(const struct local_cluster *c, const struct local_node *n,
                        struct buffer *out)
 {
@@ -110,8 +133,9 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
         buffer_add_format(out, "    { id = \"%s\", peer = \"%s\", client = \"%s\" },\n",
                           c->nodes[i].id, c->nodes[i].peer, c->nodes[i].client);
     }
-    buffer_add_format(out, "  },\n  client = \"%s\", http = \"%s\",\n  data_dir = ", n->client,
-                      n->http);
+    buffer_add_format(out, "  },\n");
+    add_addresses(n, o->is_published, out);
+    buffer_add_format(out, "  data_dir = ");
     char data[PATH_MAX];
     snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
     add_quoted(out, data);
@@ -189,12 +213,31 @@ bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes)
     return are_free;
 }
 
+static enum err set_endpoint(const struct local_cluster *c, struct local_node *n,
+                             struct errmsg *errmsg)
+{
+    if (!c->options.is_published) {
+        memcpy(n->endpoint, n->client, sizeof n->endpoint);
+        return ERR_OK;
+    }
+    char data[PATH_MAX];
+    struct address local;
+    snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
+    enum err e = paths_make_directory(data, NULL, errmsg);
+    e = e != ERR_OK ? e : daemon_local_address(data, &local, errmsg);
+    if (e == ERR_OK) {
+        address_text(&local, n->endpoint);
+    }
+    return e;
+}
+
 enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
                             struct errmsg *errmsg)
 {
     ASSERT(options->nodes >= 1 && options->nodes <= LOCAL_NODES_MAX);
     struct local_cluster *c = NEW(struct local_cluster);
     c->options = *options;
+    c->token.is_needed = options->is_published;
     c->loop = loop_new();
     ssize_t size = readlink("/proc/self/exe", c->program, sizeof c->program - 1);
     ASSERT(size > 0);
@@ -216,6 +259,7 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     }
     for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
         e = write_config(c, &c->nodes[i], errmsg);
+        e = e != ERR_OK ? e : set_endpoint(c, &c->nodes[i], errmsg);
     }
     if (e != ERR_OK) {
         local_cluster_close(c);
@@ -247,6 +291,7 @@ void local_cluster_close(struct local_cluster *c)
         child_free(c->nodes[i].guardian);
         free(c->nodes[i].config_path);
     }
+    child_free(c->token.command);
     reap_children();
     if (c->temporary) {
         paths_remove_tree(c->data_dir);
@@ -328,6 +373,7 @@ void local_cluster_erase(struct local_cluster *c)
         paths_remove_tree(data);
     }
     c->stopping = false;
+    c->token.is_needed = c->options.is_published;
 }
 
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers)
@@ -340,7 +386,7 @@ unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers
         struct errmsg errmsg;
         char role[32];
         if (c->nodes[i].guardian != NULL &&
-            client_call(NULL, c->nodes[i].client, "status", bytes_of(NULL, 0), REQUEST_TIMEOUT_US,
+            client_call(NULL, c->nodes[i].endpoint, "status", bytes_of(NULL, 0), REQUEST_TIMEOUT_US,
                         &status, &errmsg) == ERR_OK) {
             struct bytes s = buffer_bytes(&status);
             uint64_t term = view_u64(s, "term");
@@ -372,7 +418,7 @@ bool local_cluster_write(const struct local_cluster *c, unsigned node, const cha
     write_map(&params, 1);
     write_text(&params, "timeout_ms");
     write_u64(&params, timeout_us / 1000);
-    bool done = client_call(NULL, c->nodes[node].client, "propose", buffer_bytes(&params),
+    bool done = client_call(NULL, c->nodes[node].endpoint, "propose", buffer_bytes(&params),
                             timeout_us, &result, &errmsg) == ERR_OK;
     buffer_close(&params);
     buffer_close(&result);
@@ -389,6 +435,8 @@ static void send_sigterm(const struct local_node *n)
 void local_cluster_stop(struct local_cluster *c)
 {
     unsigned followers;
+    child_free(c->token.command);
+    c->token.command = NULL;
     c->stopping = true;
     c->last = local_cluster_leader(c, &followers);
     for (unsigned i = 0; i < c->options.nodes; i++) {
@@ -405,6 +453,54 @@ static void maybe_stop_leader(struct local_cluster *c)
         local_cluster_running(c) == local_cluster_is_running(c, c->last)) {
         send_sigterm(&c->nodes[c->last]);
         c->last = c->options.nodes;
+    }
+}
+
+/* ---- token ---------------------------------------------------------------------------------- */
+
+static void on_token_line(void *ctx, const char *text)
+{
+    struct local_node *n = ctx;
+    struct local_cluster *c = n->cluster;
+    if (strncmp(text, "mk_", strlen("mk_")) == 0) {
+        c->token.is_needed = false;
+        c->options.on_token(c->options.ctx, text);
+    } else {
+        on_line(n, text);
+    }
+}
+
+static void on_token_exit(void *ctx, int status)
+{
+    struct local_cluster *c = ((struct local_node *)ctx)->cluster;
+    c->token.is_revoked = !c->token.is_revoked && status == 0;
+    child_free(c->token.command);
+    c->token.command = NULL;
+}
+
+/* Removes the user "dev", which an earlier run may have added, and then adds it. After a failure,
+ * starts again with the removal. */
+static void maybe_issue_token(struct local_cluster *c)
+{
+    if (!c->token.is_needed || c->token.command != NULL || c->stopping ||
+        retry_now_us() < c->token.retry_at_us) {
+        return;
+    }
+    c->token.retry_at_us = retry_now_us() + TOKEN_RETRY_US;
+    unsigned followers, leader = local_cluster_leader(c, &followers);
+    if (leader == c->options.nodes) {
+        return;
+    }
+    struct local_node *n = &c->nodes[leader];
+    const char *action = c->token.is_revoked ? "add" : "remove";
+    const char *flag = c->token.is_revoked ? "--admin" : NULL;
+    const char *const argv[] = {c->program, "users", action,      "dev", "-o",
+                                "simple",   "-e",    n->endpoint, flag,  NULL};
+    const struct child_options options = {
+        .argv = argv, .ctx = n, .on_line = on_token_line, .on_exit = on_token_exit};
+    struct errmsg errmsg = {""};
+    if (child_start(c->loop, &options, &c->token.command, &errmsg) != ERR_OK) {
+        on_line(n, errmsg.text);
     }
 }
 
@@ -452,9 +548,9 @@ static void report_exits(struct local_cluster *c)
     }
 }
 
-static bool is_guardian(const struct local_cluster *c, pid_t pid)
+static bool is_watched_child(const struct local_cluster *c, pid_t pid)
 {
-    bool is = false;
+    bool is = c->token.command != NULL && child_pid(c->token.command) == pid;
     for (unsigned i = 0; i < c->options.nodes; i++) {
         is = is || (c->nodes[i].guardian != NULL && child_pid(c->nodes[i].guardian) == pid);
     }
@@ -466,7 +562,7 @@ static void reap_orphans(const struct local_cluster *c)
 {
     siginfo_t dead = {.si_pid = 0};
     while (waitid(P_ALL, 0, &dead, WEXITED | WNOHANG | WNOWAIT) == 0 && dead.si_pid != 0 &&
-           !is_guardian(c, dead.si_pid)) {
+           !is_watched_child(c, dead.si_pid)) {
         waitpid(dead.si_pid, NULL, 0);
         dead.si_pid = 0;
     }
@@ -523,6 +619,7 @@ void local_cluster_pump(struct local_cluster *c, int max_ms)
     if (can_read_input(c) && is_ready(STDIN_FILENO, POLLIN)) {
         read_input(c);
     }
+    maybe_issue_token(c);
     maybe_stop_leader(c);
 }
 

@@ -23,6 +23,10 @@ struct local_options {
     unsigned scripts_count;
     const struct app_settings *settings; /* settings of the only script, or NULL */
     const char *log_level;               /* NULL: from config, or "info" */
+    /* If true, the client and HTTP ports listen on all IPv4 addresses and require a token. */
+    bool is_published;
+    /* Called with an administrator's token once a published cluster has started or been erased. */
+    void (*on_token)(void *ctx, const char *token);
     /* Called for each line of node output, without the newline. */
     void (*on_line)(void *ctx, unsigned node, const char *text);
     /* Called when a guardian exits. exit_status is -1 if it was killed. */

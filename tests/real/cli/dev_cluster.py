@@ -177,7 +177,7 @@ class Dev(unittest.TestCase):
         with open(config, "w") as f:
             f.write(
                 """return { data_dir = "/nowhere", http = false, heartbeat_ms = 17, election_ms = { 150, 300 },
-                apps = { { script = "bundled:demo" } } }"""
+                peer = "127.0.0.2:7118", host = "127.0.0.3", apps = { { script = "bundled:demo" } } }"""
             )
         self.start("-c", config, script)
         self.data()
