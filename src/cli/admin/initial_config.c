@@ -111,6 +111,24 @@ static enum err make_parent_dir(const char *path, struct errmsg *errmsg)
     return e;
 }
 
+static enum err save_config(const struct initial_config *f, struct bytes text,
+                            struct errmsg *errmsg)
+{
+    struct errmsg reason = {""};
+    enum err e = make_parent_dir(f->path, &reason);
+    e = e != ERR_OK ? e : write_file(f->path, text, &reason);
+    if (e == ERR_OK) {
+        return ERR_OK;
+    }
+    if (e != ERR_EXISTS && strcmp(f->path, PATHS_CONFIG) == 0 && access(f->data_dir, W_OK) == 0) {
+        return err_format(errmsg, e,
+                          "%s. To keep the configuration with the data, as in a container, "
+                          "add -c %s/node.lua",
+                          reason.text, f->data_dir);
+    }
+    return err_format(errmsg, e, "%s", reason.text);
+}
+
 static bool is_host(const char *text)
 {
     bool valid = *text != 0 && *text != '-';
@@ -212,8 +230,7 @@ enum err initial_config_write(struct initial_config *f, struct config *out, stru
     format_config(f, &text);
     enum err e = config_load_text(f->path, buffer_bytes(&text), out, errmsg);
     e = e != ERR_OK ? e : check_has_config(f->path, out->data_dir, errmsg);
-    e = e != ERR_OK ? e : make_parent_dir(f->path, errmsg);
-    e = e != ERR_OK ? e : write_file(f->path, buffer_bytes(&text), errmsg);
+    e = e != ERR_OK ? e : save_config(f, buffer_bytes(&text), errmsg);
     e = e == ERR_EXISTS && reuse_existing_config(f->path, out) ? ERR_OK : e;
     buffer_close(&text);
     return e != ERR_OK ? e : node_config_prepare_data_dir(out, errmsg);
