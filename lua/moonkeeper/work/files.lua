@@ -20,6 +20,9 @@ local function run_as(user, operation, path, data, opts)
     opts.mode,
     opts.ownership,
   }
+  if not user then
+    table.insert(argv, "--stay-root") -- Only `user = "root"` becomes the owner of a directory.
+  end
   local result, err = exec.run(argv, { user = user, stdin = data, max_bytes = REPLY_BYTES_MAX })
   if not result then
     return nil, err

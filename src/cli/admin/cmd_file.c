@@ -101,12 +101,13 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
 }
 
 static enum err run_operation(const char *name, struct files_request request, size_t input_bytes,
-                              struct buffer *result, struct errmsg *errmsg)
+                              bool stays_root, struct buffer *result, struct errmsg *errmsg)
 {
     const bool asks_exposure = strcmp(name, "is_exposed") == 0;
-    const bool follows_last = !asks_exposure && strcmp(name, "remove") != 0;
+    const struct root_path_options options = {
+        .follows_last = !asks_exposure && strcmp(name, "remove") != 0, .stays_root = stays_root};
     struct root_path resolved;
-    enum err e = root_path_resolve(request.path, follows_last, &resolved, errmsg);
+    enum err e = root_path_resolve(request.path, options, &resolved, errmsg);
     if (asks_exposure && (e == ERR_OK || e == ERR_NOT_FOUND)) {
         write_bool(result, resolved.is_exposed);
         return ERR_OK;
@@ -129,11 +130,15 @@ static enum err run_operation(const char *name, struct files_request request, si
 
 int cmd_file(struct cli *cli, int argc, char **argv)
 {
+    bool stays_root = false;
+    const struct flag flags[] = {{.name = "stay-root", .present = &stays_root}};
     const struct usage usage = {
         .synopsis = "file OPERATION PATH INPUT_BYTES [MODE [OWNER:GROUP]]",
         .description =
             "Accesses a file for a script. Prints the result in MessagePack, or else an error "
             "code and a message. Only a node starts this command.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof *flags,
         .arguments_min = 3,
         .arguments_max = 5};
     int exit_code;
@@ -151,7 +156,8 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     const uid_t user = geteuid();
     enum err e = count == 5 ? parse_ownership(argv[4], &request.ownership, &errmsg) : ERR_OK;
     e = e != ERR_OK ? e
-                    : run_operation(argv[0], request, strtoul(argv[2], NULL, 10), &result, &errmsg);
+                    : run_operation(argv[0], request, strtoul(argv[2], NULL, 10), stays_root,
+                                    &result, &errmsg);
     if (e != ERR_OK) {
         printf("%s %s", err_name(e), errmsg.text);
         if (geteuid() != user) {

@@ -18,6 +18,7 @@ struct walk {
     struct stat directory;
     char name[NAME_MAX + 1]; /* current component */
     char rest[PATH_MAX];     /* what follows it */
+    struct root_path_options options;
     int links_count;
     bool is_exposed; /* Another account can replace a directory that has been entered. */
 };
@@ -37,7 +38,8 @@ static enum err fail_with(int errnum, struct errmsg *errmsg)
 static enum err enter_directory(struct walk *w, const char *name, struct errmsg *errmsg)
 {
     /* In a sticky directory such as /tmp, only root can replace a subdirectory of root. */
-    if (is_shared(&w->directory) && (w->directory.st_mode & S_ISVTX) == 0) {
+    const bool is_protected = w->directory.st_uid == 0 && (w->directory.st_mode & S_ISVTX) != 0;
+    if (is_shared(&w->directory) && !is_protected) {
         w->is_exposed = true;
     }
     const int fd = openat(w->directory_fd, name, O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
@@ -50,6 +52,9 @@ static enum err enter_directory(struct walk *w, const char *name, struct errmsg 
     w->directory_fd = fd;
     if (fstat(fd, &w->directory) != 0) {
         return fail_with(errno, errmsg);
+    }
+    if (w->options.stays_root) {
+        return ERR_OK;
     }
     return paths_become_untrusted_owner(name, &w->directory, errmsg);
 }
@@ -77,7 +82,7 @@ static enum err follow_link(struct walk *w, const struct stat *link, struct errm
     return w->rest[0] == '/' ? enter_directory(w, "/", errmsg) : ERR_OK;
 }
 
-static enum err resolve_component(struct walk *w, bool follows_last, struct errmsg *errmsg)
+static enum err resolve_component(struct walk *w, struct errmsg *errmsg)
 {
     const char *start = w->rest + strspn(w->rest, "/");
     const size_t size = strcspn(start, "/");
@@ -93,24 +98,24 @@ static enum err resolve_component(struct walk *w, bool follows_last, struct errm
     if (fstatat(w->directory_fd, w->name, &info, AT_SYMLINK_NOFOLLOW) != 0) {
         return is_last && errno == ENOENT ? ERR_OK : fail_with(errno, errmsg);
     }
-    if (S_ISLNK(info.st_mode) && (follows_last || !is_last)) {
+    if (S_ISLNK(info.st_mode) && (w->options.follows_last || !is_last)) {
         return follow_link(w, &info, errmsg);
     }
     return is_last ? ERR_OK : enter_directory(w, w->name, errmsg);
 }
 
-enum err root_path_resolve(const char *path, bool follows_last, struct root_path *out,
-                           struct errmsg *errmsg)
+enum err root_path_resolve(const char *path, struct root_path_options options,
+                           struct root_path *out, struct errmsg *errmsg)
 {
     *out = (struct root_path){0};
     if (geteuid() != 0) {
         return ERR_OK;
     }
-    struct walk w = {.directory_fd = AT_FDCWD};
+    struct walk w = {.directory_fd = AT_FDCWD, .options = options};
     snprintf(w.rest, sizeof w.rest, "%s", path);
     enum err e = enter_directory(&w, "/", errmsg);
     while (e == ERR_OK && w.rest[0] != 0 && geteuid() == 0) {
-        e = resolve_component(&w, follows_last, errmsg);
+        e = resolve_component(&w, errmsg);
     }
     out->is_exposed = w.is_exposed || is_shared(&w.directory);
     if (e == ERR_OK && out->is_exposed && geteuid() == 0) {

@@ -11,6 +11,11 @@
 #include "base/err.h"
 #include "port/files.h"
 
+struct root_path_options {
+    bool follows_last; /* Follow a link in the last component. */
+    bool stays_root;   /* Treat another account's directory like any other shared one. */
+};
+
 struct root_path {
     bool is_exposed; /* Another account can change which file the path names. */
     /* If not empty, the caller must use this path instead, and must not follow a link in its last
@@ -21,7 +26,7 @@ struct root_path {
 /* Resolves an absolute path, whose last component need not exist. Only zeroes *out unless the
  * process runs as root. The process must be single-threaded. Errors: DENIED (untrusted link),
  * NOT_FOUND (directory of an exposed path), INVALID, IO. */
-enum err root_path_resolve(const char *path, bool follows_last, struct root_path *out,
-                           struct errmsg *errmsg);
+enum err root_path_resolve(const char *path, struct root_path_options options,
+                           struct root_path *out, struct errmsg *errmsg);
 
 #endif

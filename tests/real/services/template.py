@@ -123,12 +123,12 @@ class Template(unittest.TestCase):
             path.write_text("good")
             path.with_name(".file.mk-undo").write_text("mode=0666\ngood, but planted")
             self.assertIn("exited with code 1", deploy(path, "bad"))
-            self.assertEqual((path.read_text(), path.stat().st_uid), ("good", owner))
+            self.assertEqual((path.read_text(), path.stat().st_uid), ("good", 0))
 
         self.path.write_text("private")
-        link = pathlib.Path("shared/link")
-        link.symlink_to(self.path)
-        self.assertIn("could have planted", deploy(link, "good"))
+        for link in pathlib.Path("owned/link"), pathlib.Path("shared/link"):
+            link.symlink_to(self.path)
+            self.assertIn("could have planted", deploy(link, "good"))
         self.assertEqual(self.path.read_text(), "private")
 
     def test_incomplete_input_does_not_replace_a_file(self):
