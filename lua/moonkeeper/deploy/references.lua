@@ -376,18 +376,4 @@ function references.conceal(app, value)
   return value
 end
 
---- Like conceal(), for the strings within a message.
-function references.conceal_within(app, text)
-  local secrets = names.sorted_keys(sources[app] or {})
-  -- One secret can contain another, so the longest is replaced first.
-  table.sort(secrets, function(a, b)
-    return #a > #b
-  end)
-  for _, secret in ipairs(secrets) do
-    local pattern = secret:gsub("%p", "%%%0")
-    text = text:gsub(pattern, "<secret>")
-  end
-  return text
-end
-
 return references

@@ -438,8 +438,8 @@ function core.mark_error_harmless(...) end
 ---@return any ...
 function core.mark_setting_missing(...) end
 
--- mask_secrets(text) -> the text with the app's secrets masked; see script/secrets.h
--- (src/script/api/node.c)
+-- mask_secrets(text, values?) -> the text with a list of strings masked, by default the app's secrets;
+-- see script/secrets.h (src/script/api/node.c)
 ---@return any ...
 function core.mask_secrets(...) end
 

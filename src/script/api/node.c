@@ -630,12 +630,17 @@ static int core_add_secret(lua_State *L)
     return 0;
 }
 
-/* mask_secrets(text) -> the text with the app's secrets masked; see script/secrets.h */
+/* mask_secrets(text, values?) -> the text with a list of strings masked, by default the app's
+ * secrets; see script/secrets.h */
 static int core_mask_secrets(lua_State *L)
 {
     size_t size;
     const char *text = luaL_checklstring(L, 1, &size);
-    display_push_masked(L, bytes_of(text, size));
+    if (lua_istable(L, 2)) {
+        display_push_masked_with(L, bytes_of(text, size), 2);
+    } else {
+        display_push_masked(L, bytes_of(text, size));
+    }
     return 1;
 }
 

@@ -35,14 +35,34 @@ void display_append(struct bytes text, const struct secrets *secrets, char *out,
     out[size] = 0;
 }
 
-const char *display_push_masked(lua_State *L, struct bytes text)
+/* Replaces the buffer at the top of the stack with its text. Stack: [-1, +1]. */
+static const char *replace_with_text(lua_State *L, struct buffer *masked)
 {
-    struct buffer *masked = value_buffer_push(L);
-    secrets_mask(thread_app(L)->secrets, text, masked);
     const char *result = lua_pushlstring(L, buffer_text(masked), masked->size);
     buffer_close(masked);
     lua_remove(L, -2);
     return result;
+}
+
+const char *display_push_masked(lua_State *L, struct bytes text)
+{
+    struct buffer *masked = value_buffer_push(L);
+    secrets_mask(thread_app(L)->secrets, text, masked);
+    return replace_with_text(L, masked);
+}
+
+const char *display_push_masked_with(lua_State *L, struct bytes text, int list_index)
+{
+    struct buffer *masked = value_buffer_push(L);
+    struct secrets *set = NULL; /* Nothing raises an error until it is freed. */
+    for (lua_Integer i = 1; lua_rawgeti(L, list_index, i) == LUA_TSTRING; i++) {
+        secrets_add(&set, bytes_of(lua_tostring(L, -1), lua_rawlen(L, -1)), NULL);
+        lua_pop(L, 1);
+    }
+    lua_pop(L, 1);
+    secrets_mask(set, text, masked);
+    secrets_free(set);
+    return replace_with_text(L, masked);
 }
 
 /* Returns a string argument as display_append() shows it. */

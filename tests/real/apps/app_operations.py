@@ -30,7 +30,7 @@ mk.command("rows", function(args)
 end, { help = "List rows", permission = "observe", arguments = "[COUNT]", read_only = true })
 mk.command("fail", function(args)
   if args[1] == "raise" then error(mk.config.get "password") end
-  return nil, "no luck with " .. mk.config.get "password"
+  return nil, "no luck with " .. mk.config.get("password"):upper()
 end, { help = "Fail", permission = "write a/", arguments = "HOW..." })
 for _, twin in ipairs { "a", "b" } do mk.on("my.event", function() print(twin) end) end
 mk.task.spawn(function()
@@ -147,6 +147,9 @@ class Commands(AppTest):
             self.assertRaisesRegex(
                 RpcError, "takes", client.call, "app_call", None, "shop", "grow", [1]
             )
+
+    def test_an_error_masks_a_secret_in_another_form(self):
+        self.assertIn("no luck with <secret>", self.apps("call", "shop", "fail", "return", code=1))
 
     def test_both_methods_conceal_the_secrets_of_a_read_only_command(self):
         with contextlib.closing(

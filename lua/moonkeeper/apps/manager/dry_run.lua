@@ -30,6 +30,10 @@ local FILTERS_MAX = 100
 ---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
 --- the new version.
 
+local function mask(text)
+  return core.mask_secrets(text, references.list_values(SECRETS_OWNER))
+end
+
 local function run_check(request, bundle)
   return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
     stdin = core.msgpack.encode(bundle),
@@ -41,8 +45,7 @@ end
 -- Returns what may leave the node of the error of an app with secrets. An error can quote a part of a secret,
 -- so that is normally just its location.
 local function withhold_error(request, bundle, text)
-  local masked = references.conceal_within(SECRETS_OWNER, text):sub(1, ERROR_BYTES_MAX)
-  core.log("warn", "a dry run has failed", { name = request.app, err = masked })
+  core.log("warn", "a dry run has failed", { name = request.app, err = mask(text) })
   -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
   -- that the app has secrets, shows whether this is one of them.
   bundle.has_secrets = true
@@ -79,8 +82,7 @@ local function list_obstacles(app, declared)
       for i, member in ipairs(permitted) do
         ids[i] = member.id
       end
-      obstacles[#obstacles + 1] =
-        { id = work.id, reason = references.conceal_within(SECRETS_OWNER, reason), nodes = ids }
+      obstacles[#obstacles + 1] = { id = work.id, reason = mask(reason), nodes = ids }
     end
     core.checkpoint()
   end
@@ -92,7 +94,7 @@ local function list_filters(declared)
   local filters = core.array {}
   for _, filter in ipairs(declared) do
     local text = filter.machine .. " " .. filter.cmd
-    if #filters < FILTERS_MAX and references.conceal_within(SECRETS_OWNER, text) == text then
+    if #filters < FILTERS_MAX and mask(text) == text then
       filters[#filters + 1] = filter
     end
   end
@@ -145,10 +147,11 @@ local function check_bundle(request, reply)
     reply.filters = list_filters(found.filters)
     return nil
   end
+  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   if secrets then
-    return withhold_error(request, bundle, result.stderr)
+    return withhold_error(request, bundle, text)
   end
-  return result.stderr:sub(1, ERROR_BYTES_MAX)
+  return text
 end
 
 local function decode_policy(app)

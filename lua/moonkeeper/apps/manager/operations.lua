@@ -41,7 +41,7 @@ local function run_command(request, is_read)
     if request.is_check then
       return fail("busy", "the app has not checked the command: %s", reply.error)
     end
-    reply.error = references.conceal_within(request.app, reply.error)
+    reply.error = core.mask_secrets(reply.error, references.list_values(request.app))
   end
   if reply and reply.is_concealed then
     reply.result = references.conceal(request.app, reply.result)
