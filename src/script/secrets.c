@@ -179,10 +179,13 @@ static size_t measure_remainder(struct bytes text, struct bytes value)
     return 0;
 }
 
+/* A run of periods, as in a progress bar, counts once, because each cut costs a search of all
+ * values. */
 static bool follows_cut(struct bytes text, size_t offset)
 {
     const size_t mark = strlen(CUT_MARK);
-    return offset == 0 || (offset >= mark && starts_with(skip(text, offset - mark), CUT_MARK));
+    return offset == 0 || (offset >= mark && text.data[offset] != '.' &&
+                           starts_with(skip(text, offset - mark), CUT_MARK));
 }
 
 static void match_initial(const struct secret *first, struct bytes text, size_t offset,

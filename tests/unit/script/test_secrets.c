@@ -54,6 +54,7 @@ static void a_part_is_masked_only_next_to_a_cut(void **state)
     expect("swordfish42", "fish42 and swordf", "<x> and <x>");
     expect("swordfish42", "a ...fish42, swordf... ...ordfish...", "a ...<x>, <x>... ...<x>...");
     expect("swordfish42", "ish42 fish42 swordf sword", "ish42 fish42 swordf sword");
+    expect("sword.fish42", "a ....fish42", "a ....<x>");
     expect("sesame...open", "(sesame...open)", "(<x>)");
 }
 
