@@ -115,7 +115,8 @@ static enum err check_token_keys(const struct cli *cli, struct rpc_client *clien
                                  uint64_t timeout_us, struct errmsg *errmsg)
 {
     static bool has_checked;
-    if (has_checked || !credentials_trusts_token_keys(cli)) {
+    const bool is_refreshing = strcmp(cli->subcommand, "users refresh") == 0;
+    if (has_checked || is_refreshing || !credentials_trusts_token_keys(cli)) {
         return ERR_OK;
     }
     has_checked = true;

@@ -139,7 +139,7 @@ class Guide(HostsTest):
             for host in third, second, first:
                 self.assertIn("Users: deploy\n", self.follow("Rotating the node keys", host))
                 self.assertEqual(self.write_with_cli().count(WARNING), 1)
-                self.follow("Updating the clients", host)
+                self.assertNotIn("warning", self.follow("Updating the clients", host))
                 self.assertNotIn(WARNING, self.write_with_cli())
         read = "moonkeeper kv get app/cli --token-file"
         self.assertIn("untrusted key", self.attempt(f"{read} outdated").stderr)
