@@ -1,8 +1,11 @@
 #include "cli/admin/certificates.h"
 
+#include <stdio.h>
+
 #include "auth/token.h"
 #include "net/rpc/client.h"
 #include "net/rpc/login.h"
+#include "net/tls/hosts.h"
 #include "os/posix_fs.h"
 #include "store/small_file.h"
 #include "wire/membership.h"
@@ -26,8 +29,15 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
     e = e != ERR_OK ? e
                     : rpc_client_open(&address, (struct rpc_client_keys){.trusted = &trusted},
                                       cli->timeout_ms * 1000, &client, errmsg);
+    const size_t start = pem->size;
     if (e == ERR_OK && !rpc_client_certificate(client, pem)) {
         e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", text);
+    }
+    if (e == ERR_OK && !tls_hosts_are_constrained(bytes_of(pem->data + start, pem->size - start))) {
+        fprintf(stderr,
+                "warning: the certificate of %s lets its key pose as any site. Upgrade that node, "
+                "and export the certificates again\n",
+                view_text(member, "id", text, sizeof text));
     }
     rpc_client_close(client);
     tls_hashes_close(&trusted);
