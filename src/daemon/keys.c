@@ -61,6 +61,21 @@ static void collect_hosts(const struct daemon_keys_options *o, struct buffer *ou
     }
 }
 
+static void warn_of_invalid_names(const struct daemon_keys_options *o)
+{
+    const char *rest = o->config->http_names != NULL ? o->config->http_names : "";
+    for (size_t size; (size = strcspn(rest, " ")) > 0; rest += size + strspn(rest + size, " ")) {
+        struct buffer name = {0};
+        buffer_add(&name, rest, size);
+        const char *list = buffer_text(&name);
+        if (!tls_hosts_next(&list, &(struct tls_host){0})) {
+            log_warn(o->log, "the certificate omits an invalid entry of http_names",
+                     log_text("name", buffer_text(&name)));
+        }
+        buffer_close(&name);
+    }
+}
+
 /* Appends the DNS names that the node had at its first start. If that is now, they are `current`. */
 static void add_first_names(const struct daemon_keys_options *o, const char *current,
                             struct buffer *out)
@@ -91,6 +106,7 @@ static enum err certify_key(const struct daemon_keys_options *o, struct bytes pe
                             struct tls_key **out, struct errmsg *errmsg)
 {
     struct buffer hosts = {0}, names = {0}, defaults = {0};
+    warn_of_invalid_names(o);
     collect_hosts(o, &hosts);
     const char *rest = buffer_text(&hosts);
     for (struct tls_host host; tls_hosts_next(&rest, &host);) {

@@ -15,6 +15,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
+import node_log  # noqa: E402
 from cluster import TIMEOUT  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
 from hosts import HTTP, Hosts, in_namespaces, wait_until  # noqa: E402
@@ -202,6 +203,8 @@ class Names(HostsTest):
         key = f"{self.node.data}/key.pem"
 
         self.restart("dev", 'http_names = { "lb.example.", "*.pool.example", "in..valid" }')
+        warnings = node_log.lines(self.node, "the certificate omits an invalid entry of http_names")
+        self.assertEqual([line["name"] for line in warnings], ["in..valid"])
         self.shell("moonkeeper certificates > first.pem", self.node)
         # Release 0.7 exported the same certificate without constraints.
         self.shell(
