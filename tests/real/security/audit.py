@@ -189,6 +189,19 @@ class Audit(unittest.TestCase):
             self.expect_lines("authentication failed", count)
         self.assertNotIn("guess", str(node_log.lines(self.node, "authentication failed")))
 
+    def test_refused_credentials_are_limited_and_not_logged_at_the_level_off(self):
+        # The limit is common to all clients, so it would affect the other tests of a shared node.
+        node = self.enterContext(secured_cluster(n=1)).nodes[0]
+        boss = users(node, "add", "boss", "--admin")
+        self.cli(boss, "apps", "log-level", "off")
+        users(node, "add", "unlogged", "--observe")
+        self.cli(boss, "apps", "log-level", "warn")
+        for _ in range(25):
+            request(node, "GET", "/status", token="guess")
+        self.assertEqual(node.stop(), 0)
+        self.assertEqual(len(node_log.lines(node, "authentication failed")), 20)
+        self.assertNotIn("unlogged", str(node_log.lines(node)))
+
     def test_an_update_applies_to_open_connections_and_keeps_leases(self):
         client = self.connect(users(self.node, "add", "moving", "--write", "app/"))
         lease = client.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]
