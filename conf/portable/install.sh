@@ -7,6 +7,7 @@ cd "$(dirname "$0")"
 prefix=/usr/local # The units contain this path.
 manifest=$prefix/share/moonkeeper/SHA256SUMS
 needrestart=/etc/needrestart/conf.d/moonkeeper.conf
+lock=/run/moonkeeper-install.lock
 
 usage() {
     cat <<TEXT
@@ -34,6 +35,12 @@ list_files() {
     cut -d ' ' -f 3 "$1"
 }
 
+take_lock() {
+    (umask 077 && touch $lock) # Any user who could read the file could lock it.
+    exec 9<$lock
+    flock --nonblock 9 || fail "cannot lock $lock; wait for any other install.sh to finish"
+}
+
 check_host() {
     # A package that was only removed still counts, because purging it would delete the node's data.
     if [ -e /var/lib/dpkg/info/moonkeeper.list ]; then
@@ -53,6 +60,7 @@ discard_staged_files() {
     for file in $files; do
         rm -f "$prefix/$file.new"
     done
+    rm -f $manifest.new
 }
 
 # All files are written before the first is replaced, so a full disk leaves the old version intact.
@@ -114,4 +122,5 @@ case $* in
 *) usage >&2 && exit 2 ;;
 esac
 [ "$(id -u)" -eq 0 ] || fail "requires root; to try moonkeeper without installing it, run bin/moonkeeper"
+take_lock
 $action

@@ -19,6 +19,13 @@ WORKER = """return { workers = {
 } }"""
 
 
+def install_with(program, script):
+    """Returns a command for an installer that runs a script before each call of a program."""
+    return f"""cd $(mktemp -d -p /opt)
+        printf '%s\\n' '#!/bin/sh -e' '{script}' 'exec /bin/{program} "$@"' >{program}
+        chmod +x {program}; PATH=$PWD:$PATH; {INSTALL}"""
+
+
 class Installed(HostsTest):
     @classmethod
     def prepare(cls):
@@ -70,6 +77,9 @@ class Installed(HostsTest):
     def fail_to_upgrade(self):
         """A failed upgrade changes no file, and does not restart the node."""
         before = self.host.sh(LIST_INSTALLED), self.host.guardian_pid()
+        self.assert_refused(
+            self.host, install_with("sync", "/opt/moonkeeper-*/install.sh --remove"), "cannot lock"
+        )
         self.host.sh("mount -t tmpfs -o size=4k tmpfs /usr/local/src")
         self.host.sh("ln -s ../src /usr/local/share/small")
         for damage, message in (
