@@ -66,6 +66,7 @@ discard_staged_files() {
 # All files are written before the first is replaced, so a full disk leaves the old version intact.
 copy_files() {
     trap discard_staged_files EXIT
+    trap 'fail "interrupted; no file was replaced"' HUP INT TERM
     for file in $files; do
         mode=644
         [ ! -x "$file" ] || mode=755
@@ -73,6 +74,7 @@ copy_files() {
     done
     install -m 644 SHA256SUMS $manifest.new
     sync --file-system $manifest.new
+    trap '' HUP INT TERM # Stopping now would leave a mix of two versions.
     for file in $files; do
         mv -f "$prefix/$file.new" "$prefix/$file"
     done
@@ -93,6 +95,7 @@ install_archive() {
     copy_files
     [ ! -e $manifest ] || list_files $manifest | grep -Fvx "$files" | remove_files
     mv $manifest.new $manifest
+    trap - HUP INT TERM
     [ -e $needrestart ] || install -D -m 644 share/doc/moonkeeper/conf/systemd/needrestart.conf $needrestart
     systemd-sysusers moonkeeper.conf
     systemd-tmpfiles --create moonkeeper.conf
@@ -105,7 +108,8 @@ install_archive() {
 remove_archive() {
     [ -e $manifest ] || fail "nothing to remove: no archive is installed in $prefix"
     run_systemctl stop moonkeeper.service
-    $prefix/libexec/moonkeeper/postrm remove
+    postrm=$prefix/libexec/moonkeeper/postrm
+    [ ! -e $postrm ] || $postrm remove # An interrupted removal may have run and deleted it.
     # These links would lead nowhere, even after an installation of the package.
     rm -f /etc/systemd/system/*.wants/moonkeeper.service /etc/systemd/system/*.wants/moonkeeper-runner@*
     rmdir /etc/systemd/system/moonkeeper.service.wants 2>/dev/null || true

@@ -80,6 +80,7 @@ class Installed(HostsTest):
         self.assert_refused(
             self.host, install_with("sync", "/opt/moonkeeper-*/install.sh --remove"), "cannot lock"
         )
+        self.assert_refused(self.host, install_with("sync", "kill -HUP $PPID"), "interrupted")
         self.host.sh("mount -t tmpfs -o size=4k tmpfs /usr/local/src")
         self.host.sh("ln -s ../src /usr/local/share/small")
         for damage, message in (
@@ -100,7 +101,7 @@ class Installed(HostsTest):
         units = "moonkeeper.service", "moonkeeper-runner@www-data.service"
         old_pids = set(map(self.host.main_pid, units))
         self.host.sh(EDIT.format("mv share/moonkeeper/meta share/moonkeeper/renamed"))
-        self.host.sh(INSTALL)
+        self.host.sh(install_with("mv", "kill -HUP $PPID"))  # too late to interrupt it
         self.wait_for_worker()
         self.assertFalse(old_pids & set(map(self.host.main_pid, units)))
         self.host.sh("cd /usr/local/share/moonkeeper; test -d renamed; test ! -e meta")
@@ -108,6 +109,8 @@ class Installed(HostsTest):
     def replace_with_package(self):
         """The removal keeps the data, so the node remains a member."""
         self.host.write("/etc/systemd/system/nginx.service.d/moonkeeper-guard-web.conf", "")
+        stop_halfway = install_with("rm", "test -e /usr/local/libexec/moonkeeper/postrm")
+        self.assertNotEqual(self.host.run(f"{stop_halfway} --remove").returncode, 0)
         self.host.sh(f"{INSTALL} --remove")
         self.assertEqual(self.host.run("pgrep -a -u moonkeeper,www-data").stdout, "")
         self.assertEqual(self.host.sh("find /usr /etc -name '*moonkeeper*'"), "/etc/moonkeeper")
