@@ -487,6 +487,19 @@ local function send_events(session, watcher)
   end
 end
 
+-- Returns a revision at which a client can both read and watch. This is the latest one, because further
+-- writes would evict the oldest one before the client could use it.
+local function find_resumable_revision(watcher)
+  local revision = mk.raft.status().last_applied
+  local prefix = prefix_of(watcher.request)
+  local _ <close>, _, is_lost =
+    core.changes(prefix, revision, NO_WAIT, watcher.first_key, watcher.end_key, revision)
+  -- After a snapshot or a very large entry, the history lacks even that revision. An empty transaction
+  -- creates another one.
+  local result = is_lost and messages.request("propose", "txn", { ops = {} })
+  return result and result.index or revision
+end
+
 -- A watch that is interrupted within a revision starts again at that revision.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
@@ -498,7 +511,7 @@ local function run_watcher(session, watcher)
     if err then
       close_watcher(session, watcher, { cancel_reason = tostring(err) })
     elseif is_open(session, watcher) and watcher.is_compacted then
-      close_watcher(session, watcher, { compact_revision = mk.raft.status().last_applied + 1 })
+      close_watcher(session, watcher, { compact_revision = find_resumable_revision(watcher) })
     end
   end
 end

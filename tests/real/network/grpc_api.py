@@ -524,14 +524,26 @@ class ShortHistory(GrpcTest):
         self.receive_events(call, received, 2 * count)
         self.assertEqual(list(received.values()), [revisions] * count)
 
-    def test_watch_of_a_discarded_revision_is_canceled(self):
-        old = self.put(b"shared", 1)
+    def check_resumption(self, discarded):
+        keys = {"key": b"r/", "range_end": b"r0"}
+        call = self.reader.open("Watch")
+        call.send(create_request={**keys, "start_revision": discarded}).receive()
+        revision = call.receive()["compact_revision"]
+        self.assertGreater(revision, discarded)
+        self.writer.call("Range", **keys, revision=revision)
+        call.send(create_request={**keys, "start_revision": revision}).receive()
+        written = self.put(b"r/next", 1)
+        self.assertEqual(call.receive()["events"][0]["kv"]["mod_revision"], written)
+        call.stream.cancel()
+
+    def test_canceled_watch_can_read_and_resume_at_its_compact_revision(self):
+        old = self.put(b"r/old", 1)
         self.fill_history()
-        call = self.reader.open("Watch").send(
-            create_request={"key": b"shared", "start_revision": old}
-        )
-        call.receive()
-        self.assertGreater(call.receive()["compact_revision"], old)
+        self.check_resumption(old)
+        for i in range(5):  # Their deletion is one revision that exceeds the history.
+            self.put(b"r/%d" % i, 1000000)
+        deletion = self.writer.call("DeleteRange", key=b"r/", range_end=b"r0")
+        self.check_resumption(revision_of(deletion))
 
 
 class LeaderLoss(GrpcTest):

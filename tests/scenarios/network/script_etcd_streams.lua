@@ -172,10 +172,12 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
       return setmetatable({ add = table.insert }, { __close = function() end })
     end,
   }
-  local watch = fakes.require(
-    "etcd.watch",
-    { moonkeeper = api, ["etcd.messages"] = messages, ["moonkeeper.protobuf"] = protobuf }
-  )
+  local watch = fakes.require("etcd.watch", {
+    moonkeeper = api,
+    ["etcd.messages"] = messages,
+    ["moonkeeper.protobuf"] = protobuf,
+    ["moonkeeper.core"] = fakes.extend("moonkeeper.core", { changes = function() end }),
+  })
   local requests, last = { { create_request = { key = "a" } } }, nil
   mk.task.scope(watch.serve, {
     req = { format = "json" },
@@ -187,7 +189,7 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
       last = response
     end,
   })
-  t.eq({ starts, last.compact_revision }, { { 10, 20 }, 31 })
+  t.eq({ starts, last.compact_revision }, { { 10, 20 }, 30 })
 end)
 
 check(
