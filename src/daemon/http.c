@@ -119,6 +119,18 @@ static bool is_closing(void *ctx)
     return http_is_closing(ctx);
 }
 
+/* An app in the configuration has its routes before the node has reached the cluster. */
+static bool can_serve_grpc(void *ctx)
+{
+    const struct daemon_http *h = ctx;
+    if (h->scripts == NULL || !node_has_caught_up(h->node)) {
+        return false;
+    }
+    struct script_stats stats;
+    script_host_stats(h->scripts, &stats);
+    return stats.is_ready_for_grpc;
+}
+
 static void on_closing(void *ctx)
 {
     const struct daemon_http *h = ctx;
@@ -601,8 +613,10 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
                                                 .public_bytes_max = o->public_bytes_max,
                                                 .body_bytes_max = o->body_bytes_max,
                                                 .connections_max = o->connections_max};
-    const struct http_server_callbacks callbacks = {
-        .ctx = h, .on_request = on_request, .on_closing = on_closing};
+    const struct http_server_callbacks callbacks = {.ctx = h,
+                                                    .on_request = on_request,
+                                                    .on_closing = on_closing,
+                                                    .can_serve_grpc = can_serve_grpc};
     enum err e = http_server_open(o->loop, &options, &callbacks, o->log, &h->server, errmsg);
     if (e != ERR_OK) {
         free(h->names);

@@ -664,6 +664,7 @@ static void publish(struct script_host *host)
         has_pressure |= app->pressure.is_high;
     }
     atomic_store(&host->grace_us, grace_us);
+    stats.is_ready_for_grpc = serve_is_ready_for_grpc(host);
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
     pthread_mutex_lock(&host->publish_lock);

@@ -599,6 +599,7 @@ struct script_stats {
     uint64_t commits_held;   /* still in the inbox */
     uint64_t events_waiting; /* still in the inbox */
     uint64_t memory_bytes;
+    bool is_ready_for_grpc; /* a gRPC route exists, or all apps are running */
 };
 /* Copies the statistics as of the last run. [any thread] */
 void script_host_stats(const struct script_host *host, struct script_stats *out);

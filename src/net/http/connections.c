@@ -227,6 +227,13 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
     if (c->protocol != HTTP_PROTOCOL_2) {
         return;
     }
+    /* Once a client has received the SETTINGS frame, it sends this server a share of its calls,
+     * even if all of them fail. */
+    if (!c->set->options.can_serve_grpc(c->set->options.ctx)) {
+        evbuffer_drain(in, evbuffer_get_length(in));
+        evict(c, "cannot serve gRPC until the node and its apps have started");
+        return;
+    }
     evbuffer_drain(in, preface.offset);
     c->progress_us = c->since_us;
     c->token_deadline_us = now_us(c->set) + GRPC_TOKEN_TIMEOUT_US;

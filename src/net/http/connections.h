@@ -52,6 +52,8 @@ struct http_connections_options {
     void (*accept)(void *ctx, bool wanted);
     /* Called when a connection closes before its response is complete. */
     void (*on_disconnect)(void *ctx, void *call);
+    /* See http_server_callbacks. */
+    bool (*can_serve_grpc)(void *ctx);
     /* Starts a gRPC call; see grpc_session_options.on_call. */
     void (*on_grpc_call)(void *ctx, struct bufferevent *connection, struct grpc_stream *stream,
                          struct bytes message);

@@ -140,6 +140,12 @@ static void end_call(struct http_call *call)
     free(call);
 }
 
+static bool can_serve_grpc(void *ctx)
+{
+    const struct http_server *s = ctx;
+    return s->callbacks.can_serve_grpc == NULL || s->callbacks.can_serve_grpc(s->callbacks.ctx);
+}
+
 static void on_closing(void *ctx)
 {
     const struct http_server *s = ctx;
@@ -684,6 +690,7 @@ static struct http_connections *new_connections(struct loop *loop, struct http_s
         .closing = on_closing,
         .accept = set_accepting,
         .on_disconnect = on_connection_lost,
+        .can_serve_grpc = can_serve_grpc,
         .on_grpc_call = on_grpc_call,
         .ctx = s,
     };

@@ -71,6 +71,8 @@ struct http_server_callbacks {
     void (*on_request)(void *ctx, struct http_call *call, const struct http_request *request);
     /* Called when http_is_closing() becomes true for any call. May be NULL. */
     void (*on_closing)(void *ctx);
+    /* Returns false to close a new gRPC connection before its handshake. May be NULL. */
+    bool (*can_serve_grpc)(void *ctx);
 };
 
 /* Errors: same as address_listen(). */

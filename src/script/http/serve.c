@@ -585,24 +585,31 @@ static int spawn_handler(lua_State *L)
     return 0;
 }
 
-/* Returns true if an app is still starting and may register more routes. */
-static bool is_starting(const struct script_host *host)
+static bool has_app_in_state(const struct script_host *host, enum app_state state)
 {
     const struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
-        if (app->state == APP_STARTING) {
+        if (app->state == state) {
             return true;
         }
     }
-    return manager_is_catching_up(host);
+    return false;
 }
 
-/* Returns true if an app has lost its routes until the manager restarts it. */
-static bool has_failed_app(const struct script_host *host)
+/* Returns true if an app is still starting and may register more routes. */
+static bool is_starting(const struct script_host *host)
 {
-    const struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        if (app->state == APP_FAILED) {
+    return has_app_in_state(host, APP_STARTING) || manager_is_catching_up(host);
+}
+
+bool serve_is_ready_for_grpc(const struct script_host *host)
+{
+    if (!is_starting(host) && !has_app_in_state(host, APP_FAILED)) {
+        return true;
+    }
+    const struct route *r;
+    LIST_FOREACH (r, &host->routes, link) {
+        if (r->app->phase != APP_STAGED && strcmp(r->method, "GRPC") == 0) {
             return true;
         }
     }
@@ -673,7 +680,7 @@ static void dispatch_request(struct script_host *host, struct served *s)
         send_error(s, 405, "invalid", "method not allowed");
     } else if (s->route == NULL && is_starting(host)) {
         send_error(s, 503, err_name(ERR_BUSY), "path not found; a script is still starting");
-    } else if (s->route == NULL && s->receive != NULL && has_failed_app(host)) {
+    } else if (s->route == NULL && s->receive != NULL && has_app_in_state(host, APP_FAILED)) {
         /* gRPC clients try another node after a 503, but not after a 404. */
         send_error(s, 503, err_name(ERR_BUSY), "method not found; a script has failed");
     } else if (s->route == NULL) {

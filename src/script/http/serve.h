@@ -84,6 +84,8 @@ void serve_dispatch_queued(struct script_host *host, struct served_items *items)
 void serve_process_events(struct script_host *host, struct stream_events *items);
 /* Dispatches requests that were deferred, unless they must still wait. */
 void serve_dispatch_deferred(struct script_host *host);
+/* Returns false while there is no gRPC route, but a starting or failed app may yet add one. */
+bool serve_is_ready_for_grpc(const struct script_host *host);
 /* Fails an app's requests with status 503. */
 void serve_abort_requests(struct app *app);
 void serve_drop_routes(struct app *app);

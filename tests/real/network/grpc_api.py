@@ -5,6 +5,7 @@ import json
 import os
 import pathlib
 import signal
+import ssl
 import subprocess
 import sys
 import unittest
@@ -39,6 +40,14 @@ class GrpcTest(unittest.TestCase):
 
     def assert_status(self, code, message=""):
         return self.assertRaisesRegex(GrpcError, f"status {code}: .*{message}")
+
+    def accepts_grpc(self, node, **options):
+        """Returns whether the node sends the first frame of its handshake."""
+        try:
+            self.connect(node.http, **options).channel.read_frame()
+        except (ConnectionError, ssl.SSLEOFError):
+            return False
+        return True
 
 
 class SingleNode(GrpcTest):
@@ -572,26 +581,29 @@ class LeaderLoss(GrpcTest):
             self.assertEqual(cluster.nodes[0].stop(60), 0)
             self.assertNotIn("script error", pathlib.Path(cluster.nodes[0].log).read_text())
 
-    def test_restarted_node_does_not_reject_a_token_that_it_cannot_verify(self):
+    def test_node_does_not_reject_a_token_that_it_cannot_verify(self):
         with secured_cluster(n=2) as cluster:
-            node = cluster.wait_leader()
-            token = users(node, "add", "app", "--read", "a")
-            for each in cluster.nodes:
-                each.kill(guardian=True)
+            leader = cluster.wait_leader()
+            node = next(each for each in cluster.nodes if each is not leader)
+            token = users(leader, "add", "app", "--read", "a")
+            leader.kill()
+            wait_until(lambda: not node.status()["leader"], 60, "the loss of the leader")
+            client = self.connect(node.http, token="Bearer unknown", tls=True)
+            for method, fields in (
+                ("Range", {"key": b"a"}),
+                ("Authenticate", {"name": "app", "password": "unknown"}),
+                ("Put", {"key": b"a", "value": bytes(10000)}),
+            ):  # above public_body_bytes
+                with self.assert_status(14, "cannot verify the token yet"):
+                    client.call(method, **fields)
+            node.kill(guardian=True)
             node.start()
             wait_until(
                 lambda: node.status() and https_request(node, "GET", "/version")[0] == 200,
                 60,
                 "the script",
             )
-            client = self.connect(node.http, token=token, tls=True)
-            for method, fields in (
-                ("Range", {"key": b"a"}),
-                ("Authenticate", {"name": "app", "password": token}),
-                ("Put", {"key": b"a", "value": bytes(10000)}),
-            ):  # above public_body_bytes
-                with self.assert_status(14, "cannot verify the token yet"):
-                    client.call(method, **fields)
+            self.assertFalse(self.accepts_grpc(node, tls=True))
             self.assertEqual(
                 https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503
             )
@@ -607,25 +619,40 @@ class LeaderLoss(GrpcTest):
                 60,
                 "the script",
             )
-            client = self.connect(node.http)
-            client.metadata["hasleader"] = "true"
-            with self.assert_status(14, "electing a leader"):
-                client.call("Watch", create_request={"key": b"a"})
+            request = json.dumps({"create_request": {"key": "YQ=="}})
+            headers = {"grpc-metadata-hasleader": "true"}
+            status, body = node.http_request("POST", "/v3/watch", request, headers)
+            self.assertEqual(status, 503)
+            self.assertIn("electing a leader", body)
             node.kill(guardian=True)
 
 
 class Startup(GrpcTest):
-    def test_calls_are_retryable_until_the_scripts_have_started(self):
+    def start_with_slow_app(self, other_apps=""):
         cluster = Cluster(
             BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },", settle=False
         )
         script = pathlib.Path(cluster.directory, "slow.lua")
         script.write_text("while true do end")
-        cluster.set_apps(f'{{ script = "{script}" }}')
-        with cluster, self.assert_status(14, "still starting"):
-            self.connect(cluster.nodes[0].http, token="not yet known").call("Range", key=b"a")
+        cluster.set_apps(f'{{ script = "{script}" }}, {other_apps}')
+        node = self.enterContext(cluster).wait_leader()
+        wait_until(lambda: "catching_up" not in str(node.status()["problems"]), 60, "the log")
+        return node
 
-    def test_calls_are_retryable_until_the_deployed_apps_are_known(self):
+    def test_connections_are_refused_until_the_scripts_have_started(self):
+        self.assertFalse(self.accepts_grpc(self.start_with_slow_app()))
+
+    def test_app_that_cannot_start_does_not_block_the_api(self):
+        node = self.start_with_slow_app(APP)
+        wait_until(lambda: self.accepts_grpc(node), 30, "the API")
+        client = self.connect(node.http)
+        self.assertIn("members", client.call("MemberList"))
+        with self.assert_status(14, "still starting"):
+            stream = client.channel.open("/unknown", {})
+            stream.write(prefixed(b""), end=True)
+            stream.receive()
+
+    def test_connections_are_refused_until_the_deployed_apps_are_known(self):
         with Cluster(BINARY, n=2, election_ms=SHORT_ELECTION_MS) as cluster:
             node = cluster.wait_leader(60)
             deployment = moonkeeper(
@@ -647,8 +674,9 @@ class Startup(GrpcTest):
                 60,
                 "the problem",
             )
-            with self.assert_status(14, "still starting"):
-                self.connect(node.http).call("Range", key=b"a")
+            self.assertFalse(self.accepts_grpc(node))
+            for path, code in ("/metrics", 200), ("/readyz", 503):
+                self.assertEqual(node.http_request("GET", path)[0], code)
 
 
 if __name__ == "__main__":

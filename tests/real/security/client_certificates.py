@@ -386,10 +386,10 @@ class WithoutLeader(unittest.TestCase):
             self.assertIn(b"cannot verify the certificate yet", response.read())
             connection.request("POST", "/v3/kv/put", " " * 9000)
             self.assertEqual(connection.getresponse().status, 503)
-        for value in b"", b"x" * 9000:
+        # A gRPC client gets no handshake, and therefore tries another node.
+        with self.assertRaises((ConnectionError, ssl.SSLEOFError)):
             with contextlib.closing(EtcdClient(node.http, tls=context)) as client:
-                with self.assertRaisesRegex(GrpcError, "status 14"):
-                    client.call("Put", key=b"a", value=value)
+                client.channel.read_frame()
 
 
 if __name__ == "__main__":
