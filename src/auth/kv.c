@@ -35,6 +35,8 @@ static const char *const fields[] = {
     "changes",
     "id",
     "ttl_ms",
+    "ids",
+    "ttls_ms",
     "keys",
     "group",
     "revision",

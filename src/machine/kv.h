@@ -45,6 +45,8 @@ void machine_kv_write_key(struct bytes key, struct buffer *out);
 
 /* Returns true if a lease is bound to this hexadecimal proof hash. */
 bool machine_kv_has_bound_lease(struct state *state, const char *hash);
+/* Returns the TTL of a lease, or 0 if there is no such lease. */
+uint64_t machine_kv_lease_ttl_ms(const struct state *state, int64_t id);
 
 /* Decoded st.keys[key]; zeroed if the key does not exist. */
 struct kv_record {

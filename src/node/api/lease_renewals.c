@@ -4,12 +4,16 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "machine/kv.h"
+#include "node/node_internal.h"
 #include "wire/map.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
 enum { RENEWALS_MAX = 1024 }; /* Proposing this many takes about a millisecond. */
+/* A larger command of a user could exceed RENEWAL_BYTES_MAX (proposals.c), and wait behind writes. */
+enum { COMBINED_MAX = 16 };
 
 struct renewal {
     struct renewals *all;
@@ -23,8 +27,9 @@ struct renewals {
     uint32_t unfinished_count; /* includes one for lease_renewals_propose() itself */
     uint32_t result_count;     /* position of the first failure, or the number of items */
     uint64_t index;
-    enum err err; /* error code of the first failure */
+    enum err err; /* error code of the first failure; ERR_OK if that renewal was combined */
     struct errmsg errmsg;
+    bool may_combine;
     struct renewal items[];
 };
 
@@ -47,7 +52,7 @@ static void finish_one(struct renewals *all)
     if (--all->unfinished_count > 0) {
         return;
     }
-    if (all->result_count == 0) {
+    if (all->result_count == 0 && all->err != ERR_OK) {
         all->reply(all->ctx, &(struct node_reply){.err = all->err, .message = all->errmsg.text});
     } else {
         struct buffer result = {0};
@@ -74,27 +79,73 @@ static void on_renewed(void *ctx, const struct node_reply *reply)
     finish_one(all);
 }
 
-static void propose_renewal(struct node *n, struct node_caller caller, struct renewal *item)
+/* A combined command does not tell which lease has caused an error, and reports an expired lease
+ * before its keys are deleted. In both cases, the caller has to ask about each lease. */
+static void on_combined(void *ctx, const struct node_reply *reply)
+{
+    struct renewal *first = ctx;
+    struct renewals *all = first->all;
+    const uint32_t position = (uint32_t)(first - all->items);
+    if (reply->err == ERR_OK && view_count(view_get(reply->result, "missing")) == 0) {
+        all->index = max_u64(all->index, view_u64(reply->result, "index"));
+    } else if (position < all->result_count) {
+        all->result_count = position;
+        all->err = ERR_OK;
+    }
+    finish_one(all);
+}
+
+static void write_arguments(const struct renewal *items, uint32_t count, struct buffer *out)
+{
+    if (count == 1) {
+        write_map(out, 1);
+        write_text(out, "id");
+        write_i64(out, items->id);
+        return;
+    }
+    write_map(out, 2);
+    write_text(out, "ids");
+    write_array(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_i64(out, items[i].id);
+    }
+    write_text(out, "ttls_ms");
+    write_array(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_u64(out, items[i].ttl_ms);
+    }
+}
+
+static void propose_command(struct node *n, struct node_caller caller, struct renewal *items,
+                            uint32_t count)
 {
     struct buffer params = {0};
     write_array(&params, 3);
     write_text(&params, "kv");
     write_text(&params, "lease_keep");
-    write_map(&params, 1);
-    write_text(&params, "id");
-    write_i64(&params, item->id);
-    caller.reply = on_renewed;
-    caller.ctx = item;
-    item->all->unfinished_count++;
+    write_arguments(items, count, &params);
+    caller.reply = count == 1 ? on_renewed : on_combined;
+    caller.ctx = items;
+    items->all->unfinished_count++;
     node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
     buffer_close(&params);
+}
+
+/* Returns the number of items in the next command. An item without a known TTL is sent alone. */
+static uint32_t count_combinable(const struct renewal *items, uint32_t left)
+{
+    uint32_t count = 0;
+    while (count < left && count < COMBINED_MAX && items[count].ttl_ms != 0) {
+        count++;
+    }
+    return count > 0 ? count : 1;
 }
 
 /* Returns NULL if the parameters are invalid. */
 static struct renewals *read_renewals(struct bytes params)
 {
     struct reader r = reader_of(params);
-    read_array_of(&r, 1);
+    const bool has_flag = read_array(&r) == 2;
     const uint32_t count = read_array(&r);
     if (count == 0 || count > RENEWALS_MAX) {
         return NULL;
@@ -104,6 +155,7 @@ static struct renewals *read_renewals(struct bytes params)
     for (uint32_t i = 0; i < count; i++) {
         all->items[i] = (struct renewal){.all = all, .id = read_i64(&r)};
     }
+    all->may_combine = has_flag && read_bool(&r);
     if (reader_end(&r) != ERR_OK) {
         free(all);
         return NULL;
@@ -123,9 +175,14 @@ void lease_renewals_propose(struct node *n, struct bytes params, const struct no
     all->reply = caller->reply;
     all->ctx = caller->ctx;
     all->unfinished_count = 1;
-    for (uint32_t i = 0, count = all->result_count; i < count; i++) {
+    const uint32_t total = all->result_count;
+    for (uint32_t i = 0; all->may_combine && i < total; i++) {
+        all->items[i].ttl_ms = machine_kv_lease_ttl_ms(n->state, all->items[i].id);
+    }
+    for (uint32_t i = 0, count; i < total; i += count) {
+        count = count_combinable(&all->items[i], total - i);
         if (all->items[i].id != 0) { /* No lease has this ID, but the command would reject it. */
-            propose_renewal(n, *caller, &all->items[i]);
+            propose_command(n, *caller, &all->items[i], count);
         }
     }
     finish_one(all);

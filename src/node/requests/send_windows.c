@@ -8,6 +8,7 @@
 #include "base/min.h"
 #include "machine/machine.h"
 #include "node/requests/proposals.h"
+#include "wire/reader.h"
 #include "wire/view.h"
 
 enum {
@@ -108,8 +109,20 @@ void send_windows_forget_costs(struct send_windows *all)
     memset(all->costs, 0, sizeof all->costs);
 }
 
+/* A client's combined renewal counts as one command for each of its leases. */
+static uint64_t count_commands(const struct machine_request *q, const struct pending *x)
+{
+    if (q == NULL || x->is_internal || !bytes_is(q->name, "lease_keep")) {
+        return 1;
+    }
+    /* Lua also accepts a map with the keys 1 to n as a list. */
+    struct reader r = reader_of(view_get(q->args, "ids"));
+    return max_u64(1, reader_peek(&r) == WIRE_MAP ? read_map(&r) : read_array(&r));
+}
+
 /* Returns the weight of a command without its estimate, which can change while the command waits. */
-static uint64_t weigh(share_id user, uint32_t cost_index, const struct pending *x)
+static uint64_t weigh(share_id user, uint32_t cost_index, const struct machine_request *q,
+                      const struct pending *x)
 {
     if (user == SHARE_EXEMPT && !x->is_renewal) {
         return 0;
@@ -117,7 +130,7 @@ static uint64_t weigh(share_id user, uint32_t cost_index, const struct pending *
     if (x->kind == ENTRY_MACHINE) {
         return WINDOW_BYTES; /* A migration that fails costs as much as 30 commands each time. */
     }
-    uint64_t weight = x->content.size + COMMAND_OVERHEAD_BYTES;
+    uint64_t weight = x->content.size + count_commands(q, x) * COMMAND_OVERHEAD_BYTES;
     return cost_index == 0 ? weight : max_u64(weight, UNPREDICTABLE_WEIGHT);
 }
 
@@ -176,7 +189,7 @@ bool send_window_enter(struct send_windows *all, share_id user,
     x->slot =
         (struct window_slot){.window = w,
                              .cost_index = cost_index,
-                             .weight = weigh(user, cost_index, x),
+                             .weight = weigh(user, cost_index, request, x),
                              .bytes = x->is_renewal ? 0 : x->content.size + ENTRY_OVERHEAD_BYTES};
     x->slot.is_waiting = !TAILQ_EMPTY(&w->waiting) || !can_send(all, &x->slot);
     if (x->slot.is_waiting) {

@@ -14,8 +14,8 @@ import urllib.parse
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
-from etcd_grpc import METHODS, EtcdClient  # noqa: E402
-from grpc_client import GrpcError  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient, encode  # noqa: E402
+from grpc_client import GrpcError, prefixed  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 NOBODY = 65534
@@ -500,6 +500,21 @@ class Tokens(unittest.TestCase):
         self.assertEqual(stream(), "a/bc")
         for prefix in "", "a", "b/":
             self.assertEqual(self.get(f"/changes?prefix={prefix}", "read a/").status, 403)
+
+    def test_combined_renewals_stop_at_the_lease_of_another_user(self):
+        client = EtcdClient(self.node.http, "Bearer " + self.tokens["write a/"])
+        self.addCleanup(client.close)
+        own = client.call("LeaseGrant", TTL=600)
+        foreign = self.owner.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]
+        call = client.open("LeaseKeepAlive")
+        ids = [own["ID"]] * 200 + [foreign, own["ID"]]
+        call.stream.write(b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids))
+        responses = [call.receive() for _ in range(200)]
+        self.assertEqual({response["TTL"] for response in responses}, {600})
+        with self.assertRaisesRegex(GrpcError, "permission denied"):
+            call.receive()
+        combined = {"ids": [own["ID"]], "ttls_ms": [600000]}
+        self.connect("write a/").call("propose", "kv", "lease_keep", combined)
 
     def test_leases_and_locks(self):
         writer, holder = self.connect("write a/"), self.connect("lock a")

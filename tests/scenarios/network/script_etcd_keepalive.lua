@@ -35,11 +35,74 @@ t.it("a stream renews thousands of leases in the time of a few commits [slow]", 
   t.lt(t.ok(follower:eval(RUN_STREAM, 2500)), 1500)
 end)
 
+-- Renews the leases 1 to 32 over one stream. Returns the TTLs in the responses.
+local RENEW_ALL = [[
+  package.path = "scripts/?.lua"
+  local id, ttls = 0, {}
+  local stream = { req = {}, claim = require("etcd.capacity").claim(nil, 0), lock = function() end }
+  function stream.receive()
+    id = id + 1
+    return id <= 32 and { ID = id } or nil
+  end
+  function stream.write(_, response) ttls[response.ID] = response.TTL end
+  mk.task.scope(require("etcd.keepalive").serve, stream)
+  return ttls
+]]
+
+local function grant_all(c)
+  local ttls = {}
+  for id = 1, 32 do
+    ttls[id] = 60 + id
+    t.ok(c:propose("kv", "lease_grant", { id = id, ttl_ms = ttls[id] * 1000 }))
+  end
+  return ttls
+end
+
+t.it("concurrent renewals share log entries, and each lease keeps its TTL", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local leader = c:wait_leader()
+  local ttls = grant_all(c)
+  c:run_for(2000)
+  local before = c:query("kv", "lease", { id = 32 })
+  t.eq(t.ok(leader:eval(RENEW_ALL)), ttls)
+  local after = c:query("kv", "lease", { id = 32 })
+  t.lt(after.index - before.index, 5)
+  t.lt(before.remaining_ms, after.remaining_ms)
+end)
+
+t.it("a combined renewal does not confirm a lease that has just been revoked", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local leader = c:wait_leader()
+  local ttls = grant_all(c)
+  c:disk(1, "slow", { ms = 50 })
+  ttls[5] = 0
+  local revoke = [[mk.task.spawn(mk.raft.propose, "kv", "lease_revoke", { id = 5 })]]
+  t.eq(t.ok(leader:eval(revoke .. RENEW_ALL)), ttls)
+end)
+
+t.it("a node that lags behind does not restore the former TTL of a lease", function()
+  local c <close> = t.cluster { n = 3 }
+  c:start()
+  local leader = c:wait_leader()
+  local follower = c:node(leader.id % 3 + 1)
+  local ttls = grant_all(c)
+  c:run_for(200)
+  c:disk(follower.id, "slow", { ms = 500 })
+  ttls[5] = 600
+  t.ok(leader:eval [[return mk.raft.propose("kv", "lease_keep", { id = 5, ttl_ms = 600000 })]])
+  t.eq(t.ok(follower:eval(RENEW_ALL)), ttls)
+end)
+
 -- Serves a stream whose requests have the IDs 1 to `count`. `renew` stands in for the node.
 local function serve(count, renew, held_units)
   package.path = package.path .. ";scripts/?.lua"
   local core = fakes.extend("moonkeeper.core", {
-    request = function(_, ids)
+    request = function(method, ids)
+      if method == "query" then
+        return {}
+      end
       return renew(ids)
     end,
   })

@@ -121,6 +121,20 @@ static void rejected_write_is_not_copied(void **ctx)
     rig_end(c);
 }
 
+static void combined_renewal_of_a_client_counts_once_for_each_lease(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_lease();
+    struct node *n = node_of(c, cluster_leader(c));
+    struct reply flood = {0};
+    for (int i = 0; i < 1024; i++) {
+        call_as(n, &user_anonymous, "[\"kv\", \"lease_keep\", {\"ids\": [1,2,3,4,5,6,7,8]}]",
+                &flood);
+    }
+    assert_true(n->proposals.windows.waiting_count > 0);
+    rig_end(c);
+}
+
 static void renewal_of_a_script_passes_those_of_clients(void **ctx)
 {
     (void)ctx;
@@ -394,6 +408,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(renewal_passes_a_backlog_of_large_writes),
         cmocka_unit_test(rejected_write_is_not_copied),
+        cmocka_unit_test(combined_renewal_of_a_client_counts_once_for_each_lease),
         cmocka_unit_test(renewal_of_a_script_passes_those_of_clients),
         cmocka_unit_test(renewal_and_write_with_the_same_key_release_their_capacity),
         cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
