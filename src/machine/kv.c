@@ -451,7 +451,7 @@ bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
 {
     operation_fn operation = lookup_operation(call->name);
     if (operation == get || (operation == NULL && !bytes_is(call->name, "txn"))) {
-        return false;
+        return bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
     }
     return run(kv, call, operation, result);
 }
@@ -661,6 +661,8 @@ uint64_t machine_kv_compacted(const struct state *state)
 void machine_kv_close(struct machine_kv *kv)
 {
     buffer_close(&kv->protected_path);
+    buffer_close(&kv->lease_path);
+    buffer_close(&kv->lease_number);
     buffer_close(&kv->path);
     buffer_close(&kv->record);
     buffer_close(&kv->items);

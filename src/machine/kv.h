@@ -1,8 +1,9 @@
-/* C fast path for the built-in kv state machine: get, list, set, create, delete and transactions.
+/* C fast path for the built-in kv state machine: get, list, set, create, delete, transactions and
+ * combined lease renewals.
  *
  * lua/moonkeeper/machines/kv.sm.lua is the reference implementation. The fast path handles only
- * simple successful cases. For anything else (unknown arguments, leases, failed conditions), it
- * leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
+ * simple successful cases. For anything else (unknown arguments, leased keys, failed conditions),
+ * it leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
  * test_machine_kv checks that both produce identical results and states.
  *
  * The fast path is used only if the installed source exactly matches the embedded source. */
@@ -25,6 +26,7 @@ struct machine_kv {
     struct buffer record;
     struct buffer items, from;    /* used by list queries */
     struct buffer protected_path; /* key of st.protected, built on first use */
+    struct buffer lease_path, lease_number;
 };
 void machine_kv_close(struct machine_kv *kv);
 
@@ -73,9 +75,16 @@ struct machine_kv_call {
     struct bytes name;
     struct bytes args;
     uint64_t limit_bytes; /* state quota; a write that might exceed it is handled in Lua */
+    /* Set only for commands. */
+    uint64_t version; /* of the installed state machine */
+    int64_t cluster_time_ms;
+    struct bytes user; /* empty if unrestricted */
 };
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);
+/* The part of machine_kv_apply() for "lease_keep" with a list of live leases and unchanged TTLs. */
+bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
+                            struct buffer *result);
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);
 

@@ -1,9 +1,20 @@
 /* The part of kv.h that concerns leases. */
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "base/assert.h"
 #include "machine/internal.h"
 #include "machine/kv.h"
+#include "machine/st_inline.h"
 #include "machine/st_path.h"
 #include "state/state.h"
 #include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    COMBINING_VERSION = 3, /* the version of kv.sm.lua whose keep_leases() this file implements */
+    RENEWALS_MAX = 32,     /* so few that Lua cannot reach its instruction limit */
+};
 
 /* Replaces path with the state key of st[table][key]. */
 static struct bytes build_path(const char *table, struct value_key key, struct buffer *path)
@@ -29,4 +40,116 @@ uint64_t machine_kv_lease_ttl_ms(const struct state *state, int64_t id)
     const uint64_t ttl_ms = view_u64(find_lease(state, id, &path), "ttl_ms");
     buffer_close(&path);
     return ttl_ms;
+}
+
+/* ---- combined renewals ---------------------------------------------------------------------- */
+
+struct renewal {
+    int64_t id;
+    uint64_t ttl_ms;
+};
+
+/* Parses {ids, ttls_ms}. Returns the number of renewals, or 0 for any other arguments. */
+static uint32_t read_renewals(struct bytes args, struct renewal out[RENEWALS_MAX])
+{
+    struct reader r = reader_of(args);
+    if (read_map(&r) != 2 || !bytes_is(read_str(&r, SIZE_MAX), "ids")) {
+        return 0;
+    }
+    const uint32_t count = read_array(&r);
+    if (count > RENEWALS_MAX) {
+        return 0;
+    }
+    for (uint32_t i = 0; i < count; i++) {
+        out[i].id = read_i64(&r);
+    }
+    if (!bytes_is(read_str(&r, SIZE_MAX), "ttls_ms")) {
+        return 0;
+    }
+    read_array_of(&r, count);
+    for (uint32_t i = 0; i < count; i++) {
+        out[i].ttl_ms = read_u64(&r);
+    }
+    return reader_end(&r) == ERR_OK ? count : 0;
+}
+
+static struct value_key make_key(struct bytes text)
+{
+    return (struct value_key){.kind = VALUE_KEY_STRING, .string = text};
+}
+
+/* A user does not own the leases of a removed user with the same name, whose account differs. */
+static bool is_owner(const struct machine_kv_call *call, struct bytes lease, struct buffer *path)
+{
+    struct reader owner = reader_of(view_get(lease, "owner"));
+    struct bytes account;
+    return bytes_equal(read_str_or_bin(&owner, SIZE_MAX), call->user) &&
+           state_get(call->state, build_path("accounts", make_key(call->user), path), &account) &&
+           bytes_equal(view_get(account, "id"), view_get(lease, "account"));
+}
+
+static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call,
+                       struct renewal renewal)
+{
+    const struct bytes lease = find_lease(call->state, renewal.id, &kv->lease_path);
+    return view_u64(lease, "deadline") > (uint64_t)call->cluster_time_ms &&
+           view_u64(lease, "ttl_ms") == renewal.ttl_ms &&
+           (call->user.size == 0 || is_owner(call, lease, &kv->lease_path));
+}
+
+static struct bytes build_deadline_path(uint64_t deadline_ms, int64_t id, struct buffer *path)
+{
+    char text[2 * 16 + 1];
+    snprintf(text, sizeof text, "%016" PRIx64 "%016" PRIx64, deadline_ms, (uint64_t)id);
+    return build_path("deadlines", make_key(bytes_of_string(text)), path);
+}
+
+static void store(struct state *state, struct bytes path, const struct buffer *value)
+{
+    const enum err e = state_set(state, path, buffer_bytes(value));
+    ASSERT(e == ERR_OK); /* The key and the value are small. */
+}
+
+static void extend_lease(struct machine_kv *kv, const struct machine_kv_call *call,
+                         struct renewal renewal)
+{
+    struct buffer *path = &kv->lease_path, *number = &kv->lease_number;
+    const struct bytes lease = find_lease(call->state, renewal.id, path);
+    const uint64_t old_ms = view_u64(lease, "deadline");
+    const uint64_t new_ms = (uint64_t)call->cluster_time_ms + renewal.ttl_ms;
+    const struct value_key field = make_key(bytes_of_string("deadline"));
+    buffer_clear(number);
+    write_u64(number, new_ms);
+    buffer_clear(&kv->record);
+    st_inline_put(lease, &field, buffer_bytes(number), &kv->record);
+    store(call->state, buffer_bytes(path), &kv->record);
+
+    state_delete(call->state, build_deadline_path(old_ms, renewal.id, path));
+    buffer_clear(number);
+    write_i64(number, renewal.id);
+    store(call->state, build_deadline_path(new_ms, renewal.id, path), number);
+}
+
+bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
+                            struct buffer *result)
+{
+    struct renewal renewals[RENEWALS_MAX];
+    const uint32_t count = read_renewals(call->args, renewals);
+    if (count == 0 || call->version != COMBINING_VERSION) {
+        return false;
+    }
+    /* There is no transaction to roll back, so all checks precede the first change. */
+    for (uint32_t i = 0; i < count; i++) {
+        if (!can_extend(kv, call, renewals[i])) {
+            return false;
+        }
+    }
+    for (uint32_t i = 0; i < count; i++) {
+        extend_lease(kv, call, renewals[i]);
+    }
+    write_map(result, 2);
+    write_u64_field(result, "index", call->index);
+    write_text(result, "missing");
+    write_array(result, 0);
+    return true;
 }

@@ -175,6 +175,9 @@ static bool try_fast_path(const struct invocation *in, const struct machine_comm
 {
     struct machine_kv_call call = make_kv_call(in, command->at.index);
     call.limit_bytes = command->quota != NULL ? command->quota->limit_bytes : UINT64_MAX;
+    call.version = in->machine->info.version;
+    call.cluster_time_ms = command->at.cluster_time_ms;
+    call.user = command->user;
     if (!in->machine->is_builtin_kv || !machine_kv_apply(&in->m->kv, &call, in->result)) {
         return false;
     }

@@ -3,6 +3,7 @@
 #include "machine_fixture.h"
 
 #include "base/rng.h"
+#include "lua/json.h"
 #include "wire/view.h"
 
 enum { COMMANDS = 20000, SEEDS_IN_CI = 5, KEYS = 24 };
@@ -265,15 +266,63 @@ static void generate_range(struct rng *rng, struct buffer *out)
     buffer_close(&pairs);
 }
 
+static void generate_lease_field(struct rng *rng, bool is_id, struct buffer *out)
+{
+    static const int64_t ids[] = {1, -1, INT64_MAX, INT64_MIN};
+    if (chance(rng, 3)) {
+        generate_value(rng, out, 4);
+    } else {
+        write_i64(out, is_id ? ids[rng_range(rng, 0, 4)] : 200);
+    }
+}
+
+/* Returns the user who sends the command. */
+static const char *generate_lease_command(struct rng *rng, struct buffer *out)
+{
+    const char *user = chance(rng, 80) ? "ann" : "bob";
+    write_array(out, 2);
+    if (chance(rng, 4)) {
+        write_text(out, chance(rng, 20) ? "user_removed" : "user_added");
+        write_map(out, 1);
+        write_text_field(out, "name", user);
+        return "";
+    }
+    const bool is_grant = chance(rng, 20);
+    write_text(out, is_grant ? "lease_grant" : "lease_keep");
+    write_map(out, 2);
+    const uint32_t count = (uint32_t)rng_range(rng, 0, chance(rng, 2) ? 40 : 4);
+    for (int is_id = 1; is_id >= 0; is_id--) {
+        uint32_t left = 1;
+        if (is_grant) {
+            write_text(out, is_id ? "id" : "ttl_ms");
+        } else {
+            left = count + chance(rng, 1);
+            write_text(out, is_id ? "ids" : "ttls_ms");
+            write_array(out, left);
+        }
+        while (left-- > 0) {
+            generate_lease_field(rng, is_id, out);
+        }
+    }
+    return chance(rng, 20) ? "" : user;
+}
+
 /* ---- Comparison ------------------------------------------------------------------------------ */
 
-static enum err run(struct host *h, struct bytes payload)
+static enum err run_as(struct host *h, const char *user, struct bytes payload)
 {
-    const struct machine_command c = {
-        .machine = bytes_of_string("kv"), .payload = payload, .at = next_entry(h)};
+    const struct machine_command c = {.machine = bytes_of_string("kv"),
+                                      .payload = payload,
+                                      .user = bytes_of_string(user),
+                                      .at = next_entry(h)};
     buffer_clear(&h->result);
     h->errmsg.text[0] = 0;
     return machines_apply(h->machines, &c, &h->result, &h->errmsg);
+}
+
+static enum err run(struct host *h, struct bytes payload)
+{
+    return run_as(h, "", payload);
 }
 
 static enum err run_query(struct host *h, const char *name, struct bytes args)
@@ -355,6 +404,54 @@ static void c_and_lua_agree_on_random_commands(void **ctx)
     for (uint64_t seed = 1; seed <= SEEDS_IN_CI; seed++) {
         assert_in_range(compare(seed), COMMANDS / 2, COMMANDS);
     }
+}
+
+static void c_and_lua_agree_on_combined_renewals(void **ctx)
+{
+    (void)ctx;
+    struct host *in_c = new_kv(""), *in_lua = new_kv("\n");
+    struct rng rng;
+    struct buffer payload = {0};
+    uint32_t taken_for_users = 0;
+    rng_seed(&rng, 1);
+    for (uint32_t i = 0; i < COMMANDS; i++) {
+        buffer_clear(&payload);
+        const char *user = generate_lease_command(&rng, &payload);
+        in_c->passed_ms = in_lua->passed_ms += chance(&rng, 10) ? 50 : 0;
+        enum err e = run_as(in_c, user, buffer_bytes(&payload));
+        taken_for_users += e == ERR_OK && *user != 0 && machines_last_cost(in_c->machines) == 0;
+        assert_same(in_c, in_lua, e, run_as(in_lua, user, buffer_bytes(&payload)));
+    }
+    assert_in_range(taken_for_users, COMMANDS / 50, COMMANDS);
+    buffer_close(&payload);
+    host_free(in_c);
+    host_free(in_lua);
+}
+
+static enum err run_json(struct host *h, const char *user, const char *json)
+{
+    struct buffer payload = {0};
+    assert_int_equal(json_to_msgpack(bytes_of_string(json), &payload, NULL), ERR_OK);
+    enum err e = run_as(h, user, buffer_bytes(&payload));
+    buffer_close(&payload);
+    return e;
+}
+
+static void new_user_cannot_renew_the_leases_of_a_removed_namesake(void **ctx)
+{
+    (void)ctx;
+    const char *grant = "[\"lease_grant\", {\"ttl_ms\": 9000}]";
+    const char *keep = "[\"lease_keep\", {\"ids\": [150], \"ttls_ms\": [9000]}]";
+    struct host *h = new_kv("");
+    while (h->index < 150) { /* more leases than the removal deletes at once */
+        assert_int_equal(run_json(h, "ann", grant), ERR_OK);
+    }
+    assert_int_equal(run_json(h, "", "[\"user_removed\", {\"name\": \"ann\"}]"), ERR_OK);
+    assert_int_equal(run_json(h, "ann", keep), ERR_DENIED);
+    assert_int_equal(run_json(h, "", "[\"user_added\", {\"name\": \"ann\"}]"), ERR_OK);
+    assert_int_equal(run_json(h, "ann", grant), ERR_OK);
+    assert_int_equal(run_json(h, "ann", keep), ERR_DENIED);
+    host_free(h);
 }
 
 /* A value's size is charged only when the value is read, not when its record is visited. */
@@ -440,6 +537,8 @@ int main(int argc, char **argv)
     }
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(c_and_lua_agree_on_random_commands),
+        cmocka_unit_test(c_and_lua_agree_on_combined_renewals),
+        cmocka_unit_test(new_user_cannot_renew_the_leases_of_a_removed_namesake),
         cmocka_unit_test(ranges_of_long_values_are_within_the_limit),
         cmocka_unit_test(transaction_reply_size_is_limited),
     };
