@@ -9,7 +9,7 @@ PREFIXES = pathlib.Path(__file__).resolve().parents[2] / "build" / "conda-forge"
 
 
 def find_program(name, package):
-    """Returns the path of a program in `package`, which may have a version, as in "etcd=3.5".
+    """Returns the path of a program in `package`, which may have a version, as in "name=1.2".
 
     The first call installs the package in build/conda-forge/, and needs the network. It raises
     unittest.SkipTest if micromamba is missing."""
