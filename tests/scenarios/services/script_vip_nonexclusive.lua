@@ -84,7 +84,8 @@ for leader = 1, 2 do
   t.it(
     ("stays while all nodes are cut off from each other; n%d leads [slow]"):format(leader),
     function()
-      local net <close>, c = start()
+      -- Cluster time continues for an election timeout after the cut, which can use up the default TTL.
+      local net <close>, c = start { ttl_ms = 2500 }
       t.ok(c:transfer(leader))
       c:partition({ 1 }, { 2 }, { 3 })
       c:run_for(10000)
