@@ -211,7 +211,8 @@ void election_tick(struct raft *r)
     if (r->now_us < election_deadline(r)) {
         return;
     }
-    bool is_vote_pending = r->durable_term != r->term || r->durable_vote != r->vote;
+    bool is_vote_pending =
+        r->vote != 0 && (r->durable_term != r->term || r->durable_vote != r->vote);
     if (r->now_us < r->election_due_us) {
         request_votes(r, r->role == RAFT_PRE_CANDIDATE);
         schedule_resend(r, 2 * r->resend_interval_us);

@@ -204,7 +204,8 @@ void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_re
 {
     ASSERT(term >= r->term);
     bool was_leader = r->role == RAFT_LEADER;
-    bool had_lease = raft_has_lease(r, r->now_us);
+    /* The promises to a new leader are in effect before their acknowledgments give it a lease. */
+    bool holds_promises = raft_has_lease(r, r->now_us) || (was_leader && lease_until(r) == 0);
     if (was_leader) {
         stop_leading(r, reason);
     }
@@ -215,7 +216,7 @@ void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_re
         outbox_drop_requests(r);
     }
     raft_set_role(r, membership_can_campaign(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
-    if (had_lease && reason == RAFT_STEP_DOWN_HIGHER_TERM) {
+    if (holds_promises && reason == RAFT_STEP_DOWN_HIGHER_TERM) {
         election_schedule(r, 0); /* Outstanding promises prevent any other node from winning. */
     } else if (was_leader) {
         election_reset_timer(r);
