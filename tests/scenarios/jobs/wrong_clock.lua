@@ -76,6 +76,7 @@ t.describe("a leader with a wrong clock", function()
     c:stop(1)
     set_error(c, 1, 8 * HOUR)
     c:start(1)
+    c:run_for(300) -- Until both peers have reconnected, n1 knows of no majority against its clock.
     c:run_until(function()
       return c:transfer(1)
     end, 10000, "n1 leads")
