@@ -120,19 +120,6 @@ local function read_list(flags, name, elements)
   return list
 end
 
-local function read_duration(flags, name)
-  if not flags[name] then
-    return nil
-  end
-  local duration_ms = cli.duration(flags[name])
-  if not duration_ms then
-    cli.usage_error(
-      ('--%s must be a duration such as 30s or 5m, got "%s"'):format(name, flags[name])
-    )
-  end
-  return duration_ms
-end
-
 -- Returns the submission for a command line. `is_command` is true if the arguments follow "--".
 local function read_task(args, flags, is_command)
   if not is_command and #args > 1 then
@@ -149,8 +136,8 @@ local function read_task(args, flags, is_command)
     keep = flags.wait,
     nodes = read_list(flags, "nodes", "node IDs"),
     labels = read_list(flags, "labels", "labels"),
-    timeout_ms = read_duration(flags, "run-timeout"),
-    delay_ms = read_duration(flags, "delay"),
+    timeout_ms = cli.duration("run-timeout", flags["run-timeout"]),
+    delay_ms = cli.duration("delay", flags.delay),
   }
   if is_command then
     task.argv = args

@@ -99,24 +99,52 @@ static void read_environment(struct parser *p)
     }
 }
 
-bool cli_parse_duration(const char *text, uint64_t *out_ms)
+/* Converts a number with an optional unit to milliseconds. Returns false on invalid input. */
+static bool scan_duration(const char *text, double *out_ms, bool *has_unit)
 {
     static const struct {
         const char *unit;
         double ms;
-    } units[] = {{"", 1}, {"ms", 1}, {"s", 1000}, {"m", 60000}, {"h", 3600000}};
+    } units[] = {{"", 1}, {"ms", 1}, {"s", 1000}, {"m", 60000}, {"h", 3600000}, {"d", 86400000}};
     char *end;
     double number = strtod(text, &end);
-    if (end == text || !(number >= 0) || !isdigit((unsigned char)*text)) {
+    /* In a hexadecimal number, the unit d would count as a digit. */
+    if (!isdigit((unsigned char)*text) || strpbrk(text, "xX") != NULL) {
         return false;
     }
     for (size_t i = 0; i < sizeof units / sizeof units[0]; i++) {
         if (strcmp(end, units[i].unit) == 0 && number * units[i].ms < 1e15) {
-            *out_ms = (uint64_t)(number * units[i].ms);
+            *out_ms = number * units[i].ms;
+            *has_unit = *end != 0;
             return true;
         }
     }
     return false;
+}
+
+int cli_parse_duration(const struct cli *cli, const char *flag, const char *text, uint64_t *out_ms)
+{
+    double ms;
+    bool has_unit;
+    if (text == NULL) {
+        return EXIT_OK;
+    }
+    if (!scan_duration(text, &ms, &has_unit)) {
+        return cli_usage_error(
+            cli, "invalid --%s \"%s\": must be a duration such as 500ms, 30s, 10m, 2h or 7d", flag,
+            text);
+    }
+    if (!has_unit && ms > 0) {
+        /* A small number was probably meant as seconds, as for sleep and flock. */
+        if (ms < 1000) {
+            return cli_usage_error(cli, "invalid --%s \"%s\": add a unit, as in %ss or %sms", flag,
+                                   text, text, text);
+        }
+        fprintf(stderr, "warning: --%s %s has no unit and means milliseconds; write %sms\n", flag,
+                text, text);
+    }
+    *out_ms = (uint64_t)ms;
+    return EXIT_OK;
 }
 
 bool cli_parse_number(const char *text, uint64_t max, uint64_t *out)
@@ -281,9 +309,8 @@ static int apply_common_flags(struct parser *p)
         cli->output = (enum output)i;
     }
     cli->has_timeout |= p->timeout != NULL;
-    if (p->timeout != NULL && !cli_parse_duration(p->timeout, &cli->timeout_ms)) {
-        return cli_usage_error(
-            cli, "invalid --timeout \"%s\": must be a duration such as 500ms or 5s", p->timeout);
+    if (cli_parse_duration(cli, "timeout", p->timeout, &cli->timeout_ms) != EXIT_OK) {
+        return EXIT_USAGE;
     }
     if (p->color != NULL && strcmp(p->color, "auto") != 0) {
         bool always = strcmp(p->color, "always") == 0;

@@ -87,8 +87,10 @@ struct usage {
  * Returns -1 after --help or a reported usage error; the caller then exits with *exit_code. */
 int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage, int *exit_code);
 
-/* Parses "500ms", "2s", "1m" or "1500" (milliseconds). Returns false on invalid input. */
-bool cli_parse_duration(const char *text, uint64_t *out_ms);
+/* Parses the value of a duration flag, such as "500ms" or "7d"; does nothing if text is NULL. A
+ * number without a unit must be 0, or at least 1000, which means milliseconds and prints a warning.
+ * Reports invalid input and returns EXIT_USAGE. */
+int cli_parse_duration(const struct cli *cli, const char *flag, const char *text, uint64_t *out_ms);
 
 /* Parses an unsigned decimal integer no greater than max. Leaves *out unchanged on failure. */
 bool cli_parse_number(const char *text, uint64_t max, uint64_t *out);

@@ -190,10 +190,7 @@ end
 
 local function run(args, flags)
   local id = control.read_node(args[1])
-  local timeout_ms = cli.duration(flags.deadline or DEADLINE)
-  if not timeout_ms then
-    cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
-  end
+  local timeout_ms = cli.duration("deadline", flags.deadline or DEADLINE)
   control.require_member("drain", id)
   -- Even if the node is already draining, the write tests whether the other voters can store entries.
   local record, version, was_drained

@@ -163,19 +163,6 @@ function cli.integer_flag(flags, name, expected)
   return number
 end
 
--- Returns a duration in ms, or nil. Unlike cli.duration(), it accepts days and requires a unit.
-local function parse_age(text)
-  local has_unit = text:find "%a$"
-  if not has_unit then
-    return nil
-  end
-  local days = text:match "^(%d+)d$"
-  if days then
-    return cli.duration((24 * days) .. "h")
-  end
-  return cli.duration(text)
-end
-
 -- Returns the Unix time in ms of a flag in one of cli.TIME_FORMATS, or nil if the flag is absent.
 function cli.past_time_flag(flags, name)
   local text = flags[name]
@@ -187,11 +174,11 @@ function cli.past_time_flag(flags, name)
     -- Dates are parsed in the time zone of a schedule. Which schedule it is does not matter.
     return cli.schedule("@daily", "UTC"):parse(text)
   end
-  local age_ms = parse_age(text)
-  if not age_ms then
+  -- A number without a unit could also be meant as a year or a Unix time.
+  if not text:find "^%d.*%a$" then
     cli.invalid_flag(flags, name, cli.TIME_FORMATS)
   end
-  return cli.now_ms() - age_ms
+  return cli.now_ms() - cli.duration(name, text)
 end
 
 -- ---- requests ------------------------------------------------------------------------------------

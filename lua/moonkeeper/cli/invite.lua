@@ -6,7 +6,7 @@ local MINUTE_MS = 60000
 
 local function run(_, flags)
   local hosts = cli.integer(flags.hosts or "1", cli.MEMBERS_MAX) or 0
-  local lifetime_ms = cli.duration(flags["for"] or "24h") or 0
+  local lifetime_ms = cli.duration("for", flags["for"] or "24h")
   local minutes = lifetime_ms // MINUTE_MS
   if hosts == 0 then
     cli.invalid_flag(flags, "hosts", "between 1 and " .. cli.MEMBERS_MAX)

@@ -217,10 +217,7 @@ end
 
 local function rotate(args, flags)
   local grace = flags.grace or "1h"
-  local rotation = { name = args[1], grace_ms = cli.duration(grace) }
-  if not rotation.grace_ms then
-    cli.usage_error(('cannot parse --grace "%s": use a time such as 0, 30s or 10m'):format(grace))
-  end
+  local rotation = { name = args[1], grace_ms = cli.duration("grace", grace) }
   local text = issue_token(rotation)
   local result, err = cli.request_machine("propose", MACHINE, "rotate", rotation)
   if err and err.code == "not_found" then

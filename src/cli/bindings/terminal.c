@@ -121,15 +121,19 @@ static int core_nearest(lua_State *L)
     return 1;
 }
 
-/* duration("5s") -> ms | nil */
+/* duration(flag, text?) -> ms, or nil without a text. Exits if the text is invalid. */
 static int core_duration(lua_State *L)
 {
+    const char *flag = luaL_checkstring(L, 1), *text = luaL_optstring(L, 2, NULL);
     uint64_t ms;
-    if (cli_parse_duration(luaL_checkstring(L, 1), &ms)) {
-        lua_pushinteger(L, (lua_Integer)ms);
-    } else {
+    if (text == NULL) {
         lua_pushnil(L);
+        return 1;
     }
+    if (cli_parse_duration(bindings_cli(L), flag, text, &ms) != EXIT_OK) {
+        return bindings_exit(L, EXIT_USAGE);
+    }
+    lua_pushinteger(L, (lua_Integer)ms);
     return 1;
 }
 

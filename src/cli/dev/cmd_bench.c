@@ -318,9 +318,11 @@ int cmd_bench(struct cli *cli, int argc, char **argv)
         (cli->endpoints != NULL && (exit_code = client_check_endpoints(cli)) != EXIT_OK)) {
         return exit_code;
     }
-    if (duration != NULL && (!cli_parse_duration(duration, &b.duration_ms) || b.duration_ms == 0)) {
-        return cli_usage_error(cli, "invalid --for \"%s\": must be a duration such as 10s",
-                               duration);
+    if (cli_parse_duration(cli, "for", duration, &b.duration_ms) != EXIT_OK) {
+        return EXIT_USAGE;
+    }
+    if (b.duration_ms == 0) {
+        return cli_usage_error(cli, "--for must be at least 1ms");
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
         return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);

@@ -495,9 +495,8 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
-    if (duration != NULL && !cli_parse_duration(duration, &duration_ms)) {
-        return cli_usage_error(cli, "invalid --for \"%s\": must be a duration such as 10s",
-                               duration);
+    if (cli_parse_duration(cli, "for", duration, &duration_ms) != EXIT_OK) {
+        return EXIT_USAGE;
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
         return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);

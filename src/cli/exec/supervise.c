@@ -91,9 +91,8 @@ int supervise_parse_duration(const struct cli *cli, const char *flag, const char
     if (text == NULL) {
         return EXIT_OK;
     }
-    if (!cli_parse_duration(text, &ms)) {
-        return cli_usage_error(
-            cli, "invalid --%s \"%s\": must be a duration such as 500ms, 10s or 1m", flag, text);
+    if (cli_parse_duration(cli, flag, text, &ms) != EXIT_OK) {
+        return EXIT_USAGE;
     }
     *out_us = ms * 1000;
     return EXIT_OK;

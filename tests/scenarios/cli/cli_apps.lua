@@ -293,7 +293,7 @@ $ apps deploy app app.lua
 error (denied): denied
 exit 1
 $ apps deploy app app.lua --trial=x
-usage: invalid --trial "x": must be a time such as 0, 30s or 10m
+usage: invalid --trial "x": must be a duration
 exit 2
 $ apps deploy app app.lua --config=broken
 error (rejected): cannot deploy "app": invalid config

@@ -423,7 +423,7 @@ $ invite --for=30s
 usage: invalid --for "30s": must be a duration of at least 1m, such as 90m or 24h
 exit 2
 $ invite --for=x
-usage: invalid --for "x": must be a duration of at least 1m, such as 90m or 24h
+usage: invalid --for "x": must be a duration
 exit 2
 ]]
 end)
@@ -520,7 +520,7 @@ $ users rotate ann --output=simple
 > propose mk.users rotate {grace_ms=3600000 hash=hash login_key=key name=ann} {id=ID timeout_ms=5000}
 secret@n1:2,n2:2#k1,k2
 $ users rotate ann --grace=x
-usage: cannot parse --grace "x": use a time such as 0, 30s or 10m
+usage: invalid --grace "x": must be a duration
 exit 2
 $ users remove ann
 > propose mk.users remove {name=ann} {id=ID timeout_ms=5000}

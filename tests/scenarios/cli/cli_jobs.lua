@@ -414,7 +414,7 @@ $ tasks submit mail --retries=1000000000
 usage: invalid --retries "1000000000": must be an integer between 0 and 999999999
 exit 2
 $ tasks submit mail --run-timeout=x
-usage: --run-timeout must be a duration such as 30s or 5m, got "x"
+usage: invalid --run-timeout "x": must be a duration
 exit 2
 $ tasks submit mail --args={
 usage: --args: invalid JSON

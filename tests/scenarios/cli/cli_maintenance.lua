@@ -149,7 +149,7 @@ $ undrain n4
 error (not_found): cannot undrain n4: it is not a member; the members are n1, n2, n3
 exit 1
 $ drain n1 --deadline=soon
-usage: invalid --deadline "soon": must be a duration such as 90s or 2h
+usage: invalid --deadline "soon": must be a duration
 exit 2
 $ drain n1 --deadline=0
 > whoami

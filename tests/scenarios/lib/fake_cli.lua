@@ -4,7 +4,7 @@ local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local transcript = require "lib.transcript"
 
-local DURATION_UNITS = { [""] = 1000, ms = 1, s = 1000, m = 60000, h = 3600000 }
+local DURATION_UNITS = { [""] = 1000, ms = 1, s = 1000, m = 60000, h = 3600000, d = 86400000 }
 local UNLISTED = { status = true, members = true, query = true, range = true, hooks = true }
 
 local fake_cli = { NOW_MS = 1700000000000 }
@@ -194,9 +194,15 @@ local function add_values(core, session)
     local number = text:find "^%d+$" and tonumber(text)
     return number and number <= (max or number) and number or nil
   end
-  function core.duration(text)
+  function core.duration(flag, text)
+    if not text then
+      return nil
+    end
     local number, unit = text:match "^(%d+)(%a*)$"
-    return DURATION_UNITS[unit] and tonumber(number) * DURATION_UNITS[unit]
+    if not DURATION_UNITS[unit] then
+      core.usage_error(('invalid --%s "%s": must be a duration'):format(flag, text))
+    end
+    return tonumber(number) * DURATION_UNITS[unit]
   end
 end
 

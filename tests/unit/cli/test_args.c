@@ -131,8 +131,9 @@ static void usage_errors_are_one_line(void **state)
     assert_usage_error("pick a --limit", "--limit requires a value: N");
     assert_usage_error("pick a --json=yes", "--json takes no value");
     assert_usage_error("pick a -o xml", "invalid --output \"xml\": must be table, json or simple");
-    assert_usage_error("pick a --timeout soon",
-                       "invalid --timeout \"soon\": must be a duration such as 500ms or 5s");
+    assert_usage_error(
+        "pick a --timeout soon",
+        "invalid --timeout \"soon\": must be a duration such as 500ms, 30s, 10m, 2h or 7d");
     assert_usage_error("pick a --color maybe",
                        "invalid --color \"maybe\": must be auto, always or never");
 }
@@ -162,17 +163,29 @@ static void durations_have_units(void **state)
     static const struct {
         const char *text;
         uint64_t ms;
-    } good[] = {{"0", 0},       {"1500", 1500}, {"500ms", 500},
-                {"1.5s", 1500}, {"2m", 120000}, {"1h", 3600000}};
-    uint64_t ms;
+        bool warns;
+    } good[] = {{"0", 0, false},         {"1000", 1000, true},  {"500ms", 500, false},
+                {"1.5s", 1500, false},   {"2m", 120000, false}, {"1h", 3600000, false},
+                {"2d", 172800000, false}};
+    struct parsed p;
+    char line[64];
     for (size_t i = 0; i < sizeof good / sizeof good[0]; i++) {
-        assert_true(cli_parse_duration(good[i].text, &ms));
-        assert_int_equal(ms, good[i].ms);
+        snprintf(line, sizeof line, "pick a --timeout=%s", good[i].text);
+        parse(&p, line);
+        assert_int_equal(p.cli.timeout_ms, good[i].ms);
+        assert_int_equal(strstr(p.printed.err, "warning: --timeout") != NULL, good[i].warns);
+        capture_free(&p.printed);
     }
-    static const char *const bad[] = {"", "s", "-1s", "1 s", "1d", "1e99s", "nan", "inf", "0x"};
+    static const char *const bad[] = {"",    "s",   "-1s",    "1\ts", "1w", "1e99s",
+                                      "nan", "inf", "0x100d", "0.5",  "1",  "999"};
     for (size_t i = 0; i < sizeof bad / sizeof bad[0]; i++) {
-        assert_false(cli_parse_duration(bad[i], &ms));
+        snprintf(line, sizeof line, "pick a --timeout=%s", bad[i]);
+        parse(&p, line);
+        assert_int_equal(p.exit_code, EXIT_USAGE);
+        capture_free(&p.printed);
     }
+    assert_usage_error("pick a --timeout 30",
+                       "invalid --timeout \"30\": add a unit, as in 30s or 30ms");
 }
 
 static void numbers_must_be_integers_in_range(void **state)

@@ -105,13 +105,7 @@ end
 
 -- Returns the arguments of the "deploy" command, and the app's files. Exits if the app is invalid.
 local function prepare(name, origin, flags)
-  local trial_ms
-  if flags.trial then
-    trial_ms = cli.duration(flags.trial)
-    if not trial_ms then
-      cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m")
-    end
-  end
+  local trial_ms = cli.duration("trial", flags.trial)
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
   -- References name files and variables of the nodes, so the first node checks their values. Their defaults
