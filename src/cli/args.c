@@ -65,16 +65,28 @@ const char *cli_getenv(const char *key)
     return value != NULL && *value != 0 ? value : NULL;
 }
 
-/* Returns true if the flag must not be read from the environment, because moonkeeper exports the
- * same variable to child processes with a different meaning. MOONKEEPER_FENCE lacks the lock name,
- * and MOONKEEPER_HTTP is an address that is already in use. MOONKEEPER_CONFIG names the
- * configuration of a node, not of an app. */
+/* Flags whose variables moonkeeper gives to programs with another meaning. For example,
+ * MOONKEEPER_NODE is the node that runs the program, and MOONKEEPER_HTTP is an address that is
+ * already in use. tests/lint/variables.py checks that the list is complete. */
+static const char *const flags_without_variable[] = {"fence", "http",     "lock",
+                                                     "node",  "watchdog", NULL};
+
+static bool is_listed(const char *const *names, const struct flag *f)
+{
+    for (const char *const *name = names; name != NULL && *name != NULL; name++) {
+        if (strcmp(*name, f->name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
-    return strcmp(f->name, "fence") == 0 ||
+    /* MOONKEEPER_CONFIG names the configuration of a node, not the settings of an app. */
+    return is_listed(flags_without_variable, f) ||
            (strcmp(f->name, "config") == 0 &&
-            strncmp(cli->subcommand, "apps ", strlen("apps ")) == 0) ||
-           (strcmp(f->name, "http") == 0 && strcmp(cli->subcommand, "run") == 0);
+            strncmp(cli->subcommand, "apps ", strlen("apps ")) == 0);
 }
 
 /* Returns true if a container runtime set the variable to describe a service named "moonkeeper".
@@ -202,16 +214,6 @@ static const struct flag *find_short_flag(const struct parser *p, char letter)
     return NULL;
 }
 
-static bool is_repeatable(const struct usage *usage, const struct flag *f)
-{
-    for (const char *const *name = usage->repeatable; name != NULL && *name != NULL; name++) {
-        if (strcmp(*name, f->name) == 0) {
-            return true;
-        }
-    }
-    return false;
-}
-
 static int set_flag(struct parser *p, const struct flag *f, const char *value)
 {
     if (f->value_name == NULL && value != NULL) {
@@ -221,7 +223,7 @@ static int set_flag(struct parser *p, const struct flag *f, const char *value)
         return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
     }
     bool *is_given = &p->is_given[f - p->flags];
-    if (value != NULL && *is_given && !is_repeatable(p->usage, f)) {
+    if (value != NULL && *is_given && !is_listed(p->usage->repeatable, f)) {
         return cli_usage_error(p->cli, "--%s takes one value and cannot be repeated", f->name);
     }
     *is_given = true;

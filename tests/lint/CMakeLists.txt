@@ -4,6 +4,7 @@ add_test(NAME lint/scenario_api COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/scen
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/dependencies COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/dependencies.py)
 add_test(NAME lint/internal_methods COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/internal_methods.py)
+add_test(NAME lint/variables COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/variables.py)
 add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/node_layers.py $<TARGET_OBJECTS:mk_node>)
 if(NOT CMAKE_CROSSCOMPILING)

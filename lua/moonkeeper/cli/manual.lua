@@ -4,7 +4,8 @@ local cli = require "moonkeeper.cli"
 local COLUMNS = 100
 
 local INTRODUCTION = "Flags may appear anywhere before a -- argument. Most flags that take a value can also "
-  .. "be set in the environment, such as MOONKEEPER_ENDPOINTS for --endpoints. A flag overrides its variable. "
+  .. "be set in the environment, such as MOONKEEPER_ENDPOINTS for --endpoints. A flag overrides its "
+  .. "variable. The flags --fence, --lock, --node and --watchdog, and --http of run, have no variable. "
   .. "A duration has the unit ms, s, m, h or d, as in 30s."
 
 -- ---- formats -------------------------------------------------------------------------------------

@@ -119,6 +119,21 @@ static void flags_override_environment(void **state)
     unsetenv("MOONKEEPER_OUTPUT");
 }
 
+static void variable_for_programs_is_not_a_flag(void **state)
+{
+    (void)state;
+    const char *node = NULL;
+    const struct flag flag = {"node", 0, "ID", "member to contact", &node, NULL};
+    const struct usage restart = {.flags = &flag, .flags_count = 1};
+    char name[] = "restart", *argv[] = {name, NULL};
+    struct cli cli = {.subcommand = name};
+    int exit_code;
+    setenv("MOONKEEPER_NODE", "n1", 1);
+    assert_int_equal(cli_parse(&cli, 1, argv, &restart, &exit_code), 0);
+    assert_null(node);
+    unsetenv("MOONKEEPER_NODE");
+}
+
 static void usage_errors_are_one_line(void **state)
 {
     (void)state;
@@ -278,6 +293,7 @@ int main(void)
         cmocka_unit_test(double_dash_ends_flag_parsing),
         cmocka_unit_test(global_flags_are_accepted),
         cmocka_unit_test(flags_override_environment),
+        cmocka_unit_test(variable_for_programs_is_not_a_flag),
         cmocka_unit_test(usage_errors_are_one_line),
         cmocka_unit_test(help_lists_subcommand_flags_first),
         cmocka_unit_test(durations_have_units),
