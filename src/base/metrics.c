@@ -2,13 +2,22 @@
 
 #include <inttypes.h>
 #include <math.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/json_text.h"
 
 /* A double represents all integers up to this value exactly. */
 static const double EXACT_INTEGER_MAX = 9007199254740992.0;
 
-/* Appends text, escaping newlines, backslashes and, if quoted is set, double quotes. */
+/* Appends text, escaping newlines, backslashes and, if quoted is set, double quotes. Invalid UTF-8, for which Prometheus rejects the whole page, becomes \xNN. */
 static void add_escaped(struct buffer *out, const char *text, bool quoted)
 {
+    struct buffer valid = {0};
+    if (!text_is_utf8(bytes_of_string(text))) {
+        text_add_printable(&valid, bytes_of_string(text), TEXT_ONE_LINE);
+        text = buffer_text(&valid);
+    }
     for (const char *c = text; *c != 0; c++) {
         if (*c == '\n') {
             buffer_add_format(out, "\\n");
@@ -18,6 +27,7 @@ static void add_escaped(struct buffer *out, const char *text, bool quoted)
             buffer_add_u8(out, (uint8_t)*c);
         }
     }
+    buffer_close(&valid);
 }
 
 static void add_labels(struct buffer *out, const struct metrics_label *labels, uint32_t count,
@@ -76,13 +86,29 @@ static void add_bucket(struct metrics *m, const struct metrics_label *labels, ui
     buffer_add_format(&m->out, " %" PRIu64 "\n", cumulative);
 }
 
+/* Returns the number of digits with which no two bounds look equal. */
+static int choose_precision(const struct metrics_buckets *b)
+{
+    enum { USUAL_DIGITS = 9, EXACT_DIGITS = 17 };
+    char previous[32] = "", text[32] = "";
+    for (uint32_t i = 0; i < b->bounds_count; i++) {
+        snprintf(text, sizeof text, "%.*g", USUAL_DIGITS, b->bounds[i]);
+        if (strcmp(text, previous) == 0) {
+            return EXACT_DIGITS;
+        }
+        memcpy(previous, text, sizeof text);
+    }
+    return USUAL_DIGITS;
+}
+
 void metrics_buckets(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                      const struct metrics_buckets *b)
 {
     uint64_t cumulative = 0;
+    int precision = choose_precision(b);
     for (uint32_t i = 0; i < b->bounds_count; i++) {
         struct buffer le = {0};
-        buffer_add_format(&le, "%.9g", b->bounds[i]);
+        buffer_add_format(&le, "%.*g", precision, b->bounds[i]);
         cumulative += b->counts[i];
         add_bucket(m, labels, labels_count, buffer_text(&le), cumulative);
         buffer_close(&le);

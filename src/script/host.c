@@ -587,7 +587,7 @@ static void publish_apps(struct script_host *host)
 
 static void publish_metrics(struct script_host *host)
 {
-    struct metrics page = {.prefix = "moonkeeper_script_"};
+    struct metrics page = {0};
     if (metrics_write(host, &page)) {
         publish_buffer_take(host, &page.out, &host->published_metrics);
     }

@@ -7,6 +7,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/hash_table.h"
+#include "base/json_text.h"
 #include "script/host.h"
 
 /* The exported series of all generations of an app. It exists while there is at least one. */
@@ -42,6 +43,15 @@ struct metric_family {
 };
 
 /* ---- names ----------------------------------------------------------------------------------- */
+
+/* Replaces the usual prefix where that would yield the name of one of the node's own metrics. */
+static const char FALLBACK_PREFIX[] = "moonkeeper_custom_";
+
+/* tests/real/monitoring/metrics.py checks that the node has no other name with the usual prefix. */
+static bool is_taken_by_node(const char *name)
+{
+    return strcmp(name, "errors_total") == 0;
+}
 
 static bool is_valid_name(const char *text)
 {
@@ -105,12 +115,22 @@ static struct metric_family *find_family(struct script_host *host, const char *n
     return NULL;
 }
 
+/* Series that Prometheus cannot tell apart get the same ID. It ignores a label with an empty value, and sees invalid UTF-8 only in its escaped form. */
 static void write_id(const char *app, const struct metric_spec *spec, struct buffer *out)
 {
     buffer_add(out, app, strlen(app) + 1);
     for (uint32_t i = 0; i < spec->labels_count; i++) {
+        struct bytes value = bytes_of_string(spec->labels[i].value);
+        if (value.size == 0) {
+            continue;
+        }
         buffer_add(out, spec->labels[i].name, strlen(spec->labels[i].name) + 1);
-        buffer_add(out, spec->labels[i].value, strlen(spec->labels[i].value) + 1);
+        if (text_is_utf8(value)) {
+            buffer_add_bytes(out, value);
+        } else {
+            text_add_printable(out, value, TEXT_ONE_LINE);
+        }
+        buffer_add_u8(out, 0);
     }
 }
 
@@ -212,6 +232,11 @@ static struct metric_family *add_family(struct script_host *host, const struct m
     family->name = alloc_string(spec->name);
     family->help = alloc_string(spec->help);
     family->kind = spec->kind;
+    if (is_taken_by_node(spec->name)) {
+        log_warn(host->options.log,
+                 "the node uses this metric name; exporting it with another prefix",
+                 log_text("metric", spec->name), log_text("prefix", FALLBACK_PREFIX));
+    }
     struct metric_family *other;
     TAILQ_FOREACH (other, &host->metrics, link) {
         if (strcmp(other->name, family->name) > 0) {
@@ -373,6 +398,7 @@ bool metrics_write(struct script_host *host, struct metrics *page)
             HASH_SORT(family->series, compare_series);
             family->is_sorted = true;
         }
+        page->prefix = is_taken_by_node(family->name) ? FALLBACK_PREFIX : "moonkeeper_script_";
         metrics_family(page, family->name, family->kind, family->help);
         for (const struct metric *m = family->series; m != NULL; m = m->hh.next) {
             if (m->kind == METRICS_HISTOGRAM) {

@@ -17,6 +17,15 @@ mk.on("test.quick", function() end, { name = 'quo"te' })
 mk.on("test.fails", function() error("on purpose") end, { name = "fails" })
 mk.on("test.spins", function() while true do end end, { name = "spins" })
 mk.on("commit", function() end, { name = "commits" })
+-- None of these may duplicate a series or make the page invalid.
+mk.metrics.counter("errors_total"):add(7)
+mk.metrics.gauge("odd", { text = "\\xff" }, { help = "\\xff" })
+mk.metrics.gauge("odd", { text = [[\\xff]] })
+mk.metrics.gauge("odd", { text = "" })
+mk.metrics.gauge("odd")
+mk.metrics.histogram("close", nil, { buckets = { 10000000001, 10000000002 } })
+mk.on("test.never", function() end, { name = "twin" })
+mk.on("test.never", function() end, { name = "twin" })
 mk.timer.every(20, function() mk.emit("test.quick") end)
 mk.timer.after(50, function() mk.emit("test.fails"); mk.emit("test.spins") end)
 """
@@ -49,7 +58,7 @@ def parse(page):
         if not sample:
             raise ValueError(f"{line}: not a sample")
         name, labels = sample[1], tuple(
-            sorted((x[0], x[1]) for x in re.findall(LABEL, sample[2] or ""))
+            sorted((x[0], x[1]) for x in re.findall(LABEL, sample[2] or "") if x[1])
         )
         base = (
             re.sub("_(bucket|sum|count)$", "", name) if kinds.get(family) == "histogram" else name
@@ -124,6 +133,11 @@ class Metrics(unittest.TestCase):
 
     def put(self, node, *more):
         return moonkeeper("kv", "put", "k", "v", *more, "-e", f"127.0.0.1:{node.client}").returncode
+
+    def test_no_metric_of_an_app_can_have_the_name_of_one_of_the_node(self):
+        self.wait_for_value(self.leader, "custom_errors_total", lambda v: v == 7, app="app")
+        names = re.findall(r"# TYPE moonkeeper_script_(\w+)", get(self.leader, "/metrics")[1])
+        self.assertCountEqual(names, ["errors_total", "close", "odd"])
 
     def test_proposals_are_counted_on_the_receiving_node(self):
         for node in (self.leader, self.follower):
