@@ -24,6 +24,10 @@ local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an att
 local JOBS_PER_CHECKPOINT = 100
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
+-- A node can run 256 processes. The default leaves some to other apps.
+local MAX_PER_NODE_RULE = { type = "integer", min = 1, max = 256 }
+local MAX_PER_NODE = 224
+
 -- setting(name, default?) returns the schema rule of a setting that several bundled scripts share.
 local setting = mk.unstable.job.setting
 
@@ -90,8 +94,8 @@ local settings = mk.config.declare({
   finish_ms = setting "finish_ms",
   history_bytes = setting "history_bytes",
   output_bytes = setting "output_bytes",
-  -- A node can run 256 processes. The default leaves some to other apps.
-  concurrency = { type = "integer", min = 1, max = 256, default = 224 },
+  max_per_node = MAX_PER_NODE_RULE,
+  concurrency = MAX_PER_NODE_RULE, -- the former name of max_per_node
   handlers_dir = { type = "string" },
   jobs = {
     type = "table",
@@ -107,6 +111,7 @@ local settings = mk.config.declare({
     "jobs.*.cwd",
     "jobs.*.timeout_ms",
     "jobs.*.stop_ms",
+    "max_per_node",
     "concurrency",
     "stop_ms",
     "finish_ms",
@@ -177,6 +182,9 @@ end
 
 -- All jobs are checked before any is changed. A run in progress is not affected.
 local function apply(new)
+  if new.max_per_node and new.concurrency then
+    error("config: concurrency is the former name of max_per_node; remove concurrency", 0)
+  end
   local wanted = {}
   local definitions = {} -- only for the jobs that have changed; false for a removed one
   for i, job in ipairs(new.jobs) do
@@ -190,7 +198,7 @@ local function apply(new)
     end
   end
   queue:configure {
-    slots = new.concurrency,
+    slots = new.max_per_node or new.concurrency or MAX_PER_NODE,
     stop_ms = new.stop_ms,
     finish_ms = new.finish_ms,
     history_bytes = new.history_bytes,

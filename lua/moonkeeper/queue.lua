@@ -83,7 +83,8 @@ local SUBMIT_OPTIONS = {
   labels = "table",
   exclusive = "boolean",
   retries = "number",
-  timeout_ms = "number",
+  run_timeout_ms = "number",
+  timeout_ms = "number", -- the former name of run_timeout_ms
   fence = true,
 }
 
@@ -249,8 +250,10 @@ function Queue:submit(kind, args, opts)
     request.exclusive = Attempt.is_in_exclusive_job()
   end
   request.fence = nil
-  request.key = request.idempotency_key
-  request.idempotency_key = nil
+  local conflict = Store.rename_options(request)
+  if conflict then
+    core.usage_error(conflict)
+  end
   local until_ms = core.now_ms() + START_MS
   local reply, err = self.store:propose("submit", request, proposal)
   -- If the app has just started, or has yet to reach the leader, the state machine may not know the kind. The

@@ -13,8 +13,8 @@ local RETRIES_MAX = 999999999
 local COMMAND_BYTES_MAX = 60 -- width of the column COMMAND
 local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
-local PREFIX =
-  { "prefix", "PREFIX", "prefix of the script, or name of an app's queue (default: tasks)" }
+local QUEUE = { "queue", "NAME", "name of the queue (default: tasks)" }
+local PREFIX = { "prefix", "NAME", "former name of --queue" }
 local KIND = { "kind", "KIND", "only tasks of this kind" }
 local STATE = { "state", "STATE", "only tasks in this state" }
 
@@ -179,7 +179,7 @@ local function wait_for(queue, id, changed)
     ("task %s did not succeed: %s"):format(id, describe_error(task)),
     ("To see its output, run moonkeeper tasks logs %s%s"):format(
       id,
-      queue.name == "tasks" and "" or " --prefix " .. queue.name
+      queue.name == "tasks" and "" or " --queue " .. queue.name
     )
   )
 end
@@ -320,6 +320,7 @@ return {
       { "exclusive", false, "run under a lease, so that attempts never overlap" },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
+      QUEUE,
       PREFIX,
     },
   },
@@ -328,7 +329,7 @@ return {
     run = list_tasks,
     summary = "list tasks",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
-    flags = { KIND, STATE, PREFIX, cli.READ_FLAG },
+    flags = { KIND, STATE, QUEUE, PREFIX, cli.READ_FLAG },
   },
   {
     name = "show",
@@ -337,7 +338,7 @@ return {
     run = show,
     summary = "show the details of a task",
     about = "Show the state, attempts, output and result of a task.",
-    flags = { PREFIX },
+    flags = { QUEUE, PREFIX },
   },
   {
     name = "logs",
@@ -346,7 +347,7 @@ return {
     run = show_logs,
     summary = "print the output of a task",
     about = "Print the output of a task's program, which is read from the node that ran it.",
-    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
+    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, QUEUE, PREFIX },
   },
   {
     name = "wait",
@@ -355,7 +356,7 @@ return {
     run = wait,
     summary = "wait for a task to finish",
     about = "Wait until a task has finished, at most for an explicit --timeout. Fail unless it succeeds.",
-    flags = { PREFIX },
+    flags = { QUEUE, PREFIX },
   },
   {
     name = "cancel",
@@ -365,7 +366,7 @@ return {
     summary = "cancel queued or running tasks",
     about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
       .. "the task ID has succeeded or failed.",
-    flags = { KIND, STATE, PREFIX },
+    flags = { KIND, STATE, QUEUE, PREFIX },
   },
   {
     name = "retry",
@@ -376,7 +377,7 @@ return {
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
       .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
       .. "canceled.",
-    flags = { KIND, STATE, PREFIX },
+    flags = { KIND, STATE, QUEUE, PREFIX },
   },
   {
     name = "purge",
@@ -385,7 +386,7 @@ return {
     run = make_task_command("purge", "deleted", "failed"),
     summary = "delete tasks that are not running",
     about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
-    flags = { KIND, STATE, PREFIX },
+    flags = { KIND, STATE, QUEUE, PREFIX },
   },
   {
     name = "pause",
@@ -394,7 +395,7 @@ return {
     run = make_kind_command("pause", "paused", "already paused"),
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
-    flags = { PREFIX },
+    flags = { QUEUE, PREFIX },
   },
   {
     name = "resume",
@@ -403,6 +404,6 @@ return {
     run = make_kind_command("resume", "resumed", "not paused"),
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
-    flags = { PREFIX },
+    flags = { QUEUE, PREFIX },
   },
 }

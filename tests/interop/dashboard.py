@@ -348,7 +348,7 @@ class Dashboard(unittest.TestCase):
         self.activate("main a", "Next page")
         self.expect("Tasks", f"26–50 of 10,000 .* Attempt {ids[-26]} ")
         choose("state", "failed")
-        self.expect("Tasks", f"1–1 of 1 .* {ids[0]} resize failed .* retry --prefix tasks-media")
+        self.expect("Tasks", f"1–1 of 1 .* {ids[0]} resize failed .* retry --queue tasks-media")
         choose("kind", "scan")
         self.expect("Tasks", "No task matches")
         choose("id", ids[5000])

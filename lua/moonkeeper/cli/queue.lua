@@ -32,9 +32,12 @@ Queue.__index = Queue
 
 --- `flags` are those of a subcommand of the bundled script with this name.
 function Queue.open(script, flags)
+  if flags.queue and flags.prefix and flags.queue ~= flags.prefix then
+    cli.usage_error "--queue and --prefix, or their variables, name different queues; use only --queue"
+  end
   return setmetatable({
     script = script,
-    name = flags.prefix or script,
+    name = flags.queue or flags.prefix or script,
     read = flags.read,
     deadline_ms = cli.has_timeout() and cli.now_ms() + cli.timeout_ms() or nil,
   }, Queue)

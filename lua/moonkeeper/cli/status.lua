@@ -131,7 +131,7 @@ end
 -- operands. An administrator may paste it into a shell, but its author may have only the permission
 -- "operate".
 local function get_undo(record)
-  local command = tostring(record.undo):gsub(" %-%-prefix [%w_./:@-]+$", "")
+  local command = tostring(record.undo):gsub(" %-%-(%l+) [%w_./:@-]+$", { prefix = "", queue = "" })
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
   if not UNDO_COMMANDS[verb] then
     return nil
@@ -155,8 +155,9 @@ local function describe_pause(kind)
     undo = ("%s resume %s"):format(script, kind.kind),
   }
   if kind.queue ~= script then
-    record.subject = ("%s (prefix %s)"):format(record.subject, kind.queue)
-    record.undo = record.undo .. " --prefix " .. kind.queue
+    local flag = script == "tasks" and "queue" or "prefix"
+    record.subject = ("%s (%s %s)"):format(record.subject, flag, kind.queue)
+    record.undo = ("%s --%s %s"):format(record.undo, flag, kind.queue)
   end
   return record
 end

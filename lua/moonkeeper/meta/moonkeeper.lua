@@ -912,13 +912,19 @@ function Queue:retry(id) end
 ---@field tail_bytes integer? Amount of a task's latest output to keep in its record. Default and maximum: 4096.
 ---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
 
--- A submission can also override `argv`, `nodes`, `labels`, `exclusive`, `retries` and `timeout_ms`.
 ---@class mk.SubmitOptions
+---@field run_timeout_ms integer? Time limit of each attempt. Default: the `timeout_ms` of the kind.
+---@field timeout_ms integer? Former name of `run_timeout_ms`. It does not limit the call.
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
 ---@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task.
 ---@field keep boolean? Retain the finished task as if it had an idempotency key, so that a busy queue does not delete it before you call `wait`.
 ---@field fence (mk.Holder|{token: integer, key: string})? As in `mk.raft.propose`.
+---@field argv string[]? Overrides the setting of the kind.
+---@field nodes string[]? Overrides the setting of the kind.
+---@field labels string[]? Overrides the setting of the kind.
+---@field exclusive boolean? Overrides the setting of the kind.
+---@field retries integer? Overrides the setting of the kind.
 
 ---@class mk.Run
 ---@field id string Task ID.

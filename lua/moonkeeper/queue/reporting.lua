@@ -227,7 +227,7 @@ local function format_command(kind, words, argument)
   if kind.queue == "tasks" then
     return command
   end
-  return command .. " --prefix " .. kind.queue
+  return command .. " --queue " .. kind.queue
 end
 
 -- Each of the following checks returns a problem or nil.

@@ -1,4 +1,5 @@
 -- The HTTP interface of a queue; see scripts/tasks.md. Its requests have the caller's permissions.
+local Store = require "moonkeeper.queue.store"
 local core = require "moonkeeper.core"
 local http = require "moonkeeper.api.http"
 local output_stream = require "moonkeeper.queue.output_stream"
@@ -96,8 +97,10 @@ local function submit(queue, options, request, wait_ms)
       )
     end
   end
-  task.key = task.idempotency_key
-  task.idempotency_key = nil
+  local conflict = Store.rename_options(task)
+  if conflict then
+    return reject("cannot submit the task: %s", conflict)
+  end
   if wait_ms > 0 then
     task.keep = true -- Other tasks must not displace the result from the history before it is read.
   end

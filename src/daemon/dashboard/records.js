@@ -4,7 +4,8 @@ import { toText } from "./dom.js";
 import { details, quote } from "./widgets.js";
 
 export const prefixOf = (params, script) => params[script] || script;
-export const prefixFlag = (params, script) => (params[script] ? ["--prefix", params[script]] : []);
+export const prefixFlag = (params, script) =>
+  params[script] ? [script === "tasks" ? "--queue" : "--prefix", params[script]] : [];
 export const commandLine = (argv) => (Array.isArray(argv) ? argv.map(toText).map(quote).join(" ") : null);
 
 // Shows how a process ended, and its output on request.

@@ -505,7 +505,7 @@ exit 2
     cli:run(
       "tasks wait 2a",
       "tasks submit mail --wait --output=json",
-      "tasks submit mail --wait --prefix=own",
+      "tasks submit mail --wait --queue=own",
       "tasks wait 2a"
     )
     cli:expect [[
@@ -516,11 +516,11 @@ $ tasks wait 2a
 $ tasks submit mail --wait --output=json
 > propose mk.jobs submit {keep=true kind=mail queue=tasks} {id=ID timeout_ms=5000}
 print: {changed=true id=2a state=done}
-$ tasks submit mail --wait --prefix=own
+$ tasks submit mail --wait --queue=own
 > propose mk.jobs submit {keep=true kind=mail queue=own} {id=ID timeout_ms=5000}
 2a
 error (rejected): task 2a did not succeed: exit code 3
-  hint: To see its output, run moonkeeper tasks logs 2a --prefix own
+  hint: To see its output, run moonkeeper tasks logs 2a --queue own
 exit 1
 $ tasks wait 2a
 error (not_found): not_found
@@ -651,7 +651,7 @@ mail|tasks|5|1|1 m 30 s|2|3<warn>|4
 
 SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT
 cron job a|paused<warn>|ann|2023-11-14T22:13:20Z|moonkeeper cron resume a
-task kind resize (prefix images)|paused<warn>|ann|2023-11-14T22:13:20Z|moonkeeper tasks resume resize --prefix
+task kind resize (queue images)|paused<warn>|ann|2023-11-14T22:13:20Z|moonkeeper tasks resume resize --queue
     images
 
 cluster c: 1 of 1 nodes reachable, quorum is 1

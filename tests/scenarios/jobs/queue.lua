@@ -669,3 +669,15 @@ it(
     })
   end
 )
+
+it("run_timeout_ms and its former name limit the run", function()
+  local c <close> = start({ kinds = { a = {} } }, 1)
+  for _, option in ipairs { "run_timeout_ms", "timeout_ms" } do
+    local id =
+      t.ok(c:node(1):eval(('(mk.queue("tasks"):submit("a", 1, { %s = 100 }))'):format(option)))
+    t.eq(tasks.wait(c, id, "failed").outcome, "timeout")
+  end
+  local _, err = c:node(1)
+    :eval 'mk.queue("tasks"):submit("a", 1, { run_timeout_ms = 1, timeout_ms = 2 })'
+  t.match(tostring(err), "remove timeout_ms")
+end)

@@ -797,7 +797,7 @@ t.describe("scale", function()
         }
       end)
       local c <close>, _, follower = start(
-        { concurrency = 2, jobs = jobs },
+        { max_per_node = 2, jobs = jobs },
         { a = { run_ms = 3500 } }
       )
       for _, i in ipairs { 1, 1, 6, 3, 5, 2 } do
@@ -815,7 +815,7 @@ t.describe("scale", function()
       for _, each in ipairs(jobs) do
         each.nodes = node
       end
-      reconfigure(c, { concurrency = 2, jobs = jobs })
+      reconfigure(c, { max_per_node = 2, jobs = jobs })
       for i = 1, 2 do
         request(c, "j" .. i)
       end
