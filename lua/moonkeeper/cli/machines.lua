@@ -1,6 +1,7 @@
 -- moonkeeper machines: lists, installs, dumps and removes replicated state machines.
 local cli = require "moonkeeper.cli"
 local dump = require "moonkeeper.cli.machines.dump"
+local machines = require "moonkeeper.cli.apps.machines"
 
 local POLL_MS = 100
 
@@ -38,6 +39,7 @@ end
 
 local function install(args)
   local source, name, version = cli.read_machine(args[1])
+  machines.note_reserved_name(args[1], name)
   -- The barrier brings the contacted node up to date.
   cli.call("barrier", cli.timeout_ms())
   local former = cli.find_named(cli.call "machines", name) or {}

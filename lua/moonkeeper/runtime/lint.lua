@@ -5,8 +5,8 @@
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
--- requests whose outcome is ignored, about unchecked results of mk.task.map, and about containers without a
--- cleanup command.
+-- requests whose outcome is ignored, about unchecked results of mk.task.map, about reserved names, and
+-- about containers without a cleanup command.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
@@ -56,6 +56,14 @@ local CALLBACKS = {
   ["mk.task.defer"] = 1,
 }
 
+-- The functions that create a key or a route: the position of its name, and the prefix that
+-- COMPATIBILITY.md reserves.
+local RESERVED = {
+  ["mk.kv.set"] = { position = 1, prefix = "mk." },
+  ["mk.kv.create"] = { position = 1, prefix = "mk." },
+  ["mk.http.route"] = { position = 2, prefix = "/mk/" },
+}
+
 -- The functions that start a program, and those that start exclusive work.
 local STARTS_PROGRAM = { ["mk.exec.run"] = true, ["mk.exec.spawn"] = true }
 local IS_EXCLUSIVE = {
@@ -85,6 +93,7 @@ local IGNORED_MAP = "the errors that mk.task.map returns are ignored; wrap the c
   .. "or assign its result to _ if this is intended"
 local IGNORED_JOIN = "the error that join returns is ignored; check it, use wait to leave it uncaught, "
   .. "or assign the result to _ if this is intended"
+local RESERVED_PREFIX = 'the prefix "%s" is reserved for moonkeeper; choose another name'
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
 
@@ -287,6 +296,14 @@ local function check_arguments(callee, signature, arguments)
   end
 end
 
+local function warn_if_reserved(callee, arguments)
+  local rule = is_strict and RESERVED[callee.path]
+  local name = rule and arguments[rule.position]
+  if name and name.string and name.string:sub(1, #rule.prefix) == rule.prefix then
+    warnings[name.at] = RESERVED_PREFIX:format(rule.prefix)
+  end
+end
+
 local function discard_callback_results(callee, arguments)
   local callback = arguments[CALLBACKS[callee.path]]
   if callback and callback.returns then
@@ -336,6 +353,7 @@ function rules.close_call(callee, arguments, at)
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
   discard_callback_results(callee, arguments)
+  warn_if_reserved(callee, arguments)
   note_call(callee.path, arguments[1], at)
   local options_position = CHECKABLE[callee.path]
   if is_strict and options_position and lacks_check(arguments[options_position]) then

@@ -417,6 +417,15 @@ class Rules(unittest.TestCase):
         machine.write_text(FILES["m.sm.lua"].replace("version = 1", "version = 2"))
         self.succeed(deploy + " --dry-run")
 
+    def test_a_reserved_name_of_a_state_machine_causes_only_a_warning(self):
+        self.start(n=1)
+        pathlib.Path("m.sm.lua").write_text(FILES["m.sm.lua"].replace('"m"', '"mk.m"'))
+        pathlib.Path("app.lua").write_text('require("moonkeeper").machine.load("m.sm.lua")')
+        for command in "machines load m.sm.lua", "apps deploy app app.lua --trial 0":
+            done = self.cli(command)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertIn('the prefix "mk." is reserved', done.stderr)
+
     def test_setup_and_recovery(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         self.data = os.path.abspath("a")

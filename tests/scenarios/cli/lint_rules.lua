@@ -255,3 +255,15 @@ t.it("lint recognizes the commands that hand their work to a daemon", function()
     t.eq((containers.find_warning(case) or ""):match '"(.*)"', case.found)
   end
 end)
+
+check(
+  "lint warns about reserved prefixes, which a node accepts",
+  [=[
+> mk.kv.set("mk.a", 1)
+node: ok, strict: a:1: the prefix "mk." is reserved for moonkeeper
+> mk.http.route("GET", "/mk/a", print)
+node: ok, strict: a:1: the prefix "/mk/" is reserved for moonkeeper
+> mk.kv.set("mkdir", 1) mk.kv.set(key, 1) mk.kv.get "mk.a" mk.http.route("GET", "/mkdir", print)
+both: ok
+]=]
+)

@@ -115,6 +115,7 @@ local function prepare(name, origin, flags)
   if message then
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
   end
+  machines.note_reserved_names(app.files)
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
     cli.note(
       ("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run"):format(

@@ -57,6 +57,25 @@ function machines.note_newer(version)
   end
 end
 
+--- Warns if a user's state machine has a name that COMPATIBILITY.md reserves.
+function machines.note_reserved_name(path, name)
+  if name and name:find "^mk%." and not INSTALLED_ON_USE[name] then
+    cli.note(
+      ('warning: %s: the prefix "mk." is reserved for moonkeeper; choose another name'):format(path)
+    )
+  end
+end
+
+--- Calls note_reserved_name() for each state machine of an app.
+function machines.note_reserved_names(files)
+  for _, path in ipairs(names.sorted_keys(files)) do
+    if path:find "%.sm%.lua$" then
+      local _, name = cli.lint_machine(files[path])
+      machines.note_reserved_name(path, name)
+    end
+  end
+end
+
 --- Warns about the state machines of an app whose first version has failed its trial.
 function machines.note_installed(files)
   for _, path in ipairs(names.sorted_keys(files)) do
