@@ -20,6 +20,8 @@ from reference import ROOT, take_type  # noqa: E402
 UNSTABLE = r"mk\.unstable|/dashboard/"
 # The prefix of the name of an internal RPC method.
 INTERNAL = "internal "
+# tests/real/cli/automation.py compares the documented fields with the output.
+JSON_PAGE = "conf/JSON.md"
 
 
 def read_files(commit, *paths):
@@ -74,6 +76,20 @@ def list_script_metrics(text):
             yield from (f"{name} (metrics)" for name in re.findall(r"`(\w+)`", row.split("|")[1]))
 
 
+def list_json_fields(text):
+    """Yields "COMMAND -o json: FIELD" for the names in each list item that describes JSON output."""
+    for command, body in re.findall(r"(?m)^- `([a-z -]+ -o json)`:(.*(?:\n  .*)*)", text):
+        for code in re.findall(r"`([^`]*)`", body):
+            yield from (f"{command}: {field}" for field in re.findall(r"[\w.]+", code))
+
+
+def list_first_json_fields():
+    """Returns the fields in the first version of JSON_PAGE, which describes release 0.7.0."""
+    log = ["git", "log", "--diff-filter=A", "--format=%H", "--", JSON_PAGE]
+    commit = subprocess.check_output(log, cwd=ROOT, text=True).split()[-1]
+    return set(list_json_fields(read_files(commit, JSON_PAGE)))
+
+
 def list_type_parts(annotation):
     """Returns the string literals and the table fields in the type that starts an annotation."""
     type_ = re.sub(
@@ -124,6 +140,7 @@ SOURCES = {
     list_variables: ["conf/COMMANDS.md", "conf/REFERENCE.md", "lua/reference", "scripts/*.md"],
     list_items: ["conf/REFERENCE.md", "lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
+    list_json_fields: [JSON_PAGE, "scripts/cron.md"],
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
 }
 
@@ -170,6 +187,8 @@ def find_removed(releases, current_version, current_names):
 def main():
     commits = re.findall(r"(?m)^([\d.]+) (\w+)", read_files(None, "tests/releases.txt"))
     releases = {version: list_names(commit) for version, commit in commits}
+    if "0.7.0" in releases:
+        releases["0.7.0"] |= list_first_json_fields()
     project = re.search(r"project\(.* VERSION ([\d.]+)", read_files(None, "CMakeLists.txt"))
     if removed := list(find_removed(releases, project[1], list_names(None))):
         sys.exit(

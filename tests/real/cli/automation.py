@@ -16,6 +16,9 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, free_port_base, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lint"))
+from released_names import ROOT, SOURCES, list_json_fields  # noqa: E402
+
 TIMEOUT = 30
 APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "job", schedule = "@yearly", argv = { "sleep", "600" } } } } },
@@ -74,11 +77,19 @@ holds scrub
 holds workers stop --all
 """
 DATA = """
+reads status
+streams events
+reads version
+reads members list
+reads labels list
+reads machines list
+reads quota show
 sets kv set a 1
 sets kv set a '{"b":[1],"a":null}' --json
 reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'
+reads kv list --limit 1
 acts backup keys
 acts diagnostics report
 sets kv delete a
@@ -95,10 +106,13 @@ sets users update ann --observe
 fails users update nobody --observe
 sets users limit ann --leases 7
 acts users rotate ann
+reads users list
 sets users remove ann
 acts snapshot save
 fails test app.lua
 sets apps deploy app app.lua --trial 0
+reads apps deploy app app.lua --dry-run
+reads apps list
 reads apps history app
 reads apps show app
 reads apps lint app app.lua
@@ -115,6 +129,7 @@ sets apps deploy app app.lua --trial 0 --config config.lua
 sets apps rollback app 1
 sets apps remove app --purge
 fails apps rollback app
+reads subscriptions list
 sets subscriptions delete feed
 """
 WORK = """
@@ -125,6 +140,7 @@ sets cron resume job
 acts cron run job
 sets cron cancel job
 reads cron history job
+reads cron list
 sets cron purge job
 reads cron simulate --from 2030-01-01
 sets tasks submit ok --idempotency-key a --wait
@@ -141,6 +157,8 @@ sets tasks retry ID
 sets tasks cancel ID
 sets tasks retry --state canceled
 sets tasks cancel --kind slow
+reads workers list
+reads singletons list
 sets workers stop w
 sets workers start w
 acts workers restart w
@@ -218,6 +236,20 @@ EXEMPT = {
     "services manage, services unmanage",
     "takes several seconds; see dev_cluster.py": "bench",
 }
+# The documented JSON fields that appear only in situations that these steps do not create.
+RARE_FIELDS = {
+    "status": r"nodes\.relayed_by|nodes\.problems\..*",
+    "cron list": "running|queued|removed|paused_by|succeeded_ms|duration_ms|failure|waits_for",
+    "cron history": "code|signal|err|result|output",
+}
+
+
+def has_field(value, path):
+    if not path:
+        return True
+    if isinstance(value, list):
+        return any(has_field(element, path) for element in value)
+    return isinstance(value, dict) and path[0] in value and has_field(value[path[0]], path[1:])
 
 
 def list_steps(script):
@@ -242,6 +274,26 @@ class Declarations(unittest.TestCase):
 
 class Rules(unittest.TestCase):
     last_id = token = ""
+
+    def setUp(self):
+        self.outputs = []  # (command, JSON value)
+
+    def decode(self, command, text):
+        value = json.loads(text)
+        self.outputs.append((command + " ", value))
+        return value
+
+    def check_documented_fields(self):
+        """Checks that the commands that have run have printed each of their documented fields."""
+        text = "".join(pathlib.Path(ROOT, page).read_text() for page in SOURCES[list_json_fields])
+        missing = []
+        for name in list_json_fields(text):
+            command, field = name.split(" -o json: ")
+            values = [value for line, value in self.outputs if line.startswith(command + " ")]
+            is_rare = re.fullmatch(RARE_FIELDS.get(command, ""), field)
+            if values and not is_rare and not has_field(values, field.split(".")):
+                missing.append(name)
+        self.assertFalse(missing)
 
     def start(self, **options):
         self.cluster = self.enterContext(Cluster(BINARY, **options))
@@ -286,12 +338,12 @@ class Rules(unittest.TestCase):
             self.assertIn("code", json.loads(done.stderr.splitlines()[-1])["error"])
         elif rule == "streams":
             for line in self.succeed(command).splitlines():
-                json.loads(line)
+                self.decode(command, line)
         elif rule == "reads":
-            json.loads(self.succeed(command))
+            self.decode(command, self.succeed(command))
         else:
             for changed in {"sets": [True, False], "holds": [False], "acts": [True]}[rule]:
-                reply = json.loads(self.succeed(command))
+                reply = self.decode(command, self.succeed(command))
                 self.assertIs(reply["changed"], changed)
                 self.last_id = str(reply.get("id", self.last_id))
                 self.token = str(reply.get("token", self.token))
@@ -313,6 +365,7 @@ class Rules(unittest.TestCase):
     def test_data_users_and_apps(self):
         self.start(n=1)
         self.check(DATA)
+        self.check_documented_fields()
 
     def test_work(self):
         self.start(apps=APPS)
@@ -323,6 +376,7 @@ class Rules(unittest.TestCase):
         ):
             wait_until(lambda: text in self.cli(command).stdout, TIMEOUT, command)
         self.check(WORK)
+        self.check_documented_fields()
         for verb, state in ("retry", "queued"), ("cancel", "canceled"):
             self.assertEqual(json.loads(self.succeed(f"tasks {verb} ID"))["state"], state)
 
@@ -448,6 +502,7 @@ class Rules(unittest.TestCase):
                 )
                 self.assertNotEqual(moonkeeper("start", "-c", "b.lua").returncode, 0)
         self.check(STOPPED)
+        self.check_documented_fields()
         self.data = os.path.abspath("restored")
         with self.run_node("a.lua", "--data-dir", self.data):
             wait_until(
