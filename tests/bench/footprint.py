@@ -3,13 +3,16 @@
 """Measures the memory and the disk writes of three nodes that only keep three workers running.
 
     memory  Private memory before and after 300,000 lease renewals. The data is on tmpfs to save time.
+    syncs   Syncs per second of the busiest node, with singletons and with bundled:worker.
     disk    Bytes that reach the block device of one node, extrapolated to a day. Requires root.
 
-    ./do bench footprint [--only memory|disk] [--renewals 300000] [--seconds 120]"""
+    ./do bench footprint [--only memory|syncs|disk] [--renewals 300000] [--seconds 120]"""
 import argparse
 import contextlib
+import http.client
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import tempfile
@@ -39,7 +42,7 @@ def connect(cluster):
 
 
 @contextlib.contextmanager
-def run_workers(cluster):
+def run_singletons(cluster):
     """Starts the cluster with one app for each worker, and waits until it is idle."""
     script = pathlib.Path(cluster.directory, "worker.lua")
     script.write_text(WORKER_APP)
@@ -56,6 +59,21 @@ def run_workers(cluster):
                 return len(client.call("query", "kv", "list", {"prefix": "started/"})["items"])
 
             wait_until(lambda: count_started() == WORKERS, TIMEOUT, "the workers")
+        time.sleep(SETTLE_SECONDS)
+        yield cluster
+
+
+@contextlib.contextmanager
+def run_workers(cluster):
+    """Starts the cluster with one program of bundled:worker on each node."""
+    workers = ", ".join(
+        f'{{ name = "{node.name}", nodes = {{ "{node.name}" }}, argv = {{ "sleep", "infinity" }} }}'
+        for node in cluster.nodes
+    )
+    cluster.set_apps(
+        f'{{ name = "w", script = "bundled:worker", config = {{ workers = {{ {workers} }} }} }}'
+    )
+    with cluster:
         time.sleep(SETTLE_SECONDS)
         yield cluster
 
@@ -81,10 +99,33 @@ def report_memory(options):
         print_memory("Empty cluster", cluster)
     for name, settings in ("default", ""), ("smallest", SMALLEST_CACHE):
         directory = tempfile.mkdtemp(prefix="moonkeeper-", dir="/dev/shm")
-        with run_workers(Cluster(options.binary, directory=directory, extra=settings)) as cluster:
+        with run_singletons(
+            Cluster(options.binary, directory=directory, extra=settings)
+        ) as cluster:
             print_memory(f"{WORKERS} workers, {name} log cache", cluster)
             renew(cluster, options.renewals)
             print_memory(f"  after {options.renewals:,} renewals", cluster)
+
+
+def count_syncs(node):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.http)) as connection:
+        connection.request("GET", "/metrics")
+        metrics = connection.getresponse().read().decode()
+    return int(re.search(r"moonkeeper_disk_fsync_seconds_count (\d+)", metrics)[1])
+
+
+def print_syncs(description, cluster, seconds):
+    before = [count_syncs(node) for node in cluster.nodes]
+    time.sleep(seconds)
+    count = max(count_syncs(node) - first for node, first in zip(cluster.nodes, before))
+    print(f"{description}: {count / seconds:.2f} syncs per second")
+
+
+def report_syncs(options):
+    with run_singletons(ProductionCluster(options.binary)) as cluster:
+        print_syncs("One singleton in each of three apps", cluster, options.seconds)
+    with run_workers(ProductionCluster(options.binary)) as cluster:
+        print_syncs("One worker on each of three nodes", cluster, options.seconds)
 
 
 @contextlib.contextmanager
@@ -129,7 +170,7 @@ def report_disk(options):
 
 
 def main():
-    reports = {"memory": report_memory, "disk": report_disk}
+    reports = {"memory": report_memory, "syncs": report_syncs, "disk": report_disk}
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
     parser.add_argument("--only", nargs="+", choices=reports, default=list(reports))
@@ -137,7 +178,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=120)
     options = parser.parse_args()
     if "disk" in options.only and os.geteuid() != 0:
-        parser.error("measuring disk writes requires root; use --only memory")
+        parser.error("measuring disk writes requires root; use --only memory syncs")
     for name in options.only:
         reports[name](options)
 

@@ -693,10 +693,10 @@ function mk.lock.with(name, opts, fn) end
 ---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
 ---@field labels string[]? Only a node with all of these labels may hold the singleton. Default: none.
 ---@field user string? Only a node that allows this account may hold the singleton. To run a program under the account, also pass `user` to `mk.exec`.
----@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 21700.
+---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 23000.
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of an explicit TTL.
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: about 4000, or with an explicit TTL, half of the time that cleanup leaves.
----@field renew_ms integer? Renewal interval. Default: 1000, or at most a tenth of an explicit TTL.
+---@field renew_ms integer? Renewal interval. Default: normally 2000, or at most a tenth of an explicit TTL.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
 ---@field prepare (async fun())? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.

@@ -153,7 +153,7 @@ t.it("a trial fails if the holder key names an unknown node [slow]", function()
   t.ok(c:propose("kv", "set", { key = "lock/singleton/worker/a/holder", value = "n9" }))
   expect_rejection("worker/a does not run", deploy(c, { worker "a" }))
   t.ok(deploy(c, { worker "a" }, 0))
-  c:run_for(21000)
+  c:run_for(23000)
   t.match(c:node(1):status().problems[1].cause, "held by n9, which is not a member")
 end)
 

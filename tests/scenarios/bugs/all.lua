@@ -4,7 +4,7 @@ local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
 local ORDERS = { "order/1", "order/2", "order/3", "order/4" }
-local SHORT_TTL_MS, DEFAULT_TTL_MS = 5000, 21700
+local SHORT_TTL_MS, DEFAULT_TTL_MS = 5000, 23000
 -- These scripts have the setting ttl_ms, and are tested with and without it.
 local HAS_LOCK =
   { no_timeout = true, stale_holder = true, stubborn_holder = true, unfenced_write = true }
@@ -286,7 +286,7 @@ local function check_rate(expected)
       count = 0
       c:run_for(4000)
       return count == expected
-    end, 35000, "the usual rate") -- After a power loss, a singleton takes 23 s to move.
+    end, 35000, "the usual rate") -- After a power loss, a singleton takes 24 s to move.
   end
 end
 

@@ -16,7 +16,7 @@ local PRELUDE = [[
 
 local WRITE = "mk.kv.set('k', 1)"
 local DEFAULT_MS = { 5000, 5200 }
-local LEASE_MS = { 16000, 18000 }
+local LEASE_MS = { 16000, 19000 }
 
 local function check(rows, block)
   local c <close> = t.cluster {}

@@ -119,7 +119,7 @@ t.it("the log warns if cleanup commands use up a part of the tolerance", functio
   end
 end)
 
-t.it("idle workers write two entries per second and node", function()
+t.it("the idle workers of a node write one entry every 2 s", function()
   local workers = {}
   for i = 1, 5 do
     workers[i] = { name = "w" .. i, argv = { "work" } }
@@ -131,7 +131,15 @@ t.it("idle workers write two entries per second and node", function()
   c:run_for(15000)
   local first_index = c:node(1):commit_index()
   c:run_for(10000)
-  t.le(c:node(1):commit_index() - first_index, 21)
+  t.le(c:node(1):commit_index() - first_index, 6)
+end)
+
+t.it("an idle singleton writes one entry every 2 s", function()
+  local c <close> = start_stubborn(TOLERANCE_MS)
+  c:run_for(12000)
+  local first_index = c:node(1):commit_index()
+  c:run_for(10000)
+  t.le(c:node(1):commit_index() - first_index, 6)
 end)
 
 t.it("a renewal that times out is repeated at once, however long the lease is", function()

@@ -16,7 +16,7 @@ local KINDS = {
     name = "web",
     script = "tests/scenarios/scripts/web_singleton.lua",
     mock = "web",
-    host_failure_ms = 24000,
+    host_failure_ms = 25000,
     typo = { program = "wbe" },
   },
   worker = {
@@ -25,7 +25,7 @@ local KINDS = {
     mock = "web",
     list = "workers",
     entry = { name = "web", argv = { "web" } },
-    host_failure_ms = 19000,
+    host_failure_ms = 20000,
     typo = { argv = { "wbe" } },
   },
   leader = {

@@ -185,7 +185,7 @@ t.it("a long stop_ms does not delay the failover after a partition [slow]", func
   local c <close> = start({ worker("a", { stop_ms = 600000 }) }, { a = { ignores_stop = true } })
   local node, failed_ms = singleton.wait_for(c, "a").node, c:now_ms()
   c:isolate(node)
-  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 19000)
+  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 20000)
   c:check_no_overlap { program = "a" }
 end, { seeds = 10 })
 

@@ -3,15 +3,15 @@
 -- A TTL consists of four consecutive periods, counted from the sending of the last successful renewal.
 -- The example is a default singleton with one cleanup command, whose timeout is 1795 ms:
 --
---   renewal window   12874 ms  The work runs. If no renewal succeeds by the end, it is canceled.
+--   renewal window   13873 ms  The work runs. If no renewal succeeds by the end, it is canceled.
 --   grace period      2000 ms  The work stops. At the end, its processes are killed.
---   cleanup reserve   2880 ms  The cleanup commands (mk.exec.defer) run: 1795 ms + TTL / 20.
---   drift allowance   3946 ms  Unused, because the cluster's clock may be faster: TTL * 2 / 11.
---   TTL              21700 ms
+--   cleanup reserve   2945 ms  The cleanup commands (mk.exec.defer) run: 1795 ms + TTL / 20.
+--   drift allowance   4182 ms  Unused, because the cluster's clock may be faster: TTL * 2 / 11.
+--   TTL              23000 ms
 --
 -- The window is what the other three leave. An *outage* is a time in which no renewal can succeed. It
 -- can begin just before a renewal is due, so the work is certain to survive only the window less one
--- renewal interval: 12874 - 1000 = 11874 ms.
+-- renewal interval: 13873 - 2000 = 11873 ms.
 --
 -- The grace period here is the one after failed renewals, and it is shortened until it fits. During a
 -- planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.

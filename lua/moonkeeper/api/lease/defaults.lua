@@ -3,8 +3,8 @@
 --
 -- All of them follow one rule: the TTL is the shortest with which the work survives a stall of
 -- stall_tolerance_ms (see defaults.fit). The kinds of work differ only in how often they renew
--- the lease and in how long they need to stop. Those times do not depend on the tolerance, because
--- every failover after a host failure waits for them.
+-- the lease and in how long they need to stop. Those times do not grow with a higher tolerance than
+-- the default, because every failover after a host failure waits for them.
 local budget = require "moonkeeper.api.lease.budget"
 
 ---@class lease.Terms
@@ -12,7 +12,12 @@ local budget = require "moonkeeper.api.lease.budget"
 ---@field renew_ms integer Renewal interval.
 ---@field expiry_grace_ms integer Time for the work to stop after the renewals have failed.
 
-local RENEW_MS = 1000
+-- Singletons and workers hold their leases permanently, and every node syncs each renewal, so this
+-- interval determines the disk writes of an idle cluster. It is 2 s by default. A low tolerance asks
+-- for a fast failover, and shortens it.
+local SINGLETON_RENEW_MS = math.max(1000, math.min(budget.OUTAGE_MS // 5, 2000))
+local LOCK_RENEW_MS = 1000
+
 -- The times to stop are fractions of budget.BASE_TTL_MS, by default 10 s, of which 8181 ms remain after
 -- allowing for clock drift: at most 4090 ms for the grace period, and 1795 ms for a cleanup command.
 local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.BASE_TTL_MS) // 2
@@ -23,7 +28,6 @@ local SINGLETON_GRACE_MAX_MS = budget.local_ttl_ms(budget.BASE_TTL_MS) // 2
 local SCRIPT_CLEANUP_MS = budget.default_timeout_ms({ ttl_ms = budget.BASE_TTL_MS }, 0)
 
 local WORKER_GRACE_MS = budget.scale(4000) // 4 -- 1000 ms, or more if elections are slow
-local WORKER_RENEW_MS = WORKER_GRACE_MS // 2
 
 local RUN_RENEW_MS = 500
 local RUN_GRACE_MAX_MS = 7000
@@ -56,7 +60,7 @@ local lock_terms
 function defaults.for_lock()
   if not lock_terms then
     local cleanup_ms = SCRIPT_CLEANUP_MS + budget.GRACE_MS
-    lock_terms = defaults.fit { renew_ms = RENEW_MS, grace_ms = 0, cleanup_ms = cleanup_ms }
+    lock_terms = defaults.fit { renew_ms = LOCK_RENEW_MS, grace_ms = 0, cleanup_ms = cleanup_ms }
   end
   return lock_terms
 end
@@ -64,7 +68,7 @@ end
 ---@return lease.Terms
 function defaults.for_worker(cleanup_ms)
   return defaults.fit {
-    renew_ms = WORKER_RENEW_MS,
+    renew_ms = SINGLETON_RENEW_MS,
     grace_ms = WORKER_GRACE_MS,
     cleanup_ms = cleanup_ms or 0,
   }
@@ -75,7 +79,7 @@ end
 function defaults.for_singleton(opts)
   local wanted_ms = math.min(opts.grace_ms or budget.GRACE_MS, opts.expiry_grace_ms or math.huge)
   return defaults.fit {
-    renew_ms = opts.renew_ms or RENEW_MS,
+    renew_ms = opts.renew_ms or SINGLETON_RENEW_MS,
     grace_ms = math.min(wanted_ms, SINGLETON_GRACE_MAX_MS),
     cleanup_ms = SCRIPT_CLEANUP_MS,
   }
