@@ -38,6 +38,7 @@ local queue_fields = mk.unstable.job.fields {
   cleanup = setting "cleanup",
   cleanup_timeout_ms = setting "cleanup_timeout_ms",
   overdue_ms = setting "overdue_ms",
+  stall_tolerance_ms = setting "stall_tolerance_ms",
   lease_ms = setting "lease_ms",
   overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
   retries = setting "retries",
@@ -85,7 +86,7 @@ local function check_job(job)
   if job.user and not job.argv then
     return "user requires argv"
   end
-  return mk.unstable.job.find_cleanup_error(job)
+  return mk.unstable.job.find_conflict(job)
 end
 
 local settings = mk.config.declare({

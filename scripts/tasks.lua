@@ -29,9 +29,10 @@ local NOT_MOVED =
 local kind_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   handler = { type = "string" },
-  -- These three have no default here, because they default to the app's settings of the same names.
+  -- These four have no default here, because they default to the app's settings of the same names.
   retry_ms = setting("retry_ms", nil),
   leader = setting("leader", nil),
+  stall_tolerance_ms = setting("stall_tolerance_ms", nil),
   lease_ms = setting("lease_ms", nil),
   label = { removed = 'use labels = { "LABEL" }, and moonkeeper labels add NODE LABEL' },
   movable = NOT_MOVED,
@@ -82,11 +83,12 @@ local schema = {
   kinds = {
     type = "table",
     default = {},
-    values = { type = "table", fields = kind_fields, check = mk.unstable.job.find_cleanup_error },
+    values = { type = "table", fields = kind_fields, check = mk.unstable.job.find_conflict },
   },
   handlers_dir = { type = "string" },
   retry_ms = setting "retry_ms",
   leader = setting "leader",
+  stall_tolerance_ms = setting "stall_tolerance_ms",
   lease_ms = setting "lease_ms",
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
   lock_ms = { removed = "set lease_ms to 70% of its value" },
@@ -146,6 +148,10 @@ end
 
 -- All kinds are checked before any is changed. Running tasks are not affected.
 local function apply(new)
+  local conflict = mk.unstable.lease.defaults.find_tolerance_error(new)
+  if conflict then
+    error("config: " .. conflict, 0)
+  end
   local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do
     wanted[name] = build_definition(new, name, kind)
@@ -159,7 +165,10 @@ local function apply(new)
   for _, definition in pairs(wanted) do
     definition.retry_ms = definition.retry_ms or new.retry_ms
     definition.leader = definition.leader or new.leader
-    definition.lease_ms = definition.lease_ms or new.lease_ms
+    if not definition.lease_ms and not definition.stall_tolerance_ms then
+      definition.lease_ms = new.lease_ms
+      definition.stall_tolerance_ms = new.stall_tolerance_ms
+    end
   end
   for name in pairs(definitions) do
     if not wanted[name] then

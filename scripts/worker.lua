@@ -30,6 +30,7 @@ local settings = mk.config.declare({
     unique = "name",
     items = {
       type = "table",
+      check = mk.unstable.lease.defaults.find_tolerance_error,
       fields = mk.unstable.job.fields {
         name = { type = "string", required = true, max = 56, format = "name" },
         check = probe.RULE,
@@ -37,6 +38,7 @@ local settings = mk.config.declare({
         fall = probe.FALL_RULE,
         start_ms = { type = "integer", min = 100, default = 10000 },
         prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
+        stall_tolerance_ms = mk.unstable.job.setting "stall_tolerance_ms",
         lease_ms = LEASE_RULE,
         stop_ms = mk.unstable.job.setting "stop_ms",
         cleanup = mk.unstable.job.setting "cleanup",
@@ -137,9 +139,11 @@ local function run_program(worker, singleton)
 end
 
 ---@return lease.Terms
-local function choose_terms(lease_ms, cleanup_ms)
+local function choose_terms(worker)
+  local lease_ms = worker.lease_ms
+  local cleanup_ms = worker.cleanup and worker.cleanup_timeout_ms
   if not lease_ms then
-    return mk.unstable.lease.defaults.for_worker(cleanup_ms)
+    return mk.unstable.lease.defaults.for_worker(cleanup_ms, worker.stall_tolerance_ms)
   end
   -- The time to stop after a failed renewal lengthens the lease, and thus each failover after a host failure.
   -- It is therefore limited to a quarter of lease_ms.
@@ -151,7 +155,7 @@ end
 
 local function start(worker)
   mk.unstable.job.lint("worker " .. worker.name, worker)
-  local terms = choose_terms(worker.lease_ms, worker.cleanup and worker.cleanup_timeout_ms)
+  local terms = choose_terms(worker)
   local function work(_, singleton)
     run_program(worker, singleton)
   end

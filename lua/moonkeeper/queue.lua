@@ -68,7 +68,7 @@ local DEFINITION = job.fields(
       details = { type = "table" },
     },
     "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
-      .. "concurrency max_queued overdue_ms missing_secret cleanup cleanup_timeout_ms"
+      .. "concurrency max_queued overdue_ms missing_secret cleanup cleanup_timeout_ms stall_tolerance_ms"
   )
 )
 
@@ -203,9 +203,9 @@ local function read_definition(kind, definition)
   elseif definition.run and definition.user then
     core.usage_error(("kind %s: user requires argv"):format(kind))
   end
-  local cleanup_error = job.find_cleanup_error(definition)
-  if cleanup_error then
-    core.usage_error(("kind %s: %s"):format(kind, cleanup_error))
+  local conflict = job.find_conflict(definition)
+  if conflict then
+    core.usage_error(("kind %s: %s"):format(kind, conflict))
   end
   containers.lint((definition.overlap and "job " or "kind ") .. kind, definition)
   definition.name = kind

@@ -415,6 +415,7 @@ local option_types = {
   nodes = "table",
   labels = "table",
   user = "string",
+  stall_tolerance_ms = "number",
   ttl_ms = "number",
   grace_ms = "number",
   expiry_grace_ms = "number",
@@ -501,6 +502,10 @@ local function check_args(name, fn, opts)
   end
   names.check_options(opts, option_types, 3)
   names.check_integers(opts, minimums, 3)
+  local tolerance_error = defaults.find_tolerance_error(opts)
+  if tolerance_error then
+    error(tolerance_error, 3)
+  end
   check_placement(opts, opts.rank, 4)
   if opts.prepare and not opts.check then
     error("prepare requires check", 3)
@@ -530,6 +535,7 @@ local function set_lease_terms(self, opts)
   self.renew_ms = terms.renew_ms
   self.expiry_grace_ms = terms.expiry_grace_ms
   self.grace_ms = opts.grace_ms or grace_ms
+  self.stall_tolerance_ms = opts.stall_tolerance_ms
   self.has_default_ttl = not opts.ttl_ms
   self.has_default_grace = not opts.grace_ms
 end

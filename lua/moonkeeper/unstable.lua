@@ -34,6 +34,7 @@ local unstable = {
     fields = job.fields,
     setting = job.setting,
     find_cleanup_error = job.find_cleanup_error,
+    find_conflict = job.find_conflict,
     load_handler = job.load_handler,
     lease_timing = job.lease_timing,
     backoff_ms = job.backoff_ms,

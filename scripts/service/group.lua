@@ -32,7 +32,7 @@ local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
--- An address alone is cheap to move, so bundled:vip does not wait for stall_tolerance_ms.
+-- An address alone is cheap to move, so bundled:vip ignores the node's stall_tolerance_ms.
 local VIP_TTL_MS = mk.lease.scale(5000)
 -- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
 -- the minimums are higher than those of mk.singleton.
@@ -129,6 +129,7 @@ function groups.fields(own)
     interval_ms = probe.INTERVAL_RULE,
     fall = probe.FALL_RULE,
     rise = { type = "integer", min = 1, default = 2 },
+    stall_tolerance_ms = mk.unstable.job.setting "stall_tolerance_ms",
     ttl_ms = { type = "integer", max = 600000 },
   }, { "nodes", "labels" })
   for name, rule in pairs(own) do
@@ -137,8 +138,11 @@ function groups.fields(own)
   return fields
 end
 
---- Returns an error message if the lease of a group with these settings is too short.
+--- Returns an error message if the lease of a group with these settings is too short or ambiguous.
 function groups.find_ttl_error(entry)
+  if entry.stall_tolerance_ms then
+    return mk.unstable.lease.defaults.find_tolerance_error(entry)
+  end
   if entry.exclusive == false then
     if entry.ttl_ms and entry.ttl_ms < NONEXCLUSIVE_TTL_MIN_MS then
       return ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS)
@@ -359,20 +363,26 @@ end
 -- Returns the TTL of the group's singleton and its grace period, which is the time that the holder has to
 -- stop.
 local function choose_timing(group)
+  local grace_ms = 0
   if not group.is_exclusive then
-    return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS
+    grace_ms = NONEXCLUSIVE_GRACE_MS
+  elseif group.has_units then
+    grace_ms = group.stop_ms + systemd.KILL_MS
   end
-  if not group.kind.has_units then
-    return group.ttl_ms or VIP_TTL_MS, 0
+  if group.ttl_ms then
+    return group.ttl_ms, grace_ms
   end
-  local grace_ms = group.has_units and group.stop_ms + systemd.KILL_MS or 0
+  if not group.kind.has_units and not group.stall_tolerance_ms then
+    return group.is_exclusive and VIP_TTL_MS or NONEXCLUSIVE_TTL_MS, grace_ms
+  end
   -- The shortest TTL with which the group survives a stall of stall_tolerance_ms: about 19 s by default.
   local default = mk.unstable.lease.defaults.fit {
     renew_ms = RENEW_MS,
     grace_ms = math.min(grace_ms, EXPIRY_GRACE_MS),
     cleanup_ms = holder.cleanup_ms(group),
+    tolerance_ms = group.stall_tolerance_ms,
   }
-  return group.ttl_ms or default.ttl_ms, grace_ms
+  return default.ttl_ms, grace_ms
 end
 
 ---@return service.Vip

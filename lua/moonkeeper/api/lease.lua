@@ -90,6 +90,7 @@ function Lease:begin_standby(description, flags)
   self.outlasts_election = flags.outlasts_election
   self.has_default_grace = flags.has_default_grace
   self.has_default_ttl = flags.has_default_ttl
+  self.stall_tolerance_ms = flags.stall_tolerance_ms
 end
 
 function Lease:end_standby()

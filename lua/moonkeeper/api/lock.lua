@@ -22,12 +22,8 @@ local submit_event = require "moonkeeper.api.history.submit"
 local task = require "moonkeeper.api.task"
 
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
--- TTL. The others use QUEUE_TTL_MS.
+-- TTL. The others use queue_ttl_ms().
 local FRONT_SIZE = 20
--- A far waiter must keep its place through a tolerated stall, which can prevent renewals for OUTAGE_MS.
--- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid locally for
--- only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed.
-local QUEUE_TTL_MS = math.max(60000, 7 * budget.OUTAGE_MS)
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
@@ -122,8 +118,13 @@ local function on_loss(contender)
   }
 end
 
-local acquire_options = { ttl_ms = "number", timeout_ms = "number" }
-local with_options = { ttl_ms = "number", timeout_ms = "number", stop_on_shutdown = "boolean" }
+local acquire_options = { stall_tolerance_ms = "number", ttl_ms = "number", timeout_ms = "number" }
+local with_options = {
+  stall_tolerance_ms = "number",
+  ttl_ms = "number",
+  timeout_ms = "number",
+  stop_on_shutdown = "boolean",
+}
 
 local function check_args(name, opts, option_types, level)
   if type(name) ~= "string" or name == "" then
@@ -133,9 +134,20 @@ local function check_args(name, opts, option_types, level)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
     error("ttl_ms must be an integer", level + 1)
   end
+  local tolerance_error = defaults.find_tolerance_error(opts)
+  if tolerance_error then
+    error(tolerance_error, level + 1)
+  end
 end
 
 -- ---- waiting in the queue -------------------------------------------------------------------------
+
+-- A far waiter must keep its place through a tolerated stall.
+-- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid locally for
+-- only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed.
+local function queue_ttl_ms(contender)
+  return math.max(60000, 7 * budget.outage_ms(contender.lease.stall_tolerance_ms))
+end
 
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
 local function is_ticket(key, prefix)
@@ -248,7 +260,7 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
       return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
     if place then
-      local waiting_ttl_ms = place.is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms
+      local waiting_ttl_ms = place.is_far and math.max(ttl_ms, queue_ttl_ms(contender)) or ttl_ms
       contender.lease:set_ttl(waiting_ttl_ms, place.is_far) -- A far waiter also renews less often.
       known_ticket = watch_ticket(contender, place.predecessor, left_ms)
     else
@@ -275,13 +287,16 @@ local function acquire(name, opts)
   holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
-  local terms = opts.ttl_ms and opts or defaults.for_lock()
+  local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms)
   local ticket_lease, err =
     lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = time_left_ms(until_ms) })
   if not ticket_lease then
     return nil, err
   end
-  ticket_lease:begin_standby("the lock " .. name, { has_default_ttl = not opts.ttl_ms })
+  ticket_lease:begin_standby(
+    "the lock " .. name,
+    { has_default_ttl = not opts.ttl_ms, stall_tolerance_ms = opts.stall_tolerance_ms }
+  )
   local contender = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = contender }, Attempt)
   ticket_lease.key = prefix -- A proposal that fails can still create a ticket, whose key is then unknown.

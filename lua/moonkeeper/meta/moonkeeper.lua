@@ -657,6 +657,7 @@ function mk.lease.scale(ttl_ms) end
 function mk.lease.get(id, opts) end
 
 ---@class mk.LockOptions: mk.Options
+---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 21700.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
@@ -697,6 +698,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of an explicit TTL.
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: about 4000, or with an explicit TTL, half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: normally 2000, or at most a tenth of an explicit TTL.
+---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
 ---@field prepare (async fun())? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.

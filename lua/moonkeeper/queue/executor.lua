@@ -26,6 +26,7 @@
 -- after an error. store:peek() and store:pages() query this node's copy of the queue.
 local Attempt = require "moonkeeper.queue.attempt"
 local checked_file = require "moonkeeper.work.checked_file"
+local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"
 local nodes = require "moonkeeper.api.cluster.nodes"
@@ -349,6 +350,9 @@ local function find_session(self, class, definition)
   }
   if terms.is_exclusive then
     terms.lease_ms = definition.lease_ms
+    terms.stall_tolerance_ms = definition.stall_tolerance_ms
+  elseif definition.stall_tolerance_ms then
+    terms.move_after_ms = budget.outage_ms(definition.stall_tolerance_ms)
   else
     terms.move_after_ms = options.move_after_ms
   end

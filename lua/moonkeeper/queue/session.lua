@@ -42,6 +42,7 @@ local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the l
 ---@field stop_ms integer Time that an attempt has to stop.
 ---@field cleanup_ms integer? Timeout of the cleanup command, if the attempts have one.
 ---@field lease_ms integer? If exclusive, the longest outage that the lease survives; nil for the default.
+---@field stall_tolerance_ms integer? If exclusive, the tolerance that determines the default.
 ---@field move_after_ms integer? Otherwise, the time after a node's failure until its attempts may be lost.
 
 ---@class queue.Session
@@ -194,7 +195,7 @@ function Session:grant_lease()
     timing.ttl_ms, timing.renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms, cleanup_ms)
     timing.expiry_grace_ms = grace_ms
   else
-    timing = defaults.for_runs(grace_ms, cleanup_ms)
+    timing = defaults.for_runs(grace_ms, cleanup_ms, self.terms.stall_tolerance_ms)
   end
   return lease.grant(timing.ttl_ms, {
     renew_ms = timing.renew_ms,

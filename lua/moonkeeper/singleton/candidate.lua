@@ -177,6 +177,7 @@ local function campaign(self)
     outlasts_election = self.outlasts_election,
     has_default_grace = self.has_default_grace,
     has_default_ttl = self.has_default_ttl,
+    stall_tolerance_ms = self.stall_tolerance_ms,
   })
   local predecessor
   if preempts(self) then

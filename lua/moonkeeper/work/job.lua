@@ -39,6 +39,7 @@ local OPTIONAL_FIELDS = {
   timeout_ms = { type = "integer", min = 1 },
   overdue_ms = { type = "integer", min = 1000 },
   retries = { type = "integer", min = 0, default = 0 },
+  stall_tolerance_ms = defaults.TOLERANCE_RULE,
   lease_ms = { type = "integer", min = 1000 },
   output_bytes = { type = "integer", min = 1 << 20, default = 128 << 20 },
   stop_ms = { type = "integer", min = 0, default = 5000 },
@@ -97,6 +98,11 @@ function job.find_cleanup_error(settings)
   if settings.exclusive == false then
     return "work with cleanup is always exclusive; remove exclusive = false"
   end
+end
+
+-- Returns an error message if the settings of a cron job or a task kind contradict each other.
+function job.find_conflict(settings)
+  return job.find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
 end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.

@@ -44,6 +44,36 @@ t.it("an address of bundled:vip survives the loss of the quorum for 2 s [slow]",
   end
 end, LONG)
 
+t.it("work survives a stall of its own stall_tolerance_ms [slow]", function()
+  local stalls <close> = Stalls.start({}, 60000)
+  -- The first row of each fault stalls only the holder, so the others would take over.
+  for position = 1, #Stalls.KINDS, 4 do
+    expect_survival(stalls, Stalls.KINDS[position], 60000)
+    t.ok(stalls:has_survived(Stalls.VIP))
+  end
+end, LONG)
+
+t.it("work with a lower tolerance than its node fails over sooner [slow]", function()
+  local stalls <close> = Stalls.start({ stall_tolerance_ms = 60000 }, 1000)
+  local failover_ms = stalls:fail_host(30000)
+  for _, work in ipairs(Stalls.WORK) do
+    t.le(failover_ms(work), work.former_failover_ms + 3000, work.name)
+  end
+end, LONG)
+
+t.it("the tolerance of work must be in range, and excludes an explicit lease", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  for code, pattern in pairs {
+    ['mk.lock.acquire("a", { stall_tolerance_ms = 60 })'] = "from 1000 to 600000",
+    ['mk.singleton("a", print, { stall_tolerance_ms = 1000, ttl_ms = 9000 })'] = "and ttl_ms cannot",
+    ['mk.queue("q"):define("a", { run = print, stall_tolerance_ms = 1000, lease_ms = 9000 })'] = "combined",
+  } do
+    local _, err = c:node(1):eval(code)
+    t.match(tostring(err), pattern)
+  end
+end)
+
 local OTHER_SETTINGS = {
   { "the lowest tolerance", { stall_tolerance_ms = 1000 } },
   { "a high tolerance", { stall_tolerance_ms = 60000 } },

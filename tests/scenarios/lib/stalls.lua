@@ -175,8 +175,9 @@ function Stalls:fail_host(wait_ms)
   end
 end
 
---- Starts a cluster with the given t.ClusterOptions, and deploys the work.
-function Stalls.start(options)
+--- Starts a cluster with the given t.ClusterOptions, and deploys the work. If tolerance_ms is given,
+--- each piece of work gets it as its own stall_tolerance_ms.
+function Stalls.start(options, tolerance_ms)
   local hosts = Hosts.new(options)
   local c = hosts.c
   local self = setmetatable({ c = c, net = hosts.net }, Stalls)
@@ -189,8 +190,18 @@ function Stalls.start(options)
   c:wait_leader()
   -- The other nodes get the label only when all work has started.
   t.ok(c:set_labels(HOLDER, LABELS))
-  t.ok(c:deploy("own", "tests/scenarios/scripts/default_leases.lua", { trial_ms = 0 }))
+  t.ok(
+    c:deploy(
+      "own",
+      "tests/scenarios/scripts/default_leases.lua",
+      { config = { stall_tolerance_ms = tolerance_ms }, trial_ms = 0 }
+    )
+  )
   for _, name in ipairs { "cron", "tasks", "worker", "service", "vip" } do
+    local _, entries = next(CONFIGS[name])
+    for _, entry in pairs(entries) do
+      entry.stall_tolerance_ms = tolerance_ms
+    end
     t.ok(c:deploy(name, "bundled:" .. name, { config = CONFIGS[name], trial_ms = 0 }))
   end
   tasks.submit(c, { kind = "exclusive_task" })

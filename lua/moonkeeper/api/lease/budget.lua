@@ -27,6 +27,7 @@ local core = require "moonkeeper.core"
 ---@field expiry_grace_ms integer? Limit on that time after a failed renewal.
 ---@field outlasts_election boolean? True if the work must survive an election (exclusive singletons).
 ---@field has_default_ttl boolean? True if the user has not set ttl_ms.
+---@field stall_tolerance_ms integer? Tolerance of this work, if it has its own.
 ---@field has_default_grace boolean? True if the user has not set grace_ms.
 
 local budget = {}
@@ -57,6 +58,13 @@ budget.GRACE_MS = 2000 -- default of a singleton
 -- Bounds of the default time limit of a cleanup command.
 local TIMEOUT_MIN_MS = 200
 budget.TIMEOUT_MAX_MS = 10000
+
+local RECOVERY_MS = budget.OUTAGE_MS - core.info().stall_tolerance_ms
+
+-- Like OUTAGE_MS, for work that may have its own stall_tolerance_ms.
+function budget.outage_ms(tolerance_ms)
+  return tolerance_ms and tolerance_ms + RECOVERY_MS or budget.OUTAGE_MS
+end
 
 -- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
 -- is added twice, because the renewal window gets only about half of any additional TTL.

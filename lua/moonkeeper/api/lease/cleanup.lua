@@ -285,13 +285,14 @@ end
 -- A default lease has a fixed amount of room for cleanup. Any further time is
 -- taken from the renewal window.
 local function warn_if_tolerance_is_lost(lease)
-  if budget.survived_outage_ms(lease, lease.cleanup_ms) >= budget.OUTAGE_MS then
+  local outage_ms = budget.outage_ms(lease.stall_tolerance_ms)
+  if budget.survived_outage_ms(lease, lease.cleanup_ms) >= outage_ms then
     return
   end
   local needed_ttl_ms = budget.find_shortest_ms(function(ttl_ms)
     -- renew_ms is omitted, because the renewal interval follows from the TTL once the user sets one.
     local settings = { ttl_ms = ttl_ms, grace_ms = lease.grace_ms }
-    return budget.survived_outage_ms(settings, lease.cleanup_ms) >= budget.OUTAGE_MS
+    return budget.survived_outage_ms(settings, lease.cleanup_ms) >= outage_ms
   end)
   core.log("warn", "slow cleanup commands shorten the stall that this work survives; set ttl_ms", {
     work = lease.description,

@@ -15,7 +15,10 @@ local budget = require "moonkeeper.api.lease.budget"
 -- Singletons and workers hold their leases permanently, and every node syncs each renewal, so this
 -- interval determines the disk writes of an idle cluster. It is 2 s by default. A low tolerance asks
 -- for a fast failover, and shortens it.
-local SINGLETON_RENEW_MS = math.max(1000, math.min(budget.OUTAGE_MS // 5, 2000))
+local function singleton_renew_ms(tolerance_ms)
+  return math.max(1000, math.min(budget.outage_ms(tolerance_ms) // 5, 2000))
+end
+
 local LOCK_RENEW_MS = 1000
 
 -- The times to stop are fractions of budget.BASE_TTL_MS, by default 10 s, of which 8181 ms remain after
@@ -34,13 +37,37 @@ local RUN_GRACE_MAX_MS = 7000
 
 local defaults = {}
 
---- Returns the terms of a lease with the given needs. `cleanup_ms` is the sum of the timeouts of its
---- cleanup commands, and `outage_ms` is the time that the work must survive without a renewal.
----@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer, outage_ms: integer? }
+-- The schema rule for the stall_tolerance_ms of one piece of work, with the range of the node's setting.
+defaults.TOLERANCE_RULE = { type = "integer", min = 1000, max = 600000 }
+
+--- Returns an error message if the settings or options of work have an invalid stall_tolerance_ms.
+function defaults.find_tolerance_error(settings)
+  local tolerance_ms, rule = settings.stall_tolerance_ms, defaults.TOLERANCE_RULE
+  if not tolerance_ms then
+    return nil
+  end
+  if math.type(tolerance_ms) ~= "integer" or tolerance_ms < rule.min or tolerance_ms > rule.max then
+    return ("stall_tolerance_ms must be an integer from %d to %d"):format(rule.min, rule.max)
+  end
+  for _, name in ipairs { "lease_ms", "ttl_ms" } do
+    if settings[name] then
+      return ("stall_tolerance_ms and %s cannot be combined; choose one of them"):format(name)
+    end
+  end
+end
+
+---@class lease.Needs
+---@field renew_ms integer
+---@field grace_ms integer
+---@field cleanup_ms integer Sum of the timeouts of the cleanup commands.
+---@field tolerance_ms integer? The stall_tolerance_ms of the work. Default: that of the node.
+---@field outage_ms integer? Time to survive without a renewal. By default, it follows from the tolerance.
+
+--- Returns the terms of a lease with the given needs.
+---@param needs lease.Needs
 ---@return lease.Terms
 function defaults.fit(needs)
-  -- budget.OUTAGE_MS is the longest time for which a tolerated stall can prevent renewals.
-  local outage_ms = needs.outage_ms or budget.OUTAGE_MS
+  local outage_ms = needs.outage_ms or budget.outage_ms(needs.tolerance_ms)
   local function is_long_enough(ttl_ms)
     local settings = { ttl_ms = ttl_ms, renew_ms = needs.renew_ms, grace_ms = needs.grace_ms }
     local has_full_grace = budget.grace_ms(settings, needs.cleanup_ms) == needs.grace_ms
@@ -53,24 +80,31 @@ function defaults.fit(needs)
   }
 end
 
-local lock_terms
+local lock_terms, lock_tolerance_ms -- the result and the argument of the last call of for_lock()
 
 --- Returns the terms for a lock. It has no grace period, so its cleanup commands get that time too.
 ---@return lease.Terms
-function defaults.for_lock()
-  if not lock_terms then
+function defaults.for_lock(tolerance_ms)
+  if not lock_terms or tolerance_ms ~= lock_tolerance_ms then
     local cleanup_ms = SCRIPT_CLEANUP_MS + budget.GRACE_MS
-    lock_terms = defaults.fit { renew_ms = LOCK_RENEW_MS, grace_ms = 0, cleanup_ms = cleanup_ms }
+    lock_terms = defaults.fit {
+      renew_ms = LOCK_RENEW_MS,
+      grace_ms = 0,
+      cleanup_ms = cleanup_ms,
+      tolerance_ms = tolerance_ms,
+    }
+    lock_tolerance_ms = tolerance_ms
   end
   return lock_terms
 end
 
 ---@return lease.Terms
-function defaults.for_worker(cleanup_ms)
+function defaults.for_worker(cleanup_ms, tolerance_ms)
   return defaults.fit {
-    renew_ms = SINGLETON_RENEW_MS,
+    renew_ms = singleton_renew_ms(tolerance_ms),
     grace_ms = WORKER_GRACE_MS,
     cleanup_ms = cleanup_ms or 0,
+    tolerance_ms = tolerance_ms,
   }
 end
 
@@ -79,19 +113,21 @@ end
 function defaults.for_singleton(opts)
   local wanted_ms = math.min(opts.grace_ms or budget.GRACE_MS, opts.expiry_grace_ms or math.huge)
   return defaults.fit {
-    renew_ms = opts.renew_ms or SINGLETON_RENEW_MS,
+    renew_ms = opts.renew_ms or singleton_renew_ms(opts.stall_tolerance_ms),
     grace_ms = math.min(wanted_ms, SINGLETON_GRACE_MAX_MS),
     cleanup_ms = SCRIPT_CLEANUP_MS,
+    tolerance_ms = opts.stall_tolerance_ms,
   }
 end
 
 --- Returns the terms for cron runs and exclusive tasks that would like grace_ms to stop.
 ---@return lease.Terms
-function defaults.for_runs(grace_ms, cleanup_ms)
+function defaults.for_runs(grace_ms, cleanup_ms, tolerance_ms)
   return defaults.fit {
     renew_ms = RUN_RENEW_MS,
     grace_ms = math.min(grace_ms, RUN_GRACE_MAX_MS),
     cleanup_ms = cleanup_ms or 0,
+    tolerance_ms = tolerance_ms,
   }
 end
 

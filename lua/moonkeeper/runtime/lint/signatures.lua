@@ -94,10 +94,11 @@ return {
   ["mk.lease.scale"] = {},
   ["mk.lease.get"] = { options = { [2] = { read = { "linearizable", "lease", "local" },
     timeout_ms = true } } },
-  ["mk.lock.acquire"] = { options = { [2] = { ttl_ms = true, timeout_ms = true } }, result = {
-    class = "mk.Holder" } },
-  ["mk.lock.with"] = { options = { [2] = { ttl_ms = true, timeout_ms = true, stop_on_shutdown = true
-    } }, callbacks = { [3] = { { class = "mk.Holder" } } } },
+  ["mk.lock.acquire"] = { options = { [2] = { stall_tolerance_ms = true, ttl_ms = true,
+    timeout_ms = true } }, result = { class = "mk.Holder" } },
+  ["mk.lock.with"] = { options = { [2] = { stall_tolerance_ms = true, ttl_ms = true,
+    timeout_ms = true, stop_on_shutdown = true } }, callbacks = { [3] = { { class = "mk.Holder" } }
+    } },
   ["mk.Singleton:held"] = { result = { class = "mk.Holder" } },
   ["mk.Singleton:is_healthy"] = {},
   ["mk.Singleton:resign"] = {},
@@ -107,8 +108,9 @@ return {
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Holder" }, { class = "mk.Singleton" } }
     }, options = { [3] = { check = true, interval_ms = true, rise = true, fall = true,
     prefer = true, rank = true, nodes = true, labels = true, user = true, ttl_ms = true,
-    grace_ms = true, expiry_grace_ms = true, renew_ms = true, start_ms = true, prepare = true,
-    exclusive = true, restart_in_place = true } }, result = { class = "mk.Singleton" } },
+    grace_ms = true, expiry_grace_ms = true, renew_ms = true, stall_tolerance_ms = true,
+    start_ms = true, prepare = true, exclusive = true, restart_in_place = true } }, result = {
+    class = "mk.Singleton" } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},
   ["mk.Process:tail"] = {},
