@@ -16,7 +16,9 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/queue.h"
 #include "os/loop.h"
+#include "os/thread.h"
 
 enum { CACHED_DIRS_MAX = 8, RESERVE = 4 };
 
@@ -31,6 +33,11 @@ struct posix_fs {
     char *path;
     pthread_mutex_t syncs_lock;
     struct histogram syncs;
+    struct {
+        bool is_started;
+        pthread_t thread;
+        struct queue descriptors; /* int; the last references to removed files */
+    } reclaimer;
 };
 
 struct fs_file {
@@ -277,12 +284,6 @@ static enum err fs_rename(void *ctx, const char *from, const char *to)
     return renameat(fs->directory, from, fs->directory, to) == 0 ? ERR_OK : err_from_errno(errno);
 }
 
-static enum err fs_remove(void *ctx, const char *name)
-{
-    const struct posix_fs *fs = ctx;
-    return unlinkat(fs->directory, name, 0) == 0 ? ERR_OK : err_from_errno(errno);
-}
-
 static enum err open_directory(struct posix_fs *fs, const char *name, int *out)
 {
     *out = open_with_retries(fs, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC, 0);
@@ -437,6 +438,74 @@ static const char *fs_path(void *ctx)
     return fs->path;
 }
 
+/* ---- removing ------------------------------------------------------------------------------- */
+
+/* The kernel frees the blocks and cached pages of a file in the call that drops the last reference
+ * to it, which can take a second per gigabyte. A large file is therefore kept open while it is
+ * unlinked, and the reclaimer thread closes it. */
+enum { LARGE_FILE_BYTES = 16 << 20 };
+
+static void *run_reclaimer(void *descriptors)
+{
+    int *descriptor;
+    while ((descriptor = queue_wait(descriptors)) != NULL) {
+        close(*descriptor);
+        free(descriptor);
+    }
+    return NULL;
+}
+
+static void close_in_background(struct posix_fs *fs, int descriptor)
+{
+    struct queue *descriptors = &fs->reclaimer.descriptors;
+    if (!fs->reclaimer.is_started &&
+        thread_start(run_reclaimer, descriptors, &fs->reclaimer.thread) != 0) {
+        close(descriptor);
+        return;
+    }
+    fs->reclaimer.is_started = true;
+    int *item = NEW(int);
+    *item = descriptor;
+    bool pushed = queue_push(descriptors, item);
+    ASSERT(pushed);
+}
+
+static void stop_reclaimer(struct posix_fs *fs)
+{
+    queue_shutdown(&fs->reclaimer.descriptors);
+    if (fs->reclaimer.is_started) {
+        pthread_join(fs->reclaimer.thread, NULL);
+    }
+    queue_close(&fs->reclaimer.descriptors);
+}
+
+static bool can_reclaim_later(struct posix_fs *fs, const char *name)
+{
+    struct stat status;
+    if (fstatat(fs->directory, name, &status, AT_SYMLINK_NOFOLLOW) < 0) {
+        return false;
+    }
+    /* On a nearly full disk, the caller's next write may need the space. */
+    return status.st_size >= LARGE_FILE_BYTES && fs_free_bytes(fs) >= (uint64_t)status.st_size;
+}
+
+static enum err fs_remove(void *ctx, const char *name)
+{
+    struct posix_fs *fs = ctx;
+    int descriptor = -1;
+    if (can_reclaim_later(fs, name)) {
+        /* If this fails, unlinkat() frees the space itself. */
+        descriptor = openat(fs->directory, name, O_PATH | O_NOFOLLOW | O_CLOEXEC);
+    }
+    enum err err = unlinkat(fs->directory, name, 0) == 0 ? ERR_OK : err_from_errno(errno);
+    if (descriptor >= 0) {
+        close_in_background(fs, descriptor);
+    }
+    return err;
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------ */
+
 static const struct fs_vtable vtable = {
     .open = fs_open,
     .close = fs_close,
@@ -476,6 +545,7 @@ static struct posix_fs *posix_fs_new(int directory_take, const char *path)
     fill_reserve(fs);
     fs->path = alloc_string(path);
     pthread_mutex_init(&fs->syncs_lock, NULL);
+    queue_init(&fs->reclaimer.descriptors, SIZE_MAX, NULL, NULL);
     return fs;
 }
 
@@ -518,6 +588,7 @@ void posix_fs_close(struct posix_fs *fs)
     if (fs == NULL) {
         return;
     }
+    stop_reclaimer(fs);
     while (release_spare_fd(fs)) {
     }
     for (int i = 0; i < CACHED_DIRS_MAX; i++) {

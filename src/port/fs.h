@@ -48,6 +48,8 @@ struct fs_vtable {
     /* Takes an exclusive lock until the file is closed. Errors: ERR_LOCKED. */
     enum err (*lock)(struct fs_file *file);
     enum err (*rename)(void *ctx, const char *from, const char *to);
+    /* Removes the name at once. If the disk has room for another file of the same size, the space
+     * may be freed in the background. */
     enum err (*remove)(void *ctx, const char *name);
     /* Succeeds if the directory already exists. */
     enum err (*make_dir)(void *ctx, const char *name);

@@ -1,4 +1,5 @@
-/* Measures WAL write latency on an idle store and while a large snapshot is saved or received.
+/* Measures WAL write latency on an idle store and while a large snapshot is saved, received or
+ * deleted.
  *
  *     bench_snapshot_store [--dir DIR] [--megabytes N] [--json]
  *
@@ -20,6 +21,7 @@
 #include "store/snapshot/snapshot.h"
 
 enum { ENTRY_BYTES = 256, VALUE_BYTES = 1000, CHUNK_BYTES = 256 << 10, QUIET_WRITES = 1000 };
+enum { DELETION_WRITES = 10000 }; /* enough to outlast the work of the file system */
 
 struct bench {
     uint64_t megabytes;
@@ -255,6 +257,23 @@ static struct state *make_state(uint64_t megabytes)
     return s;
 }
 
+/* Replaces the large snapshot with an empty one, which makes the store delete it. */
+static struct results measure_deletion(struct bench *b)
+{
+    struct state *state = state_new();
+    struct state_snapshot *root = state_snapshot_take(state);
+    struct store_save save = {
+        .last = {.index = b->index, .term = 1}, .root = root, .done = on_saved, .ctx = b};
+    b->finished = false;
+    store_save(b->store, &save);
+    while (!b->finished) {
+        drain(b);
+    }
+    state_snapshot_release(state, root);
+    state_free(state);
+    return measure(b, "delete", DELETION_WRITES);
+}
+
 static void run(struct bench *b)
 {
     struct state *state = make_state(b->megabytes);
@@ -274,6 +293,7 @@ static void run(struct bench *b)
     struct results receiving = measure(b, "receive", 0);
     store_drop_incoming(b->store);
     store_unpin(b->store, b->held);
+    struct results deleting = measure_deletion(b);
     if (b->json) {
         printf("{\"megabytes\": %llu, ", (unsigned long long)b->megabytes);
     } else {
@@ -283,6 +303,7 @@ static void run(struct bench *b)
     print(b, &quiet, true);
     print(b, &saving, false);
     print(b, &receiving, false);
+    print(b, &deleting, false);
     printf(b->json ? "}\n" : "");
     state_free(state);
 }
