@@ -14,6 +14,7 @@
 --   etcd.lease           leases
 --   etcd.keepalive       renewal of leases
 --   etcd.watch           watch streams
+--   etcd.revisions       empty revisions at which canceled watches can resume
 --   etcd.lock            locks
 --   etcd.election        elections
 --   etcd.health          the gRPC health service
@@ -40,6 +41,7 @@ local lease = require "etcd.lease"
 local lock = require "etcd.lock"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
+local revisions = require "etcd.revisions"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
@@ -116,6 +118,7 @@ end
 leader_monitor.observe()
 mk.on("leader_elected", leader_monitor.observe, { name = "leader_monitor" })
 mk.task.spawn(leader_monitor.run)
+mk.task.spawn(revisions.run)
 
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
 local AS_USER = { permission = "public", as_user = true }

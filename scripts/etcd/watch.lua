@@ -25,6 +25,7 @@ local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
+local revisions = require "etcd.revisions"
 
 local watch = {}
 
@@ -494,10 +495,11 @@ local function find_resumable_revision(watcher)
   local prefix = prefix_of(watcher.request)
   local _ <close>, _, is_lost =
     core.changes(prefix, revision, NO_WAIT, watcher.first_key, watcher.end_key, revision)
-  -- After a snapshot or a very large entry, the history lacks even that revision. An empty transaction
-  -- creates another one.
-  local result = is_lost and messages.request("propose", "txn", { ops = {} })
-  return result and result.index or revision
+  -- After a snapshot or a very large entry, the history lacks even that revision.
+  if is_lost then
+    return revisions.create_empty() or revision
+  end
+  return revision
 end
 
 -- A watch that is interrupted within a revision starts again at that revision.

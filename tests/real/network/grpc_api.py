@@ -483,8 +483,9 @@ class ShortHistory(GrpcTest):
             Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 4 << 20 },")
         )
         wait_ready(cluster)
+        self.node = cluster.nodes[0]
         self.writer, self.reader = (
-            self.connect(cluster.nodes[0].http, window=window) for window in (WINDOW_MAX, 10000)
+            self.connect(self.node.http, window=window) for window in (WINDOW_MAX, 10000)
         )
 
     def put(self, key, size):
@@ -548,6 +549,8 @@ class ShortHistory(GrpcTest):
     def test_canceled_watch_can_read_and_resume_at_its_compact_revision(self):
         old = self.put(b"r/old", 1)
         self.fill_history()
+        token = users(self.node, "add", "reader", "--read", "r/")
+        self.reader = self.connect(self.node.http, token="Bearer " + token)
         self.check_resumption(old)
         for i in range(5):  # Their deletion is one revision that exceeds the history.
             self.put(b"r/%d" % i, 1000000)
