@@ -17,8 +17,7 @@ local BATCH_IDS_MAX = 1024 -- the limit of the request renew_leases
 local BATCHES_MAX = 16
 local SMALL_BATCH_IDS = 32 -- A larger batch needs capacity in addition to that of the stream.
 local LARGE_BATCH_UNITS = 40
-local COMBINED_IDS_MIN = 8 -- For fewer leases, the additional read would cost more than it saves.
-local BRIEF_READ = { timeout_ms = 100 }
+local MAY_COMBINE <const> = true -- several leases may share a log entry
 local FOR_RENEWAL <const> = true -- may use the capacity that is reserved for renewals
 
 ---@class etcd.Batch
@@ -43,18 +42,10 @@ local function renew(ids)
   return core.request("renew_leases", ids)
 end
 
--- A combined renewal writes back the TTLs that this node knows, so a linearizable read must first show
--- that they are current. A node that lags behind renews each lease separately instead of waiting.
-local function renew_combined(ids)
-  local may_combine = #ids >= COMBINED_IDS_MIN
-    and core.request("query", "kv", "compacted", {}, BRIEF_READ) ~= nil
-  return core.request("renew_leases", ids, may_combine)
-end
-
 local function run_batch(stream, batches, batch)
   batch.due:wait()
   batch.is_open = false
-  local reply, err = renew_combined(batch.ids)
+  local reply, err = core.request("renew_leases", batch.ids, MAY_COMBINE)
   while batches[1] ~= batch do
     batches[1].done:wait()
   end

@@ -33,12 +33,23 @@ enum {
 
 bool machine_kv_is_builtin(struct bytes source)
 {
-    /* SHA-256 of version 2, which releases 0.4 and 0.5 install. */
-    static const char released[] =
-        "5e333ece3868c9d7faa3e451a45c3edad00a20d31905bfec66405dd53b94d32e";
+    static const char *const released[] = {
+        /* version 2, releases 0.4 and 0.5 */
+        "5e333ece3868c9d7faa3e451a45c3edad00a20d31905bfec66405dd53b94d32e",
+        /* version 3, releases 0.6 and 0.7 */
+        "01d966aa3d0d81aaf97c960efcfa63dac10a1739b78763b9e252c25d9c420cec",
+    };
+    if (bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"))) {
+        return true;
+    }
     char hash[SHA256_DIGEST_STRING_LENGTH];
-    return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua")) ||
-           strcmp(SHA256Data(source.data, source.size, hash), released) == 0;
+    SHA256Data(source.data, source.size, hash);
+    for (size_t i = 0; i < sizeof released / sizeof *released; i++) {
+        if (strcmp(hash, released[i]) == 0) {
+            return true;
+        }
+    }
+    return false;
 }
 
 /* ---- arguments ------------------------------------------------------------------------------ */

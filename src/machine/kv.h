@@ -6,7 +6,7 @@
  * it leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
  * test_machine_kv checks that both produce identical results and states.
  *
- * The fast path is used only if the installed source exactly matches the embedded source. */
+ * The fast path is used only if machine_kv_is_builtin() recognizes the installed source. */
 #ifndef MK_MACHINE_KV_H
 #define MK_MACHINE_KV_H
 
@@ -18,6 +18,9 @@
 
 struct state;
 struct subscriptions;
+
+/* First version of kv.sm.lua in which "lease_keep" accepts "ids" without "ttls_ms". */
+enum { MACHINE_KV_OPTIONAL_TTLS_VERSION = 4 };
 
 /* Scratch buffers. Zero-initialize before use. */
 struct machine_kv {
@@ -47,8 +50,6 @@ void machine_kv_write_key(struct bytes key, struct buffer *out);
 
 /* Returns true if a lease is bound to this hexadecimal proof hash. */
 bool machine_kv_has_bound_lease(struct state *state, const char *hash);
-/* Returns the TTL of a lease, or 0 if there is no such lease. */
-uint64_t machine_kv_lease_ttl_ms(const struct state *state, int64_t id);
 
 /* Decoded st.keys[key]; zeroed if the key does not exist. */
 struct kv_record {
@@ -82,7 +83,7 @@ struct machine_kv_call {
 };
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);
-/* The part of machine_kv_apply() for "lease_keep" with a list of live leases and unchanged TTLs. */
+/* The part of machine_kv_apply() for "lease_keep" with only the "ids" of live leases. */
 bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
                             struct buffer *result);
 bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,

@@ -1,4 +1,4 @@
-/* The part of kv.h that concerns leases. */
+/* The fast path for keep_leases() in kv.sm.lua; see kv.h. */
 #include <inttypes.h>
 #include <stdio.h>
 
@@ -11,10 +11,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum {
-    COMBINING_VERSION = 3, /* the version of kv.sm.lua whose keep_leases() this file implements */
-    RENEWALS_MAX = 32,     /* so few that Lua cannot reach its instruction limit */
-};
+enum { RENEWALS_MAX = 32 }; /* so few that Lua cannot reach its instruction limit */
 
 /* Replaces path with the state key of st[table][key]. */
 static struct bytes build_path(const char *table, struct value_key key, struct buffer *path)
@@ -34,26 +31,11 @@ static struct bytes find_lease(const struct state *state, int64_t id, struct buf
     return state_get(state, build_path("leases", key, path), &lease) ? lease : (struct bytes){0};
 }
 
-uint64_t machine_kv_lease_ttl_ms(const struct state *state, int64_t id)
-{
-    struct buffer path = {0};
-    const uint64_t ttl_ms = view_u64(find_lease(state, id, &path), "ttl_ms");
-    buffer_close(&path);
-    return ttl_ms;
-}
-
-/* ---- combined renewals ---------------------------------------------------------------------- */
-
-struct renewal {
-    int64_t id;
-    uint64_t ttl_ms;
-};
-
-/* Parses {ids, ttls_ms}. Returns the number of renewals, or 0 for any other arguments. */
-static uint32_t read_renewals(struct bytes args, struct renewal out[RENEWALS_MAX])
+/* Parses {ids}. Returns the number of IDs, or 0 for any other arguments. */
+static uint32_t read_ids(struct bytes args, int64_t out[RENEWALS_MAX])
 {
     struct reader r = reader_of(args);
-    if (read_map(&r) != 2 || !bytes_is(read_str(&r, SIZE_MAX), "ids")) {
+    if (read_map(&r) != 1 || !bytes_is(read_str(&r, SIZE_MAX), "ids")) {
         return 0;
     }
     const uint32_t count = read_array(&r);
@@ -61,14 +43,7 @@ static uint32_t read_renewals(struct bytes args, struct renewal out[RENEWALS_MAX
         return 0;
     }
     for (uint32_t i = 0; i < count; i++) {
-        out[i].id = read_i64(&r);
-    }
-    if (!bytes_is(read_str(&r, SIZE_MAX), "ttls_ms")) {
-        return 0;
-    }
-    read_array_of(&r, count);
-    for (uint32_t i = 0; i < count; i++) {
-        out[i].ttl_ms = read_u64(&r);
+        out[i] = read_i64(&r);
     }
     return reader_end(&r) == ERR_OK ? count : 0;
 }
@@ -88,12 +63,10 @@ static bool is_owner(const struct machine_kv_call *call, struct bytes lease, str
            bytes_equal(view_get(account, "id"), view_get(lease, "account"));
 }
 
-static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call,
-                       struct renewal renewal)
+static bool can_extend(struct machine_kv *kv, const struct machine_kv_call *call, int64_t id)
 {
-    const struct bytes lease = find_lease(call->state, renewal.id, &kv->lease_path);
+    const struct bytes lease = find_lease(call->state, id, &kv->lease_path);
     return view_u64(lease, "deadline") > (uint64_t)call->cluster_time_ms &&
-           view_u64(lease, "ttl_ms") == renewal.ttl_ms &&
            (call->user.size == 0 || is_owner(call, lease, &kv->lease_path));
 }
 
@@ -110,13 +83,14 @@ static void store(struct state *state, struct bytes path, const struct buffer *v
     ASSERT(e == ERR_OK); /* The key and the value are small. */
 }
 
-static void extend_lease(struct machine_kv *kv, const struct machine_kv_call *call,
-                         struct renewal renewal)
+/* Returns the TTL of the lease. */
+static uint64_t extend_lease(struct machine_kv *kv, const struct machine_kv_call *call, int64_t id)
 {
     struct buffer *path = &kv->lease_path, *number = &kv->lease_number;
-    const struct bytes lease = find_lease(call->state, renewal.id, path);
+    const struct bytes lease = find_lease(call->state, id, path);
+    const uint64_t ttl_ms = view_u64(lease, "ttl_ms");
     const uint64_t old_ms = view_u64(lease, "deadline");
-    const uint64_t new_ms = (uint64_t)call->cluster_time_ms + renewal.ttl_ms;
+    const uint64_t new_ms = (uint64_t)call->cluster_time_ms + ttl_ms;
     const struct value_key field = make_key(bytes_of_string("deadline"));
     buffer_clear(number);
     write_u64(number, new_ms);
@@ -124,32 +98,35 @@ static void extend_lease(struct machine_kv *kv, const struct machine_kv_call *ca
     st_inline_put(lease, &field, buffer_bytes(number), &kv->record);
     store(call->state, buffer_bytes(path), &kv->record);
 
-    state_delete(call->state, build_deadline_path(old_ms, renewal.id, path));
+    state_delete(call->state, build_deadline_path(old_ms, id, path));
     buffer_clear(number);
-    write_i64(number, renewal.id);
-    store(call->state, build_deadline_path(new_ms, renewal.id, path), number);
+    write_i64(number, id);
+    store(call->state, build_deadline_path(new_ms, id, path), number);
+    return ttl_ms;
 }
 
 bool machine_kv_keep_leases(struct machine_kv *kv, const struct machine_kv_call *call,
                             struct buffer *result)
 {
-    struct renewal renewals[RENEWALS_MAX];
-    const uint32_t count = read_renewals(call->args, renewals);
-    if (count == 0 || call->version != COMBINING_VERSION) {
+    int64_t ids[RENEWALS_MAX];
+    const uint32_t count = read_ids(call->args, ids);
+    if (count == 0 || call->version < MACHINE_KV_OPTIONAL_TTLS_VERSION) {
         return false;
     }
     /* There is no transaction to roll back, so all checks precede the first change. */
     for (uint32_t i = 0; i < count; i++) {
-        if (!can_extend(kv, call, renewals[i])) {
+        if (!can_extend(kv, call, ids[i])) {
             return false;
         }
     }
-    for (uint32_t i = 0; i < count; i++) {
-        extend_lease(kv, call, renewals[i]);
-    }
-    write_map(result, 2);
+    write_map(result, 3);
     write_u64_field(result, "index", call->index);
     write_text(result, "missing");
     write_array(result, 0);
+    write_text(result, "ttls_ms");
+    write_array(result, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_u64(result, extend_lease(kv, call, ids[i]));
+    }
     return true;
 }

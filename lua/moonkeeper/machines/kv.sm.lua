@@ -361,27 +361,38 @@ local function keep_leases(st, args, meta)
   local ids, ttls_ms = args.ids, args.ttls_ms
   if args.id ~= nil or args.ttl_ms ~= nil or args.proof ~= nil then
     reject("ids cannot be combined with id, ttl_ms or proof")
-  elseif type(ids) ~= "table" or type(ttls_ms) ~= "table" or #ids ~= #ttls_ms or #ids > KEEP_MAX then
-    reject(format("ids and ttls_ms must be lists of the same length, which is at most %d", KEEP_MAX))
+  elseif type(ids) ~= "table" or #ids > KEEP_MAX then
+    reject(format("ids must be a list of at most %d lease IDs", KEEP_MAX))
+  elseif ttls_ms ~= nil and (type(ttls_ms) ~= "table" or #ids ~= #ttls_ms) then
+    reject("ids and ttls_ms must be lists of the same length")
   end
   local leases, deadlines, missing = st.leases, st.deadlines, mk.array({})
+  local renewed_ttls_ms = mk.array({})
   for i = 1, #ids do
     check_lease_id(ids[i])
-    check_ttl(ttls_ms[i])
+    if ttls_ms then
+      check_ttl(ttls_ms[i])
+    end
     local lease = leases[ids[i]]
     check_owner(st, lease, meta)
     if lease and lease.deadline > meta.cluster_time_ms then
-      extend_lease(deadlines, ids[i], lease, ttls_ms[i], meta)
+      renewed_ttls_ms[i] = ttls_ms and ttls_ms[i] or lease.ttl_ms
+      extend_lease(deadlines, ids[i], lease, renewed_ttls_ms[i], meta)
     else
+      renewed_ttls_ms[i] = 0
       missing[#missing + 1] = i
     end
   end
-  return { missing = missing, index = meta.index }
+  if ttls_ms then -- Repeating 256 TTLs would make the reply too large for a renewal notice.
+    return { missing = missing, index = meta.index }
+  end
+  return { missing = missing, ttls_ms = renewed_ttls_ms, index = meta.index }
 end
 
 -- { id =, ttl_ms =, proof = }: renews a lease, optionally with a new TTL or proof hash. The reply has
--- ended = true if the lease no longer exists. Administrators and scripts can instead give up to 256 `ids`
--- with their `ttls_ms`; the reply then lists the positions of the leases that have ended in `missing`.
+-- ended = true if the lease no longer exists. With up to 256 `ids` instead, the reply has the positions of
+-- the leases that have ended in `missing`, and the TTL of each lease, or 0, in `ttls_ms`. Administrators
+-- and scripts can also give new `ttls_ms`, which the reply then omits.
 local function lease_keep(st, args, meta)
   only(args, "id ttl_ms proof ids ttls_ms")
   meta.quota("exempt") -- The new deadline can take a few more bytes to encode.
@@ -1176,7 +1187,7 @@ end
 
 return {
   name = "kv",
-  version = 3,
+  version = 4,
   init = init,
   apply = {
     set = set,

@@ -19,6 +19,7 @@ struct renewal {
     struct renewals *all;
     int64_t id;
     uint64_t ttl_ms;
+    uint32_t combined_count; /* number of items in the command that starts with this one */
 };
 
 struct renewals {
@@ -86,7 +87,12 @@ static void on_combined(void *ctx, const struct node_reply *reply)
     struct renewal *first = ctx;
     struct renewals *all = first->all;
     const uint32_t position = (uint32_t)(first - all->items);
-    if (reply->err == ERR_OK && view_count(view_get(reply->result, "missing")) == 0) {
+    struct reader ttls = reader_of(view_get(reply->result, "ttls_ms"));
+    if (reply->err == ERR_OK && view_count(view_get(reply->result, "missing")) == 0 &&
+        read_array(&ttls) == first->combined_count) {
+        for (uint32_t i = 0; i < first->combined_count; i++) {
+            first[i].ttl_ms = read_u64(&ttls);
+        }
         all->index = max_u64(all->index, view_u64(reply->result, "index"));
     } else if (position < all->result_count) {
         all->result_count = position;
@@ -97,22 +103,16 @@ static void on_combined(void *ctx, const struct node_reply *reply)
 
 static void write_arguments(const struct renewal *items, uint32_t count, struct buffer *out)
 {
+    write_map(out, 1);
     if (count == 1) {
-        write_map(out, 1);
         write_text(out, "id");
         write_i64(out, items->id);
         return;
     }
-    write_map(out, 2);
     write_text(out, "ids");
     write_array(out, count);
     for (uint32_t i = 0; i < count; i++) {
         write_i64(out, items[i].id);
-    }
-    write_text(out, "ttls_ms");
-    write_array(out, count);
-    for (uint32_t i = 0; i < count; i++) {
-        write_u64(out, items[i].ttl_ms);
     }
 }
 
@@ -126,16 +126,22 @@ static void propose_command(struct node *n, struct node_caller caller, struct re
     write_arguments(items, count, &params);
     caller.reply = count == 1 ? on_renewed : on_combined;
     caller.ctx = items;
+    items->combined_count = count;
     items->all->unfinished_count++;
     node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
     buffer_close(&params);
 }
 
-/* Returns the number of items in the next command. An item without a known TTL is sent alone. */
+static bool can_combine(const struct node *n)
+{
+    return script_leases_kv_version(n) >= MACHINE_KV_OPTIONAL_TTLS_VERSION;
+}
+
+/* Returns the number of items in the next command. The ID 0 is never combined. */
 static uint32_t count_combinable(const struct renewal *items, uint32_t left)
 {
     uint32_t count = 0;
-    while (count < left && count < COMBINED_MAX && items[count].ttl_ms != 0) {
+    while (count < left && count < COMBINED_MAX && items[count].id != 0) {
         count++;
     }
     return count > 0 ? count : 1;
@@ -176,11 +182,9 @@ void lease_renewals_propose(struct node *n, struct bytes params, const struct no
     all->ctx = caller->ctx;
     all->unfinished_count = 1;
     const uint32_t total = all->result_count;
-    for (uint32_t i = 0; all->may_combine && i < total; i++) {
-        all->items[i].ttl_ms = machine_kv_lease_ttl_ms(n->state, all->items[i].id);
-    }
+    const bool combines = all->may_combine && can_combine(n);
     for (uint32_t i = 0, count; i < total; i += count) {
-        count = count_combinable(&all->items[i], total - i);
+        count = combines ? count_combinable(&all->items[i], total - i) : 1;
         if (all->items[i].id != 0) { /* No lease has this ID, but the command would reject it. */
             propose_command(n, *caller, &all->items[i], count);
         }

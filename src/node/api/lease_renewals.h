@@ -10,9 +10,8 @@
  * renewal that has failed. index is the highest log index of the renewals, or nil. The reply can be
  * synchronous. Errors: INVALID (no IDs, or more than 1,024); the error of the first renewal.
  *
- * With may_combine, several leases share a command. That command sets their TTLs to those in this
- * node's state, so the caller must first make a linearizable read. If it fails, ttls_ms can be
- * empty, and the caller repeats the remaining IDs without may_combine. */
+ * With may_combine, several leases share a command if the installed kv supports that. If such a
+ * command fails, ttls_ms can be empty, and the caller repeats the remaining IDs without may_combine. */
 void lease_renewals_propose(struct node *n, struct bytes params, const struct node_caller *caller);
 
 #endif

@@ -147,14 +147,19 @@ void script_leases_write_cleanup_proof(struct node *n, struct buffer *out)
     write_bin(out, bytes_of(secret, sizeof secret));
 }
 
-void script_leases_write_kv_version(struct node *n, struct buffer *out)
+uint64_t script_leases_kv_version(const struct node *n)
 {
     struct machine_info info;
     uint64_t version = 0;
     for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
         version = strcmp(info.name, "kv") == 0 ? (uint64_t)info.version : version;
     }
-    write_u64(out, version);
+    return version;
+}
+
+void script_leases_write_kv_version(struct node *n, struct buffer *out)
+{
+    write_u64(out, script_leases_kv_version(n));
 }
 
 void script_leases_propose_remotely(struct node *n, struct bytes params, node_reply_fn reply,

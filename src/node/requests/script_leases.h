@@ -40,8 +40,9 @@ void script_leases_check_health(struct node *n, struct problems *out);
 void script_leases_write_exit_hash(struct node *n, struct buffer *out);
 /* Generates a cleanup proof and encodes it as {secret, hash}. */
 void script_leases_write_cleanup_proof(struct node *n, struct buffer *out);
-/* Encodes the version of the installed kv state machine, or 0. It determines whether renewals can be
+/* Returns the version of the installed kv state machine, or 0. It determines whether renewals can be
  * combined. */
+uint64_t script_leases_kv_version(const struct node *n);
 void script_leases_write_kv_version(struct node *n, struct buffer *out);
 /* Calls "propose" on the leader, so that the reply does not depend on the local disk. The request
  * is not retransmitted. Errors: NOT_LEADER (no link to a leader), and those of "propose". */

@@ -513,8 +513,10 @@ class Tokens(unittest.TestCase):
         self.assertEqual({response["TTL"] for response in responses}, {600})
         with self.assertRaisesRegex(GrpcError, "permission denied"):
             call.receive()
-        combined = {"ids": [own["ID"]], "ttls_ms": [600000]}
-        self.connect("write a/").call("propose", "kv", "lease_keep", combined)
+        writer = self.connect("write a/")
+        writer.call("propose", "kv", "lease_keep", {"ids": [own["ID"]]})
+        with self.assertRaisesRegex(RpcError, "belongs to another user"):
+            writer.call("propose", "kv", "lease_keep", {"ids": [own["ID"], foreign]})
 
     def test_leases_and_locks(self):
         writer, holder = self.connect("write a/"), self.connect("lock a")

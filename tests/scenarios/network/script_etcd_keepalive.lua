@@ -82,27 +82,23 @@ t.it("a combined renewal does not confirm a lease that has just been revoked", f
   t.eq(t.ok(leader:eval(revoke .. RENEW_ALL)), ttls)
 end)
 
-t.it("a node that lags behind does not restore the former TTL of a lease", function()
-  local c <close> = t.cluster { n = 3 }
+t.it("a combined renewal does not undo a concurrent change of a TTL", function()
+  local c <close> = t.cluster { n = 1 }
   c:start()
   local leader = c:wait_leader()
-  local follower = c:node(leader.id % 3 + 1)
   local ttls = grant_all(c)
-  c:run_for(200)
-  c:disk(follower.id, "slow", { ms = 500 })
+  c:disk(1, "slow", { ms = 50 })
   ttls[5] = 600
-  t.ok(leader:eval [[return mk.raft.propose("kv", "lease_keep", { id = 5, ttl_ms = 600000 })]])
-  t.eq(t.ok(follower:eval(RENEW_ALL)), ttls)
+  local change = [[mk.task.spawn(mk.raft.propose, "kv", "lease_keep", { id = 5, ttl_ms = 600000 })]]
+  t.eq(t.ok(leader:eval(change .. RENEW_ALL)), ttls)
+  t.eq(c:query("kv", "lease", { id = 5 }).ttl_ms, 600000)
 end)
 
 -- Serves a stream whose requests have the IDs 1 to `count`. `renew` stands in for the node.
 local function serve(count, renew, held_units)
   package.path = package.path .. ";scripts/?.lua"
   local core = fakes.extend("moonkeeper.core", {
-    request = function(method, ids)
-      if method == "query" then
-        return {}
-      end
+    request = function(_, ids)
       return renew(ids)
     end,
   })

@@ -160,6 +160,8 @@ rejected: lease ID must be a nonzero integer
 {deleted=true}
 > lease_keep { id = 7, ttl_ms = 20500 }
 {deleted={} ended=false ttl_ms=20500}
+> lease_keep { ids = { 7, 8 } }
+{missing={2} ttls_ms={20500 0}}
 > lease_keep { id = 7, ttl_ms = 1 }
 rejected: ttl_ms must be an integer from 100 to 9000000000000
 > lease_keep { id = 0 }

@@ -70,7 +70,10 @@ static void combined_renewal_passes_over_ended_leases(void **ctx)
                    "{index=4,missing=[1,2]}");
     assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=5}");
     assert_int_equal(wake_in_ms(h), 1999);
-    assert_rejected(h, "kv", "lease_keep", "{ids={3}}", ERR_REJECTED, "the same length");
+    assert_applies(h, "kv", "lease_keep", "{ids={2,3}}", "{index=6,missing=[1],ttls_ms=[0,2000]}");
+    assert_rejected(h, "kv", "lease_keep", "{ids=3}", ERR_REJECTED, "must be a list");
+    assert_rejected(h, "kv", "lease_keep", "{ids={3}, ttls_ms={}}", ERR_REJECTED,
+                    "the same length");
     assert_rejected(h, "kv", "lease_keep", "{ids={3}, ttls_ms={1}}", ERR_REJECTED, "ttl_ms must");
     assert_rejected(h, "kv", "lease_keep", "{id=3, ttls_ms={}}", ERR_REJECTED, "combined");
 }

@@ -272,7 +272,7 @@ static void generate_lease_field(struct rng *rng, bool is_id, struct buffer *out
     if (chance(rng, 3)) {
         generate_value(rng, out, 4);
     } else {
-        write_i64(out, is_id ? ids[rng_range(rng, 0, 4)] : 200);
+        write_i64(out, is_id ? ids[rng_range(rng, 0, 4)] : (int64_t)rng_range(rng, 150, 300));
     }
 }
 
@@ -289,9 +289,11 @@ static const char *generate_lease_command(struct rng *rng, struct buffer *out)
     }
     const bool is_grant = chance(rng, 20);
     write_text(out, is_grant ? "lease_grant" : "lease_keep");
-    write_map(out, 2);
+    const uint32_t fields = is_grant || chance(rng, 10) ? 2 : 1;
+    write_map(out, fields);
     const uint32_t count = (uint32_t)rng_range(rng, 0, chance(rng, 2) ? 40 : 4);
-    for (int is_id = 1; is_id >= 0; is_id--) {
+    for (uint32_t field = 0; field < fields; field++) {
+        const bool is_id = field == 0;
         uint32_t left = 1;
         if (is_grant) {
             write_text(out, is_id ? "id" : "ttl_ms");
@@ -441,7 +443,7 @@ static void new_user_cannot_renew_the_leases_of_a_removed_namesake(void **ctx)
 {
     (void)ctx;
     const char *grant = "[\"lease_grant\", {\"ttl_ms\": 9000}]";
-    const char *keep = "[\"lease_keep\", {\"ids\": [150], \"ttls_ms\": [9000]}]";
+    const char *keep = "[\"lease_keep\", {\"ids\": [150]}]";
     struct host *h = new_kv("");
     while (h->index < 150) { /* more leases than the removal deletes at once */
         assert_int_equal(run_json(h, "ann", grant), ERR_OK);
