@@ -1,12 +1,13 @@
 /* Permission checks for kv commands and queries, which are defined in
- * lua/moonkeeper/machines/kv.sm.lua. */
+ * lua/moonkeeper/machines/kv.sm.lua. Every node repeats them for a committed command (see
+ * users_check_protected()), so a new rule or argument must depend on the cluster version. */
 #include <string.h>
 
 #include "auth/internal.h"
 #include "wire/reader.h"
 
 /* Arguments that affect authorization. */
-enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, FIELDS };
+enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, IDS, FIELDS };
 /* All known argument names. Lease ownership is checked when the command is applied. */
 static const char *const fields[] = {
     [KEY] = "key",
@@ -19,6 +20,7 @@ static const char *const fields[] = {
     [OPS] = "ops",
     [OTHERWISE] = "otherwise",
     [COMPARE] = "compare",
+    [IDS] = "ids",
     "value",
     "if_version",
     "lease",
@@ -35,8 +37,6 @@ static const char *const fields[] = {
     "changes",
     "id",
     "ttl_ms",
-    "ids",
-    "ttls_ms",
     "keys",
     "group",
     "revision",
@@ -73,6 +73,12 @@ static enum err deny(const struct check *c, const char *reason)
                       "%s; as written, this request requires the \"admin\" permission", reason);
 }
 
+static bool is_known(const struct check *c, size_t field)
+{
+    return field == IDS ? c->user->cluster_version >= AUTH_LEASE_IDS_CLUSTER_VERSION
+                        : field < FIELDS_KNOWN;
+}
+
 /* Errors: DENIED (an unknown or duplicate argument), TOO_LARGE (WORK_MAX is exceeded). */
 static enum err read_arguments(const struct check *c, struct bytes encoded, struct arguments *a)
 {
@@ -96,7 +102,7 @@ static enum err read_arguments(const struct check *c, struct bytes encoded, stru
         while (field < FIELDS_KNOWN && !bytes_is(name, fields[field])) {
             field++;
         }
-        if (r.err != ERR_OK || field == FIELDS_KNOWN || a->at[field].size > 0) {
+        if (r.err != ERR_OK || !is_known(c, field) || a->at[field].size > 0) {
             return deny(c, "unknown or duplicate argument");
         }
         a->at[field] = bytes_of(value, (size_t)(r.at - value));

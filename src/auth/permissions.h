@@ -22,6 +22,9 @@ extern const struct permission_info {
     const char *help;
 } permission_table[];
 
+/* From this cluster version on, users may renew a list of leases. */
+enum { AUTH_LEASE_IDS_CLUSTER_VERSION = 6 };
+
 struct user {
     struct bytes name;        /* Empty for anonymous users. */
     struct bytes permissions; /* MessagePack array of strings. */
@@ -35,6 +38,7 @@ struct user {
     /* Set while a committed command is checked. All nodes must reach the same result, so only the
      * built-in prefixes of release 0.6 apply. */
     bool is_applying;
+    uint32_t cluster_version; /* Selects the kv permission rules. */
 };
 
 /* Owner of the node or its host. */

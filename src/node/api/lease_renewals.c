@@ -132,9 +132,11 @@ static void propose_command(struct node *n, struct node_caller caller, struct re
     buffer_close(&params);
 }
 
+/* An upgrade raises the cluster version first, but a new cluster can have the kv version first. */
 static bool can_combine(const struct node *n)
 {
-    return script_leases_kv_version(n) >= MACHINE_KV_OPTIONAL_TTLS_VERSION;
+    return n->cluster_version.current >= AUTH_LEASE_IDS_CLUSTER_VERSION &&
+           script_leases_kv_version(n) >= MACHINE_KV_OPTIONAL_TTLS_VERSION;
 }
 
 /* Returns the number of items in the next command. The ID 0 is never combined. */

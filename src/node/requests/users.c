@@ -295,6 +295,7 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
                          struct errmsg *errmsg)
 {
     struct user subject = *user;
+    subject.cluster_version = n->cluster_version.current;
     if (!user->is_owner) {
         subject.protected_prefixes = machines_protected_prefixes(n->machines);
     }

@@ -4,6 +4,8 @@
 Each test deploys its apps under the release, and then upgrades either n1 or the other two nodes. Whatever n1
 exchanges with another node therefore passes between the releases. The messages and shared records of Lua modules
 have no schema, so each needs a test here whose outcome depends on it."""
+import bisect
+import contextlib
 import itertools
 import json
 import os
@@ -16,6 +18,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
+from msgpack_rpc import Client, RpcError  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_binary  # noqa: E402
 from scheduling import needs_release, slow  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
@@ -476,6 +479,65 @@ class OneNewNode(MixedClusterTests, unittest.TestCase):
 @needs_release
 class OneOldNode(MixedClusterTests, unittest.TestCase):
     UPGRADED = ("n2", "n3")
+
+
+@slow
+@needs_release
+class KvRules(MixedCluster, unittest.TestCase):
+    """Each node applies a user's limits and permissions itself, so the releases must agree on them."""
+
+    def propose(self, host, command, args):
+        """Returns the error of a user's command, or None."""
+        with contextlib.closing(Client(f"{host.host}:{host.client}", TIMEOUT, tls=True)) as client:
+            client.call("login", self.token)
+            try:
+                client.call("propose", "kv", command, args, {"timeout_ms": TIMEOUT * 1000})
+            except RpcError as error:
+                return str(error)
+        return None
+
+    def transact(self, host, comparisons):
+        compare = [{"prefix": "a/", "value": 1}] * comparisons
+        ops = [{"op": "set", "key": "a/0", "value": 1}]
+        return self.propose(host, "txn", {"compare": compare, "ops": ops})
+
+    def check_agreement(self, excessive):
+        for host in self.hosts.nodes:
+            self.assertIsNone(self.transact(host, excessive - 1))
+            self.assertIn("instruction limit", self.transact(host, excessive))
+            for args in {"ids": [7]}, {"ids": [7], "ttls_ms": [600000]}:
+                self.propose(host, "lease_keep", args)
+            # The state machine ignores the arguments in a branch that is not taken.
+            ops = [{"op": "set", "key": "a/0", "value": 1}]
+            self.propose(host, "txn", {"ops": ops, "otherwise": [{**ops[0], "ids": [7]}]})
+        wait_until(
+            lambda: len({host.status()["state"]["hash"] for host in self.hosts.nodes}) == 1,
+            TIMEOUT,
+            "identical states",
+        )
+
+    def kv_version(self):
+        machines = json.loads(self.cli("machines", "list", "-o", "json"))
+        return next(x["version"] for x in machines if x["name"] == "kv")
+
+    def test_commands_of_a_user_have_the_same_effect_throughout_an_upgrade(self):
+        self.token = self.cli("users", "add", "ann", "--write", "a/").strip()
+        # Nodes check the permissions for a committed command only if some prefix is protected.
+        self.cli("propose", "kv", "protect", '{"prefix": "programs/"}')
+        ops = [{"op": "set", "key": f"a/{i}", "value": 1} for i in range(50)]
+        self.assertIsNone(self.propose(self.n1, "txn", {"ops": ops}))
+        self.assertIsNone(self.propose(self.n1, "lease_grant", {"id": 7, "ttl_ms": 600000}))
+        excessive = bisect.bisect(range(512), False, key=lambda n: bool(self.transact(self.n1, n)))
+        released_version = self.kv_version()
+        for host in self.pair:
+            self.install(host, BINARY)
+            self.lead(host)
+            self.check_agreement(excessive)
+            self.assertEqual(self.kv_version(), released_version)
+        self.install(self.n3, BINARY)
+        wait_until(lambda: self.kv_version() >= 4, TIMEOUT, "the upgrade of kv")
+        self.check_agreement(excessive)
+        self.assertIsNone(self.propose(self.n1, "lease_keep", {"ids": [7]}))
 
 
 if __name__ == "__main__":
