@@ -78,7 +78,7 @@ def list_script_metrics(text):
 
 def list_json_fields(text):
     """Yields "COMMAND -o json: FIELD" for the names in each list item that describes JSON output."""
-    for command, body in re.findall(r"(?m)^- `([a-z -]+ -o json)`:(.*(?:\n  .*)*)", text):
+    for command, body in re.findall(r"(?m)^- `([\w -]+ -o json)`:(.*(?:\n  .*)*)", text):
         for code in re.findall(r"`([^`]*)`", body):
             yield from (f"{command}: {field}" for field in re.findall(r"[\w.]+", code))
 

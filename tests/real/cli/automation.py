@@ -24,6 +24,8 @@ APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "job", schedule = "@yearly", argv = { "sleep", "600" } } } } },
   { script = "bundled:tasks", config = { kinds = { ok = { argv = { "echo" } }, slow = { argv = { "sleep", "600" } } } } },
   { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" } } } } }"""
+BROKEN_SERVICE = """{ script = "bundled:service", config = { services = {
+    { name = "s", addresses = { { address = "192.0.2.1/24", interface = "absent0" } } } } } }"""
 FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
@@ -77,7 +79,6 @@ holds scrub
 holds workers stop --all
 """
 DATA = """
-reads status
 streams events
 reads version
 reads members list
@@ -238,7 +239,8 @@ EXEMPT = {
 }
 # The documented JSON fields that appear only in situations that these steps do not create.
 RARE_FIELDS = {
-    "status": r"nodes\.relayed_by|nodes\.problems\..*",
+    "status": r"nodes\.relayed_by",
+    "services list": "node",
     "cron list": "running|queued|removed|paused_by|succeeded_ms|duration_ms|failure|waits_for",
     "cron history": "code|signal|err|result|output",
 }
@@ -335,7 +337,8 @@ class Rules(unittest.TestCase):
         if rule == "fails":
             done = self.cli(command)
             self.assertNotEqual(done.returncode, 0)
-            self.assertIn("code", json.loads(done.stderr.splitlines()[-1])["error"])
+            error = json.loads(done.stderr.splitlines()[-1])["error"]
+            self.assertLessEqual({"code", "message"}, set(error))
         elif rule == "streams":
             for line in self.succeed(command).splitlines():
                 self.decode(command, line)
@@ -379,6 +382,18 @@ class Rules(unittest.TestCase):
         self.check_documented_fields()
         for verb, state in ("retry", "queued"), ("cancel", "canceled"):
             self.assertEqual(json.loads(self.succeed(f"tasks {verb} ID"))["state"], state)
+
+    def test_the_status_of_an_unhealthy_cluster(self):
+        self.start(n=1, apps=f"{APPS}, {BROKEN_SERVICE}")
+        wait_until(lambda: self.cli("cron pause job").returncode == 0, TIMEOUT, "the pause")
+
+        def reports_service():
+            status = self.decode("status", self.cli("status").stdout)
+            return "absent0" in str(status["nodes"][0]["problems"])
+
+        wait_until(reports_service, TIMEOUT, "a health problem")
+        self.check("reads services list")
+        self.check_documented_fields()
 
     def test_reload_reports_the_rotation_of_a_secret(self):
         self.start(n=1)
