@@ -8,6 +8,7 @@ compare with the binary. Each name includes its owner, so a flag of one subcomma
 for that of another. tests/real/upgrades/released_settings.py covers the settings of the bundled scripts."""
 import collections
 import os
+import pathlib
 import re
 import subprocess
 import sys
@@ -22,13 +23,16 @@ UNSTABLE = r"mk\.unstable|/dashboard/"
 INTERNAL = "internal "
 # tests/real/cli/automation.py compares the documented fields with the output.
 JSON_PAGE = "conf/JSON.md"
+JSON_BASELINE = pathlib.Path(ROOT, "tests/lint/json_fields.txt")
 
 
 def read_files(commit, *paths):
     """Returns the concatenated files of a commit or, if it is None, of the working tree."""
-    return subprocess.check_output(
-        ["git", "grep", "-hI", "-e", "", commit or "--untracked", "--", *paths], cwd=ROOT, text=True
-    )
+    grep = ["git", "grep", "-hI", "-e", "", commit or "--untracked", "--", *paths]
+    try:
+        return subprocess.check_output(grep, cwd=ROOT, text=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        sys.exit(f"cannot read {paths[0]} from git; comparing releases requires a full clone")
 
 
 def list_commands(text):
@@ -83,11 +87,18 @@ def list_json_fields(text):
             yield from (f"{command}: {field}" for field in re.findall(r"[\w.]+", code))
 
 
-def list_first_json_fields():
-    """Returns the fields in the first version of JSON_PAGE, which describes release 0.7.0."""
-    log = ["git", "log", "--diff-filter=A", "--format=%H", "--", JSON_PAGE]
-    commit = subprocess.check_output(log, cwd=ROOT, text=True).split()[-1]
-    return set(list_json_fields(read_files(commit, JSON_PAGE)))
+def list_current_json_fields():
+    pages = SOURCES[list_json_fields]
+    return set(list_json_fields("".join(pathlib.Path(ROOT, page).read_text() for page in pages)))
+
+
+def check_json_baseline():
+    """Exits if a field in JSON_BASELINE is no longer documented. Does not need git."""
+    promised = set()
+    for command, fields in re.findall(r"(?m)^(\w.*): (.*)", JSON_BASELINE.read_text()):
+        promised |= {f"{command} -o json: {field}" for field in fields.split()}
+    if removed := sorted(promised - list_current_json_fields()):
+        sys.exit("\n    ".join(["these JSON fields are gone; restore them:", *removed]))
 
 
 def list_type_parts(annotation):
@@ -185,10 +196,9 @@ def find_removed(releases, current_version, current_names):
 
 
 def main():
+    check_json_baseline()
     commits = re.findall(r"(?m)^([\d.]+) (\w+)", read_files(None, "tests/releases.txt"))
     releases = {version: list_names(commit) for version, commit in commits}
-    if "0.7.0" in releases:
-        releases["0.7.0"] |= list_first_json_fields()
     project = re.search(r"project\(.* VERSION ([\d.]+)", read_files(None, "CMakeLists.txt"))
     if removed := list(find_removed(releases, project[1], list_names(None))):
         sys.exit(

@@ -17,7 +17,7 @@ from cluster import Cluster, free_port_base, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lint"))
-from released_names import ROOT, SOURCES, list_json_fields  # noqa: E402
+from released_names import list_current_json_fields  # noqa: E402
 
 TIMEOUT = 30
 APPS = """{ script = "bundled:cron", config = { jobs = {
@@ -287,9 +287,8 @@ class Rules(unittest.TestCase):
 
     def check_documented_fields(self):
         """Checks that the commands that have run have printed each of their documented fields."""
-        text = "".join(pathlib.Path(ROOT, page).read_text() for page in SOURCES[list_json_fields])
         missing = []
-        for name in list_json_fields(text):
+        for name in list_current_json_fields():
             command, field = name.split(" -o json: ")
             values = [value for line, value in self.outputs if line.startswith(command + " ")]
             is_rare = re.fullmatch(RARE_FIELDS.get(command, ""), field)
