@@ -164,7 +164,7 @@ end
 -- Adds an address or renews its lifetime. If `coprocesses` is nil or has failed, runs the ordinary command.
 local function extend_address(group, held, vip, coprocesses)
   local now_ms = mk.time.now_ms()
-  local lifetime_ms = group.is_exclusive and usable_ms(held) or nonexclusive.LIFETIME_MS
+  local lifetime_ms = group.is_exclusive and usable_ms(held) or nonexclusive.lifetime_ms(group)
   local seconds = lifetime_ms // 1000
   if seconds <= 0 then
     return

@@ -22,10 +22,16 @@ local POLL_MS = 200
 local ASK_MS = 250
 local REQUESTS_MAX = 25 -- attempts to reach the new holder after the removal
 
-local nonexclusive = { LIFETIME_MS = LIFETIME_MS }
+local nonexclusive = {}
 
 local me = mk.info().id
 local TOPIC = "service.announce/" .. mk.info().app
+
+--- Returns the lifetime of the address, a multiple of a second. It must outlast a tolerated stall,
+--- during which no other node takes over.
+function nonexclusive.lifetime_ms(group)
+  return LIFETIME_MS + (group.stall_tolerance_ms or 0) // 1000 * 1000
+end
 
 --- Waits until the lifetime should be renewed.
 function nonexclusive.wait(vip, held)
@@ -68,11 +74,12 @@ end
 
 -- Keeps the address after the end of the lease, for as long as this node may become the holder again.
 local function bridge_vacancy(group, vip)
+  local lifetime_ms = nonexclusive.lifetime_ms(group)
   while poll_vacancy(group) do
     local now_ms = mk.time.now_ms()
-    local is_refresh_due = vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS
-    if is_refresh_due and interface.assign(vip, LIFETIME_MS // 1000) then
-      vip.expires_ms = now_ms + LIFETIME_MS
+    local is_refresh_due = vip.expires_ms - now_ms <= lifetime_ms - REFRESH_MS
+    if is_refresh_due and interface.assign(vip, lifetime_ms // 1000) then
+      vip.expires_ms = now_ms + lifetime_ms
     end
     mk.task.sleep(POLL_MS)
   end

@@ -62,6 +62,22 @@ t.it("moves within 3 s after a host failure, and expires on that host [slow]", f
   wait_removed(net, crashed_ms + LIFETIME_MS - c:now_ms())
 end, OPTIONS)
 
+t.it("moves only after a stall that exceeds its stall_tolerance_ms [slow]", function()
+  local net <close>, c = start { stall_tolerance_ms = 20000 }
+  c:isolate(1)
+  c:run_for(20000)
+  c:heal()
+  c:run_for(5000)
+  expect_uninterrupted(net)
+  c:pause(1)
+  c:run_for(20000)
+  c:resume(1)
+  c:run_for(5000)
+  expect_uninterrupted(net)
+  c:crash(1, { host = true })
+  wait_replaced(net, 35000)
+end, OPTIONS)
+
 for leader = 1, 2 do
   t.it(
     ("stays while both other hosts are down, and afterward; n%d leads [slow]"):format(leader),
