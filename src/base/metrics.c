@@ -10,7 +10,8 @@
 /* A double represents all integers up to this value exactly. */
 static const double EXACT_INTEGER_MAX = 9007199254740992.0;
 
-/* Appends text, escaping newlines, backslashes and, if quoted is set, double quotes. Invalid UTF-8, for which Prometheus rejects the whole page, becomes \xNN. */
+/* Appends text, escaping newlines, backslashes and, if quoted is set, double quotes. Invalid UTF-8,
+ * for which Prometheus rejects the whole page, becomes \xNN. */
 static void add_escaped(struct buffer *out, const char *text, bool quoted)
 {
     struct buffer valid = {0};

@@ -115,7 +115,8 @@ static struct metric_family *find_family(struct script_host *host, const char *n
     return NULL;
 }
 
-/* Series that Prometheus cannot tell apart get the same ID. It ignores a label with an empty value, and sees invalid UTF-8 only in its escaped form. */
+/* Series that Prometheus cannot tell apart get the same ID. It ignores a label with an empty value,
+ * and sees invalid UTF-8 only in its escaped form. */
 static void write_id(const char *app, const struct metric_spec *spec, struct buffer *out)
 {
     buffer_add(out, app, strlen(app) + 1);
