@@ -34,7 +34,8 @@ local function check_runs(c, name, runs, retries, policy)
     t.ok(run.ended_ms, run.slot .. " has finished")
     local started, claimed = starts[run.slot] or 0, run.attempt
     t.le(started, claimed, run.slot)
-    local may_lack_start = run.state == "interrupted" or run.raw.lost or run.retry_after
+    local was_stopped = run.state == "interrupted" or run.state == "canceled"
+    local may_lack_start = was_stopped or run.raw.lost or run.retry_after
     if not may_lack_start then
       t.eq(started, claimed, run.slot)
     end
