@@ -101,6 +101,10 @@ struct script_host *script_host_new(const struct script_options *options)
     cleanup_problems_init(host);
     host->shutdown_deadline.fire = on_shutdown_deadline;
     pthread_mutex_init(&host->publish_lock, NULL);
+    struct buffer no_hooks = {0};
+    write_array(&no_hooks, 0);
+    host->published_hooks = slice_copy(buffer_bytes(&no_hooks));
+    buffer_close(&no_hooks);
     return host;
 }
 
@@ -496,7 +500,7 @@ static bool update_hook_rows(struct script_host *host)
 static void publish_hooks(struct script_host *host)
 {
     /* Most runs call no hook, and comparing the list is much cheaper than encoding it. */
-    if (!update_hook_rows(host) && host->published_hooks.size > 0) {
+    if (!update_hook_rows(host)) {
         return;
     }
     struct buffer out = {0};

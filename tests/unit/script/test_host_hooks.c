@@ -3,6 +3,19 @@
 
 #define MK "local mk = require 'moonkeeper' local log = mk.log.info\n"
 
+static void list_of_hooks_is_an_array_before_the_first_run(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    struct slice hooks = script_host_hooks(f.host);
+    struct reader r = reader_of(slice_bytes(hooks));
+    read_array_of(&r, 0);
+    assert_int_equal(reader_end(&r), ERR_OK);
+    slice_close(&hooks);
+    fixture_close(&f);
+}
+
 static void hook_receives_event_fields(void **state)
 {
     (void)state;
@@ -735,6 +748,7 @@ static void app_state_reflects_main_chunk_result(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(list_of_hooks_is_an_array_before_the_first_run),
         cmocka_unit_test(hook_receives_event_fields),
         cmocka_unit_test(hooks_start_by_priority_then_by_registration),
         cmocka_unit_test(hook_replaces_hook_with_same_name),
