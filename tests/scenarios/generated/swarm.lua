@@ -238,7 +238,11 @@ t.it("the guarantees hold for a generated script", function()
   c:start()
   for _, app in ipairs(subject.apps) do
     if is_deployed then
-      t.ok(deploy(app, { trial_ms = 0 }))
+      local is_accepted, err = deploy(app, { trial_ms = 0 })
+      if not is_accepted then
+        t.match(err.message, "planted") -- An early error rightly fails the deployment.
+        return oracle.check_exclusion(c)
+      end
     else
       print_app("start", app)
     end
