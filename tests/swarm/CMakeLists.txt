@@ -42,6 +42,6 @@ endforeach()
 set_tests_properties(${scripts_tests} PROPERTIES
                      TIMEOUT ${swarm_timeout} WORKING_DIRECTORY ${CMAKE_SOURCE_DIR} LABELS slow)
 # Seeds that have exposed bugs.
-foreach(seed 694 6240 10431 13038 15487 17335 17759)
+foreach(seed 694 6240 10431 13038 15487 17335 17759 316638182)
     add_test(NAME swarm/seed_${seed} COMMAND swarm --seed ${seed})
 endforeach()

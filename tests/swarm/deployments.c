@@ -119,6 +119,11 @@ void swarm_deployments_configure(struct swarm_deployments *d, struct cluster_opt
     rng_seed(&d->rng, options->seed ^ UINT64_C(0x61707073));
     d->enabled = rng_chance(&d->rng, 0.35);
     options->evals |= d->enabled; /* Nodes need a script host even without local apps. */
+    /* Below the minimum of limits.pending, blocking queries can starve the app manager. */
+    enum { PENDING_MIN = 16 };
+    if (d->enabled && options->pending_max != 0 && options->pending_max < PENDING_MIN) {
+        options->pending_max = PENDING_MIN;
+    }
 }
 
 void swarm_deployments_start(struct swarm_deployments *d, struct cluster *c, uint64_t duration_us)
