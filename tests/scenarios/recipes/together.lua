@@ -63,6 +63,7 @@ local function start(apps)
   for _, name in ipairs { "promote", "demote", "is-ready" } do
     c:program(name, { run_ms = 10 })
   end
+  c:program("rclone", { run_ms = 45000 }) -- the upload of a backup
   c:start()
   for _, app in ipairs(apps) do
     define_mock(app)
