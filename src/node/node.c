@@ -93,13 +93,18 @@ void node_turn(struct node *n, const struct raft_event *event)
         n->options.observer.stepped(n->options.observer.ctx, event, &fx);
     }
 
+    /* This only starts the write; the core holds back the messages that depend on it. It comes
+     * first because appends are encoded from the log cache, which it fills. */
     persist(n, event, &fx);
+    /* A promise must survive a crash of this process before a reply lets the leader rely on it. */
     if (fx.promise != NULL) {
         guardian_page_write_promise(n->ports.page, fx.promise);
     }
     for (uint32_t i = 0; i < fx.messages_count; i++) {
         peers_send(n, &fx.messages[i]);
     }
+    /* The entries are applied at the end of the round. A commit also makes room for proposals that
+     * the core has refused. */
     if (fx.commit_index > n->commit_index) {
         n->commit_index = fx.commit_index;
         n->proposals.blocked = false;
@@ -160,6 +165,8 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
     hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
     const struct peer_link *link = peers_find(n, peer);
+    /* Anyone can send a proof. It is genuine if it matches the process that last spoke for the
+     * peer. */
     bool is_verified = link != NULL && memcmp(link->incarnation, event.exit_proof.incarnation.hash,
                                               sizeof link->incarnation) == 0;
     script_leases_on_proof(n, event.exit_proof.secret, is_verified);
@@ -181,11 +188,14 @@ static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation
                                ERR_INVALID);
         return false;
     }
+    /* The link identifies the sender, so that one peer cannot vote or acknowledge for another. */
     m->from = peer;
     m->to = n->id;
     if (m->type == RAFT_MESSAGE_APPEND && !disk_full_allows_append(n, &m->append)) {
         return true; /* The leader retransmits the entries. */
     }
+    /* The hash is public, so only the secret proves an exit. Never trust the hash in the
+     * message. */
     if (m->type == RAFT_MESSAGE_VOTE && m->vote.exit_proof.node_id != 0) {
         hash_exit_proof(&m->vote.exit_proof);
     }
@@ -293,9 +303,15 @@ static bool has_lost_entries(struct node *n, const struct node_peer *peer)
 {
     static const uint8_t none[32];
     const struct peer_link *link = peers_find(n, peer->id);
-    if (!node_is_leader(n) || link == NULL || memcmp(link->incarnation, none, sizeof none) == 0 ||
-        memcmp(link->incarnation, peer->incarnation, sizeof none) == 0 || peer->last.index == 0 ||
-        peer->last.term > raft_current_term(n->raft)) {
+    /* Only the leader knows what a peer has acknowledged. */
+    if (!node_is_leader(n) || link == NULL) {
+        return false;
+    }
+    bool has_restarted = memcmp(link->incarnation, none, sizeof none) != 0 &&
+                         memcmp(link->incarnation, peer->incarnation, sizeof none) != 0;
+    /* Index 0 means that the position is unknown. If the log ends in a later term, a newer leader
+     * may have truncated it. */
+    if (!has_restarted || peer->last.index == 0 || peer->last.term > raft_current_term(n->raft)) {
         return false;
     }
     struct raft_status status;

@@ -34,6 +34,8 @@ bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us)
 void cluster_time_follow(struct raft *r, uint64_t leader_time_us)
 {
     struct cluster_time *e = &r->cluster_time;
+    /* Within a term, a lower value comes from a reordered message. A new leader's value replaces
+     * the known one even if it is lower. */
     e->known_us = e->term == r->term ? max_u64(e->known_us, leader_time_us) : leader_time_us;
     e->term = r->term;
     if (trail_last(&r->trail).term == r->term) { /* The log is a prefix of the leader's log. */

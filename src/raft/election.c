@@ -90,6 +90,9 @@ void election_set_floor(struct raft *r, struct raft_pos floor)
     }
 }
 
+/* A candidate must be able to store its vote, and must not break a promise by voting for itself.
+ * Its log must also be fit to lead: a snapshot is not replacing it, and it has reached the vote
+ * floor. */
 static bool can_campaign(const struct raft *r)
 {
     return membership_can_campaign(r) && !r->disk_failed && !is_disk_stalled(r) &&
@@ -149,6 +152,7 @@ static void request_votes(struct raft *r, bool prevote)
             continue;
         }
         struct raft_message *m = outbox_send(r, RAFT_MESSAGE_VOTE, r->peers[i].id);
+        /* A pre-vote asks about the next term without entering it. */
         m->term = r->term + prevote;
         m->vote = (struct raft_vote){
             .last = trail_last(&r->trail),
@@ -236,12 +240,14 @@ void election_allow_for_disk(struct raft *r, uint64_t took_us)
 void election_campaign(struct raft *r, bool prevote)
 {
     ASSERT(membership_can_campaign(r));
+    /* A pre-vote and the election that follows it count as one attempt. */
     bool follows_prevote = r->role == RAFT_PRE_CANDIDATE && !prevote;
     r->attempt += !follows_prevote;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         r->peers[i].granted = false;
         r->peers[i].rejected = false;
     }
+    /* Only a reply can conclude a pre-vote, and a sole voter would never receive one. */
     prevote = prevote && !is_sole_voter(r);
     if (prevote) {
         outbox_drop_requests(r);
@@ -285,6 +291,8 @@ static void schedule_retry(struct raft *r)
 void election_receive_reply(struct raft *r, const struct raft_message *m)
 {
     bool prevote = m->vote_reply.prevote;
+    /* A reply to an earlier campaign must not count. A granted pre-vote echoes the requested term.
+     * A refused one has the voter's own term, and is dropped here because it changes nothing. */
     bool waiting = prevote ? r->role == RAFT_PRE_CANDIDATE && m->term == r->term + 1
                            : r->role == RAFT_CANDIDATE && m->term == r->term;
     if (!waiting) {
@@ -299,6 +307,8 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
     if (!prevote) {
         cluster_time_on_vote(r, m->cluster_time_us);
     }
+    /* The candidate's own vote counts only once it is durable. After a crash, it could otherwise
+     * vote for another node in the same term. */
     bool own_vote = prevote || (r->durable_term == r->term && r->durable_vote == r->options.self);
     if (own_vote && majority_granted(r)) {
         on_election_won(r);
@@ -318,6 +328,7 @@ void election_vote_durable(struct raft *r)
 /* Returns true if the candidate's log is at least as up to date as the local log (§5.4.1). */
 static bool is_log_up_to_date(const struct raft *r, struct raft_pos candidate)
 {
+    /* This node may have acknowledged entries up to the floor, although its log now lacks them. */
     if (raft_pos_before(candidate, r->vote_floor)) {
         return false;
     }
@@ -370,6 +381,8 @@ static bool should_yield(const struct raft *r, const struct raft_message *m)
     return r->role == RAFT_PRE_CANDIDATE && (!same_log || m->from > r->options.self);
 }
 
+/* Returns true if this node has not campaigned yet in an election whose candidates take turns; see
+ * STAGGER_US. */
 static bool is_campaign_staggered(const struct raft *r)
 {
     return r->role == RAFT_FOLLOWER && r->attempt == 0 &&
@@ -378,6 +391,8 @@ static bool is_campaign_staggered(const struct raft *r)
 
 static void receive_prevote(struct raft *r, const struct raft_message *m)
 {
+    /* Predict the answer to a real request, without changing the term or the vote. A node that
+     * hears from a leader also refuses, so that one with a bad link cannot depose that leader. */
     bool can_vote = m->term > r->term ||
                     (m->term == r->term && (r->vote == 0 || r->vote == m->from) && r->leader == 0);
     bool granted = can_vote && is_log_up_to_date(r, m->vote.last) && !is_vote_blocked(r, m) &&
@@ -417,6 +432,8 @@ static void receive_request(struct raft *r, const struct raft_message *m)
     if (m->term > r->term) {
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
+    /* A vote is repeated, because the reply may have been lost. A first vote is pointless once the
+     * term has a leader. */
     bool can_vote = r->vote == m->from || (r->vote == 0 && r->leader == 0);
     if (!can_vote || !is_log_up_to_date(r, m->vote.last)) {
         reject_vote(r, m->from);
@@ -434,7 +451,7 @@ static void receive_request(struct raft *r, const struct raft_message *m)
 void election_receive_vote(struct raft *r, const struct raft_message *m)
 {
     if (m->term == 0) {
-        return; /* there is no election in term 0 */
+        return; /* There is no election in term 0. */
     }
     const struct raft_exit_proof *proof = &m->vote.exit_proof;
     if (proof->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {

@@ -3,12 +3,16 @@
 
 /* ---- Message validation ---------------------------------------------------------------------- */
 
+/* Only the start of the log has index 0 and term 0, and no entry is newer than its sender's
+ * term. */
 static bool position_valid(struct raft_pos pos, raft_term term)
 {
     return pos.index <= RAFT_PLAUSIBLE_MAX && pos.term <= term &&
            (pos.index == 0) == (pos.term == 0);
 }
 
+/* Checks what the rest of the core asserts, so that a faulty peer cannot stop this node: the terms
+ * never decrease, and each configuration entry has a valid membership. */
 static bool entries_valid(const struct raft_message *m, const struct raft_event *event)
 {
     const struct raft_append *a = &m->append;
@@ -59,6 +63,7 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
         return false;
     }
     bool is_follower = r->role == RAFT_FOLLOWER || r->role == RAFT_LEARNER;
+    /* A candidate also gives up when another node has won its own term (§5.2). */
     if (m->term > r->term || !is_follower) {
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
@@ -144,6 +149,8 @@ static bool append_entries(struct raft *r, const struct raft_event *event)
 {
     const struct raft_append *a = &event->receive.message->append;
     uint32_t existing = count_existing_entries(r, a);
+    /* A delayed or repeated append must not truncate the later entries, which this node may already
+     * have acknowledged (Figure 2). */
     if (existing == a->count) {
         return true;
     }
@@ -209,6 +216,7 @@ void follower_on_persisted(struct raft *r)
 static void reject_append(struct raft *r, const struct raft_append *a)
 {
     raft_index agree = trail_find_match(&r->trail, a->prev.index - 1, a->prev.term);
+    /* Every leader has the committed entries, so it need not search below them. */
     if (agree < r->commit_index) {
         agree = r->commit_index;
     }
@@ -232,7 +240,10 @@ static void accept_append(struct raft *r, const struct raft_append *a)
     if (end > r->follower.verified) {
         r->follower.verified = end;
     }
+    /* Local entries after end may be left from another leader, and must not be committed. */
     raft_commit_to(r, a->commit_index < end ? a->commit_index : end);
+    /* New entries are acknowledged when their write completes. A heartbeat does not wait for them,
+     * so that a slow disk here cannot cost the leader its lease. */
     bool durable = r->follower.verified <= r->durable_index;
     if (r->durable_term == r->term && (a->count == 0 || durable)) {
         send_ack(r);
@@ -259,6 +270,7 @@ void follower_receive_append(struct raft *r, const struct raft_event *event)
     if (detect_append_conflict(r, a)) {
         return;
     }
+    /* A compacted entry is committed, so it matches although its term is no longer known. */
     bool compacted = a->prev.index < r->trail.base.index;
     if (compacted || trail_has(&r->trail, a->prev)) {
         if (append_entries(r, event)) {

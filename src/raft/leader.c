@@ -37,6 +37,7 @@ static void send_append(struct raft *r, struct peer *peer, raft_index end)
         .sent_us = r->now_us,
     };
     if (has_prev) {
+        /* The follower commits no further than the last entry that this message verifies. */
         peer->commit_sent = r->commit_index < end ? r->commit_index : end - 1;
         peer->commit_due_us = 0;
     }
@@ -80,6 +81,8 @@ void leader_broadcast(struct raft *r)
  * is waiting for the entry. */
 static void notify_commit(struct raft *r, struct peer *peer)
 {
+    /* If entries are unsent or in flight, another append or another call of this function
+     * follows. */
     bool piggybacks = !progress_idle(&peer->progress) || peer->progress.next <= r->trail.last;
     if (piggybacks || peer->commit_sent >= r->commit_index) {
         return;
@@ -126,6 +129,8 @@ void leader_advance_commit(struct raft *r)
         return;
     }
     raft_commit_to(r, index);
+    /* A leader that removes or demotes itself leads until that change is committed (thesis
+     * §4.2.2). */
     bool removed = !r->self_voter && r->configs_count == 1;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
@@ -149,6 +154,8 @@ static void smooth_round_trip(struct peer *peer, uint64_t sample_us)
 void leader_record_contact(struct raft *r, struct peer *peer, uint64_t round, uint64_t sent_us)
 {
     peer->last_contact_us = r->now_us;
+    /* Replies can be reordered, so both values only advance. A value that this leader has not sent
+     * yet is ignored, because it would extend the lease or confirm a read without proof. */
     if (sent_us > peer->echoed_sent_us && sent_us <= r->now_us) {
         peer->echoed_sent_us = sent_us;
         smooth_round_trip(peer, r->now_us - sent_us);
@@ -184,6 +191,8 @@ static void on_append_accepted(struct raft *r, struct peer *peer, raft_index mat
     if (!progress_accepted(p, match, r->trail.last)) {
         return;
     }
+    /* The follower no longer needs compacted entries, even if its reply to the snapshot was
+     * lost. */
     if (p->mode == RAFT_SNAPSHOT && p->match >= r->trail.base.index) {
         progress_snapshot_installed(p, p->match);
     }
@@ -191,6 +200,7 @@ static void on_append_accepted(struct raft *r, struct peer *peer, raft_index mat
     if (p->match > match_before) {
         leader_advance_commit(r);
     }
+    /* The commit may have removed this node, which has then stepped down. */
     if (r->role == RAFT_LEADER) {
         notify_commit(r, peer);
         transfer_advance(r);
@@ -237,6 +247,8 @@ static enum err check_proposal(const struct raft *r, uint64_t size_bytes)
      * entries also applies to the write queue. */
     raft_index settled = min_u64(r->commit_index, r->durable_index);
     uint64_t uncommitted_bytes = trail_bytes(&r->trail, settled + 1, r->trail.last + 1);
+    /* During a transfer, the log must stop growing so that the target can catch up (thesis
+     * §3.10). */
     if (r->lead.transfer_target != 0 ||
         uncommitted_bytes + size_bytes > r->options.uncommitted_bytes_max) {
         return ERR_BUSY;
@@ -400,6 +412,8 @@ void leader_start(struct raft *r)
     ASSERT(r->lead.reads_count == 0);
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
+        /* The election counts as contact, which gives each peer a full timeout for its first
+         * reply. */
         *peer = (struct peer){.id = peer->id, .voter = peer->voter, .last_contact_us = r->now_us};
         progress_init(&peer->progress, r->trail.last + 1);
     }

@@ -70,6 +70,7 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
         return; /* A new leader has already been elected. */
     }
     raft_clear_leader(r, RAFT_LOST_EXIT_PROOF);
+    /* A candidate keeps its timer, because a new campaign would discard the votes that it has. */
     if (r->role != RAFT_CANDIDATE) {
         election_schedule_staggered(r);
     }
@@ -79,12 +80,15 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 
 uint64_t raft_effective_lease_us(const struct raft_options *o)
 {
+    /* The drift counts twice: the leader's clock may be slow while a follower's clock is fast. */
     uint64_t keep_permille = 1000 - 2 * (uint64_t)o->drift_permille;
     return o->lease_us * keep_permille / 1000;
 }
 
 uint64_t lease_until(const struct raft *r)
 {
+    /* A promise starts when its message arrives, so a lease that starts at the send time ends
+     * first. */
     uint64_t sent_us = leader_quorum_ack_us(r);
     return sent_us == 0 ? 0 : sent_us + raft_effective_lease_us(&r->options);
 }

@@ -179,12 +179,13 @@ static bool promotes_lagging_learner(const struct raft *r, const struct raft_mem
 
 enum err membership_check(const struct raft *r, const struct raft_members *to)
 {
+    /* With at most one change, every old majority overlaps every new majority (thesis §4.1). */
     if (!membership_valid(to) || count_voters(to) == 0 ||
         count_changes(raft_current_members(r), to) > 1) {
         return ERR_INVALID;
     }
     if (r->configs_count > 1) {
-        return ERR_CONFLICT; /* the last change is not committed */
+        return ERR_CONFLICT; /* The last change is not committed. */
     }
     /* Until an entry from this term commits, a previous leader's change could override this one
      * using a disjoint quorum. */

@@ -18,6 +18,7 @@ static uint64_t in_flight_bytes(const struct progress *p, const struct trail *t)
 raft_index progress_sendable(const struct progress *p, const struct trail *t,
                              const struct progress_limits *limits)
 {
+    /* There is nothing to send if the next entry does not exist yet, or has been compacted. */
     if (p->mode == RAFT_SNAPSHOT || p->next > t->last || p->next <= t->base.index) {
         return p->next;
     }
@@ -61,6 +62,7 @@ bool progress_idle(const struct progress *p)
 
 bool progress_accepted(struct progress *p, raft_index match, raft_index last)
 {
+    /* A leader's log never shrinks, so only a faulty peer can acknowledge more. */
     if (match > last) {
         return false;
     }
@@ -81,12 +83,34 @@ bool progress_accepted(struct progress *p, raft_index match, raft_index last)
     return true;
 }
 
+/* Replies can be delayed, duplicated or reordered, so a rejection may describe an earlier state. */
+static bool is_rejection_stale(const struct progress *p, struct progress_rejection rejection)
+{
+    /* Heartbeats in snapshot mode match every log, so the append was sent in an earlier mode. */
+    if (p->mode == RAFT_SNAPSHOT) {
+        return true;
+    }
+    /* After one append is lost, the follower rejects the rest of the window. Rewinding for each of
+     * those rejections would send the same entries many times. */
+    if (rejection.sent_us < p->rewound_us) {
+        return true;
+    }
+    /* The follower has since acknowledged the entry that it lacked. */
+    if (rejection.prev_index <= p->match) {
+        return true;
+    }
+    /* next has already been rewound to that entry or further. The send time does not reveal this if
+     * the append and the rewind have the same timestamp. */
+    return rejection.prev_index >= p->next;
+}
+
 bool progress_rejected(struct progress *p, struct progress_rejection rejection, uint64_t now_us)
 {
-    if (p->mode == RAFT_SNAPSHOT || rejection.sent_us < p->rewound_us ||
-        rejection.prev_index <= p->match || rejection.prev_index >= p->next) {
+    if (is_rejection_stale(p, rejection)) {
         return false;
     }
+    /* Whatever the hint says, the search must move back by at least one entry in order to end. It
+     * never moves below match, because the logs are known to agree up to there. */
     raft_index agree = rejection.match_hint;
     if (agree >= rejection.prev_index) {
         agree = rejection.prev_index - 1;
@@ -100,6 +124,7 @@ bool progress_rejected(struct progress *p, struct progress_rejection rejection, 
 
 void progress_lost(struct progress *p, uint64_t now_us)
 {
+    /* A probe keeps its guess. Its match may still be 0, so a rewind would resend the whole log. */
     if (p->mode == RAFT_REPLICATE) {
         p->mode = RAFT_PROBE;
         p->next = p->match + 1;

@@ -189,6 +189,8 @@ static void enter_term(struct raft *r, raft_term term)
 static void stop_leading(struct raft *r, enum raft_step_down_reason reason)
 {
     raft_id successor = 0;
+    /* A successful transfer has no reply. The leader only sees the term of the target's
+     * election. */
     if (reason == RAFT_STEP_DOWN_HIGHER_TERM && r->lead.transfer_target != 0) {
         reason = RAFT_STEP_DOWN_TRANSFER;
         successor = r->lead.transfer_target;
@@ -258,6 +260,7 @@ static void receive_reply(struct raft *r, const struct raft_message *m)
     if (raft_peer(r, m->from) == NULL) {
         return; /* Ignore replies from non-members. */
     }
+    /* A granted pre-vote echoes a term that this node has only proposed. */
     bool prevote_granted =
         m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.prevote && m->vote_reply.granted;
     if (m->term > r->term && !prevote_granted) {
@@ -355,6 +358,8 @@ static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos las
         }
         r->durable_term = done.term;
         r->durable_vote = done.vote;
+        /* Use hi instead of last, because a later truncation may have removed some of the written
+         * entries; see writes_truncate(). */
         if (done.hi > r->durable_index + 1) {
             r->durable_index = done.hi - 1;
         }
@@ -384,6 +389,7 @@ static void step_down(struct raft *r, enum raft_step_down_reason reason)
         return;
     }
     r->out.result = ERR_NOT_LEADER;
+    /* A candidate with a failed disk must abandon its campaign. */
     if (r->disk_failed) {
         raft_become_follower(r, r->term, reason);
     }
@@ -511,6 +517,7 @@ void raft_step(struct raft *r, const struct raft_event *event, struct raft_effec
     cluster_time_advance(r);
     dispatch_event(r, event);
     ASSERT(r->commit_index >= commit_before);
+    /* A new leader may resume from an earlier cluster time; see cluster_time.c. */
     if (r->cluster_time.term == time_before.term) {
         ASSERT(r->cluster_time.known_us >= time_before.known_us);
     }

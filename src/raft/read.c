@@ -27,6 +27,8 @@ void read_register(struct raft *r, uint64_t token, bool allow_lease)
         outbox_read(r, (struct raft_read_result){.token = token, .index = index});
         return;
     }
+    /* Only a round that starts after the read has arrived proves that this node was still the
+     * leader. */
     enqueue_read(r,
                  (struct pending_read){.token = token, .index = index, .round = r->lead.round + 1});
     read_advance(r);

@@ -69,6 +69,8 @@ void snapshot_receive_reply(struct raft *r, const struct raft_message *m)
     const struct raft_install_snapshot_reply *reply = &m->install_snapshot_reply;
     struct peer *peer = raft_peer(r, m->from);
     leader_record_contact(r, peer, reply->round, reply->sent_us);
+    /* A snapshot has only committed entries, so a reply that claims more must not advance match.
+     * Outside snapshot mode, the reply is late or a duplicate. */
     bool known = reply->last.index <= r->trail.last && reply->last.index <= r->commit_index;
     if (reply->installed && known && peer->progress.mode == RAFT_SNAPSHOT) {
         progress_snapshot_installed(&peer->progress, reply->last.index);
@@ -148,7 +150,8 @@ void snapshot_receive(struct raft *r, const struct raft_event *event)
     if (!in_log) {
         accept_chunk(r, s);
     } else if (s->last.index <= r->durable_index) {
-        /* The log already contains the snapshot's last entry, so keep the log (§7). */
+        /* The log already contains the snapshot's last entry, so keep the log (§7). The reply
+         * counts as an acknowledgment, so there is none until that entry is durable. */
         raft_commit_to(r, s->last.index);
         r->installing.last = (struct raft_pos){0};
         send_reply(r, (struct raft_install_snapshot_reply){.last = s->last, .installed = true});
@@ -158,6 +161,7 @@ void snapshot_receive(struct raft *r, const struct raft_event *event)
 void snapshot_chunk_stored(struct raft *r, const struct raft_event *event)
 {
     uint64_t offset_bytes = event->chunk_stored.offset_bytes;
+    /* The transfer may have been replaced or restarted while the chunk was being written. */
     if (!is_receiving(r, event->chunk_stored.last) || offset_bytes > r->installing.received_bytes) {
         return;
     }
@@ -168,6 +172,7 @@ void snapshot_chunk_stored(struct raft *r, const struct raft_event *event)
         return;
     }
     r->installing.stored_bytes = offset_bytes;
+    /* The reply to the last chunk follows the installation. */
     bool complete = r->installing.done && offset_bytes == r->installing.received_bytes;
     if (r->leader != 0 && r->leader != r->options.self && !complete) {
         reply_stored(r);

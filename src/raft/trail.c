@@ -86,6 +86,7 @@ static void add_run(struct trail *t, struct trail_run run)
 
 void trail_append(struct trail *t, raft_term term, uint32_t size_bytes)
 {
+    /* The base occupies a slot too, because a size is the difference of two totals. */
     if (t->last - t->base.index + 1 == t->capacity) {
         grow_totals(t);
     }

@@ -164,6 +164,9 @@ void raft_message_encode(const struct raft_message *m, const struct wire_entry *
 
 /* ---- decoding ---- */
 
+/* A reader keeps its first error and then returns zeros, so the functions below check for errors
+ * only before they act on a value. */
+
 static struct raft_pos read_pos(struct reader *r)
 {
     raft_index index = read_u64(r);
@@ -218,6 +221,8 @@ static void read_append(struct reader *r, struct raft_decoded *out)
     a->lease_us = read_u64(r);
     a->round = read_u64(r);
     a->sent_us = read_u64(r);
+    /* Terms and bodies alternate in one flat array. The count is checked before it sizes an
+     * allocation. */
     uint32_t values = read_array(r);
     uint32_t count = values / 2;
     if (values % 2 != 0 || count > RAFT_WIRE_ENTRIES_MAX) {
@@ -401,11 +406,19 @@ void raft_decoded_close(struct raft_decoded *d)
     *d = (struct raft_decoded){0};
 }
 
+/* Every frame is an array of at most 15 elements (a MessagePack fixarray) that starts with a small
+ * integer. Each takes one byte, so the second byte of a frame is its type. */
+static bool has_type_byte(struct bytes frame)
+{
+    return frame.size >= 2 && (frame.data[0] & 0xf0) == 0x90;
+}
+
 enum peer_frame peer_frame_classify(struct bytes frame)
 {
-    if (frame.size < 2 || (frame.data[0] & 0xf0) != 0x90) {
+    if (!has_type_byte(frame)) {
         return PEER_FRAME_UNKNOWN;
     }
+    /* MessagePack-RPC uses 0 for a request, 1 for a response and 2 for a notification. */
     if (frame.data[1] <= 2) {
         return PEER_FRAME_RPC;
     }
@@ -414,7 +427,7 @@ enum peer_frame peer_frame_classify(struct bytes frame)
 
 enum raft_message_type raft_frame_type(struct bytes frame)
 {
-    if (frame.size < 2 || (frame.data[0] & 0xf0) != 0x90 || frame.data[1] < RAFT_WIRE_TYPE_BASE ||
+    if (!has_type_byte(frame) || frame.data[1] < RAFT_WIRE_TYPE_BASE ||
         frame.data[1] >= RAFT_WIRE_TYPE_BASE + RAFT_MESSAGE_COUNT) {
         return RAFT_MESSAGE_COUNT;
     }
