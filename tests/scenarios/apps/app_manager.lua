@@ -154,6 +154,8 @@ local function load_module(name)
     "manager.participant",
     "leadership.restart_loops",
     "leadership.failing_work",
+    "leadership.rotation",
+    "leadership.sharing",
     "leadership.transfer",
     name,
   } do

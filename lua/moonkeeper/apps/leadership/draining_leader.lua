@@ -15,12 +15,14 @@
 --               no longer hands over. While it leads, the problem drain_failed makes `moonkeeper drain`
 --               fail. The next command to drain or undrain the node ends the agreement.
 --
--- Work is identified by the key "APP/NAME". It has a *streak* from a failure until its recovery. The leader
--- sends its streaks to all nodes, which is how the old leader learns of failures on the new one.
+-- Work is identified by the key "APP/NAME". The old leader learns of failures on the new one from their
+-- streaks; see sharing.lua.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local rotation = require "moonkeeper.apps.leadership.rotation"
+local sharing = require "moonkeeper.apps.leadership.sharing"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
@@ -120,8 +122,8 @@ function draining_leader.hand_over()
   report_handover(has_other_leader)
   -- The rotation lists the voters that were tried after earlier failures, and a transfer to one of those is
   -- delayed. The successor gets an empty list, so that failing work can try each voter and return promptly.
-  if failing_work.restart_rotation() then
-    failing_work.send(successor)
+  if rotation.restart() then
+    sharing.send(successor)
   end
   transfer.hand_over { successor = successor, reason = "the node is draining", log_level = "info" }
 end

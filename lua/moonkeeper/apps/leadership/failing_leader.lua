@@ -2,7 +2,6 @@
 --
 -- A review describes the cluster to rule.lua, and carries out its decision. That takes a request
 -- to each voter, so the leader reviews every second only while something fails, and otherwise with a backoff.
--- The rotation (failing_work.lua) records which voters have already been tried as the leader.
 --
 -- Below, `deployed` has the records of the deployed apps, and `running` the apps that run on this node, both
 -- by name. A fallback is a voter whose drain is not complete, and which takes the leadership back as a last
@@ -14,7 +13,9 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local missing_apps = require "moonkeeper.apps.leadership.missing_apps"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local rotation = require "moonkeeper.apps.leadership.rotation"
 local rule = require "moonkeeper.apps.leadership.rule"
+local sharing = require "moonkeeper.apps.leadership.sharing"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local REVIEW_MS = 1000
@@ -29,8 +30,8 @@ local situation -- The result of describe_situation() when that backoff began.
 
 --- Records in the rotation whether anything fails on this leader, and informs the followers.
 function failing_leader.update_rotation()
-  failing_work.update_rotation(lacks_app or failing_work.has_failed_here())
-  failing_work.share()
+  rotation.update(lacks_app or failing_work.has_failed_here())
+  sharing.share()
 end
 
 -- Sets `lacks_app`, and `ahead_ms` of each voter: by app, how long it has run there while it was down here.
@@ -74,7 +75,7 @@ local function describe_cluster()
   end
   compare_apps(running, voters)
   failing_leader.update_rotation()
-  if not failing_work.get_rotation() then
+  if not rotation.get() then
     return nil
   end
   -- The work is examined last, because a retry may have begun while the voters were asked.
@@ -85,13 +86,13 @@ local function describe_cluster()
     failures = list_failures(deployed, running, awaited),
     voters = voters,
     fallbacks = fallbacks,
-    rotation = failing_work.get_rotation(),
+    rotation = rotation.get(),
   }
 end
 
 -- Tells the successor of the failures and the rotation. Returns true if it agrees to take over.
 local function prepare_successor(id, reason)
-  if not failing_work.send(id) then
+  if not sharing.send(id) then
     return false
   end
   if nodes.is_draining(id) then
@@ -113,9 +114,9 @@ end
 -- Returns false if this node has kept the leadership.
 local function carry_out(move, now_ms)
   local failure = move.failure
-  local cancel_move = failing_work.record_move(move, now_ms)
+  local cancel_move = rotation.record_move(move, now_ms)
   if not move.successor then
-    failing_work.share() -- Any node may win the election.
+    sharing.share() -- Any node may win the election.
   elseif not prepare_successor(move.successor, failure.reason) then
     cancel_move()
     return false
@@ -136,7 +137,7 @@ local function review()
     return
   end
   if move.successor and move.failure.steps_down then
-    failing_work.record_unwilling(move.successor)
+    rotation.record_unwilling(move.successor)
   end
 end
 
@@ -177,7 +178,7 @@ function failing_leader.step(term)
     review()
     backoff:postpone()
   end
-  if failing_work.get_rotation() then
+  if rotation.get() then
     return REVIEW_MS
   end
   return backoff:remaining_ms()

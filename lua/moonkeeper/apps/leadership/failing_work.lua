@@ -4,10 +4,6 @@
 -- has stayed up. A streak that has lasted for 10 s is an error. Work counts as healthy until a retry of it
 -- has failed on this leader, so that the failures of other work cannot interrupt its recovery.
 --
--- The rotation records which voters have been tried as the leader, and when a failure last moved the
--- leadership. The leader sends its streaks and the rotation to the other nodes, so that the next leader keeps
--- reporting the errors, and does not move the leadership again too soon.
---
 -- A `work` is an element of host.leader_work(). These of its fields give its state on this node:
 --
 --   running_ms     the age of a tenure that is in progress
@@ -21,11 +17,8 @@ local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
 local restart_loops = require "moonkeeper.apps.leadership.restart_loops"
 local stability = require "moonkeeper.work.stability"
-local waits = require "moonkeeper.apps.leadership.waits"
 
-local TOPIC = "moonkeeper.failing_work"
-local CALL_MS = 1000
-local SHARE_MS = 1000
+local REPORT_OVERLAP_MS = 1000
 local ERROR_MS = 10000
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
 local HANDOVER_MS = 15000
@@ -40,7 +33,6 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try 
 ---@field was_released boolean True if that tenure has released the leadership.
 ---@field stable_ms integer Time after which a tenure has stayed up.
 ---@field is_down boolean? True once the streak is an error.
----@field tried table An empty table, which release 0.6 requires.
 
 ---@class failing_work.Tenure A tenure that has failed on this node.
 ---@field failed_ms integer
@@ -49,12 +41,10 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try 
 
 local failing_work = {}
 
-local rotation ---@type leadership.Rotation? Nil unless a leader has recently failed or asked to leave.
-
 -- The key of work is "APP/NAME".
 local streaks = {} ---@type table<string, failing_work.Streak>
 local last_tenures = {} ---@type table<string, failing_work.Tenure>
-local share_due_ms = 0
+local revision = 0
 local reported_ms = 0 -- the last time at which this node reported an error
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
 
@@ -159,6 +149,25 @@ function failing_work.list_failures()
   return failures
 end
 
+--- Returns all work that has a streak. `asks_to_move` is true if it steps down or has released the
+--- leadership.
+---@return { key: string, app: string, is_down: boolean?, asks_to_move: boolean? }[]
+function failing_work.list_streaks()
+  local list = {}
+  for key, work in pairs(index_work()) do
+    local streak = streaks[key]
+    if streak then
+      table.insert(list, {
+        key = key,
+        app = work.app,
+        is_down = streak.is_down,
+        asks_to_move = work.steps_down or streak.was_released,
+      })
+    end
+  end
+  return list
+end
+
 -- ---- problems ------------------------------------------------------------------------------------
 
 local function report_stopped(key, streak)
@@ -195,7 +204,7 @@ end
 
 local function end_streak(key)
   streaks[key] = nil
-  share_due_ms = 0 -- A drain may be waiting for this.
+  revision = revision + 1 -- A drain may be waiting for this.
   host.set_problem("leader_work_failed", key, nil)
   host.set_problem("leader_work_stopped", key, nil)
 end
@@ -205,7 +214,7 @@ local function begin_streak(key, work, was_futile)
   if was_futile and work.worked_ms >= stability.LONG_MS then
     since_ms = since_ms - work.worked_ms -- The tenure was mistaken for a recovery.
   end
-  streaks[key] = { since_ms = since_ms, tried = {} }
+  streaks[key] = { since_ms = since_ms }
 end
 
 local function describe_error(work)
@@ -235,7 +244,7 @@ local function count_failure(key, work)
   streak.was_released = work.has_released
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   last_tenures[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
-  share_due_ms = 0
+  revision = revision + 1
   if not was_futile and not work.has_released then
     restart_loops.count(key, work, streak.error)
   end
@@ -314,130 +323,40 @@ function failing_work.update(status)
   return has_loops or next(streaks) ~= nil
 end
 
--- ---- the rotation --------------------------------------------------------------------------------
+-- ---- passing the streaks on ----------------------------------------------------------------------
 
---- Returns the rotation, which the caller must not change, or nil if there is none.
----@return leadership.Rotation?
-function failing_work.get_rotation()
-  return rotation
+--- Returns the streaks by key, which the caller must not change.
+---@return table<string, failing_work.Streak>
+function failing_work.get_streaks()
+  return streaks
 end
 
-local function expire_rotation(now_ms)
-  if rotation and now_ms - rotation.failed_ms >= waits.FORGET_MS then
-    rotation = nil
-  elseif rotation then
-    waits.expire(rotation, now_ms)
-  end
+--- Returns a number that grows whenever work fails or a streak ends.
+function failing_work.get_revision()
+  return revision
 end
 
---- Creates the rotation, or keeps it from being forgotten. Returns it for the leader to change.
----@return leadership.Rotation
-function failing_work.refresh_rotation(now_ms)
-  expire_rotation(now_ms)
-  rotation = rotation or { tried = {}, waits = {}, left = {}, displaced = {}, movers = {} }
-  rotation.failed_ms = now_ms
-  return rotation
-end
-
--- Refreshes the waits of the work that has failed for 10 s or asks for a move, or with `is_any` of all work
--- that has a streak. Returns the set of their keys.
-local function refresh_waits(now_ms, is_any)
-  local keys = {}
-  for key, work in pairs(index_work()) do
-    local streak = streaks[key]
-    local is_request = streak and (work.steps_down or streak.was_released)
-    if streak and (is_any or is_request or streak.is_down) then
-      local wait_key = is_request and work.app or key
-      waits.refresh(rotation, wait_key, host.app(work.app).version, now_ms)
-      keys[wait_key] = true
+--- Replaces the streaks with those of the leader.
+---@param received table<string, failing_work.Streak>
+---@param sent_ms integer The leader's core.now_ms() when it sent them.
+function failing_work.adopt(received, sent_ms)
+  local now_ms = core.now_ms()
+  -- `moonkeeper status` asks one node after another, and could miss an error that moves between them. This
+  -- node therefore keeps its report for a moment after the new leader has taken over the streak.
+  for key in pairs(streaks) do
+    if not received[key] or now_ms - reported_ms >= REPORT_OVERLAP_MS then
+      end_streak(key)
     end
   end
-  return keys
-end
-
---- Counts this leader as tried for as long as something fails on it.
-function failing_work.update_rotation(is_failing)
-  local now_ms = core.cluster_time_ms()
-  expire_rotation(now_ms)
-  if is_failing then
-    failing_work.refresh_rotation(now_ms).tried[core.info().id] = now_ms
-    refresh_waits(now_ms, false)
-  elseif rotation then
-    rotation.tried[core.info().id] = nil
+  active_ms = now_ms
+  streaks = received
+  for _, streak in pairs(streaks) do
+    streak.since_ms = streak.since_ms + now_ms - sent_ms -- Each node has its own clock.
   end
 end
 
---- Forgets which voters have been tried, and returns true. Returns false instead if there is no rotation, or
---- if something fails on this leader.
-function failing_work.restart_rotation()
-  if not rotation or rotation.tried[core.info().id] then
-    return false
-  end
-  rotation.tried = {}
-  return true
-end
-
---- Records a transfer that is about to begin. Returns a function to call if the successor refuses. The
---- successor counts as tried even then, or a voter that cannot take over would be chosen forever.
----@param move leadership.Move
-function failing_work.record_move(move, now_ms)
-  local recorded = rotation -- A message from another leader can replace `rotation` before the refusal.
-  local previous_move_ms = recorded.moved_ms
-  local previous_waits = recorded.waits
-  if move.resets_rotation then
-    recorded.tried = {}
-  end
-  recorded.tried[core.info().id] = now_ms
-  recorded.moved_ms = now_ms
-  recorded.index = core.status().commit_index
-  if move.successor then
-    recorded.tried[move.successor] = now_ms
-  end
-  recorded.movers[move.failure.app] = now_ms
-  -- If an app is down here, a script that returns the leadership at once would cause endless elections.
-  if move.failure.steps_down or not move.failure.work then
-    recorded.left[core.info().id] = now_ms
-  end
-  if move.backs_off then
-    -- All failing work gets to try another node, so a common outage moves the leadership only once per wait.
-    waits.count_move(recorded, refresh_waits(now_ms, true), now_ms)
-  end
-  share_due_ms = 0
-  return function()
-    recorded.moved_ms = previous_move_ms
-    recorded.waits = previous_waits
-  end
-end
-
---- Makes the moves that scripts request to a voter back off, as if that voter had asked to leave.
-function failing_work.record_unwilling(id)
-  local now_ms = core.cluster_time_ms()
-  failing_work.refresh_rotation(now_ms).left[id] = now_ms
-end
-
--- ---- messages ------------------------------------------------------------------------------------
-
---- Sends the streaks and the rotation to a node. Returns true if it has all of the failing work.
-function failing_work.send(id)
-  -- `turns` is the name of the rotation in the peer protocol.
-  local message = { streaks = streaks, turns = rotation, now_ms = core.now_ms() }
-  return core.cluster_call(id, TOPIC, message, CALL_MS) == true
-end
-
---- Keeps the followers up to date, including those that restart.
-function failing_work.share()
-  if not rotation or core.now_ms() < share_due_ms then
-    return
-  end
-  share_due_ms = core.now_ms() + SHARE_MS
-  for _, member in ipairs(core.members()) do
-    if member.online and not member.is_self then
-      core.spawn(failing_work.send, member.id)
-    end
-  end
-end
-
-local function has_all_failing_work()
+--- Returns true if the apps of this node define all of the work that has a streak.
+function failing_work.is_defined_here()
   local all = index_work()
   for key in pairs(streaks) do
     if not all[key] then
@@ -446,32 +365,5 @@ local function has_all_failing_work()
   end
   return true
 end
-
-local function receive(message)
-  if core.is_leader() then
-    return false
-  end
-  local now_ms = core.now_ms()
-  -- `moonkeeper status` asks one node after another, and could miss an error that moves between them. This
-  -- node therefore keeps its report for a moment after the new leader has taken over the streak.
-  for key in pairs(streaks) do
-    if not message.streaks[key] or now_ms - reported_ms >= SHARE_MS then
-      end_streak(key)
-    end
-  end
-  active_ms = now_ms
-  streaks = message.streaks
-  rotation = message.turns
-  if rotation and not rotation.waits then -- A leader of release 0.7 has created it.
-    rotation.waits, rotation.left, rotation.displaced, rotation.movers = {}, {}, {}, {}
-  end
-  for _, streak in pairs(streaks) do
-    streak.since_ms = streak.since_ms + now_ms - message.now_ms -- Each node has its own clock.
-  end
-  host.notify()
-  return has_all_failing_work()
-end
-
-core.handle(TOPIC, receive)
 
 return failing_work

@@ -4,9 +4,9 @@
 -- does not count, so a rolling restart causes no warning in a cluster of any size. A node that starts asks
 -- the others for their history, because leaders that keep crashing would otherwise forget it in turn.
 local core = require "moonkeeper.core"
-local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
+local rotation = require "moonkeeper.apps.leadership.rotation"
 
 local TOPIC = "moonkeeper.elections"
 local CALL_MS = 1000
@@ -44,9 +44,9 @@ end
 -- The text has no count, because the nodes may have seen different elections.
 local function describe_elections()
   local cause = "the leader has changed frequently in the last 10 minutes"
-  local rotation = failing_work.get_rotation()
-  if rotation and next(rotation.movers) then
-    local apps = table.concat(names.sorted_keys(rotation.movers), ", ")
+  local recorded = rotation.get()
+  if recorded and next(recorded.movers) then
+    local apps = table.concat(names.sorted_keys(recorded.movers), ", ")
     return ("%s; these apps have caused elections: %s"):format(cause, apps)
   end
   return cause

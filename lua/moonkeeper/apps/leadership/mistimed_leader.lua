@@ -1,8 +1,9 @@
 -- A leader whose wall clock is wrong starts no scheduled runs, so it hands over at once to a voter that has
 -- the majority's time.
 local core = require "moonkeeper.core"
-local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
+local rotation = require "moonkeeper.apps.leadership.rotation"
+local sharing = require "moonkeeper.apps.leadership.sharing"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local ERROR_MS = 10000
@@ -40,8 +41,8 @@ function mistimed_leader.hand_over()
   local successor = transfer.find_successor()
   -- If all clocks have just been stepped, the voters' new times may have arrived in the meantime.
   if successor and core.clock_error_ms(core.wall_ms()) ~= 0 then
-    failing_work.record_unwilling(core.info().id) -- A script may try to return the leadership.
-    failing_work.send(successor)
+    rotation.record_unwilling(core.info().id) -- A script may try to return the leadership.
+    sharing.send(successor)
     transfer.hand_over {
       successor = successor,
       reason = "the wall clock differs from that of the majority",

@@ -4,12 +4,13 @@
 -- comes from another node, the leader has not asked to leave, but is *displaced*. That delays only further
 -- calls of this kind, with which two nodes could keep taking the leadership from each other.
 local core = require "moonkeeper.core"
-local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local find_member = require "moonkeeper.util.find_member"
 local frequent_elections = require "moonkeeper.apps.leadership.frequent_elections"
 local host = require "moonkeeper.apps.host"
 local nodes = require "moonkeeper.api.cluster.nodes"
+local rotation = require "moonkeeper.apps.leadership.rotation"
 local rule = require "moonkeeper.apps.leadership.rule"
+local sharing = require "moonkeeper.apps.leadership.sharing"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 local waits = require "moonkeeper.apps.leadership.waits"
 
@@ -72,9 +73,9 @@ local function list_healthy_voters()
 end
 
 -- Returns, by voter, when it last asked to leave or was displaced.
-local function merge_departures(rotation)
+local function merge_departures(recorded)
   local times = {}
-  for _, departures in ipairs { rotation.left, rotation.displaced } do
+  for _, departures in ipairs { recorded.left, recorded.displaced } do
     for id, time_ms in pairs(departures) do
       times[id] = math.max(times[id] or time_ms, time_ms)
     end
@@ -85,10 +86,10 @@ end
 -- Nothing yields between the decision and its record, so concurrent requests cannot share a turn.
 local function decide(request, candidates, is_own)
   local now_ms = core.cluster_time_ms()
-  local rotation = failing_work.refresh_rotation(now_ms)
-  waits.refresh(rotation, request.app, request.version, now_ms)
-  local history = is_own and rotation
-    or { waits = rotation.waits, left = merge_departures(rotation) }
+  local recorded = rotation.refresh(now_ms)
+  waits.refresh(recorded, request.app, request.version, now_ms)
+  local history = is_own and recorded
+    or { waits = recorded.waits, left = merge_departures(recorded) }
   local successor, wait_ms = rule.choose_for_request(history, request.app, candidates, now_ms)
   if wait_ms and wait_ms > 0 then
     frequent_elections.note_refusal(request.app)
@@ -96,13 +97,13 @@ local function decide(request, candidates, is_own)
     return refuse("rejected", text, successor, math.ceil(wait_ms / 1000))
   end
   if wait_ms then
-    waits.count_move(rotation, { [request.app] = true }, now_ms)
+    waits.count_move(recorded, { [request.app] = true }, now_ms)
   end
-  local departures = is_own and rotation.left or rotation.displaced
+  local departures = is_own and recorded.left or recorded.displaced
   departures[core.info().id] = now_ms
-  rotation.movers[request.app] = now_ms
+  recorded.movers[request.app] = now_ms
   core.log("info", "an app is transferring leadership", { to = successor, by = request.app })
-  failing_work.send(successor)
+  sharing.send(successor)
   return { successor = successor }
 end
 
