@@ -63,7 +63,7 @@ add_test(NAME scenarios/explore_once
 set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
 
 # The examples. Their tests are written for users, who run them in the example's directory.
-foreach(example announce redis steps)
+foreach(example announce programs redis steps)
     set(directory ${CMAKE_SOURCE_DIR}/lua/examples/${example})
     file(GLOB file RELATIVE ${directory} ${directory}/*_test.lua)
     add_test(NAME explorations/example_${example} COMMAND moonkeeper test ${file})
