@@ -2,9 +2,6 @@
 --
 -- A queue has kinds, a kind has runs, and a run has attempts. Any app can submit runs and wait for them. An
 -- app executes runs only after it has called `define`, which starts the modules in queue/.
---
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
--- policy of a kind is the replicated part of its definition, such as its retries.
 local add_routes = require "moonkeeper.queue.routes"
 local Attempt = require "moonkeeper.queue.attempt"
 local config = require "moonkeeper.api.config"

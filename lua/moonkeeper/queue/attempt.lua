@@ -11,11 +11,8 @@
 --   ending      `ending` is set, and the work is stopping.
 --   concluded   `result` is set and has been passed to the executor.
 --
--- The kind of a run is its named type, whose definition has the program or function. An ending is the
--- reason why an attempt ends, such as { outcome = "timeout", error = ... }. The session holds the lease
--- that this node's attempts share, and is lost if exclusive attempts must stop because that lease could
--- not be renewed. A process slot is room for one more process within the limits of the node and the
--- app.
+-- An ending is the reason why an attempt ends, such as { outcome = "timeout", error = ... }. README.md
+-- defines the other terms.
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -328,7 +325,7 @@ local function wait_for_work(self)
   end
 end
 
---- Passes the result to the executor. The work must have ended or never begun.
+--- Passes the result to the executor. The work must have ended or never begun. Further calls have no effect.
 function Attempt:conclude()
   -- The result lets the next attempt start. Work that was canceled has not waited for its cleanup.
   if self.cleaned then

@@ -4,11 +4,7 @@
 -- An attempt starts only after the reply to its claim has arrived. If the reply is lost, the next exchange
 -- voids the claim, which returns the runs to the queue.
 --
---   slot            capacity for one attempt on this node
---   class           the ready runs that have the same kind and need the same nodes
---   session         a lease that attempts share
---   worker record   the replicated record of a node's slots and load; each exchange changes its version
---   starved         unable to start a program, because the node or the app has too many processes
+-- README.md defines the terms, such as slot, class and starved.
 --
 -- The executor passes through these states:
 --
@@ -17,13 +13,9 @@
 --   closed     `is_closed`: the node or the app is stopping, so the executor only delivers results.
 --   ended      `has_ended`: a shutdown has stopped waiting, and saves the undelivered results in a file.
 --
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. A step
--- reads the ready runs (poll), asks queue.placement how many of each class fall to this node
--- (choose_claims), sends the command (exchange), and passes the claimed runs to their sessions, which
--- start them.
---
--- store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay that fn returns, or
--- after an error. store:peek() and store:pages() query this node's copy of the queue.
+-- A step reads the ready runs (poll), asks queue.placement how many of each class fall to this node
+-- (choose_claims), sends the command (exchange), and passes the claimed runs to their sessions, which start
+-- them.
 local Attempt = require "moonkeeper.queue.attempt"
 local checked_file = require "moonkeeper.work.checked_file"
 local budget = require "moonkeeper.api.lease.budget"

@@ -3,10 +3,6 @@
 -- A definition contains code and secrets, so it stays on its node. Only what the state machine needs,
 -- the policy, is replicated. Definitions differ between nodes during a rollout, so only one node, normally
 -- the leader, publishes its policies to the state machine.
---
--- A kind is a named type of run, such as one cron job. store:loop(wake, fn, ...) calls fn again when
--- `wake` is set, after the delay that fn returns, or after an error. store:peek() and store:pages()
--- query this node's copy of the queue.
 local accounts = require "moonkeeper.work.accounts"
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"

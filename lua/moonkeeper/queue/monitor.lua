@@ -1,18 +1,10 @@
 -- Reports the problems of a queue, and what a drain must wait for. Every node derives them from the
 -- replicated state. A kind is examined again only when it changes, has waiting runs, or at a long interval.
 --
---   class         the ready runs that have the same kind and need the same nodes
---   stranded      describes ready runs that no node accepts
---   survey        the periodic search for stranded runs
---   serial kind   a kind with the setting `overlap`, such as a cron job
---   starved       unable to start a program, because the node or the app has too many processes
+-- A *survey* is the periodic search for stranded runs. README.md defines the other terms.
 --
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. Three
--- activities share the monitor: its own task repeats survey(), the health monitor calls
+-- Three activities share the monitor: its own task repeats survey(), the health monitor calls
 -- collect_problems(), and a drain calls list_drain_reasons().
---
--- store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay that fn returns, or
--- after an error. store:peek() and store:pages() query this node's copy of the queue.
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.api.health"

@@ -12,11 +12,10 @@
 -- parts. A quick success with little output needs no file, because its replicated result has all the output.
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
 --
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
--- backlog here is unrelated to that of a subscription. Files are deleted in two ways: an eviction
--- enforces the limits on their size and number, and a sweep follows a purge, the command by which an
--- operator deletes runs. `Store` is the store of the files, whereas `queue.store` gives access to the
--- replicated queue.
+-- The backlog here is unrelated to that of a subscription. Files are deleted in two ways: an eviction
+-- enforces the limits on their size and number, and a sweep follows a purge, the command by which an operator
+-- deletes runs. `Store` is the store of the files, whereas `queue.store` gives access to the replicated
+-- queue.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"

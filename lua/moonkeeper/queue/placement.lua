@@ -4,8 +4,8 @@
 -- claims its own share. Only efficiency depends on their agreement, because the state machine gives a run to
 -- the first node that claims it.
 --
--- A *class* is the ready runs that have the same kind (such as one cron job) and need the same nodes. In each
--- *round*, the executor calls begin(), and then share() for each class. share() takes three steps:
+-- Runs are placed by class (see README.md). In each *round*, the executor calls begin(), and then share() for
+-- each class. share() takes three steps:
 --
 --   1. It finds the candidates: the workers that suit the class best.
 --   2. It gives one run after another to a candidate with a free slot, normally the least busy one.

@@ -3,13 +3,6 @@
 --
 -- Every node does this, so it does not depend on the leader's apps. Local reads are sufficient, because a
 -- lease is granted before its attempts are claimed, and its end is final.
---
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. Each
--- attempt is claimed under a lease of its node, and its token is the log index of that claim.
--- `store.connected_index` and `store.connected_ms` are the log index and the time at which this app
--- connected to the queue. store:loop(wake, fn, ...) calls fn again when `wake` is set, after the delay
--- that fn returns, or after an error. store:peek() and store:pages() query this node's copy of the
--- queue.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local task = require "moonkeeper.api.task"

@@ -5,11 +5,7 @@
 -- the last failed attempt, `last_failed` the last task that has used up its retries, and `outage` all failed
 -- attempts since the last success.
 --
--- A kind is a named type of run, such as one cron job, and an attempt is one execution of a run. The
--- parameter `kind` is the status of a kind, with its replicated `record`, its setting `overdue_ms`, the
--- number of `stranded` tasks that no node accepts, and the nodes on which it keeps `failing`.
--- kind.is_overdue(left_ms) returns true if no time is left and the kind is not paused. Otherwise, the
--- kind is examined again later. A task is evicted when a retention limit deletes it.
+-- The parameter `kind` is a queue.KindStatus. A task is evicted when a retention limit deletes it.
 local core = require "moonkeeper.core"
 local history = require "moonkeeper.api.history"
 local json = require "moonkeeper.api.json"

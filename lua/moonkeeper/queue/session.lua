@@ -11,12 +11,7 @@
 --   stopping   It is idle, has been canceled or has lost an exclusive lease, and concludes its attempts.
 --   ended      `has_ended`: the executor creates another session for further runs.
 --
--- An ending is the reason why an attempt has ended, in the form of fields for its result.
---
--- This session is unrelated to the one that deduplicates commands. An attempt is one execution of a
--- run. attempt:conclude() passes its result to the executor, which delivers it to the state machine;
--- further calls have no effect. `executor.claiming[session]` is set while an unanswered claim of runs
--- names the session's lease.
+-- This session is unrelated to the one that deduplicates commands. queue.attempt defines endings.
 local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local job = require "moonkeeper.work.job"

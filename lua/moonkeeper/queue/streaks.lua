@@ -1,7 +1,7 @@
 -- Judges the nodes on which a kind of run, such as one cron job, fails.
 --
--- An attempt is one execution of a run. The queue's state machine records a *streak*, the consecutive failed
--- attempts of a kind on one node, in kind.failing[node]. There are two verdicts:
+-- The queue's state machine records a *streak*, the consecutive failed attempts of a kind on one node, in
+-- kind.failing[node]. There are two verdicts:
 --
 --   keeps failing  The streak has at least two attempts. The fault may lie with the node or with the runs.
 --   broken         The fault evidently lies with the node, because the kind succeeds elsewhere.
