@@ -2,9 +2,6 @@
 --
 -- mk.queue does the work. This script translates the settings. The `moonkeeper tasks` subcommands,
 -- which run in the client, are in tasks.commands.
---
--- A *kind* is a named class of tasks with its own program or function. `slots` limits the tasks that a node
--- runs at once.
 local mk = require "moonkeeper"
 
 -- setting(name, default?) returns the schema rule of a setting that several bundled scripts share.

@@ -3,7 +3,7 @@
 -- A step is a change in the offset between the wall clock and the monotonic clock. This module detects steps,
 -- and estimates when a job was really deployed if the wall clock was wrong at that time.
 --
--- A *slot* is a time at which a job is scheduled. A job must not run for slots from before its deployment.
+-- A job must not run for slots from before its deployment.
 local mk = require "moonkeeper"
 
 local DAY_MS = 24 * 3600 * 1000

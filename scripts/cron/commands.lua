@@ -1,10 +1,7 @@
 -- The `moonkeeper cron` subcommands. They run in the client process.
 --
 -- Each job is a kind of a queue. The subcommands read and change that queue directly, without calling the
--- cron app. A slot is a time at which a job is scheduled, and the ID of its run is JOB/SLOT.
---
--- A *kind* is a named class of runs in a queue, with its own settings and record. queue:request() returns a
--- reply, or nil and an error. queue:check(), queue:command() and cli.fail() end the process on an error.
+-- cron app. The ID of a slot's run is JOB/SLOT.
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"

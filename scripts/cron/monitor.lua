@@ -2,21 +2,10 @@
 -- records, so they remain available after a leader change and when the leader is not running this script.
 --
 -- In this file, `job` has the settings of a job, and `kind` has its status in the queue, including its
--- replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. A slot is a time at which
--- the job is scheduled, and record.cursor shows how far cron.scheduler has processed the slots.
+-- replicated `record`; see queue.KindStatus in lua/moonkeeper/queue/monitor.lua. record.cursor is a
+-- cron.Cursor.
 --
--- The entry points are monitor.on_result() and monitor.examine(). They use these fields, among others:
---
---   kind.stranded             Set if the job has runs that no node accepts.
---   kind.waits_for            A removed job whose run must end before the queued run of this job starts.
---   kind.is_late              Whether a run has waited or run for longer than the setting overdue_ms.
---   kind.is_overdue(left_ms)  True if no time is left and the job is not paused.
---   record.current            The run in progress, which has a `node`, or else the next queued one.
---   record.last               The latest finished run.
---   record.failure            The attempt that describes the job's current failure, if there is one.
---   cursor.deployed           When the job got its current schedule.
---   cursor.considered_ms      The time up to which the scheduler has dealt with the slots.
---   cursor.processed          The time intervals whose slots it has submitted or skipped, oldest first.
+-- The entry points are monitor.on_result() and monitor.examine().
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 

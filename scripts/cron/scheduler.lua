@@ -7,8 +7,7 @@
 --
 -- Scheduler:run() starts one task per job, which repeats Job:step(): read the record, decide the due slots,
 -- commit, and sleep until the next slot. To *decide* a slot is to start or queue a run for it, or to record
--- it as missed or skipped. A slot is *late* once it is older than window_ms (60 s by default), and the
--- setting `missed` tells whether it still runs.
+-- it as missed or skipped; see cron.plan.
 --
 -- The wall clock can jump, which is called a *step* of the clock, so the cursor has two parts. considered_ms
 -- is where the search for due slots resumes, and moves back with the clock. `processed` lists the time

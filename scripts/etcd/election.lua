@@ -2,8 +2,7 @@
 -- "leader" always means that client, and never the Raft leader. etcd reports the errors of this service with
 -- the status UNKNOWN.
 --
--- Each candidate writes the key NAME/LEASE, and the oldest key leads. lock.find() returns the first selected
--- record as `item`, and the revision of the read as `index`. A `place` describes a candidate's key.
+-- A `place` describes a candidate's key.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local lock = require "etcd.lock"

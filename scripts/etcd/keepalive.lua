@@ -4,8 +4,8 @@
 -- The stream's main task collects lease IDs in batches, and each batch has a task that renews them. A batch
 -- starts when it is full or when the previous one has finished. Batches send their responses in order.
 --
--- `batches` lists the unfinished batches, oldest first. *Capacity* is the part of the Lua heap that a user's
--- streams may hold, in units of 1 KiB. Without spare capacity, a batch is already full at SMALL_BATCH_IDS.
+-- `batches` lists the unfinished batches, oldest first. Without spare capacity (etcd.capacity), a batch is
+-- already full at SMALL_BATCH_IDS.
 local capacity = require "etcd.capacity"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"

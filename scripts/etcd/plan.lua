@@ -6,8 +6,7 @@
 -- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
 -- operation, so the transaction has no effect if it takes that branch.
 --
--- A *prepared* cursor knows the size of its range, but has returned no records yet. Its first call of
--- advance(revision, changes) selects what to read: that revision, plus that many key changes of the next.
+-- moonkeeper.util.cursor describes prepared cursors.
 --
 -- try_execute() has three steps: convert the request, run the kv transaction, and build the response.
 -- `request` is always a decoded etcd message, and `req` the HTTP call that carries it.

@@ -12,8 +12,7 @@
 --   waiting     The handler returns a function that waits, for example for a lock, and returns the response.
 --               That function runs as a stream with one response, so that the limits of streams apply to it.
 --
--- A handler fails by raising a gRPC error, { grpc_code, message }. messages.fail() and messages.raise() raise
--- one, and messages.try() turns it into the results nil and the error.
+-- A handler fails by raising a gRPC error; see etcd.messages.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local core = require "moonkeeper.core"

@@ -1,8 +1,7 @@
 -- Records the events that this node observes in the replicated outbox. An event that may keep the log
 -- from working is sent directly first. The leader finds all other health problems (notify.incidents).
 --
--- The *outbox* has one key per event, and the leader delivers them to the *receiver*, a webhook or a program.
--- There are three paths:
+-- An event takes one of three paths:
 --
 --   ordinary event   A hook adds it to a local queue, from which one task writes it to the outbox.
 --   loss of quorum   This node sends it, and then queues it, marked as accepted if the delivery succeeded.

@@ -1,8 +1,7 @@
 -- Uses durable subscriptions to forward changes to keys under the configured prefixes to the receiver. Each
 -- request contains the changes of one log entry, so its ID does not depend on how the backlog is batched.
 --
--- The *receiver* is a webhook or a program. A *gap* stands for changes that the backlog has dropped. An event
--- that the receiver rejects permanently is stored as a *dead letter*, so that later ones can proceed.
+-- An event that the receiver rejects permanently goes to notify.dead_letters, so that later ones can proceed.
 local mk = require "moonkeeper"
 local receiver = require "notify.receiver"
 

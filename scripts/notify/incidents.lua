@@ -11,8 +11,8 @@
 --   quiet  -> open    the problem has returned
 --   quiet  -> (none)  resolve_ms has passed; sends the resolution
 --
--- A problem *needs a person* if it is more than a routine warning, and is *confirmed* once it has lasted long
--- enough, usually 1 s. To send a message is to add it to the *outbox*, the replicated queue of notifications.
+-- notify.problems also decides whether a problem needs a person. A problem is *confirmed* once it has lasted
+-- long enough, usually 1 s. To send a message is to add it to notify.outbox.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 local events = require "notify.events"

@@ -2,10 +2,7 @@
 -- succeeded, and for as long as node() does. Unless noted, functions return a true value, or nil and a
 -- message.
 --
--- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. `vip` is one of the addresses, and `states` has the properties of each
--- unit from `systemctl show`. A group is *detached* while its parts run unmonitored on this host for
--- maintenance.
+-- `vip` is one of the group's addresses, and `states` has the properties of each unit from `systemctl show`.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local interface = require "service.interface"

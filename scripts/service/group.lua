@@ -9,11 +9,10 @@
 --   kind        The script that uses this module: bundled:service, or bundled:vip, whose groups are single
 --               addresses. kind.has_units tells them apart, whereas group.has_units describes one group.
 --   lifetime    The time after which the kernel or systemd ends a part unless the holder extends it.
---   guard       A systemd drop-in file that keeps a unit from starting on a host that does not hold it.
---   order       An operator's request to leave a group *unmanaged*: without monitoring or failover.
---   pin         The record that reserves an unmanaged group for one host.
---   detached    Describes the parts on that host, which run without lifetimes.
 --   placement   The settings `nodes`, `labels` and `prefer`, which select the hosts for a group.
+--
+-- For guards, see service.guards. For orders, pins, and unmanaged or detached groups, see
+-- service.maintenance.
 --
 -- A script calls groups.open() once, and then groups.start(), place() and stop() as its settings change. Each
 -- group has a singleton, which runs holder.run() on one node, and a task, watch_group(), on every node.

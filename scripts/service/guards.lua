@@ -3,9 +3,6 @@
 -- A guard is a drop-in file with the condition that the unit's permit exists; see service.systemd. It is in
 -- /etc, so that it also applies at boot and while the node is down. systemd skips a unit whose condition is
 -- false without reporting an error, so package scripts succeed.
---
--- A *group* is a set of units and addresses that run on one host at a time. A unit's *permit* is a directory
--- in /run that exists only while this host may run the unit.
 local mk = require "moonkeeper"
 local run = require "service.command"
 local systemd = require "service.systemd"

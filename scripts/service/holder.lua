@@ -10,12 +10,11 @@
 --   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
 --      systemd for the units, so it does not depend on any process of moonkeeper.
 --
--- The units get their lifetime from the *lease unit*, an additional unit with a watchdog timer. When that
--- timer expires, systemd kills them. An address with `exclusive = false` may be on two hosts at once, so it
--- has no cleanup command, and its lifetime does not depend on the lease.
+-- The units get their lifetime from the lease unit (service.systemd). An address with `exclusive = false` may
+-- be on two hosts at once, so it has no cleanup command, and its lifetime does not depend on the lease.
 --
--- The *parts* of a group are its addresses and units; see service.group for its fields. A *tenure* is one
--- period as the holder, and `held` is its mk.Holder. During a tenure, group.phase is one of these states:
+-- service.group describes groups and their parts. A *tenure* is one period as the holder, and `held` is its
+-- mk.Holder. During a tenure, group.phase is one of these states:
 --
 --   Phase       Meaning                                         Next phase
 --   starting    The parts are starting, or the check has yet    waiting, running, unmanaged or stopping
@@ -33,9 +32,7 @@
 -- consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start in which it may
 -- still fail.
 --
--- For *maintenance*, an operator stores an *order* to leave the group unmanaged. The holder then *pins* the
--- group, with a record that keeps other hosts from starting it, *marks* it, with local files that keep the
--- parts from being stopped, and *detaches* the parts by removing their lifetimes. The pin is then *complete*.
+-- service.maintenance describes the steps by which the holder leaves a group unmanaged, and takes it back.
 --
 -- The entry point is holder.run(), at the end of the file.
 local mk = require "moonkeeper"

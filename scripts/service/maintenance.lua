@@ -1,10 +1,7 @@
 -- Carries out `moonkeeper services unmanage` and `manage`, which begin and end the maintenance of a service.
 --
--- A *group* is one configured service, and its *parts* are its addresses and units. It runs on the node that
--- holds its singleton, and `held` is that node's mk.Holder. Each part has a *lock*, a key that keeps other
--- groups from using it. A managed part also has a *lifetime*: unless the holder keeps extending it, the
--- kernel removes the address, or systemd kills the unit, before the holder's lease ends. A *leftover* is a
--- part that runs on a host without the right to it, and is normally stopped.
+-- During maintenance, a group is *unmanaged*: it has no monitoring or failover. service.group defines groups,
+-- parts, lifetimes and leftovers, and service.parts has the locks. `held` is the singleton's mk.Holder.
 --
 -- The parts of an unmanaged group must outlive the node, so they have no lifetimes. Maintenance uses:
 --

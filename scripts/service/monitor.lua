@@ -1,10 +1,7 @@
 -- Reports health problems for the groups on this node. Outages, slow starts, errors on the holder,
 -- unhealthy nodes and failed cleanup commands are reported by mk.singleton.
 --
--- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. A group is *unmanaged* while an operator has suspended its monitoring and
--- failover for maintenance. A replicated record, the *pin*, then names its host and its parts. A *guard* is a
--- systemd drop-in file that keeps a unit from starting on other hosts than the holder.
+-- service.group and service.maintenance define the terms.
 local mk = require "moonkeeper"
 local guards = require "service.guards"
 local orders = require "service.orders"

@@ -10,8 +10,7 @@
 --   2. It removes the address.
 --   3. It asks the new holder to announce the address to the neighboring hosts again.
 --
--- `group` has the singleton and its only address, `vip`. The kernel removes an address when its *lifetime*
--- ends.
+-- `group` has the singleton and its only address, `vip`.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local parts = require "service.parts"

@@ -5,11 +5,6 @@
 --                      holder writes it; see service.maintenance.
 --
 -- The pin is a record of another kind, so that the permission `operate` does not allow writing it.
---
--- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. Each service is one group. A group is *unmanaged* while an operator has
--- suspended its monitoring and failover for maintenance. Its parts are then *detached*: they keep running
--- without the lease.
 local mk = require "moonkeeper"
 local address = require "service.address"
 

@@ -9,10 +9,7 @@
 -- The parts of an unmanaged group are not leftovers. Unless noted, functions return a true value, or nil and
 -- a message.
 --
--- A *group* is the set of parts that run together under one singleton. A group is *unmanaged* while an
--- operator has suspended its monitoring and failover for maintenance. A replicated record, the *pin*, then
--- reserves it for one host, where its parts are *detached*: they keep running without the lease. A *trial* is
--- the period after a deployment in which the new version can still be rolled back.
+-- service.group and service.maintenance define the other terms.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"

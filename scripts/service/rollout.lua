@@ -1,8 +1,6 @@
 -- Makes a rejected deployment leave running whatever ran before it.
 --
--- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. Each *entry* of the setting `services` describes one. A newly deployed
--- version is on *trial* for a while, during which a failure rejects it and brings the previous version back.
+-- Each *entry* of the setting `services` describes one group (see service.group).
 --
 -- When a version arrives or is rolled back, the *reconciler* (mk.config.reconcile) stops and creates groups
 -- to match the entries. After listen() at the app's start, each node calls this module in three stages:

@@ -10,13 +10,10 @@
 --
 -- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
 --
--- A *group* is a set of virtual IP addresses and systemd units, its *parts*, that run together on the node
--- that holds the group's singleton. A group is *unmanaged* while an operator has suspended its monitoring and
--- failover for maintenance.
+-- service.group and service.maintenance define the other terms.
 --
 -- The units can end in three ways: by stop(), by the cleanup command of defer_stop(), which does the same
--- even if the node has died, or by the kill script, which kill() and the lease unit run. run(label, argv,
--- opts) returns a command's output, or nil, a message and whether it has timed out.
+-- even if the node has died, or by the kill script, which kill() and the lease unit run.
 local mk = require "moonkeeper"
 local coprocess = require "service.coprocess"
 local run = require "service.command"

@@ -11,8 +11,7 @@
 --   N              N short attempts come first, because the service was fast or an extension did not help.
 --   "slow"         The last successful attempt needed the extension, so every attempt gets it.
 --
--- By default, a short attempt has 10 s, and an extended one 90 s, or 30 s during a trial. A newly deployed
--- version is on *trial* for a while, during which a failure rejects it and brings the previous version back.
+-- By default, a short attempt has 10 s, and an extended one 90 s, or 30 s during a trial.
 -- `group` has the settings and the singleton of the service.
 local mk = require "moonkeeper"
 

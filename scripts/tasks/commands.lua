@@ -1,7 +1,4 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.queue.
---
--- A *kind* is a named class of runs in a queue, with its own settings and record. queue:request() returns a
--- reply, or nil and an error. queue:check(), queue:command() and cli.fail() end the process on an error.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"

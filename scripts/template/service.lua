@@ -3,8 +3,8 @@
 -- hooks only wake it. A failed update is repeated with a backoff. A failure, a hang or a wait is reported
 -- once it has lasted 10 s.
 --
--- With the setting `serial`, only the host that has the *turn* installs new files. A host whose reload fails
--- keeps the turn, so that the bad files reach no other host.
+-- With the setting `serial`, only the host that has the turn (template.turn) installs new files. A host whose
+-- reload fails keeps the turn, so that the bad files reach no other host.
 --
 -- The state of a service is the outcome of its last update, and any of the last three can follow any other:
 --

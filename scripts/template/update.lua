@@ -14,15 +14,8 @@
 --
 -- With unchanged files, the update still completes an earlier one whose reload failed or was interrupted.
 --
--- A *service* is a group of templates that are reloaded together, and its `unit` is an optional systemd unit.
--- The *turn* lets one host at a time install files. A file has three contents: `present` is on disk, `good`
--- is what the service last accepted, and `wanted` is to be installed. A `set` lists the files that take part
--- in the update, and template.files changes them as one:
---
---   stage     Saves the good contents in undo files, and installs the wanted ones.
---   keep      The same, for files that stay in place although no reload has succeeded.
---   restore   Installs the good contents again.
---   commit    Removes the undo files, which makes the present contents the good ones.
+-- A `set` lists the files (template.File) that take part in the update, and template.files changes them as
+-- one. For services and the turn, see template.service and template.turn.
 local mk = require "moonkeeper"
 local files = require "template.files"
 local programs = require "template.programs"
