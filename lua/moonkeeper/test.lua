@@ -1,5 +1,7 @@
 -- The API for cluster and script tests, which `moonkeeper test FILE` runs. It is documented in
 -- lua/guide/testing.md and declared in lua/moonkeeper/meta/test.lua.
+--
+-- In the modules of test/, the *driver* is the C code that runs the test and its nodes (src/scenario).
 local Cluster = require "moonkeeper.test.cluster"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"

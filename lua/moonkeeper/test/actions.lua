@@ -8,7 +8,7 @@
 --
 -- The field `at` of an action is the line that makes the call, such as "db.lua:40". If that line was reached
 -- through other files, `from` is the line in the outermost one. `subject` is the key, URL or other object of
--- the call. The driver is the C code that runs the test and its nodes (src/scenario).
+-- the call.
 local core = require "moonkeeper.core"
 local mocks = require "moonkeeper.test.mocks"
 local task = require "moonkeeper.api.task"

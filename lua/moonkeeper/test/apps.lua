@@ -1,9 +1,5 @@
 -- The cluster methods and faults that deploy apps. They send the same commands as `moonkeeper apps`. This
 -- module also prepares the options of local apps, which a node loads from its own configuration.
---
--- The driver is the C code that runs the test and its nodes (src/scenario). A bundle has the files and
--- settings of one version. A reference is a setting whose value comes from a file or an environment
--- variable. c.failover_ms is a time within which work has left a failed host.
 local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.test.check"

@@ -1,7 +1,6 @@
 -- Registers test cases while a file loads, and runs the selected case.
 --
--- The mode of a test is "sim" for simulated nodes, or "real" for processes. The driver is the C code that
--- runs the test and its nodes (src/scenario).
+-- The mode of a test is "sim" for simulated nodes, or "real" for processes.
 local expect = require "moonkeeper.test.expect"
 
 local MODES = { "sim", "real" }

@@ -10,9 +10,7 @@
 -- several schedules, and branch off a process for each when its first fault is due (src/scenario/branches.h).
 --
 -- A trunk calls the schedules that it has armed candidates. A branch keeps one candidate and drops the rest.
--- A hit is a fault that has actually occurred. The survey lists the sites, which are the places in the
--- scripts that have made calls, so that the search can aim later faults at them. The driver is the C code
--- that runs the test and its nodes (src/scenario).
+-- A hit is a fault that has actually occurred. explore/survey.lua defines sites.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local cases = require "moonkeeper.test.cases"

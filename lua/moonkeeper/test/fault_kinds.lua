@@ -3,10 +3,8 @@
 --
 -- A fault affects either a node, and has a `layer`, or one call, and has a `call`.
 --
--- A layer is the aspect of a node that the fault occupies, such as its process or its network. A mock is a
--- simulated program, server or file system. The planner chooses the faults of c:explore, and the minimizer
--- simplifies those that made a test fail. An action has up to three points: "before" its request is sent,
--- its "effect", and "after" it has returned.
+-- A layer is the aspect of a node that the fault occupies, such as its process or its network. actions.lua
+-- describes the points of an action.
 
 ---@class test.FaultKind
 ---@field verb string What happened, for reports.

@@ -6,9 +6,7 @@
 --
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
 --
--- The driver is the C code that runs the test and its nodes (src/scenario). The aimed faults are those of
--- c:inject and c:explore. To heal a fault is to undo it, for example by restarting a crashed node. An action
--- has up to three points: "before" its request is sent, its "effect", and "after" it has returned.
+-- The aimed faults are those of c:inject and c:explore.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"

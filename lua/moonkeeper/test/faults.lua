@@ -1,7 +1,7 @@
 -- Causes and heals the faults that fault_kinds.lua declares. inject.lua decides when and where they occur.
 --
 -- A fault either spoils a single call (hit_call), or affects nodes until it is healed, that is, undone
--- (hit_node). A mock is a simulated program, server or file system. `c` is always the test cluster.
+-- (hit_node). `c` is always the test cluster.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local core = require "moonkeeper.core"

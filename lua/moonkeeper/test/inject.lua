@@ -13,9 +13,7 @@
 --   kind.call   The fault spoils the one call that has triggered it (try_hit_call).
 --   kind.layer  The fault occupies an aspect of a node, such as its process or network (try_hit_node).
 --
--- A kind with can_hit applies only to some calls or mocks, which are simulated programs, servers and files.
--- A trigger counts the actions that match a filter, and its wait() returns each match from the nth on. The
--- actor is the node that performs the action.
+-- The actor is the node that performs the action. For triggers, see actions.lua.
 local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"

@@ -1,7 +1,5 @@
 -- Entry point of `moonkeeper test`. Loads a test file, reports its cases to the driver, and runs
 -- the case that the driver selects.
---
--- The driver is the C code that runs the test and its nodes (src/scenario).
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"

@@ -1,7 +1,7 @@
 -- Keeps track of the mock programs and servers of a test, and runs their functions.
 --
--- A mock is a simulated dependency of the scripts. The driver is the C code that runs the test and its nodes
--- (src/scenario). It reports each call to a mock as { handler ID, number of the call, node ID, input }.
+-- A mock is a simulated dependency of the scripts. The driver (src/scenario) reports each call to a mock as
+-- { handler ID, number of the call, node ID, input }.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"

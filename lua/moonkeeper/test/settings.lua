@@ -1,7 +1,6 @@
 -- The settings of apps in a scenario. A test never reads the secrets of the host on which it runs.
 --
--- A reference is a setting such as { from_env = "TOKEN" } or { from_file = PATH }. The test supplies its
--- value as the `default` of the reference. A local app is one that a node loads from its own configuration.
+-- The test supplies the value of a reference (deploy/references.lua) as its `default`.
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 local names = require "moonkeeper.util.names"

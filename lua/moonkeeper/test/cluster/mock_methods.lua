@@ -3,8 +3,8 @@
 -- The behavior of a mock is either a table of options, which the driver follows by itself, or a function of
 -- the test. For a function, the driver passes each call to a handler (mocks.lua) and awaits its result.
 --
--- The driver is the C code that runs the test and its nodes (src/scenario). It identifies each call by a
--- `number`. A program is endless if it runs until it is stopped.
+-- The driver (src/scenario) identifies each call by a `number`. A program is endless if it runs until it is
+-- stopped.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"

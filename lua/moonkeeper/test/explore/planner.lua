@@ -3,11 +3,7 @@
 -- The search passes each run that has passed to learn(), and calls next() for each new schedule.
 --
 --   schedule    A list of faults.
---   interval    The time that one call of c:explore covers.
---   point       A moment of a script's call: "before" it is sent, its "effect", or "after" it has returned.
---   site        One point of the calls from one place in a script, such as "after the POST in pay.lua:8".
---   occurrence  One time that a run reaches a site. The first one after each fault is counted as a
---               separate site, the recovery site.
+--   site        A place at which a fault can be aimed. survey.lua defines sites and their occurrences.
 --   survey      One run's description of a site. Its `filter` has the fields that aim a fault there.
 --   source      A run that has reached a site, with the occurrences in that run.
 --   hit         The record of when, and on which node, a fault of a run occurred.

@@ -4,9 +4,8 @@
 -- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
 -- ones. The outcome therefore does not depend on the number of parallel jobs.
 --
--- A schedule is a list of faults, and a run is one execution of the test with a seed and a schedule. A run
--- reports one interval for each call of c:explore, with its sites (the places in the scripts that made
--- calls) and its hits (the faults that occurred). The function at the end of this file has four steps:
+-- A run is one execution of the test with a seed and a schedule. planner.lua and ../explore.lua define the
+-- other terms. The function at the end of this file has four steps:
 --
 --   1. Run the test without faults, so that the planner learns the sites.
 --   2. Run the planner's schedules. It learns further sites from each run that passes.

@@ -1,14 +1,12 @@
--- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
+-- Summarizes the actions in one interval of a run (see ../explore.lua), so that the planner can aim faults
+-- at them.
 --
 -- A site is one point of the calls that one stack of source lines makes, and an occurrence is
 -- one such call. The first occurrence after each fault belongs to a separate recovery site, because it can
 -- find the state that the fault left behind.
 --
--- A run is one execution of the test, and an interval is the time that one call of c:explore covers. An
--- action has up to three points: "before" its request is sent, its "effect", and "after" it has returned.
--- Its `at` is the line that makes the call. If that line was reached through other files, `from` is the line
--- in the outermost one. A fault selects an occurrence by a filter on such fields, and by `nth`, the number
--- of the match.
+-- ../actions.lua describes the points and fields of an action. A fault selects an occurrence by a filter on
+-- such fields, and by `nth`, the number of the match.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"

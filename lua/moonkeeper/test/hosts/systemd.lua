@@ -17,8 +17,7 @@
 -- The run_ functions return { code, stdout, stderr, run_ms }, or nothing for success. `node` is a node ID.
 --
 -- The model has no timers. A unit runs until the `until_ms` of its period, which is the earlier of
--- `stops_ms`, the end of a requested stop, and the deadline of its lease unit. net:find(unit, node) returns
--- the period only until then, and therefore tells whether the unit is running.
+-- `stops_ms`, the end of a requested stop, and the deadline of its lease unit.
 local WATCHDOG_LATE_MS = 250
 local NO_DELAY <const> = 0
 local DEFAULT_STOP_MS = 5
