@@ -18,9 +18,11 @@
 --   singleton.report        events
 --   singleton.metrics       metrics
 --
--- `self.current` is the record of this node's tenure while it is the holder. An outage lasts from a
--- change of the holder until the work has stayed up. A fallback is a draining node that would take the
--- singleton back. The number that ends a call of a check function is a stack level, as in error().
+-- In these modules, a token is the log index of a holder's claim, and identifies its tenure. `held` is the
+-- record of this node's tenure (singleton.Held). work.stability defines when work has stayed up, and when a
+-- tenure is futile.
+--
+-- The number that ends a call of a check function is a stack level, as in error().
 local account = require "moonkeeper.util.account"
 local accounts = require "moonkeeper.work.accounts"
 local budget = require "moonkeeper.api.lease.budget"

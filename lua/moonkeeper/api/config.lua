@@ -2,10 +2,10 @@
 --
 -- A running app adopts a changed configuration only if it is valid and the script's handler accepts it.
 --
--- A *reference* is a setting that each node reads from a file or a variable, its *source*. Its value is a
--- secret, which must not reach the cluster's state or a published error. deploy/references.lua has already
--- inserted the values, and describes them in *hidden settings* (keys such as "mk.resolved"), which
--- scripts never see. A *job* here is a table of settings for one piece of work, such as an element of `jobs`.
+-- The value of a reference (deploy/references.lua) is a secret, which must not reach the cluster's state or a
+-- published error. The settings arrive with these values inserted, and described in *hidden settings* (keys
+-- such as "mk.resolved"), which scripts never see. A *job* here is a table of settings for one piece of work,
+-- such as an element of `jobs`.
 --
 -- If an app has secrets, the runtime shows the text of its errors only in the log. To *publish* a message is
 -- to exempt it from that rule with core.mark_error_harmless(text, is_partial). validate() finds the harmless

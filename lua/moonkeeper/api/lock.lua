@@ -6,9 +6,8 @@
 -- A contender is "far" while at least FRONT_SIZE keys precede its ticket, then waits at the front, and
 -- finally holds the lock. Ending the lease deletes the ticket.
 --
--- A waiter's lease is on *standby*: a renewal counts only once this node has applied it, whereas a holder
--- can also rely on the leader's answer. A node that cannot apply entries would never notice its turn, so its
--- ticket must expire instead of blocking the queue.
+-- A waiter's lease is on standby (api/lease/renewer.lua). A node that cannot apply entries would never notice
+-- its turn, so its ticket must expire instead of blocking the queue.
 --
 -- Queries read the local state. With `index = token`, they first wait until it includes our ticket.
 local budget = require "moonkeeper.api.lease.budget"

@@ -6,8 +6,7 @@
 --
 -- Work under a lease must not communicate after the lease has ended, when another node may have taken over.
 -- Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the socket's timeout, and
--- the end of the lease, which causes the error `fenced`. Leases can nest: `lease.outer` is the enclosing one,
--- and `lease.work` is the task that runs under the lease.
+-- the end of the lease, which causes the error `fenced`.
 local core = require "moonkeeper.core"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"

@@ -4,16 +4,8 @@
 -- only after the tasks that were spawned in them have ended, and the means by which tasks wait for others.
 --
 -- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
--- CPU budget or its time to unwind is *killed*, and skips them. The scheduler provides:
---   core.check()            raises an error if the current task has been canceled;
---   core.reset_budget()     does the same, and yields if the task has used up its time slice;
---   core.call_atomic(fn)    calls fn, and postpones a kill until it has returned;
---   core.spawn_block(fn)    starts a child whose error the caller will raise again;
---   core.spawn_scope(fn)    does the same, but the child also fails if one of its children fails;
---   core.join_children()    waits for the current task's children, and returns their first error;
---   core.try(fn)            is pcall for an error that will be raised again;
---   core.park(ms)           waits for core.wake(), and returns "woken", "timeout" or "canceled";
---   child:join(ms)          waits for a task, and returns its results, or nil and an error.
+-- CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes the scheduler's
+-- primitives.
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
 local Retry = require "moonkeeper.util.retry_request"

@@ -8,7 +8,7 @@
 --
 -- The *reader* is the task that calls Watch:next(). The *history* is the node's bounded buffer of recent
 -- changes. A *listing* reads the existing keys in pages, and delivers them as "set" events followed by one
--- "synced" event. An *index* is always a log index, and a *bag* is an unordered list.
+-- "synced" event. An *index* is always a log index.
 --
 -- A queue is only a cache of the node's change history. A watch reads, in this order:
 --   1. the listing, if it has asked for the initial keys or has had a gap;
@@ -24,8 +24,7 @@
 -- This file makes all requests to the node. api/watch/dispatcher.lua fills the queues, and
 -- api/watch/catch_up.lua keeps the position in the history.
 --
--- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic(), which
--- postpones the kill. Long loops call core.reset_budget(), which yields if the task's time slice is used up.
+-- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"

@@ -40,7 +40,7 @@ function control.try_set(kind, name, record, if_version)
 end
 
 --- Like try_set(), but exits on failure.
----@param if_version integer? If the key has another version, the function returns nil.
+---@param if_version integer? If the key has another version, the function returns nil. 0 means absent.
 function control.set(kind, name, record, if_version)
   local version, err = control.try_set(kind, name, record, if_version)
   if err and err.code == "conflict" then

@@ -1,23 +1,9 @@
 -- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
 -- only writes control records and watches; the nodes move the work, so interrupting the command is harmless.
 --
--- The record of a drain has two states (see moonkeeper.work.drain):
---   pending   The node hands its work over, but takes back work that fails elsewhere. When a check finds no
---             obstacle, the command writes the completion record.
---   complete  The node takes no work back. The command succeeds when a second check finds no obstacle. If
---             obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
---
--- An obstacle is a reason why the node cannot be stopped yet, such as a running job. The second
--- check is needed because work may have returned just before the completion record.
--- drain.COMPLETION_MS is 5 s.
---
--- The object `check` finds the obstacles in the members' statuses. Because the reports of apps lag,
--- it declares the node free only after it has found nothing for 400 ms; is_confirming() is true
--- from the start of that period. reset() discards the period, and advance(version) also ignores
--- reports about older versions of the record.
---
--- control.set(kind, name, record, version) writes only if the record still has that version, where
--- 0 means absent. It returns the new version, or nil after a conflict.
+-- moonkeeper.work.drain defines the states of the drain record, and finds the obstacles to stopping the node.
+-- When a check finds none, the command writes the completion record, and succeeds if a second check finds
+-- none either. If obstacles remain for drain.COMPLETION_MS, it restores the record with which it started.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"

@@ -1,9 +1,5 @@
 -- The client of the mk.jobs state machine for `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status`.
--- A queue belongs to one deployment of such a script. A kind is a cron job or a type of task, and a run is
--- one slot of the job or one task.
---
--- A slot is one scheduled time of a cron job. A run is "queued" or "running" until it finishes, and
--- "done" if it has succeeded.
+-- A queue belongs to one deployment of such a script. queue/README.md defines the terms.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"

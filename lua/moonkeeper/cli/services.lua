@@ -1,17 +1,8 @@
 -- moonkeeper services: a view of the singletons of the bundled script `service`, and the orders for
 -- maintenance (service.orders).
 --
--- `unmanage` and `manage` write an order, which is the control record of the kind "service". The host of the
--- service confirms `unmanage` by writing a pin, the record of the kind "service-pin", which keeps the service
--- from starting elsewhere. It confirms `manage` by deleting the pin.
---
--- The command writes the order, and then waits for a goal: the state that the service must reach.
--- `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of every
--- member. A token is the fencing token of a holder. Tokens are log indexes, so a later holder has a
--- greater one.
---
--- control.wait(timeout_ms, poll_ms, fn) polls until fn returns a value, and returns nil after the
--- timeout.
+-- `unmanage` and `manage` write an order, and then wait for a goal: the state that the service must reach.
+-- `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of every member.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local survey = require "moonkeeper.cli.survey"

@@ -6,8 +6,7 @@
 -- order is a control record that stops, starts or restarts a singleton, and its goal is the state for which
 -- the command then waits. A pin is the record that keeps an unmanaged service on its host.
 --
--- A candidate is a node whose app defines the singleton. A service is unmanaged while an operator
--- has suspended its monitoring for maintenance.
+-- A candidate is a node whose app defines the singleton. For unmanaged services, see service.maintenance.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"

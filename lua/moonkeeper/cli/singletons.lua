@@ -1,17 +1,8 @@
 -- moonkeeper singletons: lists singletons, moves them between nodes, and stops and starts them.
 --
 -- A move is a control record that names the token of the current holder, which then hands the singleton over.
--- The command succeeds only when the work of the next holder has stayed up. An entry is what the nodes report
--- about one singleton (singleton_view.Entry): its holder, its token and the state of each candidate.
---
--- A candidate is a node whose app defines the singleton. The holder's state is "starting",
--- "running" or "stopping". The other states that matter here are "standby" (ready to take over),
--- "failing" (has failed before, but fills a vacancy), "draining", "stopped" (by an operator) and
--- "excluded" (may not run it). Each holder has a greater fencing token than the one before. Work
--- has stayed up once it has run for long enough to count as started.
---
--- control.wait(timeout_ms, poll_ms, fn) polls until fn returns a value other than nil, and returns
--- nil after the timeout. If the second result of fn is true, the timeout starts again.
+-- The command succeeds only when the work of the next holder has stayed up. An entry is a
+-- singleton_view.Entry, and singleton.candidate.state lists the states of its candidates.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"

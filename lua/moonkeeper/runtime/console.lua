@@ -4,9 +4,8 @@
 -- A name in the input refers to a helper of the console, or else to a global variable of the app, or else to
 -- one of its local variables. An assignment can change only a global variable.
 --
--- `inspector` is Lua's unrestricted debug library, and `source` is the input. Heap.scan() finds the
--- app's local variables. A place, "FILE" or "FILE:LINE", selects among variables with the same
--- name.
+-- `inspector` is Lua's unrestricted debug library, and `source` is the input. A place, "FILE" or "FILE:LINE",
+-- selects among variables with the same name.
 local inspector, source = ...
 
 local format = require "moonkeeper.runtime.console.format"

@@ -10,11 +10,8 @@
 -- Only the conditional write in claim_and_hold() and the lease make the holder exclusive. All other
 -- rules decide placement, and are based on views that may be out of date.
 --
--- A rival is another node that could take the singleton. This node is eligible if nothing, such as a
--- failing health check, keeps it from holding the singleton. A campaign is one attempt to obtain a
--- lease and claim the holder key. `self.position` is this node's position in the option `prefer`.
--- state.wait_until(self, condition, ms) waits until condition(self) is true or the optional time has
--- passed.
+-- This node is eligible if nothing, such as a failing health check, keeps it from holding the singleton. A
+-- campaign is one attempt to obtain a lease and claim the holder key.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"

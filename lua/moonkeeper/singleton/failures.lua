@@ -5,16 +5,10 @@
 -- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
 -- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
 --
--- An attempt is one tenure of a holder. It is futile if it fails within 10 s, or if it mostly waits and
--- then fails after about the same time as the attempt before it.
+-- An attempt is one tenure of a holder. work.stability defines when it is futile.
 --
 -- The version of a record is the log index of its write, so it can be compared with fencing tokens. A
 -- reset voids all records that are older than the singleton's `reset_version`.
---
--- `self` is this node's record of one singleton. keys.get() returns the value and version of one of the
--- singleton's keys from the view, a local copy that may be out of date. `self.stable_token` is the
--- token of the last attempt that stayed up on any node. keys.recovery_index() is normally that token,
--- so failures with a higher version belong to the current outage.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.api.kv"

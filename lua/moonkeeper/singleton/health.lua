@@ -1,9 +1,8 @@
 -- Runs the health check of a singleton. A node becomes healthy after `rise` consecutive checks have
 -- passed, and unhealthy after `fall` consecutive checks have failed.
 --
--- `self` is this node's record of one singleton. It has the script's options `check`, `rise`, `fall`,
--- `interval_ms` (the period and time limit of the check) and `prepare` (a function that must succeed
--- once before the first check).
+-- The singleton (`self`) has the script's options `check`, `rise`, `fall`, `interval_ms` (the period and time
+-- limit of the check) and `prepare` (a function that must succeed once before the first check).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"

@@ -13,10 +13,8 @@
 -- The parameter find_obstacle(self) returns the state that keeps this node from claiming the
 -- singleton and its description, or nil.
 --
--- `self` is this node's record of one singleton. `self.current`, also called `held`, is the record of
--- this node's tenure while it is the holder. A token is the log index of a holder's claim, and
--- identifies its tenure. A singleton is vacant while it has no holder, and idle while the script or an
--- operator has declared that it needs none.
+-- A singleton is vacant while it has no holder, and idle while the script or an operator has declared that it
+-- needs none.
 --
 -- update() begins an outage. monitor() then calls review() every POLL_MS, which either ends the outage
 -- or chooses its problem from the holder's progress:

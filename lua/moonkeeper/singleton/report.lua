@@ -1,7 +1,4 @@
 -- Records the changes of a singleton's holder in the event history.
---
--- `self` is this node's record of one singleton. A token is the log index of a holder's claim, and
--- identifies its tenure. `can_merge` allows the history to combine an event with its repetitions.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local nodes = require "moonkeeper.api.cluster.nodes"

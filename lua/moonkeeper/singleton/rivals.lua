@@ -9,10 +9,8 @@
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
 --
--- `self` is this node's record of one singleton. A rival is another node that could take it. A node is
--- a "standby" if it is ready to, and "failing" if it is ready but the work has failed there. The load
--- of a node is the number of singletons that it holds. failures.penalty() is the log index of a node's
--- recent failure, or 0, and nodes.drain_version() is that of the command that drains it, or nil.
+-- A rival is another node that could take the singleton. The load of a node is the number of singletons that
+-- it holds. singleton.candidate.state lists the states of a node.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"

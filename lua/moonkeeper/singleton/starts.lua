@@ -11,10 +11,7 @@
 --
 -- The singleton's field `lasting_token` is the token up to which all keys can be deleted.
 --
--- `self` is this node's record of one singleton. An attempt is one tenure, and `held` is its record. A
--- token is the log index of a holder's claim, and identifies its tenure. `self.stable_token` is the
--- token of the last attempt that stayed up, which normally takes 2 s. keys.get() returns the value and
--- version of one of the singleton's keys from the view, a local copy that may be out of date.
+-- An attempt is one tenure of a holder.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local job = require "moonkeeper.work.job"

@@ -4,10 +4,7 @@
 -- After the trial period, the version also fails if no node takes the singleton, or if the start
 -- exceeds all time limits.
 --
--- `self` is this node's record of one singleton. `self.outage` exists until the work has stayed up on
--- some node. Its `is_error` is true while it is reported as an error, and `held_ms` is when there last
--- was a holder. `deployment` is the one on trial: its `began_ms` is set once all nodes have the
--- version, and its `ended_ms` once the trial period is over.
+-- `self` is a singleton.Record, and `deployment` is a work_registry.Trial.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local outages = require "moonkeeper.singleton.outage"

@@ -12,8 +12,8 @@
 -- For example, if n1 and n2 of three voters stop, n2 tells n3 that it covers for n1. n1 hears that from n3,
 -- counts the votes of n2 and n3, and exits. n2 exits once n1 has returned.
 --
--- A *unit* is a systemd unit, and a *group* is a set of units that run together. The file has two roles: a
--- stopping node sends *inquiries* in keep_quorum(), and the other nodes answer them in new_guard().
+-- For groups and their units, see service.group. The file has two roles: a stopping node sends *inquiries* in
+-- keep_quorum(), and the other nodes answer them in new_guard().
 --
 -- On a witness, which does not load bundled:service, the app manager takes its part.
 local mk = require "moonkeeper"

@@ -276,7 +276,8 @@ end
 local Check = {}
 Check.__index = Check
 
---- Returns an object that follows the progress of a drain.
+--- Returns an object that follows the progress of a drain. It declares the node free only after it has found
+--- no obstacle for CONFIRM_MS.
 ---@param version integer Version of the node's drain record.
 function drain.new_check(version)
   return setmetatable({ version = version, index = version }, Check)
@@ -292,7 +293,7 @@ function Check:reset()
   self.clear_ms = nil
 end
 
---- Continues with the version of the completion record.
+--- Continues with the version of the completion record, and ignores reports about older versions.
 function Check:advance(version)
   self.version = version
   self.clear_ms = nil

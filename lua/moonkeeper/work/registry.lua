@@ -9,10 +9,7 @@
 -- On each node, the app manager calls fetch() before it replaces the previous version, and judge() until the
 -- trial ends. Both ask the app. apps.manager.dry_run applies the rule about nodes before a rollout begins.
 --
--- A kind is a named type of run in a queue. The placement of work consists of its settings `nodes`,
--- `labels` and `user` (its Unix account). nodes.allows() tests a node against them, and
--- nodes.is_eligible() also requires that it is not draining. An order is an operator's command to stop
--- or start work.
+-- api.cluster.nodes decides which nodes may run a piece of work.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"

@@ -1,9 +1,8 @@
 -- Calls the function `check` of a schema rule while the values of references are unknown or replaced.
 --
--- A reference is a setting that each node reads from a file or from its environment, often a secret. Where
--- its real value is not available, it is called unchecked, and a problem that depends on it must not count.
--- A function that reports a problem is therefore called again with the unchecked values hidden, and the
--- problem counts only if it stays the same.
+-- Where the real value of a reference (deploy/references.lua) is not available, it is called unchecked, and a
+-- problem that depends on it must not count. A function that reports a problem is therefore called again with
+-- the unchecked values hidden, and the problem counts only if it stays the same.
 --
 -- For example, `token` is unchecked. "port is too low" is also reported while the token is hidden, so it
 -- counts. "token is too short" turns into another error, so it is dropped.

@@ -5,7 +5,6 @@
 -- (the settings that select nodes) has changed and the action `place` accepts that.
 --
 -- An *instance* is whatever the action `start` returns. The entry point is apply(), at the end of the file.
--- Actions run through callback.call(), which turns a failure that they return into a raised error.
 --
 -- Entries are kept and compared as MessagePack. `wanted` always maps the new names to their encoded entries.
 local callback = require "moonkeeper.util.callback"

@@ -3,13 +3,13 @@
 -- A check raises an error for the first violation of its rule. That error is recorded, and the validation
 -- continues with the next setting. `path` names a setting in messages, as in "jobs[1].env".
 --
--- A *reference* is a setting that each node reads from a file or a variable (deploy/references.lua). A tool
--- outside the cluster may not know its value. The reference is then *unchecked*, and the setting contains
--- the reference's default or else a *placeholder* of the right type.
+-- A tool outside the cluster may not know the value of a reference (deploy/references.lua). The reference is
+-- then *unchecked*, and the setting contains the reference's default or else a *placeholder* of the right
+-- type.
 --
--- A schema maps each setting to a *rule*, such as { type = "integer", min = 1 }. The entry point is
--- list_errors(), which recurses through checks.fields(), collect_errors() and check_value(). Their argument
--- `errors` is both the list of messages and the context of the validation (config.Errors).
+-- The entry point is list_errors(), which recurses through checks.fields(), collect_errors() and
+-- check_value(). Their argument `errors` is both the list of messages and the context of the validation
+-- (config.Errors).
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"

@@ -1,8 +1,6 @@
 -- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without raising an
 -- error, and postpone its acceptance. This module runs in that app, except for format_failure() and
 -- ask_for_delay(), which the app manager uses.
---
--- The *trial* is the period of a rollout in which a new version runs, but can still be rejected.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 

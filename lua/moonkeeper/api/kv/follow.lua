@@ -3,10 +3,6 @@
 -- Each new watch, and each gap, starts with a listing of all keys. The script's function is called only for
 -- the differences between that listing and what it has already received. A failed call is repeated until it
 -- succeeds or its key changes again.
---
--- The watch emits "gap" when it has lost changes, and "synced" at the end of a listing.
--- retrier:call(key, ...) calls fn(...), and remembers a failed call under `key`. retrier:retry() repeats at
--- most one such call, and returns the time until it is due again, or nil if nothing has failed.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local open_watch = require "moonkeeper.api.watch"

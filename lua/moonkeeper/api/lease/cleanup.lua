@@ -7,9 +7,6 @@
 -- A command is armed once its supervisor has started, due once the work has ended, and finished once
 -- its last supervisor has exited. process_signal(handle, "KILL") does not kill a supervisor, but
 -- tells it to run the command now. A negative exit status is the signal that did kill a supervisor.
---
--- A command with a `user` is executed by the runner of that account. `lease.outer` is the lease whose work
--- encloses this one's. lease:finish() makes the lease invalid on this node, which stops its work.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"

@@ -5,7 +5,7 @@
 -- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
 --
 -- The work is killed at lease:deadline_ms(), and its cleanup must end by lease:expiry_ms(). Each renewal
--- moves both. lease:finish() ends the lease on this node only, and the revocation ends it in the cluster.
+-- moves both.
 local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
@@ -49,7 +49,7 @@ function holder.set_before_release(lease, fn)
   lease.before_release = fn
 end
 
--- Cancels the work gracefully, so that run() returns err.
+-- Cancels the work gracefully, so that run() returns err. Sets `lease.stop_error`.
 function holder.stop(lease, err)
   lease.stop_error = lease.stop_error or err
   lease.changed:set()

@@ -10,9 +10,6 @@
 -- use too much memory, a watch *falls behind*: it loses its queue and reads the key history instead.
 --
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
---
--- core.reset_budget() keeps a long loop within the task's CPU time limit, and can yield.
--- A *bag* is an unordered array whose items store their own position in item[bag].
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"

@@ -2,10 +2,7 @@
 -- state that begins and ends between two queries, such as a rollback that is undone immediately, is not
 -- recorded.
 --
--- In such a result, an app has its accepted version in `current`, and the version on trial in `candidate`.
---
--- In a version, `version` is its number, `id` the log index of its deployment, and `restored` the log index
--- of a rollback that has undone the app's removal.
+-- machines/apps.sm.lua describes the records of apps and versions.
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"
 

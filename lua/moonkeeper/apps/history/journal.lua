@@ -3,9 +3,6 @@
 --
 -- A stream consists of the records with the same source, app and user. A full journal discards records of its
 -- largest stream. README.md describes the fields of a record.
---
--- A record's *subject* is what it concerns, such as a node or a job. A record is *inferred* if a node other
--- than the one concerned has created it.
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.

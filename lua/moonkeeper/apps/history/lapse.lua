@@ -1,8 +1,7 @@
 -- Explains why a lease has run out, from the stalls that the node has measured since its last renewal
 -- (src/node/health/stalls.h).
 --
--- The request "stalls" returns `leader_lease_ms` and, in `latest`, the last stall of each cause as
--- { duration_ms, age_ms }. A `record` is an entry of the event history, whose message gets the explanation.
+-- A `record` is an entry of the event history, whose message gets the explanation.
 local core = require "moonkeeper.core"
 
 ---@class history.Lapse

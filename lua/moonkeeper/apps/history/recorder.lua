@@ -1,12 +1,8 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
 --
 -- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
--- record of it. README.md describes the fields. timeline.lua words the messages about leaders.
---
--- The journal is this node's set of records. store.record() adds to it and sends the record to all members,
--- and merges frequent repetitions of a record without an ID into one with a count. store.share() sends the
--- members what they lack. The timeline is the list of events that clients see, which is derived from the
--- journal.
+-- record of it. README.md describes the fields. timeline.lua words the messages about leaders. store.lua
+-- keeps and distributes the records.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local exits = require "moonkeeper.apps.history.exits"

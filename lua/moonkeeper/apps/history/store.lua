@@ -4,10 +4,8 @@
 -- A node sends its own records to all members at once, and relays those of others after a delay. A member
 -- that has joined or restarted receives the whole journal. README.md describes the fields of a record.
 --
--- The journal is a bounded set of records with one record per ID. Its *revision* counts its changes. A
--- recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal` 1 to 3, and
--- the others share a fourth record whose `count` is 7. A record is *inferred* if this node reports on behalf
--- of another, such as the release of a singleton whose holder has crashed.
+-- A recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal` 1 to 3,
+-- and the others share a fourth record whose `count` is 7.
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"
 local host = require "moonkeeper.apps.host"
@@ -247,7 +245,8 @@ local function complete_and_add(record)
   return journal:add(record)
 end
 
---- Records an event that this node has observed.
+--- Records an event that this node has observed, and sends it to all members. Repetitions of a record are
+--- merged if it has `can_merge` or no ID.
 ---@param record table A partial record, which this function completes and retains; see README.md.
 function store.record(record)
   record.node = NODE

@@ -3,13 +3,10 @@
 --
 -- The rule: a version stays declared for as long as any of its work may be running on the node.
 --
--- The key-value store has one succession.Record per app and node, with one declaration per version. A
--- declaration lists the work by title, such as "singleton backup". Each node writes its own records, and any
--- node deletes those of a former member.
+-- The key-value store has one succession.Record per app and node, with one declaration per version. Each node
+-- writes its own records, and any node deletes those of a former member.
 --
--- A record is { app, node, key_version, declarations }. A declaration is { version, work, has_ended }, and
--- that of the latest load comes first. An `instance` loads the versions of one app, and its `loaded_id`
--- identifies the loaded one. A record is *final* if it needs no further update when old work ends.
+-- A record is *final* if it needs no further update when old work ends.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kv = require "moonkeeper.api.kv"

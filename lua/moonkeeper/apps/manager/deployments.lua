@@ -3,9 +3,6 @@
 -- The list of apps is read again whenever that state machine or the node's witness role has changed. During a
 -- rollout, the loop of an app takes the steps of participant.lua. At other times, it makes the node run the
 -- accepted version (instance.lua). It ends once the app has been removed and has stopped.
---
--- In host.state(), `deployments` counts the changes of that state machine, `reloads` counts the reloads of
--- the node, and `deployed_apps` is false if this node must not run deployed apps, as on a witness.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local store_declarations = require "moonkeeper.apps.manager.declarations"

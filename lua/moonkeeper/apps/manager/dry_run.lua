@@ -2,9 +2,6 @@
 -- `moonkeeper lint`, so it can neither change anything nor block the script thread.
 --
 -- The check uses this node's secrets (references.lua), and the reply must not reveal them.
---
--- A bundle is the source (`files`) and the configuration of a version. A reference is a setting whose value
--- each node reads from a *source*, which is a file or an environment variable. Such values are the secrets.
 local account = require "moonkeeper.util.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"

@@ -6,9 +6,7 @@
 -- 500, and then loads version 5. A hook that is new to it starts after 400, because version 4 may have had
 -- it.
 --
--- A `history` is { versions, current } from the mk.apps state machine: the versions that it still stores,
--- oldest first, and the accepted one. In each, `version` is its number, `id` the log index of its deployment,
--- and `previous` the number of the version that it has replaced. A *purge* deletes an app with its history.
+-- A `history` is the result of the query "history" of machines/apps.sm.lua.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.manager.job_output"

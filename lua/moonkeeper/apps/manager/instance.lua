@@ -4,8 +4,7 @@
 -- backoff. It loads the same version again after each reload of the node, because the files and variables to
 -- which the configuration refers may have changed. During a rollout, participant.lua calls load_candidate().
 --
--- A `version` is a record of the mk.apps state machine. Its `id` is the log index of its deployment. An
--- outdated version was written for release 0.4 and cannot run (outdated.lua).
+-- A `version` is a record of machines/apps.sm.lua. For outdated versions, see deploy/outdated.lua.
 --
 -- The *accepted* version has passed its trial, and the *outgoing* version is the one that a load replaces.
 -- `host` is the C runtime that runs the apps. A load passes through these layers:

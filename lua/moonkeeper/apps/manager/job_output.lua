@@ -2,8 +2,8 @@
 -- request has authorized its queue and owner.
 --
 -- Also cleans up after purged apps, which are those that the mk.apps state machine no longer knows. Each node
--- deletes their output files, and the leader removes the kinds (job definitions) of their queues. The output
--- of a queue is in the directory .mk-output/HEX, and the marker file .mk-output/HEX.app names its app.
+-- deletes their output files, and the leader removes the kinds (job definitions) of their queues.
+-- queue/output.lua describes the files.
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"

@@ -1,9 +1,8 @@
 -- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
 -- and every command is idempotent, so a request with an unknown outcome is simply repeated.
 --
--- A rollout has four phases: planning (a node proposes the order of the nodes), switching (they load the
--- version one by one), trial (all run it for `trial_ms`) and confirming (each reports its verdict). Before a
--- node runs the new version, it commits a *claim* that identifies its process, so that a crash is noticed.
+-- ../README.md describes the phases of a rollout. Before a node runs the new version, it commits a *claim*
+-- that identifies its process, so that a crash is noticed.
 --
 -- Within a rollout, this node passes through these states:
 --

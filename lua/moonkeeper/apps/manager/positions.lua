@@ -5,10 +5,8 @@
 -- idle positions, which are then ignored until the same hook returns. The review deletes those that no stored
 -- version has used, those whose hook the script has removed, and all those of a local or purged app.
 --
--- host.retire_positions(app, oldest_version) does both the retiring and the deleting. Without a version, it
--- deletes all idle positions of the app. A `history` is the app's record in the mk.apps state machine: its
--- stored `versions`, oldest first, the accepted one in `current`, and any `rollout`. hook_starts.lua
--- remembers which versions this node has run, in order to place the hooks that have no position.
+-- A `history` is the result of the query "history" of machines/apps.sm.lua. hook_starts.lua places the hooks
+-- that have no position.
 local core = require "moonkeeper.core"
 local hook_starts = require "moonkeeper.apps.manager.hook_starts"
 local host = require "moonkeeper.apps.host"

@@ -5,8 +5,7 @@
 -- and the old one is deleted, starting with part 1. The oldest journal that has a part 1 is thus the valid
 -- one. Each file is a sequence of pages with their checksums. A page is a batch of encoded records.
 --
--- The trace is the record of the apps' recent actions that `moonkeeper apps trace` shows. To purge an app is
--- to delete it with its data. That also takes a new journal, because files are only appended to.
+-- Purging an app also takes a new journal, because files are only appended to.
 local backoff = require "moonkeeper.util.backoff"
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"

@@ -1,6 +1,6 @@
 -- Checks an app and its settings on this host, for `dev`, `lint`, `apps lint` and `apps deploy`.
--- A reference is a setting such as { from_env = "NAME" }, whose value each host supplies. One without a value
--- gets a placeholder, so that all other settings are still checked. A bundle is an app's files and settings.
+-- A reference (deploy/references.lua) without a value gets a placeholder, so that all other settings are
+-- still checked.
 local bundle = require "moonkeeper.deploy.bundle"
 local cli = require "moonkeeper.cli"
 local references = require "moonkeeper.deploy.references"

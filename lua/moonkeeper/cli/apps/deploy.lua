@@ -1,14 +1,9 @@
 -- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and monitors it.
 --
 -- deploy checks the app on this host and on the nodes, proposes it to mk.apps, and follows the rollout until
--- the version is accepted or has failed. A reference is a setting such as { from_env = "NAME" }, whose value
--- each node supplies.
+-- the version is accepted or has failed. moonkeeper/apps/README.md describes the phases of a rollout.
 --
--- mk.apps is the state machine that stores the versions. A rollout passes through the phases
--- "planning", "switching" (one node after another loads the version), "trial" (an error still
--- causes a rollback) and "confirming" (the nodes confirm the version). The history of an app is
--- { versions, current, rollout }. A version record has its number in `version`, and the log index of
--- its deployment in `id`. Below, `record` is such a record, and `app` is an app's files and configuration.
+-- Below, `record` is a version record of machines/apps.sm.lua, and `app` is an app's files and configuration.
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"

@@ -1,5 +1,4 @@
 -- moonkeeper apps hooks: lists script hooks and their statistics, and lets a commit hook skip an entry.
--- A gap is a range of log entries that were compacted before a commit hook received them.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"

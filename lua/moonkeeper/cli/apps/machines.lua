@@ -2,9 +2,7 @@
 -- downgraded, so the two can differ, for example after a rollback. A difference that a deployment would not
 -- remove is called drift.
 --
--- `files` maps the paths of an app's files to their text. cli.lint_machine(source) returns an error
--- message, or nil followed by the name, version and hash of the state machine. The query
--- "mk.status" describes the installed state machine.
+-- `files` maps the paths of an app's files to their text.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"

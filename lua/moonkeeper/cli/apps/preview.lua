@@ -7,11 +7,6 @@
 -- The effect on the app is "start", "keep", "restart" or "reconfigure", which applies new settings
 -- to the running app. The action on an entry is "start", "stop", "restart", "update" (in place) or
 -- "move" (only the fields that select its nodes have changed).
---
--- A reference is a setting such as { from_env = "NAME" }, whose value each node supplies. Drift is
--- a difference between an app's state machine and the installed one that a deployment would leave.
--- differences.exist(a, b, ignored) tests whether two tables differ in a field that is not in the
--- list `ignored`.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"

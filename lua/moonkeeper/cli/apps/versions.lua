@@ -1,10 +1,7 @@
 -- moonkeeper apps history, show, rollback and remove, which work on the versions that mk.apps stores. A
 -- command that changes the current version succeeds only when all reachable nodes have applied the change.
 --
--- mk.apps is a state machine. The history of an app is { versions, current, rollout }. A version
--- record has its number in `version`, the number of the version that it replaced in `previous`, and
--- a `state`: "trial", "accepted" or "failed". Its `id` selects its bundle, which holds the files
--- and settings.
+-- machines/apps.sm.lua describes the records of apps and versions.
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"

@@ -1,8 +1,6 @@
 -- Detects new events in successive timelines, which may come from different nodes.
 --
--- A timeline is one node's list of the cluster's events. An event's `count` grows when it recurs.
--- If several nodes report the same event, it has the `id` of the first report, and the other IDs in
--- `merged_ids`.
+-- moonkeeper/apps/history/README.md describes timelines and the fields of their events.
 
 --- Returns a function that tests whether an event is new, has recurred or has a new cause. A previously seen
 --- event does not count as new merely because it comes from a node with an older copy of the history, has

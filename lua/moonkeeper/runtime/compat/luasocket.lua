@@ -1,10 +1,5 @@
 -- The client side of LuaSocket and LuaSec, on top of mk.net. The functions have the arguments, results and
 -- error strings of the originals, because libraries depend on them.
---
--- sockets.class() returns a class with connect, send, receive and close, and its constructor.
--- sockets.call(self, timeout, method, ...) calls a method of the wrapped mk.net socket under the
--- "connect", "send" or "receive" timeout. unsupported(prefix, names, t) adds functions that only
--- raise an error to the table t, and returns it.
 local core = require "moonkeeper.core"
 local certificate = require "moonkeeper.runtime.compat.certificate"
 local sockets = require "moonkeeper.runtime.compat.sockets"

@@ -1,9 +1,4 @@
 -- The parts of OpenResty and LuaJIT that client libraries use.
---
--- sockets.class() returns a class with connect, send, receive and close, and its constructor.
--- sockets.call(self, timeout, method, ...) calls a method of the wrapped mk.net socket under the
--- "connect", "send" or "receive" timeout. unsupported(prefix, names, t) adds functions that only
--- raise an error to the table t, or to a new one, and returns it.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local sockets = require "moonkeeper.runtime.compat.sockets"

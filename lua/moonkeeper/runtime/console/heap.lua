@@ -4,8 +4,7 @@
 --
 -- There are two breadth-first searches. Heap.scan() starts at the registry and records the upvalues
 -- and stack variables of the app's code. Heap:list_largest() starts at those variables, the globals
--- and the modules, and counts the entries of each table that it reaches. core.checkpoint() is where
--- a search can yield.
+-- and the modules, and counts the entries of each table that it reaches.
 local core = require "moonkeeper.core"
 local format = require "moonkeeper.runtime.console.format"
 local names = require "moonkeeper.util.names"

@@ -18,12 +18,6 @@
 --
 -- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
 -- node is left to try.
---
--- `self.current`, also called `held`, is the record of this node's tenure while it is the holder.
--- `held.lease.stop_error` is set once the work has been told to stop. A token is the log index of a
--- holder's claim, and identifies its tenure. keys.get() returns the value and version of one of the
--- singleton's keys from the view, a local copy that may be out of date. A node has a penalty for up to
--- 10 minutes after the work has failed there, during which other nodes are tried first.
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"

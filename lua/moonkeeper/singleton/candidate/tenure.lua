@@ -10,10 +10,7 @@
 -- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers for a move, a drain
 -- or `prefer`: it stops during step 1, and the tenure continues if that fails.
 --
--- holder.stop(lease, err) begins step 2 and sets `lease.stop_error`. The work has stayed up once it has
--- been up for long enough, normally 2 s; `self.stable_token` then equals the tenure's token. A failed
--- tenure is futile if it got nowhere, for example by failing within 10 s. A standby is a node that is
--- ready to take the singleton.
+-- holder.stop() begins step 2. work.stability defines when work has stayed up, and when a tenure is futile.
 local backoff = require "moonkeeper.util.backoff"
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
