@@ -15,7 +15,7 @@ local DAY_MS = 24 * 3600 * 1000
 local DEFAULT_LIMIT = 1000 -- slots that `simulate` lists
 local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
 local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
-local PREFIX = { "prefix", "PREFIX", "prefix of the script (default: cron)" }
+local PREFIX = { "prefix", "PREFIX", "prefix of the app (default: cron)" }
 local STYLES = {
   ok = "good",
   running = "good",
@@ -611,7 +611,7 @@ return {
     min = 1,
     run = pause,
     summary = "stop scheduling a job",
-    about = "Skip the slots of a job until it is resumed, even if the script is deployed again. A run in "
+    about = "Skip the slots of a job until it is resumed, even if the app is deployed again. A run in "
       .. "progress continues, and `cron run` still works.",
     flags = { PREFIX },
   },

@@ -8,7 +8,7 @@
 #include "wire/reader.h"
 
 const struct permission_info permission_table[] = {
-    {"admin", "", "full access, including members, users, state machines, snapshots and scripts"},
+    {"admin", "", "full access, including members, users, state machines, snapshots and apps"},
     {"backup", "", "snapshot and read the entire state; moonkeeper backup also needs observe"},
     {"observe", "", "view status, members, events, hooks and metrics"},
     {"lead", "", "transfer leadership"},
@@ -28,7 +28,7 @@ const struct permission_info permission_table[] = {
     {"lock", "NAME", "acquire the locks NAME and NAME/..., and advance their fencing tokens"},
     {"command", "MACHINE", "run commands and queries on a state machine that is not bundled"},
     {"query", "MACHINE", "run queries on a state machine that is not bundled"},
-    {"route", "PATH", "access script HTTP routes with this path prefix"},
+    {"route", "PATH", "access the apps' HTTP routes with this path prefix"},
     {0},
 };
 

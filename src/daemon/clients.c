@@ -10,7 +10,7 @@ const struct node_method daemon_methods[] = {
     {"login", NULL, "token; or public key, signature", "{user, permissions}",
      "authenticate this connection with a bearer token, or with a signature of the TLS session",
      NULL, 0},
-    {"reload", "admin", "force?", "{apps, restart}", "reload this node's scripts", NULL,
+    {"reload", "admin", "force?", "{apps, restart}", "reload this node's apps", NULL,
      METHOD_INTERNAL},
     {0},
 };
@@ -85,7 +85,7 @@ static void start_reload(struct daemon_clients *c, struct rpc_call *call, struct
     struct reader r = reader_of(params);
     bool force = read_array(&r) > 0 && read_bool(&r);
     if (reader_end(&r) != ERR_OK) {
-        reject(call, ERR_INVALID, "cannot reload scripts: the only parameter is the boolean force");
+        reject(call, ERR_INVALID, "cannot reload apps: the only parameter is the boolean force");
         return;
     }
     node_record_admin_request(c->access->node, "reload", user);

@@ -244,7 +244,7 @@ static void on_load_timeout(void *ctx)
 {
     struct daemon *d = ctx;
     if (!d->loaded) {
-        log_warn(d->log, "script main chunk has not finished or yielded; continuing startup");
+        log_warn(d->log, "main chunk of an app has not finished or yielded; continuing startup");
         notify_loaded(d);
     }
 }

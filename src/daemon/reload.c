@@ -143,11 +143,10 @@ void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool fo
     struct errmsg errmsg = {""};
     a->call = call;
     a->force = force;
-    a->err =
-        r->suspended
-            ? err_format(&errmsg, ERR_STUCK,
-                         "cannot reload scripts: the node is quarantined. See moonkeeper status")
-            : r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
+    a->err = r->suspended
+                 ? err_format(&errmsg, ERR_STUCK,
+                              "cannot reload apps: the node is quarantined. See moonkeeper status")
+                 : r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
     if (a->err == ERR_OK) {
         find_changes(r, &fresh, &a->restart);
         submit(r, &fresh, a);

@@ -165,7 +165,7 @@ static void send_response(struct route_request *a)
     struct http_reply reply;
     struct buffer type = {0};
     if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK) {
-        http_fail(a->call, 500, ERR_IO, "invalid response from script");
+        http_fail(a->call, 500, ERR_IO, "invalid response from app");
         return;
     }
     if (a->is_audit_deferred && reply.status >= 400 && reply.status <= 403) {

@@ -421,7 +421,7 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
 
     pthread_mutex_lock(&all->lock);
     if (++all->count > all->options.sockets_max) {
-        e = err_format(&errmsg, ERR_BUSY, "the scripts of this node already have %u open sockets",
+        e = err_format(&errmsg, ERR_BUSY, "the apps of this node already have %u open sockets",
                        all->options.sockets_max);
     } else if (!start_thread(all)) {
         e = err_format(&errmsg, ERR_BUSY, "cannot start the thread for sockets");

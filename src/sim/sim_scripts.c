@@ -344,7 +344,7 @@ static struct script_host *new_host(struct sim_scripts *s)
         .files = sim_files_port(s->process->files),
         .log = &s->log,
         .simulated = true,
-        .no_route_message = "no script route matches this path; built-in endpoints require "
+        .no_route_message = "no app route matches this path; built-in endpoints require "
                             "moonkeeper test --real",
         .node = {.id = o->node.name,
                  .addr = o->node.peer_address,

@@ -458,7 +458,7 @@ core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
     return holder.stop_all(core.error("shutdown", "the node is shutting down"))
   end
   local stopping = core.spawn(stop_all, APP)
-  holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
+  holder.stop_all(core.error("canceled", "the app is being reloaded"), has_successor)
   core.wait_task(stopping)
   if not is_same_script and not is_suspended and after_removal then
     callback.call(after_removal)

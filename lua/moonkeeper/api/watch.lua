@@ -146,7 +146,7 @@ local function skip_entries(first, last)
 end
 
 local FOLLOWER_FAILED =
-  core.error("canceled", "cannot watch for changes: the script's watch task failed")
+  core.error("canceled", "cannot watch for changes: the app's watch task failed")
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.

@@ -170,7 +170,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the settings, e
     arguments = "[NAME]",
     max = 1,
     run = logs,
-    summary = "show recent output of scripts and their programs",
+    summary = "show recent output of apps and their programs",
     about = "Show the recent output of apps and their child processes on all nodes, ordered by the nodes' "
       .. "clocks. Each node keeps 2 MiB in memory. With -o json, print one object per line. Requires the "
       .. "admin permission.",

@@ -6,7 +6,7 @@ return function(default)
   local script = {}
 
   script.PREFIX_FLAG =
-    { "prefix", "PREFIX", ("key prefix of the script (default: %s)"):format(default) }
+    { "prefix", "PREFIX", ("key prefix of the app (default: %s)"):format(default) }
 
   function script.prefix(flags)
     return flags.prefix or default

@@ -45,7 +45,7 @@ end
 
 return {
   synopsis = "subscriptions list|delete ...",
-  about = "Manage the durable subscriptions that scripts create with mk.kv.subscribe.",
+  about = "Manage the durable subscriptions that apps create with mk.kv.subscribe.",
   print_list = print_list, -- also used by `status`
   {
     name = "list",

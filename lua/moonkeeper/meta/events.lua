@@ -144,7 +144,7 @@
 ---@class mk.ShutdownEvent: mk.Event
 ---@field deadline_ms integer
 
--- A script raised an error.
+-- An app raised an error.
 ---@class mk.ErrorEvent: mk.Event
 ---@field app string
 ---@field where string

@@ -371,7 +371,7 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "backup FILE|DIRECTORY|-",
         .description =
-            "Save a consistent snapshot of the cluster state, including script data and\n"
+            "Save a consistent snapshot of the cluster state, including app data and\n"
             "membership, to FILE. The snapshot contains every write that completed before\n"
             "the backup started. An existing FILE is replaced only after the new backup has\n"
             "been verified and synced. In a DIRECTORY, the file name includes a timestamp.\n\n"

@@ -135,7 +135,7 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "file OPERATION PATH INPUT_BYTES [MODE [OWNER:GROUP]]",
         .description =
-            "Accesses a file for a script. Prints the result in MessagePack, or else an error "
+            "Accesses a file for an app. Prints the result in MessagePack, or else an error "
             "code and a message. Only a node starts this command.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof *flags,

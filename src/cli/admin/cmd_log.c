@@ -481,7 +481,7 @@ int cmd_log(struct cli *cli, int argc, char **argv)
             "All log checksums are verified; --verify also checks the snapshots. A torn final\n"
             "write is normal after a crash. Corruption is reported with its file and offset.\n\n"
             "The command is read-only and takes no lock, so the node may be running.\n\n"
-            "To list writes made at 02:13 UTC (USER is empty for administrators and scripts):\n"
+            "To list writes made at 02:13 UTC (USER is empty for administrators and apps):\n"
             "    moonkeeper log /var/lib/moonkeeper | grep T02:13\n\n"
             "Exit code: 0 valid or torn, 1 corrupt or unreadable.\n\n"
             "log skip INDEX makes all nodes reject an entry that none of them can apply and\n"

@@ -186,7 +186,7 @@ static void refresh_apps(struct start *s)
         fresh.apps = apps;
         fresh.apps_count = count;
     } else {
-        log_warn(&s->log, "cannot reread the configuration file; keeping the previous scripts",
+        log_warn(&s->log, "cannot reread the configuration file; keeping the previous apps",
                  log_text("err", errmsg.text));
     }
     config_close(&fresh);
@@ -371,7 +371,7 @@ int cmd_start(struct cli *cli, int argc, char **argv)
          &s.join_token_file, NULL},
         {"insecure", 0, NULL, "allow remote connections without TLS or authentication", NULL,
          &s.insecure},
-        {"check", 0, NULL, "validate the configuration and script settings, then exit", NULL,
+        {"check", 0, NULL, "validate the configuration and app settings, then exit", NULL,
          &s.run_check},
         {"no-guardian", 0, NULL, "run without the guardian process, for debugging", NULL,
          &s.no_guardian},
@@ -395,7 +395,7 @@ int cmd_start(struct cli *cli, int argc, char **argv)
             "With an empty data directory, the node joins a cluster if it has a join token,\n"
             "and otherwise bootstraps one with the configured members. A secret from a file\n"
             "or the environment is valid only until --bootstrap-until.\n\n"
-            "Exit codes: 0 graceful shutdown; 1 error, such as a script that fails to load or\n"
+            "Exit codes: 0 graceful shutdown; 1 error, such as an app that fails to load or\n"
             "rejection by the cluster; 2 invalid usage or configuration; 8 disk failure (check\n"
             "the disk before restarting).",
         .flags = flags,

@@ -37,7 +37,7 @@ static void format_config(const struct initial_config *f, struct buffer *out)
         buffer_add_format(out, "  insecure = true,\n");
     }
     buffer_add_format(
-        out, "  -- Scripts for this host only. To run one on all nodes: moonkeeper apps deploy\n"
+        out, "  -- Apps for this host only. To run one on all nodes: moonkeeper apps deploy\n"
              "  apps = {\n"
              "    -- { script = \"/etc/moonkeeper/hello.lua\" },\n"
              "  },\n"

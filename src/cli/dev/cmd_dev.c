@@ -151,7 +151,7 @@ static void print_banner(const struct dev *d, const struct local_options *o)
     if (o->settings != NULL) {
         printf("%s has the settings of %s.\n", o->settings->path, o->settings->script);
     } else if (o->config != NULL && o->scripts_count > 0) {
-        printf("%s configures the nodes, not a script.\n", o->config);
+        printf("%s configures the nodes, not an app.\n", o->config);
     }
     const char *client = local_cluster_client(c, 0);
     char flag[ADDRESS_TEXT_MAX + 8] = "";

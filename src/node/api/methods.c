@@ -127,8 +127,8 @@ const struct node_method node_methods[] = {
      METHOD_INTERNAL | METHOD_DIAGNOSTIC | METHOD_POLLED},
     {"app_logs", "admin", "member id, [app], [tail], [epoch], [after]",
      "{lines, epoch, next, more, gap}",
-     "return the last `tail` lines of script output. To continue, pass epoch and next",
-     method_inspect, METHOD_INTERNAL | METHOD_DIAGNOSTIC | METHOD_POLLED},
+     "return the last `tail` lines of app output. To continue, pass epoch and next", method_inspect,
+     METHOD_INTERNAL | METHOD_DIAGNOSTIC | METHOD_POLLED},
     {"app_call", "any", "[member id], app, command, [args], [timeout_ms]",
      "{node, result} or {node, error}",
      "run a command of an app, by default on the leader. args is a list of strings. Requires the "

@@ -11,7 +11,7 @@
  * A member goes offline after two election timeouts without contact and returns after the same
  * period of continuous contact. This hold time doubles whenever the member flaps. A leader without
  * a quorum sends no updates, because it may be the partitioned node. A member that has diverged
- * counts as silent, because it runs no scripts. */
+ * counts as silent, because it runs no apps. */
 #include <string.h>
 
 #include "node/node_internal.h"

@@ -67,7 +67,7 @@ static void dispatch_call(struct node *n, struct script_call *request, node_repl
                           void *ctx)
 {
     if (n->scripts == NULL) {
-        reply_error(n, reply, ctx, ERR_NOT_FOUND, "the target node has no scripts loaded");
+        reply_error(n, reply, ctx, ERR_NOT_FOUND, "the target node has no apps loaded");
         return;
     }
     if (n->shutdown.stage >= SHUTDOWN_HOOKS) {
@@ -319,7 +319,7 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     }
     struct share_claim claim = {0};
     if (!share_acquire(&n->messages.inspections, options.user, 1, &claim)) {
-        reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to scripts"));
+        reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to apps"));
         return;
     }
     struct inspection *i = NEW(struct inspection);

@@ -412,7 +412,7 @@ void shutdown_advance(struct node *n)
         s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n) && !awaits_repair(n);
     const bool is_overdue = node_now(n) >= s->deadline_us;
     if (is_overdue && awaits_scripts) {
-        log_warn(n->ports.log, "stopping before the scripts have finished; raise stop_ms, or the "
+        log_warn(n->ports.log, "stopping before the apps have finished; raise stop_ms, or the "
                                "timeout_ms of a shutdown hook");
     }
     if (finished || is_overdue) {

@@ -25,7 +25,7 @@ static enum err add_apps(const struct target_options *o, struct buffer *out, str
             buffer_add_format(out, ", config = ");
             lua_text_value(out, &r);
             if (reader_end(&r) != ERR_OK) {
-                return err_format(errmsg, ERR_INVALID, "the config of script %s is not plain data",
+                return err_format(errmsg, ERR_INVALID, "the config of app %s is not plain data",
                                   script->name);
             }
         }

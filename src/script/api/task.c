@@ -142,7 +142,7 @@ static int core_spawn_daemon_work(lua_State *L)
     core_spawn_daemon(L);
     struct task *task = lua_touserdata(L, -1);
     if (task->app->daemons_canceled) { /* Otherwise, the app would never finish stopping. */
-        task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
+        task_cancel(task, ERR_CANCELED, "the app is being unloaded", task_unwind_deadline(task));
     }
     return mark_as_work(L);
 }

@@ -40,7 +40,7 @@ bool app_protect(struct app *app, lua_CFunction fn, void *arg)
         const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
                               : code != ERR_COUNT            ? err_message(code)
                                                              : "unknown error";
-        log_error(app->host->options.log, "cannot deliver event or reply to script",
+        log_error(app->host->options.log, "cannot deliver event or reply to app",
                   log_text("app", app->name), log_text("err", message),
                   log_u64("suppressed", app->failures.last_suppressed));
     }

@@ -27,7 +27,7 @@ enum { DRAIN_US = 2000000, SAVE_US = 2000000, MAIN_US = 5000000 };
  * periods of those leases. */
 enum { STOP_US = 10000000 };
 
-static const char reload_reason[] = "the script is being reloaded";
+static const char reload_reason[] = "the app is being reloaded";
 
 enum phase {
     PHASE_RECONFIGURE,

@@ -56,7 +56,7 @@ const struct event_kind event_kinds[] = {
      "this node is shutting down; hooks must finish within deadline_ms"},
     {"error", STATE_NONE,
      "app: string, where: string, message: string, traceback: string, count: integer",
-     "a script raised an error"},
+     "an app raised an error"},
     {NULL, STATE_NONE, NULL, NULL},
 };
 

@@ -357,7 +357,7 @@ static void report_gap(const struct script_host *host, const struct gap *gap, st
                                     ", which were no longer in this node's log",
                                     label.text, gap->lost.first, gap->lost.last),
                        "Repair what the hook maintains on this node, and run moonkeeper apps hooks "
-                       "skip %s %" PRIu64 ". A script can handle gaps with the option on_gap",
+                       "skip %s %" PRIu64 ". An app can handle gaps with the option on_gap",
                        gap->app, gap->lost.last);
 }
 

@@ -357,9 +357,9 @@ static void on_handler_finished(struct task *task)
     if (s->mode == SERVED_DEFERRED && task->canceled != ERR_OK) {
         send_error(s, 503, err_name(ERR_CANCELED), "the wait was interrupted; retry the request");
     } else if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
-        send_error(s, 500, "io", "script exceeded its CPU time limit");
+        send_error(s, 500, "io", "app exceeded its CPU time limit");
     } else if (s->done != NULL) {
-        send_error(s, 500, "io", "script failed; see the node log for details");
+        send_error(s, 500, "io", "app failed; see the node log for details");
     }
     finish_request(s);
 }
@@ -367,7 +367,7 @@ static void on_handler_finished(struct task *task)
 static void on_timeout(struct deadline *d)
 {
     struct served *s = (struct served *)((char *)d - offsetof(struct served, timeout));
-    send_error(s, 504, "timeout", "script did not respond in time");
+    send_error(s, 504, "timeout", "app did not respond in time");
     task_cancel(s->task, ERR_TIMEOUT, "route exceeded timeout_ms", task_unwind_deadline(s->task));
 }
 
@@ -679,15 +679,15 @@ static void dispatch_request(struct script_host *host, struct served *s)
     } else if (s->route == NULL && path_known) {
         send_error(s, 405, "invalid", "method not allowed");
     } else if (s->route == NULL && is_starting(host)) {
-        send_error(s, 503, err_name(ERR_BUSY), "path not found; a script is still starting");
+        send_error(s, 503, err_name(ERR_BUSY), "path not found; an app is still starting");
     } else if (s->route == NULL && s->receive != NULL && has_app_in_state(host, APP_FAILED)) {
         /* gRPC clients try another node after a 503, but not after a 404. */
-        send_error(s, 503, err_name(ERR_BUSY), "method not found; a script has failed");
+        send_error(s, 503, err_name(ERR_BUSY), "method not found; an app has failed");
     } else if (s->route == NULL) {
         const char *message = host->options.no_route_message;
         send_error(s, 404, "not_found", message != NULL ? message : "no such path");
     } else if (is_overdue) {
-        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to scripts"));
+        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to apps"));
     } else if (violates_origin_policy(s->route, s)) {
         send_error(s, 403, "invalid", "cross-origin requests are not allowed");
     } else {
@@ -700,7 +700,7 @@ static void dispatch_request(struct script_host *host, struct served *s)
             s->route = NULL;
             return;
         }
-        send_error(s, 503, "busy", "script has reached its task or memory limit");
+        send_error(s, 503, "busy", "app has reached its task or memory limit");
     }
     finish_request(s);
 }
@@ -743,7 +743,7 @@ void serve_init(struct script_host *host)
 
 static void abort_request(struct served *s)
 {
-    send_error(s, 503, "shutdown", "script is shutting down");
+    send_error(s, 503, "shutdown", "app is shutting down");
     if (s->task != NULL) {
         s->task->on_finish = NULL;
     }
@@ -776,7 +776,7 @@ void serve_close(struct script_host *host)
     struct served_items left = STAILQ_HEAD_INITIALIZER(left);
     struct served *s, *next;
     HASH_ITER (hh, host->lanes.waiting, s, next) {
-        drop_waiting(s, ERR_SHUTDOWN, "script is shutting down");
+        drop_waiting(s, ERR_SHUTDOWN, "app is shutting down");
     }
     deadline_clear(&host->deadlines, &host->dispatch_retry);
     STAILQ_CONCAT(&left, &host->deferred_http);

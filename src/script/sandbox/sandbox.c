@@ -285,8 +285,8 @@ static void open_io(lua_State *L)
          "io.read is not available: a node has no terminal; take input from mk.config or a hook"},
         {"write", "io.write is not available: use mk.log.info()"},
         {"open",
-         "io.open is not available: it would block other scripts; use mk.fs.read and mk.fs.write"},
-        {"lines", "io.lines is not available: it would block other scripts; use mk.fs.read"},
+         "io.open is not available: it would block other apps; use mk.fs.read and mk.fs.write"},
+        {"lines", "io.lines is not available: it would block other apps; use mk.fs.read"},
         {NULL, NULL},
     };
     lua_newtable(L);

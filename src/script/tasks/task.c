@@ -419,7 +419,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
             task_cancel(task, ERR_CANCELED, parent_failed_reason, task_unwind_deadline(task));
         }
     } else if (app->phase == APP_STOPPING && !task->is_daemon) {
-        task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
+        task_cancel(task, ERR_CANCELED, "the app is being unloaded", task_unwind_deadline(task));
     } else if (app->phase == APP_STAGED) {
         task->held = true;
     }
@@ -430,11 +430,11 @@ void task_require_script_permissions(lua_State *L, const char *action)
 {
     const struct task *task = thread_app(L)->host->current;
     if (task != NULL && task->principal.size > 0) {
-        report_raise(
-            L, ERR_DENIED,
-            lua_pushfstring(
-                L, "cannot %s in an as_user route: it would run with the script's permissions",
-                action));
+        report_raise(L, ERR_DENIED,
+                     lua_pushfstring(
+                         L,
+                         "cannot %s in an as_user route: it would run with the app's permissions",
+                         action));
     }
 }
 

@@ -152,7 +152,7 @@ class Reload(unittest.TestCase):
 
     def test_reload_starts_the_first_application(self):
         node = self.start(None)
-        self.assertIn("n1 runs no scripts", self.cli(node, "apps", "reload").stdout)
+        self.assertIn("n1 runs no apps", self.cli(node, "apps", "reload").stdout)
         self.write(FIRST)
         self.cluster.set_apps(f'{{ name = "app", script = "{self.script}" }}')
         done = self.cli(node, "apps", "reload")

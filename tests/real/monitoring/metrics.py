@@ -324,7 +324,7 @@ class FailedScripts(unittest.TestCase):
         with Cluster(BINARY, n=3) as bare:
             bare.wait_settled()
             self.assertEqual(
-                self.cli(bare.nodes[0], "apps", "hooks").stdout.count("n1, n2, n3 run no scripts."),
+                self.cli(bare.nodes[0], "apps", "hooks").stdout.count("n1, n2, n3 run no apps."),
                 1,
             )
             bare.nodes[2].stop()

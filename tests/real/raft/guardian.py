@@ -161,7 +161,7 @@ class ForcedShutdown(unittest.TestCase):
                 cluster.nodes[0].stop()
                 with open(cluster.nodes[0].log) as f:
                     self.assertEqual(
-                        "stopping before the scripts have finished" in f.read(), is_interrupted
+                        "stopping before the apps have finished" in f.read(), is_interrupted
                     )
 
 

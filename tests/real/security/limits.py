@@ -96,7 +96,7 @@ class Limits(unittest.TestCase):
             except RpcError as error:
                 errors.add(str(error))
         self.assertEqual(len(errors), 1, errors)
-        self.assertIn("requests to scripts", errors.pop())
+        self.assertIn("requests to apps", errors.pop())
         client.call("events", timeout=TIMEOUT)
 
     def test_closing_an_http_connection_cancels_its_read(self):

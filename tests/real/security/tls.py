@@ -229,7 +229,7 @@ class HostOwner(unittest.TestCase):
                 done = moonkeeper(*subcommand, env={"MOONKEEPER_DATA_DIR": cluster.nodes[0].data})
                 self.assertEqual((done.returncode, done.stderr), (0, ""))
                 for x in cluster.nodes if subcommand != ["certificates"] else []:
-                    self.assertRegex(done.stdout, rf"{x.name}\b.* runs? no scripts")
+                    self.assertRegex(done.stdout, rf"{x.name}\b.* runs? no apps")
             with Cluster(BINARY, n=1, extra=TLS) as other:  # a host with a non-member key
                 other.wait_leader()
                 done = moonkeeper(

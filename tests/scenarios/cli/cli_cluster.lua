@@ -582,11 +582,11 @@ The scripts have no hooks. A script adds one with mk.on:
 $ apps hooks --output=json
 print: {}
 $ apps hooks
-n1 runs no scripts. Deploy one to all nodes:
+n1 runs no apps. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
 $ apps hooks
-n1, n2 run no scripts. Deploy one to all nodes:
+n1, n2 run no apps. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
 $ apps hooks
@@ -630,7 +630,7 @@ $ apps reload --force
 > app_reloads
 > reload true
 > app_reloads 7 5000
-n1 runs no scripts
+n1 runs no apps
 Changed settings that require a restart: peer, http
 $ apps reload --output=json
 > timeout 30000

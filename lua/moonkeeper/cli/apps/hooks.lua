@@ -5,7 +5,7 @@ local mk = require "moonkeeper"
 local problems = require "moonkeeper.cli.problems"
 
 local NO_SCRIPTS = [[
-%s %s no scripts. Deploy one to all nodes:
+%s %s no apps. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua]]
 
@@ -133,7 +133,7 @@ return {
   max = 3,
   run = run,
   keywords = "skip",
-  summary = "list script hooks, or skip an entry",
+  summary = "list the hooks of apps, or skip an entry",
   about = [[
 List the script hooks on all nodes, with call and error counts. With -o json,
 list only the hooks on the contacted node.

@@ -13,7 +13,7 @@ end
 
 local function print_outcomes(id, reply)
   if #reply.apps == 0 then
-    cli.printf("%s runs no scripts", id)
+    cli.printf("%s runs no apps", id)
   else
     cli.print_list(reply.apps, "NODE|APP|OUTCOME|>GENERATION", function(app)
       local style = app.outcome == "failed" and "bad" or "good"
@@ -117,9 +117,9 @@ return {
   name = "reload",
   synopsis = "apps reload [--all] [--force]",
   run = run,
-  summary = "reload a node's scripts",
-  about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. Deployed "
-    .. "apps read their secrets again. If a script "
+  summary = "reload a node's apps",
+  about = "Reread the contacted node's configuration file and reload its apps, like SIGHUP. Deployed "
+    .. "apps read their secrets again. If an app "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
     .. "in progress. See lua/reference/reloading.md for the state that is preserved across a reload.",
   flags = {

@@ -265,7 +265,7 @@ end
 
 function Search:describe_lines()
   if #self.lines == 0 then
-    return "no script made a call during c:explore"
+    return "no app made a call during c:explore"
   end
   local missed = {}
   for _, line in ipairs(self.lines) do
