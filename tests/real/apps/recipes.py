@@ -164,6 +164,9 @@ class Recipes(unittest.TestCase):
         self.assertRegex(text, DEV_WITH_APP)
         self.check(text, deploys=False)
 
+    def test_api_at_a_glance_produces_the_documented_output(self):
+        self.check(read_page("guide/at-a-glance.md"), deploys=False)
+
     def test_running_on_one_node_produces_the_documented_output(self):
         self.check(read_page("guide/one-node.md"), deploys=False)
 
