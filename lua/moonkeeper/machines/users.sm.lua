@@ -11,13 +11,25 @@
 --
 -- After a release, any edit to this file, even to a comment, requires a new state machine version.
 
-local error, type = error, type
-local format, only = string.format, mk.only
+local error = error
+local type = type
+local format = string.format
+local only = mk.only
 
-local USERS_MAX, PAGE = 1000, 100
-local NAME_BYTES_MAX, HASH_BYTES, KEY_BYTES = 64, 32, 32
+local USERS_MAX = 1000
+local PAGE_USERS_MAX = 100
+local NAME_BYTES_MAX = 64
+local HASH_BYTES = 32
+local KEY_BYTES = 32
 local GRACE_MS_MAX = 366 * 24 * 3600 * 1000
-local PERMISSIONS_MAX, PERMISSIONS_BYTES_MAX = 64, 4096 -- per user
+local PERMISSIONS_MAX = 64 -- per user
+local PERMISSIONS_BYTES_MAX = 4096 -- per user
+
+-- Field positions in the records of st.users and st.old_tokens.
+local TOKEN <const> = 1
+local PERMISSIONS <const> = 2
+local ADDED_MS <const> = 3
+local DEADLINE <const> = 2 -- of an old token
 
 local function reject(message)
   error({ code = "rejected", message = message })
@@ -25,7 +37,9 @@ end
 
 local function check_name(name)
   if type(name) ~= "string" or #name > NAME_BYTES_MAX or not name:find("^[%w_.-]+$") then
-    reject(format("user name must consist of 1 to %d letters, digits, '_', '.' and '-'", NAME_BYTES_MAX))
+    reject(
+      format("user name must consist of 1 to %d letters, digits, '_', '.' and '-'", NAME_BYTES_MAX)
+    )
   end
 end
 
@@ -45,9 +59,11 @@ local function check_permissions(permissions)
   end
 end
 
--- Without a login key, the token works only as a bearer token.
+-- Returns the stored form of the token in the arguments. Without a login key, the token works only
+-- as a bearer token.
 local function read_token(args)
-  local hash, key = args.hash, args.login_key
+  local hash = args.hash
+  local key = args.login_key
   if type(hash) ~= "string" or #hash ~= HASH_BYTES then
     reject(format("hash must be %d bytes long", HASH_BYTES))
   end
@@ -62,6 +78,7 @@ local function require_user(st, name)
   return st.users[name] or error({ code = "not_found", message = format("no such user: %s", name) })
 end
 
+-- Returns a key of st.deadlines. The fixed width makes the keys sort by deadline.
 local function deadline_key(deadline, name)
   return format("%016x%s", deadline, name)
 end
@@ -69,12 +86,12 @@ end
 local function revoke_old_token(st, name)
   local old = st.old_tokens[name]
   if old then
-    st.deadlines[deadline_key(old[2], name)] = nil
+    st.deadlines[deadline_key(old[DEADLINE], name)] = nil
     st.old_tokens[name] = nil
   end
 end
 
--- { name =, hash =, login_key =, permissions = { "write a/", ... } }
+-- { name =, hash =, login_key =, permissions = { "write a/", ... } }: adds a user.
 local function add(st, args, meta)
   only(args, "name hash login_key permissions")
   local name = args.name
@@ -97,11 +114,11 @@ local function update(st, args)
   only(args, "name permissions")
   local user = require_user(st, args.name)
   check_permissions(args.permissions)
-  user[2] = args.permissions
+  user[PERMISSIONS] = args.permissions
   return { name = args.name }
 end
 
--- { name = }
+-- { name = }: removes a user and revokes its tokens.
 local function remove(st, args)
   only(args, "name")
   require_user(st, args.name)
@@ -115,21 +132,24 @@ end
 -- valid for grace_ms. A token left from an earlier rotation is revoked immediately.
 local function rotate(st, args, meta)
   only(args, "name hash login_key grace_ms")
-  local name, grace_ms = args.name, args.grace_ms
-  local user, token = require_user(st, name), read_token(args)
+  local name = args.name
+  local grace_ms = args.grace_ms
+  local user = require_user(st, name)
+  local token = read_token(args)
   if math.type(grace_ms) ~= "integer" or grace_ms < 0 or grace_ms > GRACE_MS_MAX then
     reject("cannot rotate the token: the grace period must be between 0 and 366 days")
   end
   revoke_old_token(st, name)
   if grace_ms > 0 then
     local deadline = meta.cluster_time_ms + grace_ms
-    st.old_tokens[name] = { mk.copy(user[1]), deadline }
+    st.old_tokens[name] = { mk.copy(user[TOKEN]), deadline }
     st.deadlines[deadline_key(deadline, name)] = name
   end
-  user[1] = token
+  user[TOKEN] = token
   return { name = name }
 end
 
+-- Returns the name of the user whose old token expires first, or nil.
 local function next_to_expire(st)
   local step, deadlines, start = mk.range(st.deadlines, "")
   local _, name = step(deadlines, start)
@@ -139,7 +159,7 @@ end
 -- Returns the time in milliseconds until the next grace period ends, or nil.
 local function wake(st, meta)
   local name = next_to_expire(st)
-  return name and st.old_tokens[name][2] - meta.cluster_time_ms
+  return name and st.old_tokens[name][DEADLINE] - meta.cluster_time_ms
 end
 
 -- Revokes one token whose grace period has ended. Proposed by the leader when wake() is due.
@@ -157,20 +177,23 @@ end
 -- it as `after` to continue. Nodes set hashes = true to include the token hashes.
 local function list(st, args)
   only(args, "after hashes")
-  local users, count, after = mk.array({}), 0, args.after
+  local users = mk.array({})
+  local count = 0
+  local after = args.after
   if after ~= nil then
     check_name(after)
   end
   for name, user in mk.range(st.users, after or "") do
     if name ~= after then
-      if count == PAGE then
+      if count == PAGE_USERS_MAX then
         return { users = users, next = users[count].name }
       end
       count = count + 1
-      local row = { name = name, permissions = mk.copy(user[2]), added_ms = user[3] }
+      local row =
+        { name = name, permissions = mk.copy(user[PERMISSIONS]), added_ms = user[ADDED_MS] }
       if args.hashes then
         local old = st.old_tokens[name]
-        row.token, row.old_token = mk.copy(user[1]), old and mk.copy(old[1])
+        row.token, row.old_token = mk.copy(user[TOKEN]), old and mk.copy(old[TOKEN])
       end
       users[count] = row
     end
@@ -180,7 +203,7 @@ end
 
 return {
   name = "mk.users",
-  version = 2,
+  version = 3,
   init = function(st)
     st.users, st.count, st.old_tokens, st.deadlines = {}, 0, {}, {}
   end,
