@@ -28,19 +28,27 @@
 -- only to known source texts. After a release, any edit, even to a comment, requires a new
 -- state machine version, a new cluster version, and the old hash in machine_kv_is_builtin().
 
-local error, type = error, type
-local math_type, format, only = math.type, string.format, mk.only
+local error = error
+local type = type
+local math_type = math.type
+local format = string.format
+local only = mk.only
 
 local KEY_BYTES_MAX = 1024
-local LIST_DEFAULT, LIST_MAX, LIST_BYTES_MAX = 100, 1000, 1 << 20
+local LIST_DEFAULT = 100
+local LIST_MAX = 1000
+local LIST_BYTES_MAX = 1 << 20
 local COUNT_MAX = 10000 -- keys counted per query
 local DELETE_MAX = 1000 -- keys deleted per command
-local TXN_MAX = 128     -- operations, including those in nested transactions
-local TTL_MIN_MS, TTL_MAX_MS = 100, 9000000000000 -- 285 years
+local TXN_MAX = 128 -- operations, including those in nested transactions
+local TTL_MIN_MS = 100
+local TTL_MAX_MS = 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
 local LEASE_BATCH_MAX = 128 -- leases deleted per command
 local KEEP_MAX = 256 -- leases renewed per command
 local NAME_BYTES_MAX = 256
+local ID_DIGITS <const> = 16 -- length of a lease ID in the key of a row
+local PROOF_DIGITS <const> = 64
 local USER_LEASES_DEFAULT = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
 local REMOVED_USER_MS = 24 * 3600 * 1000 -- far longer than a request of a removed user can be in flight
@@ -48,11 +56,14 @@ local PROTECTED_MAX = 64 -- prefixes
 local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
 -- Clients cannot choose lease IDs in this range, so SPARE_IDS + index is always free. JSON numbers
 -- represent the range exactly.
-local SPARE_IDS, SPARE_IDS_COUNT = 3 << 51, 1 << 44
+local SPARE_IDS = 3 << 51
+local SPARE_IDS_COUNT = 1 << 44
 
 -- Record field positions. The value comes last so that kv.c never has to parse it.
-local VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const>, VALUE <const> = 1, 2, 3, 4, 5
-local FIELDS = { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LEASE }
+local VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const>, VALUE <const> =
+  1, 2, 3, 4, 5
+local FIELDS =
+  { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LEASE }
 
 local function reject(message)
   error({ code = "rejected", message = message })
@@ -68,6 +79,7 @@ local function check_key(key)
   end
 end
 
+-- Raises `conflict` unless the record, which is nil for a missing key, satisfies args.if_version.
 local function check_version(record, args)
   local expected = args.if_version
   if expected == nil then
@@ -115,10 +127,12 @@ end
 
 -- ---- leases --------------------------------------------------------------------------------------
 
+-- Returns a key of st.deadlines. Numbers in keys have a fixed width, so that they sort by value.
 local function deadline_key(deadline, id)
   return format("%016x%016x", deadline, id)
 end
 
+-- Returns a key of st.attached. The rows of one lease are adjacent.
 local function attached_key(id, key)
   return format("%016x", id) .. key
 end
@@ -136,7 +150,7 @@ end
 local function member_prefix(args)
   if args.proof == nil then
     return args.group ~= nil and group_prefix(args.group) or nil
-  elseif type(args.proof) ~= "string" or #args.proof ~= 64 or args.group ~= nil then
+  elseif type(args.proof) ~= "string" or #args.proof ~= PROOF_DIGITS or args.group ~= nil then
     reject("proof must be a hexadecimal SHA-256 hash and cannot be combined with group")
   end
   return "p" .. args.proof
@@ -148,11 +162,13 @@ local function check_lease_id(id)
   end
 end
 
+-- Returns the key and value of the first row at or after `from`, or nil.
 local function first_row(rows, from)
   local step, state, start = mk.range(rows, from)
   return step(state, start)
 end
 
+-- Returns a key of st.owned. The rows of one account are adjacent.
 local function owned_key(account_id, id)
   return format("%016x%016x", account_id, id)
 end
@@ -180,7 +196,8 @@ local function charge_account(st, owner, id, meta)
   if account == false then -- The request was already in flight when the user was removed.
     error({ code = "denied", message = format("cannot grant a lease: user %s was removed", owner) })
   end
-  local account_id, count = account and account.id or meta.index, account and account.leases or 0
+  local account_id = account and account.id or meta.index
+  local count = account and account.leases or 0
   if meta.user and count >= lease_limit_of(st, owner) then
     local message = "cannot grant a lease: user %s has reached the limit of %d. Revoke unused leases, "
       .. "or raise the limit with moonkeeper users limit"
@@ -193,6 +210,7 @@ local function charge_account(st, owner, id, meta)
   return account_id
 end
 
+-- Reverses charge_account(). An account ends with its last lease.
 local function refund_account(st, id, lease)
   local account = account_of(st, lease)
   if account and account.leases == 1 then
@@ -205,13 +223,16 @@ end
 
 -- Deletes a lease and its keys. Appends the keys that the caller may see to `deleted`.
 local function delete_lease(st, id, lease, meta, deleted)
-  local prefix, keys, rows = format("%016x", id), st.keys, {}
-  local sees_all, sees_own = not meta.user, can_access(st, lease, meta)
+  local prefix = format("%016x", id)
+  local keys = st.keys
+  local rows = {}
+  local sees_all = not meta.user
+  local sees_own = can_access(st, lease, meta)
   for row, by_owner in mk.range(st.attached, prefix) do
-    if row:sub(1, 16) ~= prefix then
+    if row:sub(1, ID_DIGITS) ~= prefix then
       break
     end
-    local key = row:sub(17)
+    local key = row:sub(ID_DIGITS + 1)
     rows[#rows + 1] = row
     keys[key] = nil
     if sees_all or (sees_own and by_owner) then
@@ -232,23 +253,27 @@ end
 -- Deletes one batch of leases, starting at row `first` and continuing while matches(row, lease) is
 -- true. Returns the number deleted and whether more remain.
 local function delete_leases(st, rows, first, matches, meta, deleted)
-  local keys, batch, more = 0, {}, false
+  local key_count = 0
+  local batch = {}
+  local has_more = false
   for row, id in mk.range(rows, first) do
     local lease = st.leases[id]
     if not matches(row, lease) then
       break
     end
-    more = #batch == LEASE_BATCH_MAX or (keys > 0 and keys + lease.keys > LEASE_KEYS_MAX)
-    if more then
+    -- The limits on leases and on their keys together bound the cost of the command.
+    has_more = #batch == LEASE_BATCH_MAX
+      or (key_count > 0 and key_count + lease.keys > LEASE_KEYS_MAX)
+    if has_more then
       break
     end
-    keys = keys + lease.keys
+    key_count = key_count + lease.keys
     batch[#batch + 1] = id
   end
   for i = 1, #batch do
     delete_lease(st, batch[i], st.leases[batch[i]], meta, deleted)
   end
-  return #batch, more
+  return #batch, has_more
 end
 
 -- Deletes one batch of expired leases.
@@ -261,10 +286,10 @@ end
 -- Deletes one batch of the leases of removed users.
 local function delete_revoked(st, meta, deleted)
   local account_id = first_row(st.revoked, 0)
-  local _, more = delete_leases(st, st.owned, owned_key(account_id, 0), function(_, lease)
+  local _, has_more = delete_leases(st, st.owned, owned_key(account_id, 0), function(_, lease)
     return lease.account == account_id
   end, meta, deleted)
-  if not more then
+  if not has_more then
     st.revoked[account_id] = nil
   end
   if not first_row(st.revoked, 0) then
@@ -279,7 +304,7 @@ local function check_owner(st, lease, meta)
 end
 
 -- Attaches a key to an existing lease.
-local function attach(st, id, key, meta)
+local function attach_key(st, id, key, meta)
   check_lease_id(id)
   local lease = st.leases[id]
   if not lease then
@@ -298,7 +323,7 @@ local function attach(st, id, key, meta)
 end
 
 -- Detaches a key from its lease, if it has one.
-local function detach(st, record, key)
+local function detach_key(st, record, key)
   local id = record[LEASE]
   if id then
     local lease = st.leases[id]
@@ -318,7 +343,9 @@ end
 -- be revoked together. Non-administrators can revoke only their own leases.
 local function lease_grant(st, args, meta)
   only(args, "ttl_ms id group proof")
-  local ttl_ms, id, member = args.ttl_ms, args.id, member_prefix(args)
+  local ttl_ms = args.ttl_ms
+  local id = args.id
+  local member = member_prefix(args)
   check_ttl(ttl_ms)
   if id ~= nil then
     check_lease_id(id)
@@ -340,12 +367,18 @@ local function lease_grant(st, args, meta)
     st.groups[member] = id
   end
   st.leases[id] = {
-    ttl_ms = ttl_ms, deadline = deadline, keys = 0, owner = owner, account = account, member = member,
+    ttl_ms = ttl_ms,
+    deadline = deadline,
+    keys = 0,
+    owner = owner,
+    account = account,
+    member = member,
   }
   st.deadlines[deadline_key(deadline, id)] = id
   return { id = id, ttl_ms = ttl_ms, index = meta.index, deleted = deleted }
 end
 
+-- Sets the deadline of a lease to ttl_ms from now.
 local function extend_lease(deadlines, id, lease, ttl_ms, meta)
   local deadline = meta.cluster_time_ms + ttl_ms
   deadlines[deadline_key(lease.deadline, id)] = nil
@@ -356,9 +389,11 @@ local function extend_lease(deadlines, id, lease, ttl_ms, meta)
   end
 end
 
--- Expired leases are left to `wake`, so that the reply lists no keys and stays small.
+-- Renews the leases in args.ids; see lease_keep(). Expired leases are left to `wake`, so that the
+-- reply lists no keys and stays small.
 local function keep_leases(st, args, meta)
-  local ids, ttls_ms = args.ids, args.ttls_ms
+  local ids = args.ids
+  local ttls_ms = args.ttls_ms
   if args.id ~= nil or args.ttl_ms ~= nil or args.proof ~= nil then
     reject("ids cannot be combined with id, ttl_ms or proof")
   elseif type(ids) ~= "table" or #ids > KEEP_MAX then
@@ -366,7 +401,9 @@ local function keep_leases(st, args, meta)
   elseif ttls_ms ~= nil and (type(ttls_ms) ~= "table" or #ids ~= #ttls_ms) then
     reject("ids and ttls_ms must be lists of the same length")
   end
-  local leases, deadlines, missing = st.leases, st.deadlines, mk.array({})
+  local leases = st.leases
+  local deadlines = st.deadlines
+  local missing = mk.array({})
   local renewed_ttls_ms = mk.array({})
   for i = 1, #ids do
     check_lease_id(ids[i])
@@ -399,7 +436,8 @@ local function lease_keep(st, args, meta)
   if args.ids ~= nil or args.ttls_ms ~= nil then
     return keep_leases(st, args, meta)
   end
-  local id, ttl_ms = args.id, args.ttl_ms
+  local id = args.id
+  local ttl_ms = args.ttl_ms
   check_lease_id(id)
   if ttl_ms ~= nil then
     check_ttl(ttl_ms)
@@ -416,19 +454,25 @@ local function lease_keep(st, args, meta)
     lease.member = member_prefix(args) .. owned_key(lease.account, id)
     st.groups[lease.member] = id
   end
-  return { ended = lease == nil, ttl_ms = lease and lease.ttl_ms, index = meta.index, deleted = deleted }
+  return {
+    ended = lease == nil,
+    ttl_ms = lease and lease.ttl_ms,
+    index = meta.index,
+    deleted = deleted,
+  }
 end
 
+-- Revokes one batch of the leases under a prefix of st.groups. A user reaches only its own.
 local function revoke_group(st, prefix, meta)
   local deleted = mk.array({})
   if meta.user then
     local account = st.accounts[meta.user]
     prefix = prefix .. format("%016x", account and account.id or 0) -- No account has the ID 0.
   end
-  local count, more = delete_leases(st, st.groups, prefix, function(row)
+  local count, has_more = delete_leases(st, st.groups, prefix, function(row)
     return row:sub(1, #prefix) == prefix
   end, meta, deleted)
-  return { ended = not more, revoked = count > 0, index = meta.index, deleted = deleted }
+  return { ended = not has_more, revoked = count > 0, index = meta.index, deleted = deleted }
 end
 
 -- { id = }, { group = } or { proof = }: revokes the matching leases. The reply has revoked = false if
@@ -456,7 +500,8 @@ local function note_removal(st, name, now_ms)
   if not st.removed_ms then
     st.removed_ms = {}
   end
-  local times, scanned = st.removed_ms, 0
+  local times = st.removed_ms
+  local scanned = 0
   times[name] = now_ms
   for user, at_ms in pairs(times) do
     if now_ms - at_ms >= REMOVED_USER_MS then
@@ -508,8 +553,11 @@ local function get_lease_limit(st, args, meta)
     reject("name must be the name of a user")
   end
   local account = st.accounts[args.name]
-  return { leases = account and account.leases or 0, limit = lease_limit_of(st, args.name),
-    index = meta.index }
+  return {
+    leases = account and account.leases or 0,
+    limit = lease_limit_of(st, args.name),
+    index = meta.index,
+  }
 end
 
 -- { name =, limit = }: sets the number of leases that a user may own until it is removed. Existing
@@ -537,6 +585,7 @@ local function on_wake(st, _, meta)
   return { index = meta.index, deleted = deleted }
 end
 
+-- Returns the time in milliseconds until a lease must be deleted, or nil.
 local function wake(st, meta)
   if st.revoked then
     return 0
@@ -556,33 +605,41 @@ local function get_lease(st, args, meta)
     return { index = meta.index }
   end
   check_owner(st, lease, meta)
-  local left, keys = lease.deadline - meta.cluster_time_ms, nil
+  local left_ms = lease.deadline - meta.cluster_time_ms
+  local keys
   if get_flag(args, "keys") then
     keys = mk.array({})
-    local first = attached_key(id, "")
-    for row, by_owner in mk.range(st.attached, first) do
-      if row:sub(1, #first) ~= first then
+    local prefix = attached_key(id, "")
+    for row, by_owner in mk.range(st.attached, prefix) do
+      if row:sub(1, #prefix) ~= prefix then
         break
       end
       if by_owner or not meta.user then
-        keys[#keys + 1] = row:sub(#first + 1)
+        keys[#keys + 1] = row:sub(#prefix + 1)
       end
     end
   end
   return {
-    id = id, ttl_ms = lease.ttl_ms, remaining_ms = left > 0 and left or 0, owner = lease.owner,
-    count = lease.keys, keys = keys, index = meta.index,
+    id = id,
+    ttl_ms = lease.ttl_ms,
+    remaining_ms = left_ms > 0 and left_ms or 0,
+    owner = lease.owner,
+    count = lease.keys,
+    keys = keys,
+    index = meta.index,
   }
 end
 
 -- { limit =, after = }: returns lease IDs in ascending order, paginated like `list`.
 local function list_leases(st, args, meta)
   only(args, "limit after")
-  local limit, after = check_limit(args.limit, LIST_MAX, LIST_MAX), args.after
+  local limit = check_limit(args.limit, LIST_MAX, LIST_MAX)
+  local after = args.after
   if after ~= nil then
     check_lease_id(after)
   end
-  local ids, count = mk.array({}), 0
+  local ids = mk.array({})
+  local count = 0
   for id in mk.range(st.leases, after or math.mininteger) do
     if id ~= after then
       if count == limit then
@@ -599,7 +656,8 @@ end
 
 -- Returns the token of the lock's holder, which is the index of the oldest ticket, or nil.
 local function find_holder(st, name)
-  local prefix, scanned = "lock/" .. name .. "/", 0
+  local prefix = "lock/" .. name .. "/"
+  local scanned = 0
   for key, record in mk.range(st.keys, prefix .. "0", prefix .. "1") do
     scanned = scanned + 1
     if key == prefix .. format("%016x", record[CREATED]) then
@@ -610,9 +668,11 @@ local function find_holder(st, name)
   end
 end
 
+-- Fails with `fenced` if the token is stale. Otherwise, raises the fence to the token.
 local function check_fence(st, fence, meta)
   only(fence, "name token")
-  local name, token = fence.name, fence.token
+  local name = fence.name
+  local token = fence.token
   if type(name) ~= "string" or #name == 0 or #name > NAME_BYTES_MAX then
     reject(format("fence name must be a string of 1 to %d bytes", NAME_BYTES_MAX))
   end
@@ -620,7 +680,8 @@ local function check_fence(st, fence, meta)
     reject("fencing token must be a positive integer")
   end
   -- A lock's holder counts before its first write, because it may already have read the protected keys.
-  local stored, holder = st.fences[name] or 0, find_holder(st, name)
+  local stored = st.fences[name] or 0
+  local holder = find_holder(st, name)
   local newest = holder and holder > stored and holder or stored
   if newest > token then
     error({
@@ -650,8 +711,12 @@ end
 -- it.
 local function item_of(record, key)
   return {
-    key = key, value = mk.copy(record[VALUE]), version = record[VERSION], created = record[CREATED],
-    changes = record[CHANGES], lease = record[LEASE] or nil,
+    key = key,
+    value = mk.copy(record[VALUE]),
+    version = record[VERSION],
+    created = record[CREATED],
+    changes = record[CHANGES],
+    lease = record[LEASE] or nil,
   }
 end
 
@@ -670,8 +735,11 @@ local function mark_changed(changed, key)
   end
 end
 
-local function put(st, key, old, args, meta, changed)
-  local value, lease, index = args.value, args.lease, meta.index
+-- Writes a key and moves it to args.lease. `old` is its current record, or nil.
+local function put_key(st, key, old, args, meta, changed)
+  local value = args.value
+  local lease = args.lease
+  local index = meta.index
   if value == nil then
     reject("value is missing; use delete to remove a key")
   end
@@ -680,10 +748,10 @@ local function put(st, key, old, args, meta, changed)
   end
   mark_changed(changed, key)
   if old and old[LEASE] ~= lease then
-    detach(st, old, key)
+    detach_key(st, old, key)
   end
   if lease ~= nil then
-    attach(st, lease, key, meta)
+    attach_key(st, lease, key, meta)
   end
   if old then
     st.keys[key] = { index, old[CREATED], old[CHANGES] + 1, lease or false, value }
@@ -713,7 +781,8 @@ local function set(st, args, meta, changed)
   select_quota(args, meta)
   local key = args.key
   check_key(key)
-  local old, index = st.keys[key], meta.index
+  local old = st.keys[key]
+  local index = meta.index
   local reply = { version = index, index = index }
   check_version(old, args)
   if args.previous ~= nil and get_flag(args, "previous") then
@@ -725,17 +794,22 @@ local function set(st, args, meta, changed)
   end
   if args.keep_lease ~= nil then
     keep_field(old, args, LEASE, "lease")
+    -- A record stores the absence of a lease as false.
     args.lease = args.lease or nil
   end
-  put(st, key, old, args, meta, changed)
+  put_key(st, key, old, args, meta, changed)
   return reply
 end
 
 -- Administrators and scripts can acquire locks even when the quota is exhausted. To allow this, one
 -- small ticket per lease can use the quota reserve.
 local function is_reserve_ticket(st, args, meta)
-  return not meta.user and args.lease ~= nil and args.prefix:sub(1, 5) == "lock/"
-    and st.leases[args.lease].keys == 1 and type(args.value) == "string" and #args.value <= NAME_BYTES_MAX
+  return not meta.user
+    and args.lease ~= nil
+    and args.prefix:sub(1, 5) == "lock/"
+    and st.leases[args.lease].keys == 1
+    and type(args.value) == "string"
+    and #args.value <= NAME_BYTES_MAX
 end
 
 -- { prefix =, value =, lease =, fence = }: creates a sequential key, for example for a queue. The
@@ -746,21 +820,22 @@ local function create(st, args, meta, changed)
   if type(args.prefix) ~= "string" then
     reject("prefix must be a string, not a " .. type(args.prefix))
   end
-  local key, index = args.prefix .. format("%016x", meta.index), meta.index
+  local key = args.prefix .. format("%016x", meta.index)
+  local index = meta.index
   check_key(key)
   if st.keys[key] then
     reject(format("key '%s' already exists; a transaction can create only one key per prefix", key))
   end
-  put(st, key, nil, args, meta, changed)
+  put_key(st, key, nil, args, meta, changed)
   if not changed and is_reserve_ticket(st, args, meta) then
     meta.quota("reserve")
   end
   return { key = key, version = index, index = index }
 end
 
-local function remove(st, key, record, changed)
+local function remove_key(st, key, record, changed)
   mark_changed(changed, key)
-  detach(st, record, key)
+  detach_key(st, record, key)
   st.keys[key] = nil
 end
 
@@ -779,7 +854,7 @@ local function delete(st, args, meta, changed)
     reply.previous = item_or_null(old)
   end
   if old then
-    remove(st, key, old, changed)
+    remove_key(st, key, old, changed)
   end
   return reply
 end
@@ -811,7 +886,10 @@ end
 -- Returns mk.range bounds for a prefix or for the half-open range [from, to), starting after the
 -- key `after`. All arguments are optional.
 local function parse_range(args)
-  local from, to, prefix, after = args.from, args.to, args.prefix, args.after
+  local from = args.from
+  local to = args.to
+  local prefix = args.prefix
+  local after = args.after
   for _, name in ipairs({ "from", "to", "prefix", "after" }) do
     if args[name] ~= nil and type(args[name]) ~= "string" then
       reject(name .. " must be a string, not a " .. type(args[name]))
@@ -830,11 +908,13 @@ local function parse_range(args)
   return from, to
 end
 
-local function count(st, args, meta)
+-- Implements `list` with count_only.
+local function count_keys(st, args, meta)
   if args.limit ~= nil or get_flag(args, "keys_only") then
     reject("count_only cannot be combined with limit or keys_only")
   end
-  local counted, last = 0, nil
+  local counted = 0
+  local last
   for key in mk.range(st.keys, parse_range(args)) do
     if counted == COUNT_MAX then
       return { count = counted, next = last, index = meta.index }
@@ -850,20 +930,28 @@ end
 local function list(st, args, meta)
   only(args, "prefix from to after limit keys_only count_only")
   if get_flag(args, "count_only") then
-    return count(st, args, meta)
+    return count_keys(st, args, meta)
   end
-  local limit, keys_only = check_limit(args.limit, LIST_DEFAULT, LIST_MAX), get_flag(args, "keys_only")
-  local items, listed, bytes = mk.array({}), 0, 0
+  local limit = check_limit(args.limit, LIST_DEFAULT, LIST_MAX)
+  local keys_only = get_flag(args, "keys_only")
+  local items = mk.array({})
+  local listed = 0
+  local bytes = 0
   for key, record in mk.range(st.keys, parse_range(args)) do
     bytes = bytes + #key + (keys_only and 0 or mk.size(record))
     if listed == limit or (listed > 0 and bytes > LIST_BYTES_MAX) then
       return { items = items, next = items[listed].key, index = meta.index }
     end
     listed = listed + 1
-    items[listed] = keys_only and {
-      key = key, version = record[VERSION], created = record[CREATED], changes = record[CHANGES],
-      lease = record[LEASE] or nil,
-    } or item_of(record, key)
+    items[listed] = keys_only
+        and {
+          key = key,
+          version = record[VERSION],
+          created = record[CREATED],
+          changes = record[CHANGES],
+          lease = record[LEASE] or nil,
+        }
+      or item_of(record, key)
   end
   return { items = items, index = meta.index }
 end
@@ -873,13 +961,15 @@ end
 local function delete_range(st, args, meta, changed)
   only(args, "prefix from to limit fence previous")
   if args.prefix == nil and args.from == nil and args.to == nil then
-    reject("a prefix or from and to are required; use prefix = \"\" for all keys")
+    reject('a prefix or from and to are required; use prefix = "" for all keys')
   end
   local limit = check_limit(args.limit, DELETE_MAX, DELETE_MAX)
   if args.fence ~= nil then
     check_fence(st, args.fence, meta)
   end
-  local deleted, found, more = mk.array({}), 0, false
+  local deleted = mk.array({})
+  local found = 0
+  local more = false
   local previous = get_flag(args, "previous") and mk.array({}) or nil
   for key, record in mk.range(st.keys, parse_range(args)) do
     if found == limit then
@@ -893,11 +983,12 @@ local function delete_range(st, args, meta, changed)
     end
   end
   if more and args.limit == nil then
-    local message = format("cannot delete more than %d keys; set a limit and repeat the command", DELETE_MAX)
+    local message =
+      format("cannot delete more than %d keys; set a limit and repeat the command", DELETE_MAX)
     error({ code = "too_large", message = message })
   end
   for i = 1, found do
-    remove(st, deleted[i], st.keys[deleted[i]], changed)
+    remove_key(st, deleted[i], st.keys[deleted[i]], changed)
   end
   return { deleted = deleted, previous = previous, more = more, index = meta.index }
 end
@@ -910,7 +1001,9 @@ local function delete_fences(st, args, meta)
   if type(args.prefix) ~= "string" then
     reject("prefix must be a string, not a " .. type(args.prefix))
   end
-  local limit, deleted, more = check_limit(args.limit, DELETE_MAX, DELETE_MAX), mk.array({}), false
+  local limit = check_limit(args.limit, DELETE_MAX, DELETE_MAX)
+  local deleted = mk.array({})
+  local more = false
   for name in mk.range(st.fences, parse_range(args)) do
     more = #deleted == limit
     if more then
@@ -983,9 +1076,9 @@ local RELATIONS = {
 }
 
 -- Validates a comparison and returns its field position and operand.
-local function read_comparison(comparison)
+local function parse_comparison(comparison)
   if type(comparison) ~= "table" then
-    reject("compare must be a list like { { key = \"a\", version = 3 } }")
+    reject('compare must be a list like { { key = "a", version = 3 } }')
   end
   only(comparison, "op key prefix from to value version created changes lease")
   if comparison.op ~= nil and not RELATIONS[comparison.op] then
@@ -995,7 +1088,9 @@ local function read_comparison(comparison)
   for name, position in pairs(FIELDS) do
     if comparison[name] ~= nil then
       if field or (position ~= VALUE and math_type(comparison[name]) ~= "integer") then
-        reject("a comparison takes exactly one of value or an integer version, created, changes or lease")
+        reject(
+          "a comparison takes exactly one of value or an integer version, created, changes or lease"
+        )
       end
       field, expected = position, comparison[name]
     end
@@ -1011,13 +1106,14 @@ local function compare_record(record, field, relation, expected)
   if not record then
     return field ~= VALUE and relation(0, expected)
   end
+  -- A key without a lease compares as the lease ID 0.
   return relation(record[field] or field == LEASE and 0, expected)
 end
 
 -- Evaluates a comparison such as { op = ">", key = "a", changes = 7 }. A range comparison must be
 -- true for every key. An empty range is treated as one missing key.
 local function compare(st, comparison)
-  local field, expected = read_comparison(comparison)
+  local field, expected = parse_comparison(comparison)
   local relation = RELATIONS[comparison.op or "="]
   if comparison.key ~= nil then
     if comparison.prefix ~= nil or comparison.from ~= nil or comparison.to ~= nil then
@@ -1064,9 +1160,15 @@ local function abort(_, args)
   reject(type(args.message) == "string" and args.message or "the transaction was aborted")
 end
 
+-- The operations that a transaction may contain as a command, and as a query.
 local ALL_OPS = {
   run = {
-    set = set, create = create, delete = delete, delete_range = delete_range, get = get, list = list_complete,
+    set = set,
+    create = create,
+    delete = delete,
+    delete_range = delete_range,
+    get = get,
+    list = list_complete,
     abort = abort,
   },
   names = "set, create, delete, delete_range, get, list, abort or txn",
@@ -1082,6 +1184,7 @@ local function plan_txn(st, args, limits)
   only(args, "compare ops otherwise")
   local failed
   local comparisons = check_list(args.compare, "compare")
+  -- The loop continues after a failure, so that an invalid comparison is always rejected.
   for i = 1, #comparisons do
     if not compare(st, comparisons[i]) then
       failed = failed or comparisons[i]
@@ -1106,11 +1209,13 @@ local function plan_txn(st, args, limits)
       reject(format("operation %d must have op = %s", i, limits.allowed.names))
     end
     op.op = nil -- The remaining fields are the operation's arguments.
-    plan[i] = name == "txn" and plan_txn(st, op, limits) or { run = limits.allowed.run[name], args = op }
+    plan[i] = name == "txn" and plan_txn(st, op, limits)
+      or { run = limits.allowed.run[name], args = op }
   end
   return { succeeded = not failed, ops = plan }
 end
 
+-- Executes a result of plan_txn(). An operation without `run` is a nested plan.
 local function run_plan(st, plan, meta, changed)
   local results = mk.array({})
   for i = 1, #plan.ops do
@@ -1143,6 +1248,7 @@ local function txn_read(st, args, meta)
   return transact(st, args, meta, READ_OPS)
 end
 
+-- Raises `exists` if any key has the prefix.
 local function check_unused(st, prefix)
   local key = first_row(st.keys, prefix)
   if key and key:sub(1, #prefix) == prefix then
@@ -1208,8 +1314,13 @@ return {
     wake = on_wake,
   },
   query = {
-    get = get, list = list, txn = txn_read, lease = get_lease, leases = list_leases,
-    compacted = get_compacted, lease_limit = get_lease_limit,
+    get = get,
+    list = list,
+    txn = txn_read,
+    lease = get_lease,
+    leases = list_leases,
+    compacted = get_compacted,
+    lease_limit = get_lease_limit,
   },
   wake = wake,
 }
