@@ -5,22 +5,17 @@
 #include <string.h>
 #include <strings.h>
 
+#include "base/base64.h"
+
 static const char prefix[] = "mk_";
-static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 void token_make(const uint8_t random[TOKEN_RANDOM_BYTES], char out[TOKEN_SECRET_MAX])
 {
-    uint32_t bits = 0;
-    unsigned count = 0;
-    char *at = out + snprintf(out, TOKEN_SECRET_MAX, "%s", prefix);
-    for (int i = 0; i < TOKEN_RANDOM_BYTES; i++) {
-        bits = bits << 8 | random[i];
-        for (count += 8; count >= 6; count -= 6) {
-            *at++ = digits[bits >> (count - 6) & 63];
-        }
-    }
-    *at++ = digits[bits << (6 - count) & 63];
-    *at = 0;
+    struct buffer digits = {0};
+    base64_add_url(&digits, bytes_of(random, TOKEN_RANDOM_BYTES));
+    snprintf(out, TOKEN_SECRET_MAX, "%s%.*s", prefix, (int)digits.size, (const char *)digits.data);
+    explicit_bzero(digits.data, digits.size);
+    buffer_close(&digits);
 }
 
 /* Splits text at the first separator. Returns the first part and stores the remainder in rest. */
@@ -61,27 +56,6 @@ struct bytes token_keys(struct bytes text)
     return keys;
 }
 
-/* Decodes base64 or base64url (RFC 4648 §4, §5). Returns false on invalid input. */
-static bool decode_base64(const char *text, struct buffer *out)
-{
-    uint32_t bits = 0;
-    unsigned count = 0;
-    for (; *text != 0 && *text != '='; text++) {
-        char c = *text == '+' ? '-' : *text == '/' ? '_' : *text;
-        const char *digit = strchr(digits, c);
-        if (digit == NULL) {
-            return false;
-        }
-        bits = bits << 6 | (uint32_t)(digit - digits);
-        count += 6;
-        if (count >= 8) {
-            count -= 8;
-            buffer_add_u8(out, (uint8_t)(bits >> count));
-        }
-    }
-    return true;
-}
-
 bool token_from_authorization(const char *header, struct buffer *out)
 {
     struct buffer pair = {0};
@@ -96,8 +70,8 @@ bool token_from_authorization(const char *header, struct buffer *out)
         buffer_add_bytes(out, bytes_of_string(value));
         return true;
     }
-    if (word == 5 && strncasecmp(header, "basic", 5) == 0 && decode_base64(value, &pair) &&
-        pair.size > 0) {
+    if (word == 5 && strncasecmp(header, "basic", 5) == 0 &&
+        base64_read_any(bytes_of_string(value), &pair) && pair.size > 0) {
         colon = memchr(pair.data, ':', pair.size);
     }
     if (colon != NULL) {

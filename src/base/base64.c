@@ -65,3 +65,34 @@ bool base64_read(struct bytes text, struct buffer *out)
     out->size += size;
     return true;
 }
+
+/* Converts text to the standard form: no line breaks, the standard alphabet, and padding. */
+static void normalize(struct bytes text, struct buffer *out)
+{
+    uint8_t *to = buffer_reserve(out, text.size + 2);
+    size_t size = 0;
+    for (size_t i = 0; i < text.size; i++) {
+        uint8_t c = text.data[i];
+        if (c != '\n' && c != '\r') {
+            to[size++] = c == '-' ? '+' : c == '_' ? '/' : c;
+        }
+    }
+    /* A group of one digit is invalid, and so is incomplete padding. */
+    bool is_unpadded = size % 4 >= 2 && to[size - 1] != '=';
+    while (is_unpadded && size % 4 != 0) {
+        to[size++] = '=';
+    }
+    out->size += size;
+}
+
+bool base64_read_any(struct bytes text, struct buffer *out)
+{
+    if (base64_read(text, out)) {
+        return true;
+    }
+    struct buffer standard = {0};
+    normalize(text, &standard);
+    bool is_valid = base64_read(buffer_bytes(&standard), out);
+    buffer_close(&standard);
+    return is_valid;
+}

@@ -53,37 +53,6 @@ static int decode_with(lua_State *L, bool (*decode)(struct bytes text, struct bu
     return push_output(L, out);
 }
 
-/* Converts text to the standard form: no line breaks, the standard alphabet, and padding. */
-static void normalize_base64(struct bytes text, struct buffer *out)
-{
-    uint8_t *to = buffer_reserve(out, text.size + 2);
-    size_t size = 0;
-    for (size_t i = 0; i < text.size; i++) {
-        uint8_t c = text.data[i];
-        if (c != '\n' && c != '\r') {
-            to[size++] = c == '-' ? '+' : c == '_' ? '/' : c;
-        }
-    }
-    /* A group of one digit is invalid, and so is incomplete padding. */
-    bool is_unpadded = size % 4 >= 2 && to[size - 1] != '=';
-    while (is_unpadded && size % 4 != 0) {
-        to[size++] = '=';
-    }
-    out->size += size;
-}
-
-static bool read_any_base64(struct bytes text, struct buffer *out)
-{
-    if (base64_read(text, out)) {
-        return true;
-    }
-    struct buffer standard = {0};
-    normalize_base64(text, &standard);
-    bool is_valid = base64_read(buffer_bytes(&standard), out);
-    buffer_close(&standard);
-    return is_valid;
-}
-
 /* base64.encode(bytes) -> text */
 static int encode_base64(lua_State *L)
 {
@@ -99,7 +68,7 @@ static int encode_base64_url(lua_State *L)
 /* base64.decode(text) -> bytes | nil, err */
 static int decode_base64(lua_State *L)
 {
-    return decode_with(L, read_any_base64, "invalid base64");
+    return decode_with(L, base64_read_any, "invalid base64");
 }
 
 /* hex.encode(bytes) -> text */
