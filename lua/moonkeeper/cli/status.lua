@@ -275,13 +275,6 @@ end
 
 local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
 
-local function get_work_state(hook)
-  if hook.work_state then
-    return hook.work_state
-  end
-  return hook.is_running and "running" or "idle" -- A leader of release 0.6 reports no more than this.
-end
-
 local function fetch_leader_hooks(cluster)
   for _, node in ipairs(cluster.nodes) do
     if cluster.leader and node.status == cluster.leader then
@@ -297,7 +290,7 @@ local function list_leader_work(cluster)
   for _, hook in ipairs(fetch_leader_hooks(cluster)) do
     local is_wanted = hook.state == "on" or hook.work_state == "stopped"
     if hook.event == "while_leader" and is_wanted then
-      table.insert(list, { name = hook.name, app = hook.app, state = get_work_state(hook) })
+      table.insert(list, { name = hook.name, app = hook.app, state = hook.work_state })
     end
   end
   table.sort(list, function(a, b)

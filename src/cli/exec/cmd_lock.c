@@ -16,9 +16,8 @@
 #include "wire/writer.h"
 
 enum {
-    FALLBACK_TTL_US = 10000000, /* default with a node of release 0.6 */
-    RENEW_US = 1000000,         /* renewal interval of a default lease */
-    RECONNECT_US = 1000000,     /* time for this client to find a working node after a stall */
+    RENEW_US = 1000000,     /* renewal interval of a default lease */
+    RECONNECT_US = 1000000, /* time for this client to find a working node after a stall */
     STOP_MS = 5000,
     NAME_MAX_BYTES = 200,
     KEY_MAX_BYTES = NAME_MAX_BYTES + 32,
@@ -162,9 +161,6 @@ static enum err choose_default_ttl(struct lock *l, struct errmsg *errmsg)
                             &result, NULL, errmsg);
     if (e == ERR_OK) {
         fit_ttl(l, view_u64(buffer_bytes(&result), "outage_ms") * 1000);
-    } else if (e == ERR_NOT_FOUND) {
-        use_ttl(l, FALLBACK_TTL_US);
-        e = ERR_OK;
     }
     buffer_close(&params);
     buffer_close(&result);

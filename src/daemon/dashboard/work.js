@@ -19,7 +19,7 @@ function recordTable(result, columns, toRows, empty) {
 
 function stateOfLeaderWork(hook) {
   if (hook.state !== "on" && hook.work_state !== "stopped") return "off";
-  return hook.work_state ?? (hook.is_running ? "running" : "idle"); // Release 0.6 has no work_state.
+  return hook.work_state;
 }
 
 function leaderWorkPanel(hooks, { leader }) {

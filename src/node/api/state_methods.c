@@ -6,7 +6,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-/* "id" is an older name of idempotency_key, which clients of release 0.6 may still send. */
+/* "id" is an older name of idempotency_key, which clients may still send. */
 static const struct option_names propose_options = {
     {"timeout_ms", "forward", "batchable", "fence", "fence_key", "idempotency_key", "id"},
     "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and "

@@ -39,8 +39,8 @@ int runner_greeting_decode(struct bytes in)
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-/* The nice value is sent as the first variable of the environment. A runner of release 0.6 would
- * reject an additional field, but only passes this variable on to the program. */
+/* The nice value is sent as the first variable of the environment. A runner of release 0.7
+ * expects it there, and would reject an additional field. */
 static const char nice_prefix[] = "MOONKEEPER_NICE=";
 
 /* Writes first, unless it is NULL, and the elements of the list as one array. */

@@ -66,7 +66,6 @@ t.describe("status", function()
         hook("b", "while_leader", "on", "returned"),
         hook("a", "while_leader", "on", "running"),
         hook("c", "while_leader", "off", "stopped"),
-        hook("release_0_6", "while_leader", "on"),
         hook("off", "while_leader", "off", "waiting"),
         hook("other", "commit", "on"),
       },
@@ -86,7 +85,6 @@ LEADER-ONLY WORK|APP|NODE|STATE
 a|app|n1|running<good>
 b|app|n1|returned<warn>
 c|app|n1|stopped<bad>
-release_0_6|app|n1|idle<warn>
 
 SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES
 away|n4 (unconfirmed)<bad>|4|n2 (standby)

@@ -36,8 +36,7 @@
       delay: 1
       when: groups[moonkeeper_group] | length > 2
       vars:
-        # Release 0.6 labels its hints with "try".
-        moonkeeper_only_queued: 'after 20s:\n(  (a queued task|cron job).* has no other eligible node\n)+  (hint|try):'
+        moonkeeper_only_queued: 'after 20s:\n(  (a queued task|cron job).* has no other eligible node\n)+  hint:'
 
     - name: Install the package, which restarts the node
       ansible.builtin.apt:
