@@ -11,7 +11,7 @@
 #include "cli/cli.h"
 #include "cli/client/credentials.h"
 #include "cli/help.h"
-#include "cli/read_file.h"
+#include "os/read_file.h"
 
 enum { FLAGS_MAX = 48, STDIN_BYTES_MAX = 64 << 20 };
 
@@ -395,7 +395,7 @@ int cli_read_argument(const struct cli *cli, const char *argument, struct buffer
         return EXIT_OK;
     }
     struct errmsg errmsg = {""};
-    enum err e = read_file("-", STDIN_BYTES_MAX, out, &errmsg);
+    enum err e = read_file_or_stdin("-", STDIN_BYTES_MAX, out, &errmsg);
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 

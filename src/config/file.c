@@ -1,5 +1,4 @@
 /* Evaluates a configuration file in a sandbox and validates the result against the schema. */
-#include <errno.h>
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <lua.h>
@@ -13,6 +12,7 @@
 #include "config/config.h"
 #include "config/schema.h"
 #include "lua/value.h"
+#include "os/read_file.h"
 
 enum {
     MEMORY_MAX_BYTES = 8 << 20,
@@ -472,30 +472,24 @@ enum err config_load_text(const char *path, struct bytes text, struct config *ou
     return load_over_defaults(path, text, false, out, errmsg);
 }
 
-static enum err read_file(const char *path, struct buffer *text, struct errmsg *errmsg)
+static enum err read_config(const char *path, struct buffer *text, struct errmsg *errmsg)
 {
-    FILE *file = fopen(path, "re");
-    if (file == NULL) {
-        return err_format(errmsg, err_from_errno(errno), "cannot read the configuration %s: %s",
-                          path, strerror(errno));
+    struct errmsg reason;
+    enum err e = read_file(path, FILE_MAX_BYTES, text, &reason);
+    if (e == ERR_TOO_LARGE) {
+        return err_format(errmsg, ERR_INVALID, "the configuration %s is larger than 1 MiB", path);
     }
-    text->size = fread(buffer_reserve(text, FILE_MAX_BYTES + 1), 1, FILE_MAX_BYTES + 1, file);
-    enum err e = ERR_OK;
-    if (ferror(file)) {
-        e = err_format(errmsg, ERR_IO, "cannot read the configuration %s: %s", path,
-                       strerror(errno));
-    } else if (text->size > FILE_MAX_BYTES) {
-        e = err_format(errmsg, ERR_INVALID, "the configuration %s is larger than 1 MiB", path);
+    if (e != ERR_OK) {
+        return err_format(errmsg, e, "cannot read the configuration %s", reason.text);
     }
-    fclose(file);
-    return e;
+    return ERR_OK;
 }
 
 static enum err load_file(const char *path, bool partial, struct config *out, struct errmsg *errmsg)
 {
     *out = (struct config){0};
     struct buffer text = {0};
-    enum err e = read_file(path, &text, errmsg);
+    enum err e = read_config(path, &text, errmsg);
     e = e != ERR_OK ? e : load_over_defaults(path, buffer_bytes(&text), partial, out, errmsg);
     buffer_close(&text);
     return e;
@@ -514,7 +508,7 @@ enum err config_load_partial(const char *path, struct config *out, struct errmsg
 enum err config_overlay(const char *path, struct config *c, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err e = read_file(path, &text, errmsg);
+    enum err e = read_config(path, &text, errmsg);
     e = e != ERR_OK ? e : config_overlay_text(path, buffer_bytes(&text), c, errmsg);
     buffer_close(&text);
     return e;

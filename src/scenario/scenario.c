@@ -7,32 +7,16 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "os/read_file.h"
 #include "scenario/file.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { FILE_MAX_BYTES = 4 << 20, CHUNK_BYTES = 1 << 16 };
+enum { FILE_MAX_BYTES = 4 << 20 };
 
 enum err scenario_file_read(const char *path, struct buffer *text, struct errmsg *errmsg)
 {
-    FILE *file = fopen(path, "rb");
-    if (file == NULL) {
-        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
-    }
-    size_t got;
-    do {
-        got = fread(buffer_reserve(text, CHUNK_BYTES), 1, CHUNK_BYTES, file);
-        text->size += got;
-    } while (got > 0 && text->size <= FILE_MAX_BYTES);
-    enum err err = ERR_OK;
-    if (ferror(file)) {
-        err = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
-    } else if (text->size > FILE_MAX_BYTES) {
-        err =
-            err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %d MB", path, FILE_MAX_BYTES >> 20);
-    }
-    fclose(file);
-    return err;
+    return read_file(path, FILE_MAX_BYTES, text, errmsg);
 }
 
 enum err scenario_file_write(const char *path, struct bytes text, struct errmsg *errmsg)

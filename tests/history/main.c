@@ -7,8 +7,8 @@
 
 #include "base/exit_codes.h"
 #include "checker/linearizability.h"
-#include "cli/read_file.h"
 #include "history/history_file.h"
+#include "os/read_file.h"
 
 enum { FILE_MAX_BYTES = 256 << 20 };
 
@@ -17,7 +17,7 @@ static enum err load_history(const char *path, struct history **history,
 {
     struct buffer text = {0};
     struct errmsg reason = {0};
-    enum err e = read_file(path, FILE_MAX_BYTES, &text, errmsg);
+    enum err e = read_file_or_stdin(path, FILE_MAX_BYTES, &text, errmsg);
     if (e == ERR_OK) {
         e = history_parse(buffer_bytes(&text), history, format, &reason);
         if (e != ERR_OK) {

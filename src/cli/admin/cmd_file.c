@@ -12,7 +12,7 @@
 
 #include "cli/admin/root_path.h"
 #include "cli/cli.h"
-#include "cli/read_file.h"
+#include "os/read_file.h"
 #include "os/script_files.h"
 #include "wire/writer.h"
 
@@ -86,7 +86,7 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
                                struct buffer *result, struct errmsg *errmsg)
 {
     struct buffer data = {0};
-    enum err e = read_file("-", FILES_BYTES_MAX, &data, errmsg);
+    enum err e = read_file_or_stdin("-", FILES_BYTES_MAX, &data, errmsg);
     /* The input also ends if the node crashes, and a part of the data must not replace the file. */
     if (e == ERR_OK && data.size != size_bytes) {
         e = err_format(errmsg, ERR_TRUNCATED, "received %zu of %zu bytes", data.size, size_bytes);

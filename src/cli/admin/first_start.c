@@ -7,10 +7,10 @@
 #include "auth/token.h"
 #include "base/alloc.h"
 #include "cli/cli.h"
-#include "cli/read_file.h"
 #include "cli/utc.h"
 #include "daemon/provision.h"
 #include "os/posix_fs.h"
+#include "os/read_file.h"
 
 /* The limit keeps a distant deadline, or a clock that was reset, from enabling bootstrap forever. */
 enum { WINDOW_HOURS_MAX = 24, HOUR_MS = 3600 * 1000 };
@@ -39,7 +39,7 @@ static enum err read_credential(const struct source *s, char **out, struct errms
     struct errmsg reason = {""};
     enum err e = ERR_OK;
     if (s->file != NULL) {
-        e = read_file(s->file, TOKEN_TEXT_MAX, &text, &reason);
+        e = read_file_or_stdin(s->file, TOKEN_TEXT_MAX, &text, &reason);
     } else {
         buffer_add_bytes(&text, bytes_of_string(s->value));
     }

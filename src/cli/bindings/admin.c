@@ -7,13 +7,13 @@
 #include "cli/admin/output_file.h"
 #include "cli/admin/paths.h"
 #include "cli/bindings/bindings.h"
-#include "cli/read_file.h"
 #include "daemon/invitation.h"
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "machine/machine.h"
 #include "net/rpc/login.h"
 #include "os/posix_fs.h"
+#include "os/read_file.h"
 #include "os/system_entropy.h"
 
 /* Pushes a string, or nil if the data pointer is NULL. */
@@ -139,7 +139,7 @@ static int core_read_machine(lua_State *L)
     struct buffer *source = value_buffer_push(L);
     struct machine_info info = {0};
     struct errmsg errmsg = {""}, reason = {""};
-    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, source, &errmsg);
+    enum err e = read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, source, &errmsg);
     if (e == ERR_OK && (e = machines_check(buffer_bytes(source), &info, &reason)) != ERR_OK) {
         err_format(&errmsg, e, "%s: %s", path, reason.text);
     }

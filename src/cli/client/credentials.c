@@ -12,10 +12,10 @@
 #include "base/alloc.h"
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
-#include "cli/read_file.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
 #include "net/address.h"
+#include "os/read_file.h"
 #include "wire/view.h"
 
 enum { TOKEN_BYTES_MAX = 64 << 10, STATUS_MAX_US = 2000000 };
@@ -70,7 +70,7 @@ static enum err set_token(struct bytes text, struct errmsg *errmsg)
 static enum err load_token(const char *file, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err e = read_file(file, TOKEN_BYTES_MAX, &text, errmsg);
+    enum err e = read_file_or_stdin(file, TOKEN_BYTES_MAX, &text, errmsg);
     e = e != ERR_OK ? e : set_token(buffer_bytes(&text), errmsg);
     buffer_close(&text);
     return e;

@@ -6,8 +6,8 @@
 #include "cli/client/client.h"
 #include "cli/dev/app_settings.h"
 #include "cli/dev/check_apps.h"
-#include "cli/read_file.h"
 #include "machine/machine.h"
+#include "os/read_file.h"
 #include "script/script.h"
 #include "wire/writer.h"
 
@@ -24,7 +24,7 @@ static enum err check_machine(const char *path, struct errmsg *errmsg)
     struct buffer source = {0};
     struct machine_info info;
     struct errmsg reason = {""};
-    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, &source, errmsg);
+    enum err e = read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, &source, errmsg);
     if (e == ERR_OK) {
         e = machines_lint(buffer_bytes(&source), &info, &reason);
         if (e != ERR_OK) {

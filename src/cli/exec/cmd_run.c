@@ -17,7 +17,7 @@
 #include "cli/exec/member_check.h"
 #include "cli/exec/run_proxy.h"
 #include "cli/exec/supervise.h"
-#include "cli/read_file.h"
+#include "os/read_file.h"
 #include "os/system_entropy.h"
 #include "wire/view.h"
 #include "wire/writer.h"

@@ -1,0 +1,43 @@
+#include "os/read_file.h"
+
+#include <errno.h>
+#include <stdio.h>
+#include <string.h>
+
+static enum err read_stream(FILE *file, const char *path, size_t bytes_max, struct buffer *out,
+                            struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    size_t size, before = out->size;
+    do {
+        enum { CHUNK_BYTES = 1 << 16 };
+        size = fread(buffer_reserve(out, CHUNK_BYTES), 1, CHUNK_BYTES, file);
+        out->size += size;
+    } while (size > 0 && out->size - before <= bytes_max);
+    if (ferror(file)) {
+        e = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
+    } else if (out->size - before > bytes_max) {
+        e = err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %zu KB", path, bytes_max >> 10);
+    }
+    return e;
+}
+
+enum err read_file(const char *path, size_t bytes_max, struct buffer *out, struct errmsg *errmsg)
+{
+    FILE *file = fopen(path, "re");
+    if (file == NULL) {
+        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
+    }
+    enum err e = read_stream(file, path, bytes_max, out, errmsg);
+    fclose(file);
+    return e;
+}
+
+enum err read_file_or_stdin(const char *path, size_t bytes_max, struct buffer *out,
+                            struct errmsg *errmsg)
+{
+    if (strcmp(path, "-") == 0) {
+        return read_stream(stdin, path, bytes_max, out, errmsg);
+    }
+    return read_file(path, bytes_max, out, errmsg);
+}
