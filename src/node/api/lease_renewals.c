@@ -132,7 +132,7 @@ static void propose_command(struct node *n, struct node_caller caller, struct re
     buffer_close(&params);
 }
 
-/* An upgrade raises the cluster version first, but a new cluster can have the kv version first. */
+/* An upgrade raises the cluster version first, and installs the new kv in a later entry. */
 static bool can_combine(const struct node *n)
 {
     return n->cluster_version.current >= AUTH_LEASE_IDS_CLUSTER_VERSION &&
