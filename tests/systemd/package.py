@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from releases import NEWEST  # noqa: E402
 from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main, poll  # noqa: E402
 
 DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
@@ -57,7 +58,7 @@ class Package(HostsTest):
 
     def install(self):
         sh = self.host.sh
-        self.host.install(version="0.5~0")
+        self.host.install(version=f"{NEWEST}~0")
         sh("moonkeeper version")
         self.assertIn("\nSYNOPSIS", sh("man moonkeeper"))
         sh(

@@ -40,6 +40,10 @@ static void on_node_info(struct node *n, raft_id from, struct bytes params)
         memcpy(link->client_address, client, sizeof client);
         memcpy(link->http_address, http, sizeof http);
         link->max_version = max_version;
+        link->health.outdated_release[0] = '\0';
+        if (max_version < n->cluster_version.supported) {
+            health_request_release(n, from);
+        }
         node_request_round(n); /* The cluster version may now be raised. */
         reconcile_schedule(n);
     }

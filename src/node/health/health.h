@@ -29,6 +29,7 @@ struct peer_health {
     uint64_t inbound_silence_us; /* Time without a frame from the peer. */
     /* How long the peer has been reporting that it receives no frames. */
     uint64_t outbound_silence_us;
+    char outdated_release[16]; /* The peer's release if it is too old, or empty. */
     /* Contents of the peer's last report. */
     bool has_report;
     bool disk_failing;
@@ -70,6 +71,8 @@ uint64_t health_link_timeout_us(const struct node *n);
 void health_sample_links(struct node *n);
 /* Sends a report at once, so that a peer can check its clock before it becomes the leader. */
 void health_link_up(struct node *n, raft_id peer);
+/* Asks a peer for its release, and reports it if a rolling upgrade has skipped a series. */
+void health_request_release(struct node *n, raft_id peer);
 void health_on_frame(struct node *n, raft_id from);
 void health_on_report(struct node *n, raft_id from, struct bytes params);
 /* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */

@@ -7,10 +7,13 @@
  * until an election needs them. */
 #include <math.h>
 #include <stdlib.h>
+#include <string.h>
 
+#include "base/alloc.h"
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
@@ -88,6 +91,57 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
     }
 }
 
+/* ---- releases ------------------------------------------------------------------------------- */
+
+/* Releases 0.6 and 0.7 have the same handshake and cluster version, so only their status tells them
+ * apart. An older peer stays connected: it applies the log correctly, and the quorum may need it. */
+#define PREVIOUS_SERIES "0.7"
+
+enum { RELEASE_TIMEOUT_US = 60000000 };
+
+struct release_request {
+    struct node *n;
+    raft_id peer;
+};
+
+static void on_peer_status(void *ctx, const struct node_reply *reply)
+{
+    struct release_request *request = ctx;
+    struct peer_link *link = reply->err == ERR_OK ? peers_find(request->n, request->peer) : NULL;
+    free(request);
+    if (link == NULL) {
+        return;
+    }
+    char release[sizeof link->health.outdated_release] = "";
+    struct reader r = reader_of(view_get(reply->result, "version"));
+    read_text(&r, release, sizeof release);
+    if (r.err == ERR_OK && strverscmp(release, PREVIOUS_SERIES) < 0) {
+        memcpy(link->health.outdated_release, release, sizeof release);
+    }
+}
+
+void health_request_release(struct node *n, raft_id peer)
+{
+    struct release_request *request = NEW(struct release_request);
+    *request = (struct release_request){.n = n, .peer = peer};
+    struct buffer params = {0};
+    write_array(&params, 0);
+    peer_rpc_request(n, peer, "status", buffer_bytes(&params), RELEASE_TIMEOUT_US, on_peer_status,
+                     request);
+    buffer_close(&params);
+}
+
+static void check_release(struct node *n, const struct peer_link *link, struct problems *out)
+{
+    if (link->up && link->health.outdated_release[0] != '\0') {
+        const char *name = members_name(n, link->id);
+        problems_add(out, PROBLEM_PEER_OUTDATED, name,
+                     "%s runs release %s, but release " MK_VERSION " requires " PREVIOUS_SERIES
+                     " or later on all members",
+                     name, link->health.outdated_release);
+    }
+}
+
 /* ---- links ---------------------------------------------------------------------------------- */
 
 static uint64_t get_silence_us(const struct peer_link *link)
@@ -143,6 +197,7 @@ void health_check_links(struct node *n, struct problems *out)
             continue;
         }
         check_link(n, link, out);
+        check_release(n, link, out);
         const char *clone = t->duplicate != NULL ? t->duplicate(t->ctx, link->id) : NULL;
         if (clone != NULL) {
             problems_add(out, PROBLEM_PEER_CLONED, members->at[i].name, "rejected a clone: %s",

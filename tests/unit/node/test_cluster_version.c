@@ -5,6 +5,7 @@
 #include "node/node_internal.h"
 #include "sim/process/internal.h"
 #include "wire/problem.h"
+#include "wire/writer.h"
 
 enum { CURRENT = MACHINES_CLUSTER_VERSION, NEXT, AFTER_NEXT };
 
@@ -158,6 +159,49 @@ static void restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv(void
     rig_end(c);
 }
 
+/* Restarts a peer of the first node, and answers the request for its status in its place. */
+static bool is_reported_as_outdated(struct cluster *c, const char *release)
+{
+    struct node *n = node_of(c, 0);
+    sim_process_terminate(cluster_host(c, 1), SIM_END_GUARDIAN);
+    assert_true(cluster_run(c, 15 * SECOND));
+    const struct peer_link *link = NULL;
+    cluster_boot_all(c);
+    for (uint32_t i = 0; link == NULL || link->max_version == 0; i++) {
+        assert_in_range(i, 0, 1000000);
+        assert_true(cluster_run(c, 10));
+        link = node_of(c, 1) != NULL ? peers_find(n, node_of(c, 1)->id) : NULL;
+    }
+    struct buffer status = {0}, frame = {0};
+    write_map(&status, 1);
+    write_text_field(&status, "version", release);
+    rpc_write_result(&frame, n->peer_rpc.next_msgid, buffer_bytes(&status));
+    struct rpc_message response;
+    assert_int_equal(rpc_decode(buffer_bytes(&frame), &response), ERR_OK);
+    peer_rpc_on_response(n, link->id, &response);
+    buffer_close(&status);
+    buffer_close(&frame);
+    assert_true(cluster_run(c, 5 * SECOND));
+    struct problems problems = {0};
+    health_check_links(n, &problems);
+    bool is_reported = problems.count == 1 && problems.at[0].code == PROBLEM_PEER_OUTDATED;
+    problems_close(&problems);
+    return is_reported;
+}
+
+static void member_before_the_previous_series_is_reported_until_it_is_upgraded(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(13);
+    o.max_cluster_version = CURRENT;
+    struct cluster *c = rig_start_with(&o);
+    restart_with_version(c, 0, NEXT);
+    assert_true(is_reported_as_outdated(c, "0.6.12"));
+    assert_false(is_reported_as_outdated(c, "0.7.0"));
+    assert_false(is_reported_as_outdated(c, "0.10.0"));
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -166,6 +210,7 @@ int main(void)
         cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
         cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),
         cmocka_unit_test(restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv),
+        cmocka_unit_test(member_before_the_previous_series_is_reported_until_it_is_upgraded),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
