@@ -40,7 +40,7 @@ def extract_source(commit, directory, *paths):
 
 
 def extract_release(release, directory, *paths):
-    """Like extract_source, for a version such as "0.6.0". Raises SkipTest if the checkout lacks its commit."""
+    """Like extract_source, for a version such as "0.7.0". Raises SkipTest if the checkout lacks its commit."""
     commit = COMMITS[release]
     if subprocess.run(
         ["git", "-C", SOURCE, "cat-file", "-e", commit], stderr=subprocess.DEVNULL, check=False

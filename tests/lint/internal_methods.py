@@ -16,15 +16,14 @@ def methods(stable="", internal=""):
 
 
 RELEASES = {
-    "0.6.0": methods("query scrub hooks"),
     "0.7.0": methods("query", internal="scrub hooks"),
     "0.8.0": methods("query", internal="hooks"),
 }
 
 
-def removed(version, names, releases=RELEASES):
+def removed(version, names):
     """Returns the releases from which the lint misses a name."""
-    return [release for release, _ in find_removed(releases, version, names)]
+    return [release for release, _ in find_removed(RELEASES, version, names)]
 
 
 class InternalMethods(unittest.TestCase):
@@ -43,11 +42,6 @@ class InternalMethods(unittest.TestCase):
 
     def test_internal_method_may_become_stable(self):
         self.assertEqual(removed("0.9.0", methods("query hooks")), [])
-
-    def test_method_of_a_release_without_marks_may_be_marked_but_not_removed(self):
-        releases = {"0.6.0": RELEASES["0.6.0"]}
-        self.assertEqual(removed("0.7.0", RELEASES["0.7.0"], releases), [])
-        self.assertEqual(removed("0.7.0", methods("query", internal="hooks"), releases), ["0.6.0"])
 
     def test_marks_of_the_generated_reference_are_understood(self):
         names = set(list_items(pathlib.Path(ROOT, "conf", "REFERENCE.md").read_text()))

@@ -182,13 +182,10 @@ def find_removed(releases, current_version, current_names):
     current_series = parse_series(current_version)
     earlier_series = [series for series in map(parse_series, releases) if series < current_series]
     previous_series = max(earlier_series, default=current_series)
-    # Release 0.6 did not mark its internal methods, so the first version with marks decides for it.
-    marks = map(select_internal, [*releases.values(), current_names])
-    first_marks = next(filter(None, marks), set())
 
     for version, names in releases.items():
-        internal = select_internal(names) or first_marks & names
-        stable = {name for name in names - internal if not name.startswith(INTERNAL)}
+        internal = select_internal(names)
+        stable = {name for name in names if not name.startswith(INTERNAL)}
         removed = stable - current_names
         if parse_series(version) >= previous_series:
             removed |= internal - current_names - select_internal(current_names)
