@@ -8,7 +8,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "config/schema.h"
-#include "script/apps/bundled.h"
+#include "script/core/bundled.h"
 #include "script/script.h"
 
 static const char default_client[] = "127.0.0.1:7117";

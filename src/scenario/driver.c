@@ -1,6 +1,6 @@
 /* Runs a test's script host and advances its clock. */
 #include "scenario/driver.h"
-#include "script/apps/sources.h"
+#include "script/core/sources.h"
 
 #include <stdarg.h>
 #include <stdio.h>

@@ -14,7 +14,7 @@
 
 #include "base/alloc.h"
 #include "os/loop.h"
-#include "script/apps/bundled.h"
+#include "script/core/bundled.h"
 
 enum { CHUNK_BYTES = 1 << 16, ERRORS_BYTES_MAX = 64 << 10, POLL_MS = 200, PRECOMPILE_JOBS_MIN = 6 };
 

@@ -13,7 +13,7 @@
 #include "lua/embed.h"
 #include "machine/sandbox/bytecode.h"
 #include "scenario/file.h"
-#include "script/apps/sources.h"
+#include "script/core/sources.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 

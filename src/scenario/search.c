@@ -9,7 +9,7 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "scenario/jobs.h"
-#include "script/apps/bundled.h"
+#include "script/core/bundled.h"
 
 /* The runs of one seed; see branches.h. */
 struct trunk {

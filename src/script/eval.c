@@ -6,8 +6,8 @@
 
 #include "base/alloc.h"
 #include "lua/value.h"
-#include "script/apps/app.h"
-#include "script/report.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/report.h"
 #include "script/tasks/task.h"
 #include "wire/reader.h"
 #include "wire/writer.h"

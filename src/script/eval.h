@@ -2,7 +2,7 @@
 #ifndef MK_SCRIPT_EVAL_H
 #define MK_SCRIPT_EVAL_H
 
-#include "script/host.h"
+#include "script/core/host.h"
 
 struct eval {
     STAILQ_ENTRY(eval) waiting; /* in the inbox */

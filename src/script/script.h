@@ -361,7 +361,7 @@ enum {
     SCRIPT_MESSAGE_BYTES_MAX = 256 * 1024,
 };
 
-/* Prefix of the call topics that the host itself handles; see debug/inspect.h. */
+/* Prefix of the call topics that the host itself handles; see calls/inspect.h. */
 #define SCRIPT_INSPECT_PREFIX "moonkeeper.inspect."
 /* Followed by the name of an app, the topic of its operator commands. */
 #define SCRIPT_COMMANDS_PREFIX SCRIPT_INSPECT_PREFIX "commands."

@@ -1,4 +1,4 @@
-/* The actions (script/action.h) of simulated scripts. Tests aim faults at actions, and reports
+/* The actions (script/debug/action.h) of simulated scripts. Tests aim faults at actions, and reports
  * display them.
  *
  * An action passes up to three points. At each, the observer is called before the simulation
@@ -20,7 +20,7 @@
 #include <stdint.h>
 
 #include "base/err.h"
-#include "script/action.h"
+#include "script/debug/action.h"
 #include "script/script.h"
 #include "sim/mock_handler.h"
 #include "sim/world.h"

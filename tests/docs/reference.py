@@ -270,10 +270,7 @@ def core_bindings():
         "src/script/sandbox/modules.c",
         "src/script/tasks/task.h",
     }
-    for path in paths - {
-        "src/script/api/apps.c",
-        "src/script/api/protobuf.c",
-    }:  # These are separate modules.
+    for path in paths - {"src/script/api/protobuf.c"}:  # This is a separate module.
         pattern = r"^/\* (([a-z][\w.]*)\((?:(?!\*/).)*) \*/\n(?:static )?int \w+\(lua_State \*L\)"
         for comment, name in re.findall(
             pattern, read(os.path.join(ROOT, path)), re.DOTALL | re.MULTILINE

@@ -12,8 +12,8 @@
 #include <xxhash.h>
 
 #include "base/assert.h"
-#include "script/host.h"
-#include "script/thread.h"
+#include "script/core/host.h"
+#include "script/core/thread.h"
 
 void __real_lua_sethook(lua_State *L, lua_Hook hook, int mask, int count);
 void __wrap_lua_sethook(lua_State *L, lua_Hook hook, int mask, int count);

@@ -6,7 +6,7 @@ local compat = require "moonkeeper.runtime.compat"
 local names = require "moonkeeper.util.names"
 local read_token = require "moonkeeper.runtime.lint.lexer"
 
-local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/apps/sources.h
+local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/core/sources.h
 local NOT_FILES =
   { "_G", "coroutine", "debug", "io", "math", "os", "package", "string", "table", "utf8" }
 

@@ -439,7 +439,7 @@ function core.mark_error_harmless(...) end
 function core.mark_setting_missing(...) end
 
 -- mask_secrets(text, values?) -> the text with a list of strings masked, by default the app's secrets;
--- see script/secrets.h (src/script/api/node.c)
+-- see script/core/secrets.h (src/script/api/node.c)
 ---@return any ...
 function core.mask_secrets(...) end
 

@@ -1,5 +1,5 @@
 -- Evaluates one input of `moonkeeper apps console` in an app, and returns { output, values } or
--- { output, error }. This chunk runs once for each input; see src/script/debug/console.h.
+-- { output, error }. This chunk runs once for each input; see src/script/calls/console.h.
 --
 -- A name in the input refers to a helper of the console, or else to a global variable of the app, or else to
 -- one of its local variables. An assignment can change only a global variable.

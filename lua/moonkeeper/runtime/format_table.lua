@@ -1,5 +1,5 @@
 -- Formats a table for the log as one line of bounded length. The order of its fields is deterministic. Called
--- by src/script/debug/display.c, which provides abridge() and is_plain_table().
+-- by src/script/sandbox/display.c, which provides abridge() and is_plain_table().
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 2000

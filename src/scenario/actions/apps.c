@@ -8,7 +8,7 @@
 #include "lua/embed.h"
 #include "os/lua_files.h"
 #include "scenario/actions/actions.h"
-#include "script/apps/sources.h"
+#include "script/core/sources.h"
 #include "wire/writer.h"
 
 /* Reads a path argument. Moves it to the directory of the test file if it exists only there. */

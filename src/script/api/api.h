@@ -71,7 +71,7 @@ int api_msgpack_open(lua_State *L);
 /* Input bytes per step of a conversion. The worst case, writing 32-bit floats as JSON, takes 3 ms. */
 enum { API_STEP_BYTES = 8 << 10 };
 struct value_builder;
-/* A step (sandbox/preempt.h) of a function that returns a decoded value, or nil and an error. */
+/* A step (tasks/preempt.h) of a function that returns a decoded value, or nil and an error. */
 int api_build_value(lua_State *L, struct value_builder *builder);
 /* decode_records(bytes) -> value | nil, err. Like mk.msgpack.decode, but see
  * value_limits.keeps_values_encoded. Stack: [-1, +1 or +2]. */

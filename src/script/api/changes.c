@@ -4,10 +4,10 @@
 
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/report.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 

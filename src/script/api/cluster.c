@@ -6,12 +6,12 @@
 #include "auth/permissions.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/debug/inspect.h"
-#include "script/host.h"
-#include "script/report.h"
+#include "script/calls/inspect.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/writer.h"
 
 /* ---- members --------------------------------------------------------------------------------- */

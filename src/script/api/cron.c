@@ -5,9 +5,9 @@
 
 #include "calendar/cron.h"
 #include "script/api/api.h"
-#include "script/host.h"
-#include "script/report.h"
-#include "script/thread.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 
 #define SCHEDULE_TYPE "moonkeeper.schedule"
 

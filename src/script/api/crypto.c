@@ -7,9 +7,9 @@
 
 #include "base/min.h"
 #include "script/api/api.h"
-#include "script/host.h"
-#include "script/sandbox/preempt.h"
-#include "script/thread.h"
+#include "script/core/host.h"
+#include "script/core/thread.h"
+#include "script/tasks/preempt.h"
 
 /* A step takes about 0.3 ms on a CPU without SHA instructions. */
 enum { STEP_BYTES = 64 << 10, KEY_BYTES_MAX = 64 << 10, RANDOM_BYTES_MAX = 64 << 10 };

@@ -7,8 +7,8 @@
 #include "base/url.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
+#include "script/core/report.h"
+#include "script/tasks/preempt.h"
 
 /* Returns the first argument, and charges the task for converting it. Stack: [-0, +0]. */
 static struct bytes check_input(lua_State *L)

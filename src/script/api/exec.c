@@ -7,11 +7,11 @@
 #include "base/assert.h"
 #include "port/process.h"
 #include "script/api/api.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/fence.h"
 
 #define PROCESS_TYPE "moonkeeper.process"

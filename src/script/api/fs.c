@@ -6,11 +6,11 @@
 #include "base/json_text.h"
 #include "port/files.h"
 #include "script/api/api.h"
-#include "script/debug/span.h"
-#include "script/report.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/tasks/request.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 static const struct files_port *get_files_port(lua_State *L)
 {

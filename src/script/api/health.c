@@ -4,14 +4,14 @@
 
 #include "base/text.h"
 #include "script/api/api.h"
-#include "script/apps/app.h"
-#include "script/debug/display.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/failures.h"
-#include "script/host.h"
-#include "script/report.h"
+#include "script/sandbox/display.h"
 #include "script/tasks/failure.h"
-#include "script/thread.h"
 #include "wire/problem.h"
 
 enum { KEY_BYTES_MAX = 255, REPORTS_MAX = 256 };

@@ -8,11 +8,11 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
-#include "script/thread.h"
 #include "wire/writer.h"
 
 static struct hook *check_hook(lua_State *L)

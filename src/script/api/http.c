@@ -5,15 +5,15 @@
 
 #include "port/http.h"
 #include "script/api/api.h"
-#include "script/debug/span.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/http/serve.h"
 #include "script/protobuf/spool.h"
-#include "script/report.h"
 #include "script/tasks/request.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/grpc_message.h"
 
 enum { US_PER_MS = 1000 };

@@ -4,12 +4,12 @@
 #include "lua/json.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/host.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/protobuf/text_buffer.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
+#include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 /* The closure step() -> the buffer after the last step, otherwise nothing; or nil, err if the
  * client's budget is exhausted. Raises: unrepresentable value. */

@@ -4,12 +4,12 @@
 
 #include "base/min.h"
 #include "script/api/api.h"
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/hooks/hook.h"
-#include "script/host.h"
-#include "script/report.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/fence.h"
 
 #define LEAD_TYPE "moonkeeper.lead"
@@ -113,7 +113,7 @@ static int lead_index(lua_State *L)
     return 1;
 }
 
-/* ---- cleaners (tasks/lead.h) ----------------------------------------------------------------- */
+/* ---- cleaners (hooks/lead.h) ----------------------------------------------------------------- */
 
 /* current_lead() -> the handle and the name of the work that the current task belongs to, or nil */
 static int core_current_lead(lua_State *L)

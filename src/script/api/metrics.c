@@ -5,8 +5,8 @@
 #include <string.h>
 
 #include "script/api/api.h"
-#include "script/metric.h"
-#include "script/thread.h"
+#include "script/core/metric.h"
+#include "script/core/thread.h"
 
 static const char *const types[] = {"moonkeeper.counter", "moonkeeper.gauge",
                                     "moonkeeper.histogram"};

@@ -3,9 +3,9 @@
 
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
-#include "script/thread.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
+#include "script/tasks/preempt.h"
 
 /* msgpack.encode(value) -> bytes. Stack: [-1, +1]. Raises: unserializable value. */
 static int msgpack_encode(lua_State *L)

@@ -10,13 +10,13 @@
 #include "base/min.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/debug/span.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/socket.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 enum { US_PER_MS = 1000 };
 

@@ -8,16 +8,16 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/apps/app.h"
-#include "script/apps/bundled.h"
-#include "script/debug/display.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/bundled.h"
+#include "script/core/report.h"
+#include "script/core/secrets.h"
+#include "script/core/thread.h"
 #include "script/outage.h"
-#include "script/report.h"
-#include "script/secrets.h"
+#include "script/sandbox/display.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 #include "wire/writer.h"
 
 /* Registry key: the app's configuration. */
@@ -631,7 +631,7 @@ static int core_add_secret(lua_State *L)
 }
 
 /* mask_secrets(text, values?) -> the text with a list of strings masked, by default the app's
- * secrets; see script/secrets.h */
+ * secrets; see script/core/secrets.h */
 static int core_mask_secrets(lua_State *L)
 {
     size_t size;

@@ -9,11 +9,11 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/protobuf/decode.h"
 #include "script/protobuf/encode.h"
-#include "script/report.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 /* Upvalue of all functions: a table that maps type names to descriptors. */
 #define DESCRIPTORS lua_upvalueindex(1)

@@ -1,12 +1,12 @@
-/* moonkeeper.core: spans (debug/span.h) for the actions and waits that are implemented in Lua. */
-#include "script/debug/span.h"
+/* moonkeeper.core: spans (tasks/span.h) for the actions and waits that are implemented in Lua. */
+#include "script/tasks/span.h"
 
 #include <lauxlib.h>
 
 #include "base/text.h"
 #include "script/api/api.h"
+#include "script/core/thread.h"
 #include "script/debug/task_info.h"
-#include "script/thread.h"
 
 #define SPAN_TYPE "moonkeeper.span"
 

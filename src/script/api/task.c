@@ -6,14 +6,14 @@
 #include "base/hash.h"
 #include "base/min.h"
 #include "script/api/api.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
-#include "script/debug/span.h"
 #include "script/debug/task_info.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/preempt.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 uint64_t api_opt_deadline_us(lua_State *L, int index)
 {

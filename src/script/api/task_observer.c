@@ -3,9 +3,9 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/core/thread.h"
 #include "script/sandbox/ordered.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 /* Registry key: the app's observer. */
 static const char observer_key;

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/apps/bundled.h"
+#include "script/core/bundled.h"
 #include "script/script.h"
 
 /* Compiles a script, including the modules of a bundled script. */

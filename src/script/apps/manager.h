@@ -1,5 +1,5 @@
 /* Host side of the app manager, a built-in app that loads deployed apps and supervises all others.
- * Its policies are in lua/moonkeeper/apps, and its primitives are in api/apps.c.
+ * Its policies are in lua/moonkeeper/apps, and its primitives are in apps/manager_api.c.
  *
  * The manager is not in the host's list of apps, so it is neither reloaded nor listed. */
 #ifndef MK_SCRIPT_APPS_MANAGER_H
@@ -7,7 +7,7 @@
 
 #include <stdatomic.h>
 
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
 
 struct manager {
     struct app *app;

@@ -3,8 +3,8 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/core/report.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
 #include "script/tasks/task.h"
 
 enum { HANDLER_TIMEOUT_US = 60000000 };

@@ -2,7 +2,7 @@
 #ifndef MK_SCRIPT_APPS_RECONFIGURE_H
 #define MK_SCRIPT_APPS_RECONFIGURE_H
 
-#include "script/host.h"
+#include "script/core/host.h"
 
 enum reconfigure_outcome {
     RECONFIGURE_PENDING,

@@ -22,7 +22,7 @@
 
 #include <sys/queue.h>
 
-#include "script/apps/app_specs.h"
+#include "script/core/app_specs.h"
 
 struct handover;
 

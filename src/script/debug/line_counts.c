@@ -6,10 +6,10 @@
 #include "base/alloc.h"
 #include "lua/coverage.h"
 #include "lua/embed.h"
-#include "script/apps/app.h"
-#include "script/apps/bundled.h"
-#include "script/host.h"
-#include "script/thread.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/bundled.h"
+#include "script/core/host.h"
+#include "script/core/thread.h"
 
 struct counted_chunk {
     char *path;                 /* chunk name without the '@' */

@@ -4,8 +4,8 @@
 #include <string.h>
 
 #include "base/text.h"
-#include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/span.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 

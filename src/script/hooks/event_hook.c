@@ -6,9 +6,9 @@
 
 #include "lua/value.h"
 #include "script/apps/manager.h"
-#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "script/tasks/span.h"
 
 enum { CATCH_UP_US = 60000000, RECENT_EVENTS_MAX = 64 };
 

@@ -1,5 +1,5 @@
 /* Failing and lagging hooks: their backoff, their health problems, and an operator's order to skip
- * an entry. The failures of leader-only work are handled in tasks/lead.h instead. Callbacks that Lua
+ * an entry. The failures of leader-only work are handled in hooks/lead.h instead. Callbacks that Lua
  * modules repeat share the backoff and the problem; see lua/moonkeeper/util/callback.lua. */
 #ifndef MK_SCRIPT_HOOKS_FAILURES_H
 #define MK_SCRIPT_HOOKS_FAILURES_H
@@ -8,7 +8,7 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
-#include "script/tasks/location.h"
+#include "script/core/location.h"
 
 struct app;
 struct feed_item;

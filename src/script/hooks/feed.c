@@ -5,7 +5,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/min.h"
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
 #include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"

@@ -11,7 +11,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "script/inbox.h"
+#include "script/core/inbox.h"
 #include "script/tasks/deadlines.h"
 #include "wire/reader.h"
 

@@ -4,7 +4,7 @@
  * tasks, started by priority and then by registration order, except for state events (states.h).
  *
  * This file has what all hooks share. Each kind has its own structure and states: event hooks
- * (event_hook.h), commit hooks (commit_hook.h) and leader-only work (tasks/lead.h).
+ * (event_hook.h), commit hooks (commit_hook.h) and leader-only work (hooks/lead.h).
  *
  * A hook is identified across generations of its app by its event and name. An unnamed hook that the
  * app declares is named after its position among such hooks, as in "#2".
@@ -19,10 +19,10 @@
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
+#include "script/core/host.h"
 #include "script/hooks/commit_hook.h"
 #include "script/hooks/event_hook.h"
 #include "script/hooks/failures.h"
-#include "script/host.h"
 #include "script/tasks/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"

@@ -6,11 +6,11 @@
 
 #include "base/assert.h"
 #include "base/text.h"
-#include "script/debug/span.h"
+#include "script/core/report.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
-#include "script/report.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/span.h"
 
 /* ---- start ----------------------------------------------------------------------------------- */
 

@@ -8,7 +8,7 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "base/text.h"
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
 #include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "wire/reader.h"

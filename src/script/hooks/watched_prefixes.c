@@ -9,7 +9,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "script/host.h"
+#include "script/core/host.h"
 
 struct watched_prefix {
     UT_hash_handle hh;

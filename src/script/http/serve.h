@@ -3,9 +3,9 @@
 #define MK_SCRIPT_HTTP_SERVE_H
 
 #include "base/hash_table.h"
-#include "script/host.h"
+#include "script/core/host.h"
+#include "script/core/location.h"
 #include "script/http/route.h"
-#include "script/tasks/location.h"
 
 /* Policy for cross-origin requests. */
 enum route_origin_policy {

@@ -10,7 +10,7 @@
 #include <lauxlib.h>
 #include <stdbool.h>
 
-#include "script/sandbox/preempt.h"
+#include "script/tasks/preempt.h"
 
 #ifdef MK_WRAPS_LUA_CONCAT
 

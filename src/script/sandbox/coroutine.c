@@ -3,9 +3,9 @@
 #include <lauxlib.h>
 
 #include "base/alloc.h"
-#include "script/sandbox/preempt.h"
+#include "script/core/thread.h"
+#include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 enum { NESTED_CLOSES_MAX = 30 };
 

@@ -2,9 +2,9 @@
  * are ignored because they would run at arbitrary times, outside any CPU budget. */
 #include <lauxlib.h>
 
-#include "script/sandbox/preempt.h"
+#include "script/core/thread.h"
 #include "script/sandbox/sandbox.h"
-#include "script/thread.h"
+#include "script/tasks/preempt.h"
 
 static bool is_killed(lua_State *L)
 {

@@ -9,11 +9,11 @@
 #include "lua/embed.h"
 #include "machine/machine.h"
 #include "script/api/api.h"
-#include "script/apps/bundled.h"
-#include "script/host.h"
-#include "script/report.h"
+#include "script/core/bundled.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/sandbox/sandbox.h"
-#include "script/thread.h"
 
 #define REQUIRE_KEY "moonkeeper.require"
 

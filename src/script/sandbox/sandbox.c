@@ -5,13 +5,13 @@
 #include <string.h>
 #include <time.h>
 
-#include "script/debug/display.h"
-#include "script/host.h"
-#include "script/report.h"
+#include "script/core/host.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/sandbox/coroutine.h"
+#include "script/sandbox/display.h"
 #include "script/sandbox/ordered.h"
-#include "script/sandbox/preempt.h"
-#include "script/thread.h"
+#include "script/tasks/preempt.h"
 
 /* ---- base ------------------------------------------------------------------------------------ */
 

@@ -5,10 +5,10 @@
 #include <string.h>
 
 #include "lua/string_pattern.h"
-#include "script/host.h"
-#include "script/sandbox/preempt.h"
+#include "script/core/host.h"
+#include "script/core/thread.h"
 #include "script/sandbox/sandbox.h"
-#include "script/thread.h"
+#include "script/tasks/preempt.h"
 
 /* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the time of one
  * call, whatever the size of the subject. */

@@ -3,8 +3,8 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/apps/app.h"
-#include "script/apps/bundled.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/bundled.h"
 #include "script/debug/task_info.h"
 #include "script/tasks/task.h"
 

@@ -4,8 +4,8 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "script/debug/span.h"
 #include "script/tasks/request.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
 
 void process_add(struct app *app, struct task *owner, uint64_t id, const struct process_spec *spec)

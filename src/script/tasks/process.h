@@ -24,7 +24,7 @@ struct process {
     bool exited;                  /* the whole process tree has exited */
     uint64_t release;             /* ID of the pending release call, or 0 */
     struct process_scopes scopes; /* empty for a cleanup command */
-    struct span *span;            /* see debug/span.h */
+    struct span *span;            /* see tasks/span.h */
     LIST_ENTRY(process) link;
 };
 LIST_HEAD(process_list, process);

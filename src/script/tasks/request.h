@@ -2,7 +2,7 @@
 #ifndef MK_SCRIPT_TASKS_REQUEST_H
 #define MK_SCRIPT_TASKS_REQUEST_H
 
-#include "script/host.h"
+#include "script/core/host.h"
 
 /* Sends an internal request that no task waits for, and returns its ID. Consumes params, a
  * MessagePack array. */

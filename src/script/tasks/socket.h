@@ -13,7 +13,7 @@
 #include <sys/queue.h>
 
 #include "port/sockets.h"
-#include "script/action.h"
+#include "script/debug/action.h"
 #include "script/tasks/deadlines.h"
 
 struct app;

@@ -9,14 +9,14 @@
 #include "base/min.h"
 #include "base/text.h"
 #include "script/apps/reconfigure.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
-#include "script/debug/span.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
-#include "script/thread.h"
+#include "script/tasks/preempt.h"
+#include "script/tasks/span.h"
 
 const char task_anchors_key;
 const char task_exits_key;

@@ -16,8 +16,8 @@
 #define MK_SCRIPT_TASKS_TASK_H
 
 #include "auth/share.h"
-#include "script/host.h"
-#include "script/tasks/location.h"
+#include "script/core/host.h"
+#include "script/core/location.h"
 
 enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
 enum task_state {
@@ -79,7 +79,7 @@ struct task {
     struct budget_account *account; /* that client's account, or NULL */
     struct heap_claim heap;
     bool is_anonymous; /* serves a request without a token; inherited from the creator */
-    bool is_console;   /* runs an operator's code (debug/console.h); also inherited */
+    bool is_console;   /* runs an operator's code (calls/console.h); also inherited */
     bool is_command;   /* runs an operator command; also inherited */
     struct task *parent;
     struct task_list children;
@@ -111,7 +111,7 @@ struct task {
     bool is_urgent;          /* maintains a lease; inherited from the creator (run_queue.h) */
     bool held;               /* suspended until its staged app is activated (reload.h) */
 
-    /* Spans (debug/span.h); each may be NULL. */
+    /* Spans (tasks/span.h); each may be NULL. */
     struct span *run;     /* the task itself, if it calls a callback */
     struct span *request; /* the pending request */
     struct span *wait;    /* borrowed: a library call that may consist of several waits */

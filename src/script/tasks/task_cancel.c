@@ -5,8 +5,8 @@
 #include "base/min.h"
 #include "base/text.h"
 #include "script/hooks/hook.h"
-#include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 
 enum { PAUSE_CHECK_US = 250000 };

@@ -6,20 +6,20 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "script/apps/app.h"
+#include "script/apps/lifecycle.h"
 #include "script/apps/manager.h"
-#include "script/apps/memory_pressure.h"
 #include "script/apps/reconfigure.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
-#include "script/debug/span.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
-#include "script/report.h"
-#include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/memory_pressure.h"
+#include "script/tasks/preempt.h"
 #include "script/tasks/process.h"
+#include "script/tasks/span.h"
 #include "script/tasks/task.h"
-#include "script/thread.h"
 
 enum { POOL_MAX = 64, SPARE_TASKS_MAX = 8 };
 

@@ -5,7 +5,7 @@
 #include <stdlib.h>
 
 #include "node/node_internal.h"
-#include "script/host.h"
+#include "script/core/host.h"
 
 static void drop_request(void *ctx, struct script_request *request)
 {

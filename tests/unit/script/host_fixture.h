@@ -15,7 +15,7 @@
 
 #include "base/alloc.h"
 #include "base/rng.h"
-#include "script/host.h"
+#include "script/core/host.h"
 #include "script/script.h"
 #include "wire/reader.h"
 #include "wire/writer.h"

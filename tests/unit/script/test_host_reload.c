@@ -1,6 +1,6 @@
 #include "commit_feeder.h"
 #include "host_fixture.h"
-#include "script/host.h"
+#include "script/core/host.h"
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 

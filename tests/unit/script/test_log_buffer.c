@@ -7,7 +7,7 @@
 
 #include <cmocka.h>
 
-#include "script/debug/log_buffer.h"
+#include "script/core/log_buffer.h"
 #include "wire/view.h"
 
 static void add(struct log_buffer *lb, const char *app)

@@ -6,7 +6,7 @@
 
 #include <cmocka.h>
 
-#include "script/secrets.h"
+#include "script/core/secrets.h"
 
 static void expect_masked(const struct secrets *set, const char *text, const char *expected)
 {

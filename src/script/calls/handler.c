@@ -1,0 +1,401 @@
+#include "script/calls/handler.h"
+
+#include <lauxlib.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/text.h"
+#include "lua/value.h"
+#include "script/apps/lifecycle.h"
+#include "script/calls/console.h"
+#include "script/calls/inspect.h"
+#include "script/core/report.h"
+#include "script/core/thread.h"
+#include "script/debug/task_info.h"
+#include "script/tasks/request.h"
+#include "script/tasks/span.h"
+#include "script/tasks/task.h"
+#include "wire/writer.h"
+
+/* Registry key of the table that anchors handlers by address. A handler's user value is its
+ * function. */
+static const char anchors_key;
+
+struct call *call_new(const struct script_call *request)
+{
+    struct call *call = NEW(struct call);
+    call->request = *request;
+    call->request.payload = slice_ref(request->payload);
+    return call;
+}
+
+void call_free(struct call *call)
+{
+    slice_close(&call->request.payload);
+    free(call);
+}
+
+/* ---- registration ---------------------------------------------------------------------------- */
+
+static bool matches_topic(const struct handler *handler, const char *topic)
+{
+    return strcmp(handler->topic, topic) == 0;
+}
+
+/* Returns the active handler for a topic. During a reload, the staged generation's handler is
+ * ignored. */
+static struct handler *find_active_handler(struct script_host *host, const char *topic)
+{
+    struct handler *handler;
+    LIST_FOREACH (handler, &host->handlers, link) {
+        if (matches_topic(handler, topic) && handler->app->kind == SCRIPT_APP_MANAGER) {
+            return handler;
+        }
+        struct app *app;
+        TAILQ_FOREACH (app, &host->apps, link) {
+            if (matches_topic(handler, topic) && handler->app == app) {
+                return handler;
+            }
+        }
+    }
+    return NULL;
+}
+
+/* Returns this app's handler for the topic, or NULL. */
+static struct handler *find_app_handler(struct app *app, const char *topic)
+{
+    struct handler *handler;
+    LIST_FOREACH (handler, &app->host->handlers, link) {
+        if (handler->app == app && matches_topic(handler, topic)) {
+            return handler;
+        }
+    }
+    return NULL;
+}
+
+/* Returns another app's handler for the topic, or NULL. That app may still be loading. */
+static struct handler *find_foreign_handler(struct app *app, const char *topic)
+{
+    struct handler *handler;
+    LIST_FOREACH (handler, &app->host->handlers, link) {
+        if (matches_topic(handler, topic) && strcmp(handler->app->name, app->name) != 0) {
+            return handler;
+        }
+    }
+    return NULL;
+}
+
+/* Pushes the anchor table. Stack: [-0, +1]. */
+static void push_anchors(lua_State *L)
+{
+    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &anchors_key) == LUA_TNIL) {
+        lua_pop(L, 1);
+        lua_newtable(L);
+        lua_pushvalue(L, -1);
+        lua_rawsetp(L, LUA_REGISTRYINDEX, &anchors_key);
+    }
+}
+
+static void unlink_handler(struct handler *handler)
+{
+    if (handler->app != NULL) {
+        LIST_REMOVE(handler, link);
+        handler->app = NULL;
+    }
+}
+
+static bool can_handle(const struct app *app, const char *topic)
+{
+    char commands_topic[SCRIPT_TOPIC_MAX];
+    snprintf(commands_topic, sizeof commands_topic, SCRIPT_COMMANDS_PREFIX "%s", app->name);
+    return !inspect_owns_topic(topic) || app->kind == SCRIPT_APP_MANAGER ||
+           strcmp(topic, commands_topic) == 0;
+}
+
+struct handler *handler_add(lua_State *L, const char *topic)
+{
+    struct app *app = thread_app(L);
+    struct handler *other = find_foreign_handler(app, topic), *old = find_app_handler(app, topic);
+    if (!can_handle(app, topic)) {
+        luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
+    }
+    if (other != NULL) {
+        luaL_error(L, "application '%s' already handles topic '%s' on this node", other->app->name,
+                   topic);
+    }
+    struct handler *handler = lua_newuserdatauv(L, sizeof *handler, 1);
+    *handler = (struct handler){0};
+    text_copy(handler->topic, sizeof handler->topic, topic);
+    luaL_setmetatable(L, HANDLER_TYPE);
+    lua_insert(L, -2);
+    lua_setiuservalue(L, -2, 1);
+    push_anchors(L);
+    lua_pushvalue(L, -2);
+    lua_rawsetp(L, -2, handler);
+    lua_pop(L, 1);
+    if (old != NULL) {
+        handler_remove(L, old);
+    }
+    handler->app = app;
+    task_info_locate(L, &handler->origin);
+    LIST_INSERT_HEAD(&app->host->handlers, handler, link);
+    return handler;
+}
+
+void handler_remove(lua_State *L, struct handler *handler)
+{
+    unlink_handler(handler);
+    push_anchors(L);
+    lua_pushnil(L);
+    lua_rawsetp(L, -2, handler);
+    lua_pop(L, 1);
+}
+
+void handlers_drop_all(struct app *app)
+{
+    struct script_host *host = app->host;
+    struct handler *handler = LIST_FIRST(&host->handlers);
+    while (handler != NULL) {
+        struct handler *next = LIST_NEXT(handler, link);
+        if (handler->app == app) {
+            unlink_handler(handler);
+        }
+        handler = next;
+    }
+    struct call *call = LIST_FIRST(&host->calls);
+    while (call != NULL) {
+        struct call *next = LIST_NEXT(call, link);
+        if (call->task->app == app) {
+            LIST_REMOVE(call, link);
+            deadline_clear(&host->deadlines, &call->deadline);
+            call_free(call);
+        }
+        call = next;
+    }
+}
+
+/* ---- replies --------------------------------------------------------------------------------- */
+
+/* Sends the reply to the caller via the node and frees the call. */
+static void send_reply(struct call *call, enum err err, const char *message, struct bytes result)
+{
+    struct script_host *host = call->host;
+    struct buffer params = {0};
+    write_array(&params, 4);
+    write_u64(&params, call->request.id);
+    write_text(&params, err_name(err));
+    write_text(&params, message != NULL ? message : "");
+    if (err == ERR_OK && result.size > 0) {
+        write_raw(&params, result);
+    } else {
+        write_nil(&params);
+    }
+    call_free(call);
+    request_send(host, "message_reply", &params);
+}
+
+struct completion {
+    struct task *task;
+    struct buffer result;
+    struct errmsg errmsg;
+    enum err err;
+};
+
+/* Records the error at index. For an error object, uses the message field. */
+static void record_error(lua_State *L, int index, struct completion *e)
+{
+    enum err code = report_code(L, index);
+    const char *text = NULL;
+    if (code != ERR_COUNT && lua_getfield(L, index, "message") == LUA_TSTRING) {
+        text = lua_tostring(L, -1);
+    }
+    /* The runtime's own handlers implement RPC methods, whose callers need the code. */
+    const struct call *call = e->task->owner;
+    bool keeps_code = text != NULL && code != ERR_OK && e->task->outcome == TASK_RETURNED &&
+                      inspect_owns_topic(call->request.topic);
+    e->err = err_format(&e->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
+                        text != NULL ? text : report_text(L, index));
+}
+
+/* Returns true if the result table at index holds nil, err. Stack: [-0, +1 (the second result)]. */
+static bool has_failed(lua_State *L, int index)
+{
+    bool is_nil = lua_rawgeti(L, index, 1) == LUA_TNIL;
+    lua_pop(L, 1);
+    return lua_rawgeti(L, index, 2) != LUA_TNIL && is_nil;
+}
+
+/* Saves the task's first result or its error. Runs under app_protect(). */
+static int save_outcome(lua_State *L)
+{
+    struct completion *e = lua_touserdata(L, 1);
+    luaL_checkstack(L, 8, NULL);
+    lua_settop(L, 0);
+    task_push(L, e->task);
+    lua_getiuservalue(L, 1, TASK_UV_RESULT);
+    switch (e->task->outcome) {
+    case TASK_RETURNED:
+        e->err = ERR_OK;
+        if (lua_istable(L, 2) && has_failed(L, 2)) {
+            record_error(L, 3, e);
+        } else if (lua_istable(L, 2)) {
+            lua_settop(L, 2);
+            lua_rawgeti(L, 2, 1);
+            e->err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, &e->result, &e->errmsg);
+        }
+        break;
+    case TASK_FAILED:
+        record_error(L, 2, e);
+        break;
+    case TASK_WAS_CANCELED:
+        e->err =
+            err_format(&e->errmsg, e->task->canceled == ERR_TIMEOUT ? ERR_TIMEOUT : ERR_REJECTED,
+                       "handler was canceled: %s", e->task->cancel_reason);
+        break;
+    case TASK_WAS_KILLED:
+        e->err = err_format(&e->errmsg, ERR_REJECTED, "handler was %s", e->task->kill_reason);
+        break;
+    }
+    return 0;
+}
+
+static void on_call_finished(struct task *task)
+{
+    struct call *call = task->owner;
+    struct completion e = {.task = task, .err = ERR_TOO_LARGE};
+    if (!app_protect(task->app, save_outcome, &e)) {
+        err_format(&e.errmsg, ERR_TOO_LARGE, "not enough memory for the result");
+    }
+    LIST_REMOVE(call, link);
+    task->app->calls_count--;
+    deadline_clear(&call->host->deadlines, &call->deadline);
+    send_reply(call, e.err, e.errmsg.text, buffer_bytes(&e.result));
+    buffer_close(&e.result);
+}
+
+/* ---- dispatch -------------------------------------------------------------------------------- */
+
+static void on_deadline(struct deadline *d)
+{
+    struct call *call = (struct call *)((char *)d - offsetof(struct call, deadline));
+    task_cancel(call->task, ERR_TIMEOUT, "caller timed out", task_unwind_deadline(call->task));
+}
+
+struct spawn_args {
+    struct handler *handler;
+    struct call *call;
+};
+
+/* Stack: [-0, +1]. */
+static void push_payload(lua_State *L, const struct call *call)
+{
+    if (call->request.payload.size == 0 ||
+        value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
+        lua_pushnil(L);
+    }
+}
+
+/* Runs under app_protect(). */
+static int spawn_console_task(lua_State *L)
+{
+    struct call *call = lua_touserdata(L, 1);
+    luaL_checkstack(L, 8, NULL);
+    console_push(L);
+    push_payload(L, call);
+    const struct task_spec spec = {
+        .kind = TASK_EVAL, .where = "console", .on_finish = on_call_finished, .owner = call};
+    call->task = task_spawn(L, &spec, 2);
+    call->task->is_console = true;
+    return 0;
+}
+
+/* Spawns fn(payload, from). Runs under app_protect(). */
+static int spawn_handler_task(lua_State *L)
+{
+    const struct spawn_args *s = lua_touserdata(L, 1);
+    struct call *call = s->call;
+    char where[TASK_WHERE_MAX];
+    luaL_checkstack(L, 8, NULL);
+    snprintf(where, sizeof where, "handler %.100s", s->handler->topic);
+    push_anchors(L);
+    lua_rawgetp(L, -1, s->handler);
+    lua_getiuservalue(L, -1, 1);
+    push_payload(L, call);
+    lua_pushstring(L, call->request.from);
+    struct task_spec spec = {
+        .kind = TASK_CALL, .where = where, .on_finish = on_call_finished, .owner = call};
+    call->task = task_spawn(L, &spec, 2);
+    call->task->is_command = inspect_owns_topic(call->request.topic);
+    if (!call->task->is_command) {
+        span_begin_run(call->task, &s->handler->origin);
+    }
+    call->task->completes_early = true;
+    return 0;
+}
+
+static void run_inspection(struct call *call)
+{
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    enum err err = inspect_call(call->host, &call->request, &result, &errmsg);
+    send_reply(call, err, errmsg.text, buffer_bytes(&result));
+    buffer_close(&result);
+}
+
+/* An app gets half of the calls that its node accepts (node/events/script_messages.c). The operator's
+ * commands have a limit of their own. */
+static bool admit_call(const struct handler *handler)
+{
+    enum { CALLS_MAX = 512 };
+    struct app *app = handler->app;
+    if (app->calls_count < CALLS_MAX || app->kind == SCRIPT_APP_MANAGER ||
+        inspect_owns_topic(handler->topic)) {
+        return true;
+    }
+    overuse_on_limit_at(app, CALLS_MAX, "running handlers", &handler->origin);
+    return false;
+}
+
+static void start_call(struct script_host *host, struct call *call)
+{
+    struct handler *handler = find_active_handler(host, call->request.topic);
+    call->host = host;
+    struct app *inspected = console_find_app(host, call->request.topic);
+    if (inspected != NULL) {
+        app_protect(inspected, spawn_console_task, call);
+    } else if (handler != NULL && !admit_call(handler)) {
+        send_reply(call, ERR_BUSY, "the target app has too many running handlers",
+                   (struct bytes){0});
+        return;
+    } else if (handler != NULL) {
+        struct spawn_args s = {.handler = handler, .call = call};
+        app_protect(handler->app, spawn_handler_task, &s);
+    } else if (inspect_owns_topic(call->request.topic)) {
+        run_inspection(call);
+        return;
+    } else {
+        send_reply(call, ERR_NOT_FOUND, "target node has no handler for this topic",
+                   (struct bytes){0});
+        return;
+    }
+    if (call->task == NULL) {
+        send_reply(call, ERR_BUSY, "cannot start handler", (struct bytes){0});
+        return;
+    }
+    slice_close(&call->request.payload);
+    LIST_INSERT_HEAD(&host->calls, call, link);
+    call->task->app->calls_count++;
+    call->deadline.fire = on_deadline;
+    deadline_set(&host->deadlines, &call->deadline, call->request.until_us);
+}
+
+void calls_start_queued(struct script_host *host, struct call_items *items)
+{
+    struct call *call;
+    while ((call = STAILQ_FIRST(items)) != NULL) {
+        STAILQ_REMOVE_HEAD(items, waiting);
+        start_call(host, call);
+    }
+}

@@ -1,0 +1,53 @@
+/* Handlers for inter-node calls (mk.cluster.handle). A node has at most one handler per topic. Each
+ * call runs as a task in the handler's app and is canceled when the caller's deadline expires. */
+#ifndef MK_SCRIPT_CALLS_HANDLER_H
+#define MK_SCRIPT_CALLS_HANDLER_H
+
+#include <lua.h>
+#include <sys/queue.h>
+
+#include "script/core/inbox.h"
+#include "script/core/location.h"
+#include "script/tasks/deadlines.h"
+
+struct app;
+struct handler;
+struct script_host;
+struct task;
+
+#define HANDLER_TYPE "moonkeeper.handler"
+
+/* A queued or running call. */
+struct call {
+    STAILQ_ENTRY(call) waiting; /* in the inbox */
+    LIST_ENTRY(call) link;      /* in host->calls while running */
+    struct script_host *host;
+    struct script_call request; /* holds a reference to the payload */
+    struct task *task;
+    struct deadline deadline;
+};
+LIST_HEAD(call_list, call);
+
+struct handler {
+    struct app *app; /* NULL after removal */
+    char topic[SCRIPT_TOPIC_MAX];
+    struct task_location origin;
+    LIST_ENTRY(handler) link;
+};
+LIST_HEAD(handler_list, handler);
+
+/* Registers the function on top of the stack, replacing the app's previous handler for the topic.
+ * Stack: [-1, +1 (handler userdata)]. Raises: topic owned by another app, out of memory. */
+struct handler *handler_add(lua_State *L, const char *topic);
+/* Removes a handler. Running calls are not affected. */
+void handler_remove(lua_State *L, struct handler *handler);
+/* Drops the app's handlers and calls without replying. Called before closing its Lua state. */
+void handlers_drop_all(struct app *app);
+
+/* Allocates a call and acquires a reference to the payload. [any thread] */
+struct call *call_new(const struct script_call *request);
+void call_free(struct call *call);
+/* Starts the calls received from the inbox. */
+void calls_start_queued(struct script_host *host, struct call_items *items);
+
+#endif

@@ -1,0 +1,60 @@
+#include "script/core/memory.h"
+
+/* Free space in pages can make the heap larger than the memory limit. This overhead is capped at
+ * the memory limit plus HEAP_SLACK_BYTES. */
+enum { HEAP_SLACK_BYTES = 4 << 20 };
+
+void memory_init(struct memory *m, size_t limit_bytes)
+{
+    *m = (struct memory){0};
+    memory_set_limit(m, limit_bytes);
+}
+
+void memory_set_limit(struct memory *m, size_t limit_bytes)
+{
+    m->limit_bytes = limit_bytes;
+    m->heap.limit_bytes = 2 * limit_bytes + HEAP_SLACK_BYTES;
+}
+
+void memory_close(struct memory *m)
+{
+    heap_close(&m->heap);
+}
+
+static int should_inject_failure(struct memory *m)
+{
+    /* A countdown of 2 fails the allocation, and 1 fails the retry. */
+    if (m->fail_after == 0) {
+        return 0;
+    }
+    m->fail_after--;
+    return m->fail_after <= 1;
+}
+
+void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
+{
+    struct memory *m = ud;
+    /* For a new block, Lua passes a type tag as the old size. */
+    size_t held = old == NULL ? 0 : old_size;
+    /* Shrinking must never fail (lua_Alloc). */
+    const size_t growth = new_size > held ? new_size - held : 0;
+    if (growth > 0 && should_inject_failure(m)) {
+        return NULL;
+    }
+    bool fits =
+        growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
+    void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
+    if (block == NULL && new_size > 0) {
+        if (m->on_refusal != NULL) {
+            m->on_refusal(m, held);
+        }
+        m->has_run_out |= m->was_refused;
+        m->lacking_bytes = m->was_refused ? growth : m->lacking_bytes;
+        m->was_refused = m->has_refusals = true;
+        return NULL;
+    }
+    m->was_refused &= growth == 0;
+    m->allocated_bytes += growth;
+    m->used_bytes = m->used_bytes - held + new_size;
+    return block;
+}

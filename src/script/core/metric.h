@@ -1,0 +1,63 @@
+/* Script-defined metrics (mk.metrics), exported at /metrics as moonkeeper_script_NAME{app="...",
+ * ...}.
+ *
+ * Metrics are stored in the host rather than the Lua state, so they survive reloads: a new
+ * generation that opens the same name and labels continues the series. A series is deleted when the
+ * app is removed, or at the end of a generation that has never opened it. */
+#ifndef MK_SCRIPT_CORE_METRIC_H
+#define MK_SCRIPT_CORE_METRIC_H
+
+#include <stdbool.h>
+#include <sys/queue.h>
+
+#include "base/err.h"
+#include "base/metrics.h"
+
+struct app;
+struct script_host;
+
+enum {
+    /* Lines that an app may export. A histogram has several. Further series are not exported. */
+    METRIC_SAMPLES_MAX = 40000,
+    METRIC_LABELS_MAX = 8,
+    METRIC_BOUNDS_MAX = 32,
+    METRIC_TEXT_MAX = 128, /* maximum length of a name or label value */
+};
+
+struct metric; /* one series */
+struct metric_family;
+TAILQ_HEAD(metric_families, metric_family); /* sorted by name */
+LIST_HEAD(metric_usages, metric_usage);
+
+struct metric_spec {
+    enum metrics_kind kind;
+    const char *name;
+    const char *help;
+    const struct metrics_label *labels; /* sorted by name */
+    uint32_t labels_count;
+    const double *bounds; /* histogram bucket bounds, ascending */
+    uint32_t bounds_count;
+};
+
+/* Finds or creates a series. The caller must release the reference. Errors: INVALID (bad name or
+ * reserved label), EXISTS (registered with a different type). */
+enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
+                     struct errmsg *errmsg);
+void metric_release(struct metric *m);
+/* Stops exporting a series. Its references remain valid. */
+void metric_remove(struct metric *m);
+
+/* Update a counter or gauge. */
+void metric_add(struct metric *m, double value);
+void metric_set(struct metric *m, double value);
+/* Records a histogram sample. */
+void metric_observe(struct metric *m, double value);
+
+/* Deletes the series of an app that no generation has opened since the one with this serial was created. */
+void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial);
+void metrics_close(struct script_host *host);
+/* Appends all metrics to page. Returns false without writing if nothing has changed since the last
+ * call. */
+bool metrics_write(struct script_host *host, struct metrics *page);
+
+#endif

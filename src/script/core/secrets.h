@@ -1,0 +1,32 @@
+/* The referenced values of an app, and their masking in text that leaves the app.
+ *
+ * Programs rarely print a value unchanged, so these forms of it are recognized too:
+ * - in another case, or with the escapes of JSON, C, SQL, a shell or a URL;
+ * - one of its lines;
+ * - a part that remains after a cut, which is either end of the text or "...".
+ *
+ * Fewer than six bytes also occur by chance. They match only as a whole value that is a whole word. */
+#ifndef MK_SCRIPT_CORE_SECRETS_H
+#define MK_SCRIPT_CORE_SECRETS_H
+
+#include "base/bytes.h"
+
+/* A set of values. NULL is the empty set. */
+struct secrets;
+
+/* Adds a copy of a value, or replaces its label. The label is a text such as "file /etc/token", or
+ * NULL if the source is unknown. */
+void secrets_add(struct secrets **set, struct bytes value, const char *label);
+void secrets_add_all(struct secrets **set, const struct secrets *from);
+void secrets_free(struct secrets *set);
+
+struct secret_match {
+    size_t size_bytes; /* 0 if there is no match */
+    const char *label; /* borrowed from the set */
+};
+/* Returns the longest secret that starts at an offset within the text. */
+struct secret_match secrets_match(const struct secrets *set, struct bytes text, size_t offset);
+/* Appends the text to out, with "<LABEL>" in place of each secret. */
+void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out);
+
+#endif

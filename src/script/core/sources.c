@@ -1,0 +1,238 @@
+#include "script/core/sources.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <lauxlib.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+#include <xxhash.h>
+
+#include "base/alloc.h"
+#include "script/sandbox/openresty.h"
+#include "wire/reader.h"
+
+/* Beyond RECORDS_MAX, failed reads are not recorded, because a script can try any number of
+ * names. */
+enum { FILE_BYTES_MAX = 16 << 20, BLOCK_BYTES = 16 << 10, RECORDS_MAX = 1024 };
+
+struct source_file {
+    char *path;
+    struct slice text;
+    enum err err;      /* result of the last read */
+    bool is_from_spec; /* never read from the file system */
+    SLIST_ENTRY(source_file) link;
+};
+
+static uint64_t hash_spec(const struct script_app *spec)
+{
+    const char *const texts[] = {spec->path, spec->source, spec->lua_path, spec->lua_path_extra,
+                                 spec->lua_cpath};
+    uint64_t hash = XXH3_64bits_withSeed(spec->files.data, spec->files.size, spec->kind);
+    for (size_t i = 0; i < sizeof texts / sizeof texts[0]; i++) {
+        hash = XXH3_64bits_withSeed(texts[i], texts[i] != NULL ? strlen(texts[i]) + 1 : 0, hash);
+    }
+    return hash;
+}
+
+/* O_NONBLOCK prevents a FIFO from blocking the script thread. */
+static enum err read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
+{
+    int fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
+    if (fd < 0) {
+        return err_format(errmsg, errno == ENOENT || errno == ENOTDIR ? ERR_NOT_FOUND : ERR_IO,
+                          "cannot open %s: %s", path, strerror(errno));
+    }
+    enum err e = ERR_OK;
+    ssize_t size;
+    while (e == ERR_OK && (size = read(fd, buffer_reserve(out, BLOCK_BYTES), BLOCK_BYTES)) != 0) {
+        out->size += size > 0 ? (size_t)size : 0;
+        if (size < 0 && errno != EINTR) {
+            e = err_format(errmsg, ERR_IO, "cannot read %s: %s", path, strerror(errno));
+        } else if (out->size > FILE_BYTES_MAX) {
+            e = err_format(errmsg, ERR_TOO_LARGE, "cannot read %s: it exceeds 16 MiB", path);
+        }
+    }
+    close(fd);
+    if (e != ERR_OK) {
+        buffer_clear(out);
+    }
+    return e;
+}
+
+static struct source_file *add_file(struct sources *sources, struct bytes path, struct bytes text)
+{
+    struct source_file *file = NEW(struct source_file);
+    file->path = alloc_zeroed(path.size + 1, 1);
+    if (path.size > 0) {
+        memcpy(file->path, path.data, path.size);
+    }
+    file->text = slice_copy(text);
+    SLIST_INSERT_HEAD(&sources->files, file, link);
+    sources->files_count++;
+    return file;
+}
+
+static struct source_file *find_file(const struct sources *sources, const char *path)
+{
+    struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        if (strcmp(file->path, path) == 0) {
+            return file;
+        }
+    }
+    return NULL;
+}
+
+static bool matches_read(const struct source_file *file, enum err err, const struct buffer *text)
+{
+    return file->err == err && bytes_equal(slice_bytes(file->text), buffer_bytes(text));
+}
+
+void sources_init(struct sources *sources, const struct script_app *spec)
+{
+    *sources = (struct sources){.spec_hash = hash_spec(spec),
+                                .is_deployed = spec->kind == SCRIPT_APP_DEPLOYED};
+    struct reader r = reader_of(spec->files);
+    uint32_t count = spec->files.size > 0 ? read_map(&r) : 0;
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        struct bytes path = read_str_or_bin(&r, SIZE_MAX), text = read_str_or_bin(&r, SIZE_MAX);
+        add_file(sources, path, text)->is_from_spec = true;
+    }
+}
+
+void sources_close(struct sources *sources)
+{
+    struct source_file *file;
+    while ((file = SLIST_FIRST(&sources->files)) != NULL) {
+        SLIST_REMOVE_HEAD(&sources->files, link);
+        slice_close(&file->text);
+        free(file->path);
+        free(file);
+    }
+}
+
+enum err sources_read(struct sources *sources, const char *path, struct bytes *out,
+                      struct errmsg *errmsg)
+{
+    struct source_file *file = find_file(sources, path);
+    if (file != NULL && file->is_from_spec) {
+        *out = slice_bytes(file->text);
+        return ERR_OK;
+    }
+    if (sources->is_deployed && path[0] != '/') {
+        return err_format(errmsg, ERR_NOT_FOUND,
+                          "cannot open %s: the file is not part of the deployed app", path);
+    }
+    struct buffer text = {0};
+    enum err e = read_file(path, &text, errmsg);
+    if (file != NULL && !matches_read(file, e, &text)) {
+        sources->is_stale = true;
+        slice_close(&file->text);
+        file->text = slice_copy(buffer_bytes(&text));
+    } else if (file == NULL && (e == ERR_OK || sources->files_count < RECORDS_MAX)) {
+        file = add_file(sources, bytes_of_string(path), buffer_bytes(&text));
+    }
+    if (file != NULL) {
+        file->err = e;
+        *out = slice_bytes(file->text);
+    }
+    buffer_close(&text);
+    return e;
+}
+
+bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
+                  bool *is_from_spec)
+{
+    const struct source_file *file = find_file(sources, path);
+    if (file == NULL || file->err != ERR_OK) {
+        return false;
+    }
+    *text = slice_bytes(file->text);
+    *is_from_spec = file->is_from_spec;
+    return true;
+}
+
+int sources_compile(lua_State *L, const char *path, struct bytes text)
+{
+    size_t start = text.size >= 3 && memcmp(text.data, "\xef\xbb\xbf", 3) == 0 ? 3 : 0;
+    if (start < text.size && text.data[start] == '#') {
+        while (start < text.size && text.data[start] != '\n') {
+            start++;
+        }
+    }
+    const char *code = start < text.size ? (const char *)text.data + start : "";
+    int status = luaL_loadbufferx(L, code, text.size - start, lua_pushfstring(L, "@%s", path), "t");
+    lua_remove(L, -2);
+    if (status == LUA_OK) {
+        openresty_provide(L, text);
+    }
+    return status;
+}
+
+int sources_check_syntax(lua_State *L, const struct sources *sources)
+{
+    const struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        if (strstr(file->path, "/lua_modules/") != NULL) {
+            continue; /* A library may have files for other Lua implementations. */
+        }
+        int status = sources_compile(L, file->path, slice_bytes(file->text));
+        if (status != LUA_OK) {
+            return status;
+        }
+        lua_pop(L, 1);
+    }
+    return LUA_OK;
+}
+
+static bool has_changed(const struct source_file *file)
+{
+    struct buffer text = {0};
+    struct errmsg errmsg;
+    enum err e = read_file(file->path, &text, &errmsg);
+    bool changed = !matches_read(file, e, &text);
+    buffer_close(&text);
+    return changed;
+}
+
+bool sources_are_current(const struct sources *sources, const struct script_app *spec)
+{
+    const struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        if (!file->is_from_spec && has_changed(file)) {
+            return false;
+        }
+    }
+    return !sources->is_stale && hash_spec(spec) == sources->spec_hash;
+}
+
+uint64_t sources_hash(const struct sources *sources)
+{
+    uint64_t sum = 0;
+    const struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        sum += file->err == ERR_OK ? XXH3_64bits(file->text.data, file->text.size) : 0;
+    }
+    return sum;
+}
+
+void sources_push(lua_State *L, const struct sources *sources)
+{
+    const struct source_file *file;
+    lua_newtable(L);
+    SLIST_FOREACH (file, &sources->files, link) {
+        if (file->err == ERR_OK) {
+            lua_pushlstring(L, (const char *)file->text.data, file->text.size);
+            lua_setfield(L, -2, file->path);
+        }
+    }
+}
+
+void sources_list_paths(const struct sources *sources, struct buffer *out)
+{
+    const struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        buffer_add(out, file->path, strlen(file->path) + 1);
+    }
+}

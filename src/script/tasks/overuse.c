@@ -1,0 +1,152 @@
+#include "script/tasks/overuse.h"
+
+#include <inttypes.h>
+#include <string.h>
+
+#include "base/min.h"
+#include "script/apps/lifecycle.h"
+#include "script/core/bundled.h"
+#include "script/debug/task_info.h"
+#include "script/hooks/hook.h"
+#include "script/tasks/task.h"
+
+enum { LIMIT_SHOWN_US = 60000000, KILL_COUNTED_US = 60000000 };
+enum { PERIOD_US = 10000000, BUSY_THREAD_US = 5000000, BUSY_REQUESTS = 25000 };
+
+/* A client must not be able to fail an app or to change its health, nor an operator's experiment. */
+static bool acts_for_app(const struct task *task)
+{
+    return task->user == SHARE_EXEMPT && !task->is_anonymous && !task->is_console &&
+           task->app->kind != SCRIPT_APP_EVAL;
+}
+
+void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
+                         const struct task_location *at)
+{
+    struct overuse *o = &app->overuse;
+    if (at->line != 0 || resource != o->resource) {
+        o->limit_warning.at = *at;
+    }
+    o->limit_warning.until_us = host_now_us(app->host) + LIMIT_SHOWN_US;
+    o->limit = limit;
+    o->resource = resource;
+    app->host->unpublished = true;
+}
+
+void overuse_on_limit(struct app *app, uint64_t limit, const char *resource)
+{
+    const struct task *task = app->host->current;
+    struct task_location at = {0};
+    if (task != NULL) {
+        task_info_locate_task(task, &at);
+    }
+    if (task == NULL || acts_for_app(task)) {
+        overuse_on_limit_at(app, limit, resource, &at);
+    }
+}
+
+void overuse_on_kill(const struct task *task)
+{
+    struct app *app = task->app;
+    if (!acts_for_app(task)) {
+        return;
+    }
+    uint64_t *expiries_us = app->overuse.kill_expiries_us;
+    const uint64_t now_us = host_now_us(app->host);
+    if (now_us < expiries_us[0]) {
+        app_mark_exhausted(app,
+                           "its tasks kept exceeding the CPU time limit (limits.script_budget_ms)",
+                           &task->failed_at);
+    }
+    memmove(expiries_us, expiries_us + 1, (OVERUSE_KILLS_MAX - 2) * sizeof *expiries_us);
+    expiries_us[OVERUSE_KILLS_MAX - 2] = now_us + KILL_COUNTED_US;
+}
+
+/* ---- busy apps ------------------------------------------------------------------------------- */
+
+/* Bundled scripts are built for a sustained load, and their lines are of no use to an operator. */
+static bool is_measured(const struct task *task)
+{
+    return acts_for_app(task) && task->app->kind != SCRIPT_APP_MANAGER &&
+           !is_bundled_path(task->app->path);
+}
+
+/* Adds to the usage in the current period. The task that reaches a limit is most likely the
+ * one that adds the most, so the warning has its line. */
+static void charge(const struct task *task, uint64_t now_us, uint64_t thread_us, uint64_t requests)
+{
+    struct overuse *o = &task->app->overuse;
+    if (now_us >= o->period_end_us) {
+        o->period_end_us = now_us + PERIOD_US;
+        o->thread_us = o->requests = 0;
+    }
+    o->thread_us += thread_us;
+    o->requests += requests;
+    const bool is_busy = o->thread_us >= BUSY_THREAD_US || o->requests >= BUSY_REQUESTS;
+    if (is_busy && o->busy_warning.until_us <= o->period_end_us) {
+        task_info_locate_task(task, &o->busy_warning.at);
+        o->busy_warning.until_us = o->period_end_us + PERIOD_US; /* The next period can renew it. */
+        o->excess = o->requests >= BUSY_REQUESTS ? "made 25,000 reads and writes within 10 s"
+                                                 : "computed for 5 s within 10 s";
+    }
+}
+
+/* A hook that triggers itself waits for each commit, so it stays far below BUSY_REQUESTS. */
+static void note_write(const struct task *task, uint64_t now_us)
+{
+    const struct task *call = hook_enclosing_call(task);
+    struct hook *hook = call != NULL ? call->owner : NULL;
+    if (hook == NULL || hook->kind != HOOK_COMMIT) {
+        return;
+    }
+    if (hook->commits.writing_since_us == 0) {
+        hook->commits.writing_since_us = now_us;
+    } else if (now_us - hook->commits.writing_since_us >= PERIOD_US) {
+        struct overuse *o = &task->app->overuse;
+        o->busy_warning =
+            (struct overuse_warning){.until_us = now_us + PERIOD_US, .at = hook->origin};
+        o->excess = "a commit hook that has been writing for 10 s without being idle";
+    }
+}
+
+void overuse_on_request(const struct task *task, const char *method)
+{
+    /* Urgent tasks maintain leases. */
+    if (!is_measured(task) || task->is_urgent) {
+        return;
+    }
+    const bool is_write = strcmp(method, "propose") == 0;
+    if (is_write || strcmp(method, "query") == 0 || strcmp(method, "range") == 0) {
+        const uint64_t now_us = host_now_us(task->app->host);
+        charge(task, now_us, 0, 1);
+        if (is_write) {
+            note_write(task, now_us);
+        }
+    }
+}
+
+void overuse_on_slice(const struct task *task)
+{
+    struct script_host *host = task->app->host;
+    const uint64_t now_us = host_now_us(host) + host->spent_us;
+    if (is_measured(task)) {
+        charge(task, now_us, now_us - min_u64(host->charged_until_us, now_us), 0);
+    }
+    host->charged_until_us = now_us;
+}
+
+void overuse_check_health(const struct app *app, struct problems *out)
+{
+    const struct overuse *o = &app->overuse;
+    const uint64_t now_us = host_now_us(app->host);
+    char suffix[LOCATION_SUFFIX_BYTES];
+    if (now_us < o->limit_warning.until_us) {
+        problems_add(out, PROBLEM_APP_LIMIT, app->name,
+                     "application \"%s\" has reached its limit of %" PRIu64 " %s%s", app->name,
+                     o->limit, o->resource, location_suffix(&o->limit_warning.at, suffix));
+    }
+    if (now_us < o->busy_warning.until_us) {
+        problems_add(out, PROBLEM_APP_BUSY, app->name, "application \"%s\" has %s%s", app->name,
+                     o->excess, location_suffix(&o->busy_warning.at, suffix));
+    }
+}

@@ -1,0 +1,55 @@
+/* Names an app that takes too much of its node, and fails one whose tasks keep exhausting their CPU
+ * limit. The limits themselves are enforced where the resources are acquired.
+ *
+ * An app is busy if, in a period of 10 s, it occupies the script thread for 5 s or makes 25,000 reads
+ * and writes, or one of its commit hooks writes and is never idle. Any other loop
+ * cannot be distinguished from useful work, and is not reported. */
+#ifndef MK_SCRIPT_TASKS_OVERUSE_H
+#define MK_SCRIPT_TASKS_OVERUSE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "script/core/location.h"
+
+struct app;
+struct problems;
+struct task;
+
+/* An app fails when this many of its tasks have been killed within a minute. */
+enum { OVERUSE_KILLS_MAX = 3 };
+
+/* A warning that is shown for some time. */
+struct overuse_warning {
+    uint64_t until_us;
+    struct task_location at;
+};
+
+/* All zero for a new app. */
+struct overuse {
+    struct overuse_warning limit_warning, busy_warning;
+    const char *resource; /* resource named in limit_warning */
+    uint64_t limit;
+    const char *excess; /* activity described in busy_warning */
+    uint64_t period_end_us;
+    uint64_t thread_us, requests;                     /* used in that period */
+    uint64_t kill_expiries_us[OVERUSE_KILLS_MAX - 1]; /* expiries of recent kills, oldest first */
+};
+
+/* Records that the app was refused a resource, at the line of the running task if there is one.
+ * resource is a string literal that can follow the number, such as "processes". */
+void overuse_on_limit(struct app *app, uint64_t limit, const char *resource);
+/* Likewise, at a given line. */
+void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
+                         const struct task_location *at);
+/* Records that a task was killed for exceeding its CPU budget. May mark the app as exhausted. */
+void overuse_on_kill(const struct task *task);
+
+/* Counts a request to the node if it is a read or a write. */
+void overuse_on_request(const struct task *task, const char *method);
+/* Charges the time slice that has just ended, and the host's work to prepare it. */
+void overuse_on_slice(const struct task *task);
+
+void overuse_check_health(const struct app *app, struct problems *out);
+
+#endif

@@ -1,0 +1,313 @@
+#include "script/tasks/span.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "base/text.h"
+#include "base/url.h"
+#include "script/debug/trace.h"
+#include "script/hooks/hook.h"
+#include "wire/map.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { CLOCK_STEP_US = 50000, PATH_SEGMENT_BYTES_MAX = 19 };
+
+static bool is_library_line(const char *line)
+{
+    return strncmp(line, "moonkeeper/", strlen("moonkeeper/")) == 0;
+}
+
+static void format_location(const struct task_location *location, struct script_call_site *out)
+{
+    if (location->line != 0) {
+        snprintf(out->line, sizeof out->line, "%s:%d", location->file, location->line);
+    }
+}
+
+static void mark_changed(struct tracing *t)
+{
+    t->has_changed = true;
+    if (!TAILQ_EMPTY(&t->waiters)) {
+        task_wake(TAILQ_FIRST(&t->waiters), WAKE_CALL);
+    }
+}
+
+/* ---- beginning ------------------------------------------------------------------------------- */
+
+static struct action new_action(const struct app *app, enum script_action_kind kind,
+                                const char *call, const char *subject)
+{
+    struct action what = {.kind = kind, .secrets = app->secrets};
+    action_add_call(&what, bytes_of_string(call));
+    action_add_subject(&what, bytes_of_string(subject));
+    return what;
+}
+
+static struct span *new_span(struct app *app, const struct action *what, bool is_quiet)
+{
+    struct span *s = NEW(struct span);
+    s->host = app->host;
+    s->what = *what;
+    s->version = app->version.number;
+    s->started_us = host_now_us(app->host);
+    s->is_quiet = is_quiet;
+    text_copy(s->site.app, sizeof s->site.app, app->name);
+    TAILQ_INSERT_TAIL(&app->host->tracing.spans, s, link);
+    if (!is_quiet) {
+        mark_changed(&app->host->tracing);
+    }
+    return s;
+}
+
+static struct span *begin_action(struct app *app, const struct action *what)
+{
+    const struct task *task = app->host->current;
+    if (app->traces_only_errors || task == NULL) {
+        return NULL;
+    }
+    struct span *s = new_span(app, what, action_is_background(what));
+    script_host_call_site(app->host, &s->site);
+    /* A tail call removes the callback from the stack, but its registration is known. */
+    for (; task != NULL && (s->site.line[0] == 0 || is_library_line(s->site.line));
+         task = task->parent) {
+        if (task->run != NULL && task->run->site.line[0] != 0) {
+            text_copy(s->site.line, sizeof s->site.line, task->run->site.line);
+        } else if (task->on_finish == hook_on_call_finished) {
+            format_location(&((const struct hook *)task->owner)->origin, &s->site);
+        }
+    }
+    return s;
+}
+
+struct span *span_begin(struct app *app, enum script_action_kind kind, const char *call,
+                        const char *subject)
+{
+    const struct action what = new_action(app, kind, call, subject);
+    return begin_action(app, &what);
+}
+
+struct span *span_begin_label(struct app *app, const char *subject)
+{
+    const struct action what = new_action(app, ACTION_READ, "", subject);
+    return new_span(app, &what, true);
+}
+
+struct span *span_begin_request(struct app *app, const struct script_request *request)
+{
+    struct action what = {.secrets = app->secrets};
+    struct action_params params;
+    if (app->traces_only_errors || !action_describe_request(request, &what, &params)) {
+        return NULL;
+    }
+    return begin_action(app, &what);
+}
+
+/* The URL of a webhook has a credential in its path. A long segment is therefore hidden, and so is
+ * the whole path if it may have been derived from a secret. */
+struct span *span_begin_http(struct app *app, const struct http_spec *spec)
+{
+    char host[URL_TEXT_MAX];
+    struct buffer url = {0};
+    buffer_add_format(&url, "%s://%s", spec->url->tls ? "https" : "http",
+                      url_host_text(spec->url, host));
+    const char *rest = app->withheld_error != NULL ? "/..." : spec->url->target;
+    while (*rest == '/' && url.size < ACTION_SUBJECT_MAX) {
+        size_t size = strcspn(rest + 1, "/?;");
+        buffer_add_bytes(&url, size <= PATH_SEGMENT_BYTES_MAX ? bytes_of(rest, size + 1)
+                                                              : bytes_of_string("/..."));
+        rest += size + 1;
+    }
+    struct span *s = span_begin(app, ACTION_HTTP, spec->method, buffer_text(&url));
+    buffer_close(&url);
+    return s;
+}
+
+void span_begin_run(struct task *task, const struct task_location *origin)
+{
+    if (!task->app->traces_only_errors && origin->line != 0) {
+        const struct action what = new_action(task->app, ACTION_HOOK, "", task->where);
+        task->run = new_span(task->app, &what, false);
+        format_location(origin, &task->run->site);
+    }
+}
+
+/* ---- ending ---------------------------------------------------------------------------------- */
+
+/* The result borrows from the span and from tracing.site. */
+static struct trace_entry to_entry(const struct span *s, const char *outcome, uint64_t now_us)
+{
+    struct tracing *t = &s->host->tracing;
+    /* The wall clock has only milliseconds. A fixed offset preserves the order of close actions. */
+    int64_t offset_us = clock_wall_ms(s->host->options.clock) * 1000 - (int64_t)now_us;
+    if (llabs(offset_us - t->wall_offset_us) > CLOCK_STEP_US) {
+        t->wall_offset_us = offset_us;
+    }
+    buffer_clear(&t->site);
+    write_array(&t->site, 5);
+    write_u64(&t->site, s->version);
+    write_text(&t->site, script_action_kind_name(s->what.kind));
+    write_text(&t->site, s->what.call);
+    write_text(&t->site, s->site.line);
+    write_text(&t->site, s->site.callers);
+    int64_t time_us = (int64_t)s->started_us + t->wall_offset_us;
+    return (struct trace_entry){.app = bytes_of_string(s->site.app),
+                                .outcome = bytes_of_string(outcome),
+                                .subject = bytes_of_string(s->what.subject),
+                                .site = buffer_bytes(&t->site),
+                                .time_us = time_us > 0 ? (uint64_t)time_us : 0,
+                                .duration_us = now_us - s->started_us,
+                                .count = 1,
+                                .index = s->index};
+}
+
+static struct trace_run finish(struct span **slot, const char *outcome)
+{
+    struct span *s = *slot;
+    struct tracing *t = &s->host->tracing;
+    struct trace_run run = {0};
+    if (!s->is_quiet) {
+        uint64_t now_us = host_now_us(s->host);
+        const struct trace_entry entry = to_entry(s, outcome, now_us);
+        run = trace_add(t->trace, &entry, now_us);
+        mark_changed(t);
+    }
+    if (s->waiter != NULL) {
+        s->waiter->wait = NULL;
+    }
+    TAILQ_REMOVE(&t->spans, s, link);
+    free(s);
+    *slot = NULL;
+    return run;
+}
+
+void span_end(struct span **slot, const char *outcome)
+{
+    if (*slot != NULL) {
+        finish(slot, outcome);
+    }
+}
+
+void span_end_with_status(struct span **slot, const char *prefix, int status)
+{
+    if (*slot != NULL) {
+        char outcome[32];
+        snprintf(outcome, sizeof outcome, "%s%d", prefix, status);
+        finish(slot, outcome);
+    }
+}
+
+void span_end_with_reply(struct span **slot, enum err err, struct bytes reply)
+{
+    struct span *s = *slot;
+    if (s == NULL) {
+        return;
+    }
+    if (err != ERR_OK) {
+        s->is_quiet = s->what.is_blocking && err == ERR_TIMEOUT;
+    } else if (s->what.kind == ACTION_HTTP) {
+        span_end_with_status(slot, "", (int)view_as_u64(view_at(reply, 0)));
+    } else if (s->what.kind == ACTION_WRITE && strchr(s->what.call, '.') == NULL) {
+        s->index = view_u64(reply, "index"); /* The reply of another machine than kv is a value. */
+        if (strcmp(s->what.call, "txn") == 0 && !view_bool(reply, "succeeded")) {
+            span_end(slot, "mismatch");
+        }
+    }
+    span_end(slot, err_name(err));
+}
+
+static const char *describe_outcome(const struct task *task)
+{
+    static const char *const names[] = {[TASK_RETURNED] = "ok",
+                                        [TASK_FAILED] = "failed",
+                                        [TASK_WAS_CANCELED] = "canceled",
+                                        [TASK_WAS_KILLED] = "killed"};
+    if (task->canceled == ERR_TIMEOUT) {
+        return "timeout";
+    }
+    return names[task->state == TASK_ENDED ? task->outcome : TASK_WAS_CANCELED];
+}
+
+void span_end_task(struct task *task)
+{
+    if (task->wait != NULL) {
+        task->wait->waiter = NULL;
+        task->wait = NULL;
+    }
+    if (task->run != NULL) {
+        finish(&task->run, describe_outcome(task));
+    }
+}
+
+void span_add_commit_call(struct hook *hook, struct task *task, uint64_t duration_us)
+{
+    bool is_ok = task->outcome == TASK_RETURNED && task->canceled == ERR_OK;
+    if (is_ok && trace_repeat(hook->app->host->tracing.trace, hook->commits.traced, duration_us,
+                              task->created_us + duration_us)) {
+        return;
+    }
+    span_begin_run(task, &hook->origin);
+    if (task->run != NULL) {
+        task->run->started_us = task->created_us;
+        struct trace_run run = finish(&task->run, describe_outcome(task));
+        hook->commits.traced = is_ok ? run : hook->commits.traced;
+    }
+}
+
+void span_add_error(struct app *app, const char *where, const char *traceback)
+{
+    const struct action what = new_action(app, ACTION_ERROR, "", where);
+    struct span *s = new_span(app, &what, false);
+    const char *frame = strstr(traceback, "stack traceback:");
+    while (frame != NULL && s->site.line[0] == 0 && (frame = strstr(frame, "\n\t")) != NULL) {
+        frame += 2;
+        const char *end = strstr(frame, ": in ");
+        if (end != NULL && frame[0] != '[' && frame[0] != '(' && !is_library_line(frame)) {
+            snprintf(s->site.line, sizeof s->site.line, "%.*s", (int)(end - frame), frame);
+        }
+    }
+    finish(&s, "failed");
+}
+
+/* ---- reading --------------------------------------------------------------------------------- */
+
+static void write_pending(struct script_host *host, const char *app, struct buffer *out)
+{
+    struct buffer items = {0};
+    uint32_t count = 0, omitted = 0;
+    const struct span *s;
+    TAILQ_FOREACH (s, &host->tracing.spans, link) {
+        if (s->is_quiet || (app[0] != 0 && strcmp(app, s->site.app) != 0)) {
+            continue;
+        }
+        if (items.size < TRACE_PAGE_BYTES / 2) { /* A page must fit in a message between nodes. */
+            const struct trace_entry entry = to_entry(s, "pending", host_now_us(host));
+            trace_entry_write(&entry, &items);
+            count++;
+        } else {
+            omitted++;
+        }
+    }
+    write_array_field_take(out, "pending", count, &items);
+    write_u64_field(out, "omitted", omitted);
+}
+
+void span_write_page(struct script_host *host, const char *app, uint64_t after, struct buffer *out)
+{
+    struct open_map map = map_begin(out);
+    write_u64_field(out, "epoch", host->tracing.epoch);
+    if (!trace_read(host->tracing.trace, app, after, out)) {
+        write_pending(host, app, out);
+    }
+    map_end(map);
+}
+
+bool span_discard_records(struct script_host *host, const char *app)
+{
+    const bool had_records = trace_remove_app(host->tracing.trace, app);
+    if (had_records) {
+        mark_changed(&host->tracing);
+    }
+    return had_records;
+}
