@@ -6,7 +6,7 @@
 
 #include "base/alloc.h"
 #include "lua/value.h"
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/tasks/task.h"
 #include "wire/reader.h"

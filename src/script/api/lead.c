@@ -4,7 +4,7 @@
 
 #include "base/min.h"
 #include "script/api/api.h"
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 #include "script/core/host.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"

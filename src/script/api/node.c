@@ -8,7 +8,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
 #include "script/core/secrets.h"

@@ -4,8 +4,6 @@
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
-#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
@@ -13,10 +11,9 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/apps/manager.h"
+#include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
-#include "script/core/secrets.h"
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
@@ -27,38 +24,11 @@
 /* The limits in the node's configuration apply only to the user's scripts. */
 enum { MANAGER_MEMORY_BYTES = 256 << 20 };
 
-const char *const app_kind_names[] = {"local", "fallback", "deployed", "eval", "manager", NULL};
-
-bool app_protect(struct app *app, lua_CFunction fn, void *arg)
-{
-    lua_State *L = app->main;
-    lua_pushcfunction(L, fn);
-    lua_pushlightuserdata(L, arg);
-    int status = lua_pcall(L, 1, 0, 0);
-    if (status != LUA_OK && log_limit_allows(&app->failures, host_now_us(app->host))) {
-        enum err code = report_code(L, -1); /* must not allocate here */
-        const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
-                              : code != ERR_COUNT            ? err_message(code)
-                                                             : "unknown error";
-        log_error(app->host->options.log, "cannot deliver event or reply to app",
-                  log_text("app", app->name), log_text("err", message),
-                  log_u64("suppressed", app->failures.last_suppressed));
-    }
-    lua_settop(L, 0);
-    return status == LUA_OK;
-}
-
 struct open_args {
     const struct script_app *spec;
     struct bytes text; /* script source */
     enum err err;
 };
-
-int app_list_files(lua_State *L)
-{
-    sources_push(L, &thread_app(L)->sources);
-    return 1;
-}
 
 /* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
  * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +4]. */
@@ -145,28 +115,6 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     return err;
 }
 
-bool app_is_declaring(const struct app *app)
-{
-    const struct task *task = app->host->current;
-    return app->kind == SCRIPT_APP_DEPLOYED && task != NULL && task->is_declaring;
-}
-
-const struct script_version *app_newest_version(const struct app *app)
-{
-    return app->is_applying_settings ? &app->pending_version : &app->version;
-}
-
-struct app *app_find(const struct script_host *host, const char *name)
-{
-    struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        if (strcmp(app->name, name) == 0) {
-            return app;
-        }
-    }
-    return NULL;
-}
-
 enum err app_new(struct script_host *host, const struct script_app *spec, enum app_phase phase,
                  struct app **out, struct errmsg *errmsg)
 {
@@ -215,133 +163,6 @@ bool app_has_current_sources(const struct app *app, const struct script_app *spe
     return is_current;
 }
 
-static uint64_t hash_code(const struct app *app)
-{
-    return sources_hash(&app->sources) +
-           (is_bundled_path(app->path) ? XXH3_64bits(app->path, strlen(app->path)) : 0);
-}
-
-uint64_t app_content_hash(const struct app *app)
-{
-    return XXH3_64bits_withSeed(app->config.data, app->config.size, hash_code(app));
-}
-
-struct script_version app_version(const struct app *app)
-{
-    struct script_version version = app->version;
-    if (app->kind != SCRIPT_APP_DEPLOYED) {
-        uint64_t hash = XXH3_64bits_withSeed(app->config.data, app->config.size, app->code_hash);
-        snprintf(version.hash, sizeof version.hash, "%08" PRIx32, (uint32_t)hash);
-    }
-    return version;
-}
-
-static void set_state(struct app *app, enum app_state state)
-{
-    if (app->state == APP_STARTING) {
-        app->code_hash = hash_code(app);
-        hooks_wake_app(app);
-    }
-    app->state = state;
-    manager_notify(app->host);
-}
-
-void app_mark_started(struct app *app)
-{
-    if (app->state == APP_STARTING) {
-        set_state(app, APP_RUNNING);
-    }
-}
-
-void app_add_secrets(struct app *app, const char *secrets, struct bytes values)
-{
-    if (secrets == NULL) {
-        return;
-    }
-    struct buffer text = {0};
-    buffer_add_format(&text,
-                      "error text withheld (see moonkeeper apps logs %s) because it may contain %s",
-                      app->name, secrets);
-    free(app->withheld_error);
-    app->withheld_error = alloc_string(buffer_text(&text));
-    for (struct reader r = reader_of(values); r.err == ERR_OK && reader_left(&r) > 0;) {
-        secrets_add(&app->secrets, read_str_or_bin(&r, SIZE_MAX), NULL);
-    }
-    buffer_close(&text);
-}
-
-static void close_harmless_error(struct harmless_error *e)
-{
-    free(e->text);
-    free(e->published);
-}
-
-void app_mark_error_harmless(struct app *app, const char *text, bool is_partial)
-{
-    if (app->withheld_error == NULL) {
-        return;
-    }
-    /* The new entry replaces an equal one, an unused one, or else the oldest. */
-    struct harmless_error *list = app->harmless_errors;
-    size_t at = 0;
-    while (at + 1 < HARMLESS_ERRORS_MAX && list[at].text != NULL &&
-           strcmp(list[at].text, text) != 0) {
-        at++;
-    }
-    close_harmless_error(&list[at]);
-    memmove(list + 1, list, at * sizeof *list);
-    struct buffer published = {0};
-    buffer_add_format(&published, "%s", text);
-    if (is_partial) {
-        buffer_add_format(&published, "; %s", app->withheld_error);
-    }
-    list[0].text = alloc_string(text);
-    list[0].published = alloc_string(buffer_text(&published));
-    buffer_close(&published);
-}
-
-const char *app_public_error(const struct app *app, const char *message)
-{
-    if (app->withheld_error == NULL) {
-        return message;
-    }
-    /* The longest match wins, because "code 1" is also a part of "code 12". */
-    const char *published = app->withheld_error;
-    size_t longest = 0;
-    for (size_t i = 0; i < HARMLESS_ERRORS_MAX; i++) {
-        const struct harmless_error *e = &app->harmless_errors[i];
-        if (e->text != NULL && strlen(e->text) > longest && strstr(message, e->text) != NULL) {
-            published = e->published;
-            longest = strlen(e->text);
-        }
-    }
-    return published;
-}
-
-void app_mark_failed(struct app *app, const char *failure, const char *traceback)
-{
-    if (app->state != APP_FAILED) {
-        set_state(app, APP_FAILED);
-        app->failure = alloc_string(app_public_error(app, failure));
-        bool keeps_traceback = traceback != NULL && app->withheld_error == NULL;
-        app->traceback = keeps_traceback ? alloc_string(traceback) : NULL;
-    }
-}
-
-void app_mark_exhausted(struct app *app, const char *reason, const struct task_location *at)
-{
-    if (app->state != APP_RUNNING || app->host->manager == NULL) {
-        return;
-    }
-    char suffix[LOCATION_SUFFIX_BYTES], text[sizeof app->last_error];
-    snprintf(text, sizeof text, "%s%s", reason, location_suffix(at, suffix));
-    set_state(app, APP_FAILED);
-    app->is_exhausted = true;
-    app->failure = alloc_string(text); /* It cannot contain a secret. */
-    const struct log_field fields[] = {log_text("app", app->name), log_text("reason", text)};
-    report_log(app, LOG_LEVEL_ERROR, bytes_of_string("restarting the application"), fields, 2);
-}
-
 void app_prepare_stop(struct app *app, struct app *successor)
 {
     /* In a full heap, each allocation would cost a full collection, and the stop would take minutes. */
@@ -351,20 +172,6 @@ void app_prepare_stop(struct app *app, struct app *successor)
                  app->failure);
         successor->last_error_us = host_now_us(app->host);
     }
-}
-
-void app_set_uncaught(struct app *app, const char *message, const char *traceback)
-{
-    free(app->uncaught.message);
-    free(app->uncaught.traceback);
-    app->uncaught.message = message != NULL ? alloc_string(message) : NULL;
-    app->uncaught.traceback = traceback != NULL ? alloc_string(traceback) : NULL;
-}
-
-const char *app_state_name(enum app_state state)
-{
-    static const char *const names[] = {"starting", "running", "failed"};
-    return names[state];
 }
 
 void app_check_health(const struct app *app, struct problems *out)
@@ -416,7 +223,7 @@ void app_free(struct app *app)
     pthread_mutex_unlock(&app->host->publish_lock);
     free(app->path);
     slice_close(&app->config);
-    secrets_free(app->secrets);
+    app_drop_secrets(app);
     sources_close(&app->sources);
     line_counts_close(&app->line_counts);
     app_set_uncaught(app, NULL, NULL);
@@ -427,10 +234,6 @@ void app_free(struct app *app)
     free(app->traceback);
     slice_close(&app->reconfigure_policy);
     free(app->reload_error);
-    free(app->withheld_error);
-    for (size_t i = 0; i < HARMLESS_ERRORS_MAX; i++) {
-        close_harmless_error(&app->harmless_errors[i]);
-    }
     buffer_close(&app->lint_warnings);
     dead_tasks_close(app);
     problems_close(&app->reports);

@@ -5,7 +5,8 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "lua/embed.h"
-#include "script/tasks/task.h"
+#include "script/apps/lifecycle.h"
+#include "script/tasks/app_state.h"
 
 void script_host_start_manager(struct script_host *host, const struct script_manager *options)
 {
@@ -29,25 +30,6 @@ void script_host_start_manager(struct script_host *host, const struct script_man
     host->positions.awaits_import = true;
 }
 
-bool script_host_runs_deployed_apps(const struct script_host *host)
-{
-    return host->manager != NULL && host->manager->deployed_apps &&
-           !atomic_load(&host->manager->is_witness);
-}
-
-void manager_notify(struct script_host *host)
-{
-    struct manager *m = host->manager;
-    if (m == NULL) {
-        return;
-    }
-    m->revision++;
-    struct task *task;
-    while ((task = TAILQ_FIRST(&m->waiters)) != NULL) {
-        task_wake(task, WAKE_CALL);
-    }
-}
-
 void manager_on_deployment(struct script_host *host)
 {
     if (host->manager != NULL) {
@@ -66,12 +48,6 @@ void manager_on_reload(struct script_host *host, const struct reload *reload)
         m->reloads++;
         m->restarts += reload->force;
     }
-}
-
-bool manager_is_catching_up(const struct script_host *host)
-{
-    const struct manager *m = host->manager;
-    return m != NULL && !m->caught_up && (m->deployments > 0 || host->view.is_catching_up);
 }
 
 void manager_close(struct script_host *host)

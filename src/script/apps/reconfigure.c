@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/task.h"

@@ -12,10 +12,12 @@
 #include "script/apps/lifecycle.h"
 #include "script/apps/manager.h"
 #include "script/apps/reconfigure.h"
+#include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
 #include "script/http/serve.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
 

@@ -7,7 +7,8 @@
 #include "base/min.h"
 #include "lua/compile.h"
 #include "lua/embed.h"
-#include "script/apps/manager.h"
+#include "script/core/app.h"
+#include "script/core/manager_state.h"
 #include "script/core/thread.h"
 #include "script/sandbox/ordered.h"
 

@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 #include "script/core/log_buffer.h"
 #include "script/debug/task_info.h"
 #include "script/tasks/span.h"

@@ -324,9 +324,4 @@ void host_publish_lists(struct script_host *host);
 void host_load_failed(struct script_host *host, const struct script_app *spec, const char *reason,
                       const char *traceback);
 
-/* Calls fn in protected mode in the app's main state, with arg as a light userdata at index 1.
- * Results are discarded. If fn fails (usually for lack of memory), logs the error and returns
- * false. Must not be called from inside Lua. */
-bool app_protect(struct app *app, lua_CFunction fn, void *arg);
-
 #endif

@@ -7,10 +7,11 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
-#include "script/apps/manager.h"
+#include "script/core/app.h"
 #include "script/core/log_buffer.h"
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/span.h"
 #include "wire/reason.h"

@@ -6,7 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/text.h"
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 
 /* Further errors are still counted by the script_error problem. */
 enum { ORIGINS_MAX = 16, KEYS_PER_ORIGIN_MAX = 16 };

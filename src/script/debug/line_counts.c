@@ -6,7 +6,6 @@
 #include "base/alloc.h"
 #include "lua/coverage.h"
 #include "lua/embed.h"
-#include "script/apps/lifecycle.h"
 #include "script/core/bundled.h"
 #include "script/core/host.h"
 #include "script/core/thread.h"

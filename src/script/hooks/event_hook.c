@@ -5,7 +5,7 @@
 #include <xxhash.h>
 
 #include "lua/value.h"
-#include "script/apps/manager.h"
+#include "script/core/manager_state.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/tasks/span.h"

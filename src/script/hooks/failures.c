@@ -8,9 +8,9 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "base/text.h"
-#include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "script/tasks/app_state.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 

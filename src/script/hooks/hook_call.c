@@ -6,6 +6,7 @@
 
 #include "base/assert.h"
 #include "base/text.h"
+#include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"

@@ -3,6 +3,10 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "script/core/host.h"
+
 /* Most lookups fail, so use a Bloom filter of 2^16 bits. */
 #define HASH_BLOOM 16
 #include "base/hash_table.h"

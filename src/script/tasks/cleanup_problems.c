@@ -3,7 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/apps/lifecycle.h"
+#include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/debug/task_info.h"
 #include "script/tasks/task.h"

@@ -3,10 +3,10 @@
 #include <lauxlib.h>
 #include <string.h>
 
-#include "script/apps/lifecycle.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
 #include "script/debug/dead_tasks.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 
 const char *failure_describe(const struct task *task, const char *message,

@@ -2,8 +2,8 @@
 
 #include <string.h>
 
-#include "script/apps/lifecycle.h"
 #include "script/debug/task_info.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 
 /* Percentages of the limit. A table that doubles needs three times its size, so a leak can hit the

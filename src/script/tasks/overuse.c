@@ -4,10 +4,10 @@
 #include <string.h>
 
 #include "base/min.h"
-#include "script/apps/lifecycle.h"
 #include "script/core/bundled.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 
 enum { LIMIT_SHOWN_US = 60000000, KILL_COUNTED_US = 60000000 };

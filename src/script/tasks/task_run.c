@@ -6,14 +6,14 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "script/apps/lifecycle.h"
-#include "script/apps/manager.h"
 #include "script/apps/reconfigure.h"
+#include "script/core/app.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/memory_pressure.h"
 #include "script/tasks/preempt.h"
