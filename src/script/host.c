@@ -17,12 +17,12 @@
 #include "script/eval.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "script/hooks/status.h"
 #include "script/http/serve.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
-#include "wire/map.h"
 #include "wire/writer.h"
 
 /* Limits on a single script_host_run() call. */
@@ -172,7 +172,7 @@ enum err script_host_load(struct script_host *host, const struct script_app *spe
     enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
     if (err == ERR_OK) {
         TAILQ_INSERT_TAIL(&host->apps, app, link);
-        host_publish_lists(host); /* publish the app before its first run */
+        status_publish(host); /* publish the app before its first run */
     }
     return err;
 }
@@ -197,7 +197,7 @@ void host_load_failed(struct script_host *host, const struct script_app *spec, c
     struct app *app = app_find(host, spec->name);
     app_mark_failed(app, reason, traceback);
     report_error(app, NULL, "main chunk", reason, traceback, 1);
-    host_publish_lists(host);
+    status_publish(host);
 }
 
 void script_host_load_failed(struct script_host *host, const struct script_app *spec,
@@ -399,261 +399,6 @@ static bool shutdown_hooks_done(const struct script_host *host)
     return !script_host_has_leader_work(host) && host->ending_apps == 0;
 }
 
-/* The variable part of an entry in the hook list. It has no padding, because it is compared as
- * bytes. */
-struct hook_row {
-    uint64_t order;      /* identifies the hook, and thus its names */
-    uint64_t state;      /* enum hook_state */
-    uint64_t work_state; /* enum lead_state, for HOOK_LEAD */
-    uint64_t is_running, is_failing, error_reports;
-    uint64_t calls, errors, killed, lag, p99_us, dropped;
-    struct histogram durations;
-};
-
-static struct hook_row make_hook_row(const struct hook *hook)
-{
-    return (struct hook_row){
-        .order = hook->order,
-        .state = hook->state,
-        .work_state = hook->kind == HOOK_LEAD ? lead_state(hook) : LEAD_WAITING,
-        .is_running = hook->call != NULL,
-        .is_failing = hook_is_failing(hook),
-        .error_reports = hook->error_reports,
-        .calls = hook->calls,
-        .errors = hook->errors,
-        .killed = hook->killed,
-        .lag = hook_lag(hook),
-        .p99_us = hook_p99_us(hook),
-        .dropped = hook->events.dropped,
-        .durations = hook->durations,
-    };
-}
-
-static void write_hook(struct buffer *out, const struct hook *hook)
-{
-    const struct hook_row row = make_hook_row(hook);
-    struct open_map map = map_begin(out);
-    write_text_field(out, "app", hook->app->name);
-    write_text_field(out, "event", hook->event);
-    write_text_field(out, "name", hook->name);
-    write_text_field(out, "state", hook_state_name((enum hook_state)row.state));
-    if (hook->kind == HOOK_LEAD) {
-        write_text_field(out, "work_state", lead_state_name((enum lead_state)row.work_state));
-    }
-    char origin[sizeof hook->origin.file + 16];
-    snprintf(origin, sizeof origin, "%s:%d", hook->origin.file, hook->origin.line);
-    write_text_field(out, "origin", origin);
-    write_bool_field(out, "is_running", row.is_running != 0);
-    write_bool_field(out, "is_failing", row.is_failing != 0);
-    if (hook->failures.message[0] != 0) {
-        write_text_field(out, "last_error", hook->failures.message);
-    }
-    write_u64_field(out, "calls", row.calls);
-    write_u64_field(out, "errors", row.errors);
-    write_u64_field(out, "killed", row.killed);
-    write_u64_field(out, "lag", row.lag);
-    write_u64_field(out, "p99_us", row.p99_us);
-    write_u64_field(out, "sum_us", row.durations.sum_us);
-    write_text(out, "buckets");
-    write_array(out, HISTOGRAM_BOUNDS + 1);
-    for (unsigned i = 0; i <= HISTOGRAM_BOUNDS; i++) {
-        write_u64(out, row.durations.counts[i]);
-    }
-    write_u64_field(out, "dropped", row.dropped);
-    map_end(map);
-}
-
-/* The name of a removed hook may have been reused. */
-static bool is_listed(const struct hook *hook)
-{
-    return !hook->removed && hook->app->kind != SCRIPT_APP_MANAGER;
-}
-
-/* Replaces one of the host's published slices with the contents of a buffer. */
-static void publish_buffer_take(struct script_host *host, struct buffer *contents,
-                                struct slice *published)
-{
-    struct slice copy = slice_copy(buffer_bytes(contents));
-    buffer_close(contents);
-    pthread_mutex_lock(&host->publish_lock);
-    slice_close(published);
-    *published = copy;
-    pthread_mutex_unlock(&host->publish_lock);
-}
-
-/* Returns true if any row has changed since the previous call. */
-static bool update_hook_rows(struct script_host *host)
-{
-    struct buffer rows = {0};
-    buffer_reserve(&rows, host->hook_rows.size);
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (is_listed(hook)) {
-            const struct hook_row row = make_hook_row(hook);
-            buffer_add(&rows, &row, sizeof row);
-        }
-    }
-    bool has_changed = !bytes_equal(buffer_bytes(&rows), buffer_bytes(&host->hook_rows));
-    buffer_close(&host->hook_rows);
-    host->hook_rows = rows;
-    return has_changed;
-}
-
-static void publish_hooks(struct script_host *host)
-{
-    /* Most runs call no hook, and comparing the list is much cheaper than encoding it. */
-    if (!update_hook_rows(host)) {
-        return;
-    }
-    struct buffer out = {0};
-    write_array(&out, (uint32_t)(host->hook_rows.size / sizeof(struct hook_row)));
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (is_listed(hook)) {
-            write_hook(&out, hook);
-        }
-    }
-    publish_buffer_take(host, &out, &host->published_hooks);
-}
-
-static void write_text_or_nil(struct buffer *out, const char *text)
-{
-    if (text != NULL) {
-        write_text(out, text);
-    } else {
-        write_nil(out);
-    }
-}
-
-static void write_status_fields(struct buffer *out, const struct app *app)
-{
-    bool has_singletons = false;
-    for (uint32_t i = 0; i < APP_STATUS_FIELDS_MAX && app->status_fields[i].name[0] != 0; i++) {
-        write_text(out, app->status_fields[i].name);
-        write_raw(out, slice_bytes(app->status_fields[i].value));
-        has_singletons |= strcmp(app->status_fields[i].name, "singletons") == 0;
-    }
-    if (!has_singletons) {
-        write_text(out, "singletons");
-        write_array(out, 0);
-    }
-}
-
-static void write_app(struct buffer *out, const struct app *app)
-{
-    const struct script_version version = app_version(app);
-    const bool is_stopping = app->phase == APP_STOPPING;
-    struct open_map map = map_begin(out);
-    write_text_field(out, "app", app->name);
-    write_text_field(out, "kind", app_kind_names[app->kind]);
-    write_u64_field(out, "version", version.number);
-    write_text_field(out, "hash", version.hash);
-    write_text(out, "path");
-    write_text(out, app->path);
-    write_text(out, "state");
-    write_text(out, app_state_name(app->state));
-    write_text(out, "error");
-    write_text_or_nil(out, app->failure);
-    write_text(out, "generation");
-    write_u64(out, app->generation);
-    write_text(out, "reload_error");
-    write_text_or_nil(out, app->reload_error);
-    write_text(out, "tasks");
-    write_u64(out, app->tasks_count);
-    write_text(out, "tasks_killed");
-    write_u64(out, app->tasks_killed);
-    write_text(out, "errors");
-    write_u64(out, app->errors);
-    write_u64_field(out, "anonymous_errors", app->anonymous_errors);
-    /* The heap size depends on addresses and on Lua's hash seed, so it varies between runs. */
-    write_u64_field(out, "memory_bytes", app->host->options.simulated ? 0 : app->memory.used_bytes);
-    if (is_stopping) {
-        write_text(out, "is_stopping");
-        write_bool(out, true);
-    }
-    write_status_fields(out, app);
-    map_end(map);
-}
-
-static void publish_apps(struct script_host *host)
-{
-    const struct app *app;
-    struct buffer out = {0};
-    buffer_reserve(&out, host->published_apps.size);
-    uint32_t count = 0;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        count++;
-    }
-    write_array(&out, count);
-    TAILQ_FOREACH (app, &host->apps, link) {
-        write_app(&out, app);
-    }
-    publish_buffer_take(host, &out, &host->published_apps);
-}
-
-static void publish_metrics(struct script_host *host)
-{
-    struct metrics page = {0};
-    if (metrics_write(host, &page)) {
-        publish_buffer_take(host, &page.out, &host->published_metrics);
-    }
-}
-
-/* The first failures of a function are a script_error, which ends when hook_failing quotes the same
- * error. report_error() keeps later failures from raising it again. */
-static void drop_repeated_error(struct app *app, struct problems *problems)
-{
-    const char *message = strstr(app->last_error, ": "); /* It follows the name of the task. */
-    if (message == NULL) {
-        return;
-    }
-    const size_t name_size = strlen(app->name);
-    for (uint32_t i = 0; i < problems->count; i++) {
-        const struct problem *p = &problems->at[i];
-        if (p->code == PROBLEM_HOOK_FAILING && strncmp(p->subject, app->name, name_size) == 0 &&
-            p->subject[name_size] == '/' && strstr(p->cause, message) != NULL) {
-            app->last_error[0] = 0;
-            problems_remove(problems, PROBLEM_SCRIPT_ERROR, app->name);
-            return;
-        }
-    }
-}
-
-static void publish_problems(struct script_host *host)
-{
-    struct problems problems = {0};
-    struct app *app;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        app_check_health(app, &problems);
-    }
-    if (host->manager != NULL) {
-        app_check_health(host->manager->app, &problems);
-    }
-    cleanup_problems_check_health(host, &problems);
-    const bool can_change = hooks_check_health(host, &problems) ||
-                            problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
-                            problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
-                            problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        drop_repeated_error(app, &problems);
-    }
-    pthread_mutex_lock(&host->publish_lock);
-    host->problems_can_change = can_change;
-    problems_close(&host->published_problems);
-    host->published_problems = problems;
-    pthread_mutex_unlock(&host->publish_lock);
-}
-
-void host_publish_lists(struct script_host *host)
-{
-    host->published_us = host_now_us(host);
-    host->unpublished = false;
-    publish_hooks(host);
-    publish_apps(host);
-    publish_metrics(host);
-    publish_problems(host);
-}
-
 static void publish(struct script_host *host)
 {
     struct script_stats stats = host->stats;
@@ -678,7 +423,7 @@ static void publish(struct script_host *host)
     pthread_mutex_unlock(&host->publish_lock);
     bool loaded = !host->loaded && !starting;
     if (loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
-        host_publish_lists(host);
+        status_publish(host);
     }
     host->unpublished |= has_pressure; /* This schedules the next update. */
     if (loaded) {
@@ -771,40 +516,4 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
     *out = host->published;
     pthread_mutex_unlock(lock);
     inbox_counts((struct inbox *)&host->inbox, &out->events_waiting, &out->commits_held);
-}
-
-static struct slice ref_published(const struct script_host *host, const struct slice *list)
-{
-    pthread_mutex_t *lock = (pthread_mutex_t *)&host->publish_lock;
-    pthread_mutex_lock(lock);
-    struct slice taken = slice_ref(*list);
-    pthread_mutex_unlock(lock);
-    return taken;
-}
-
-struct slice script_host_hooks(const struct script_host *host)
-{
-    return ref_published(host, &host->published_hooks);
-}
-
-struct slice script_host_apps(const struct script_host *host)
-{
-    return ref_published(host, &host->published_apps);
-}
-
-struct slice script_host_metrics(const struct script_host *host)
-{
-    return ref_published(host, &host->published_metrics);
-}
-
-void script_host_check_health(struct script_host *host, struct problems *out)
-{
-    pthread_mutex_lock(&host->publish_lock);
-    problems_add_all(out, &host->published_problems);
-    const bool can_change = host->problems_can_change;
-    pthread_mutex_unlock(&host->publish_lock);
-    /* Wake the host, which does not update the problem list while idle. */
-    if (can_change && host->options.wake != NULL) {
-        host->options.wake(host->options.ctx);
-    }
 }

@@ -1,6 +1,5 @@
 #include "script/apps/lifecycle.h"
 
-#include <inttypes.h>
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -172,37 +171,6 @@ void app_prepare_stop(struct app *app, struct app *successor)
                  app->failure);
         successor->last_error_us = host_now_us(app->host);
     }
-}
-
-void app_check_health(const struct app *app, struct problems *out)
-{
-    enum { ERROR_SHOWN_US = 120000000 };
-    const char *name = app->name;
-    /* A faulty deployed app runs on every node, so its failure must not take nodes out of
-     * service. */
-    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL && !app->is_exhausted;
-    if (app->failure != NULL) {
-        struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,
-                                               "application \"%s\" failed: %s", name, app->failure);
-        problem->severity = affects_readiness ? SEVERITY_CRITICAL : SEVERITY_ERROR;
-    } else if (app->state == APP_STARTING && affects_readiness) {
-        problems_add(out, PROBLEM_APP_STARTING, name, "application \"%s\" is starting", name);
-    } else if (app->last_error[0] != 0 &&
-               host_now_us(app->host) - app->last_error_us < ERROR_SHOWN_US) {
-        problems_add(out, PROBLEM_SCRIPT_ERROR, name,
-                     "application \"%s\": %s (total errors: %" PRIu64 ")", name, app->last_error,
-                     app->errors);
-    }
-    if (app->reload_error != NULL) {
-        problems_add(out, PROBLEM_RELOAD_FAILED, name,
-                     "cannot reload application \"%s\", generation %" PRIu32
-                     " is still running: %s",
-                     name, app->generation, app->reload_error);
-    }
-    memory_pressure_check_health(app, out);
-    overuse_check_health(app, out);
-    dead_tasks_check_health(app, out);
-    problems_add_all(out, &app->reports);
 }
 
 void app_free(struct app *app)

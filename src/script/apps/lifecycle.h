@@ -13,8 +13,6 @@ bool app_has_current_sources(const struct app *app, const struct script_app *spe
 /* Gives an app the memory to stop its work. If it is exhausted, its successor, which may be NULL,
  * reports the restart for a while. */
 void app_prepare_stop(struct app *app, struct app *successor);
-/* Adds the app's failures and the problems that it has reported to out. */
-void app_check_health(const struct app *app, struct problems *out);
 /* Destroys the app's tasks and hooks and closes its Lua state. */
 void app_free(struct app *app);
 

@@ -19,6 +19,7 @@
 #include "script/core/thread.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "script/hooks/status.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
@@ -554,7 +555,7 @@ static int host_skip_commit(lua_State *L)
     const char *name = luaL_checkstring(L, 2);
     const uint64_t index = (uint64_t)luaL_checkinteger(L, 3);
     lua_pushinteger(L, index != 0 ? hooks_skip(get_host(L), app, index, name) : 0);
-    host_publish_lists(get_host(L)); /* The operator may ask for the status next. */
+    status_publish(get_host(L)); /* The operator may ask for the status next. */
     return 1;
 }
 

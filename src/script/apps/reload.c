@@ -16,6 +16,7 @@
 #include "script/core/report.h"
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/status.h"
 #include "script/http/serve.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
@@ -757,7 +758,7 @@ void reload_step(struct script_host *host)
             done &= r->handovers[i].phase == PHASE_DONE;
         }
         if (done) {
-            host_publish_lists(host); /* the caller may query the status next */
+            status_publish(host); /* the caller may query the status next */
             remove_reload(host, r, ERR_OK);
             manager_notify(host);
         }

@@ -5,6 +5,7 @@
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
 #include "script/debug/task_info.h"
+#include "script/hooks/status.h"
 #include "script/tasks/span.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -149,7 +150,7 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
         return list_actions(host, &params, out, errmsg);
     }
     if (strcmp(method, "hooks") == 0) {
-        host_publish_lists(host);
+        status_publish(host);
         write_raw(out, slice_bytes(host->published_hooks));
         return ERR_OK;
     }
@@ -158,6 +159,7 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
             return err_format(errmsg, ERR_INVALID, "cleanups_clear takes member id");
         }
         write_u64(out, cleanup_problems_clear(host));
+        status_publish(host);
         return ERR_OK;
     }
     if (strcmp(method, "log_level") == 0 && host->options.log != NULL) {

@@ -316,10 +316,6 @@ static inline bool host_should_charge_cpu(const struct script_host *host)
            host->spent_us >= SPENT_US_MIN + host->options.free_cpu_us;
 }
 
-/* Publishes the hook list, app list and metrics to other threads. Called periodically, after the
- * last app has started, and before a reload completes. */
-void host_publish_lists(struct script_host *host);
-
 /* Like script_host_load_failed(), with an optional traceback. */
 void host_load_failed(struct script_host *host, const struct script_app *spec, const char *reason,
                       const char *traceback);

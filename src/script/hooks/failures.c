@@ -452,6 +452,26 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
     return can_change;
 }
 
+/* The first failures of a function are a script_error, which ends when hook_failing quotes the same
+ * error. report_error() keeps later failures from raising it again. */
+void hooks_drop_repeated_error(struct app *app, struct problems *problems)
+{
+    const char *message = strstr(app->last_error, ": "); /* It follows the name of the task. */
+    if (message == NULL) {
+        return;
+    }
+    const size_t name_size = strlen(app->name);
+    for (uint32_t i = 0; i < problems->count; i++) {
+        const struct problem *p = &problems->at[i];
+        if (p->code == PROBLEM_HOOK_FAILING && strncmp(p->subject, app->name, name_size) == 0 &&
+            p->subject[name_size] == '/' && strstr(p->cause, message) != NULL) {
+            app->last_error[0] = 0;
+            problems_remove(problems, PROBLEM_SCRIPT_ERROR, app->name);
+            return;
+        }
+    }
+}
+
 /* ---- skipping -------------------------------------------------------------------------------- */
 
 static bool skip_call(struct hook *hook, uint64_t index)

@@ -75,6 +75,8 @@ void hook_note_no_item(struct hook *hook);
 
 /* Adds the problems of all hooks and callbacks. Returns true if time alone can change them. */
 bool hooks_check_health(const struct script_host *host, struct problems *out);
+/* Removes the app's script_error from the problems if a hook_failing quotes the same error. */
+void hooks_drop_repeated_error(struct app *app, struct problems *problems);
 
 /* Gives up on a log index for the commit hooks of an app, or for the one with this name unless that is
  * empty. A hook that is failing on the index moves past it, and a gap that ends there is no longer

@@ -10,6 +10,7 @@
 #include "base/text.h"
 #include "script/core/app.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/status.h"
 #include "script/tasks/app_state.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -224,7 +225,7 @@ static void warn_of_repetitions(const struct app *app)
         }
     }
     if (has_warned) {
-        host_publish_lists(app->host); /* `apps deploy` asks for the problems next. */
+        status_publish(app->host); /* `apps deploy` asks for the problems next. */
     }
 }
 

@@ -153,7 +153,6 @@ uint32_t cleanup_problems_clear(struct script_host *host)
     const uint32_t count = all->marked.count + all->unmarked.count;
     problems_close(&all->marked);
     problems_close(&all->unmarked);
-    host_publish_lists(host);
     return count;
 }
 
