@@ -1,3 +1,4 @@
+/* The script host: its creation, its main loop and its shutdown. */
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <stdio.h>
@@ -13,7 +14,6 @@
 #include "script/apps/reload.h"
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
-#include "script/core/report.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
@@ -31,13 +31,6 @@ enum { PUBLISH_US = 250000 };
 /* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
 enum { RELEASE_US = 2000000 };
 enum { RESUME_DELAY_US = 1000 }; /* in simulation */
-
-const char *script_role_name(enum script_role role)
-{
-    static const char *const names[] = {"follower", "pre_candidate", "candidate", "leader",
-                                        "learner"};
-    return names[role];
-}
 
 /* ---- new, free ------------------------------------------------------------------------------- */
 
@@ -143,6 +136,7 @@ void script_host_free(struct script_host *host)
     cleanup_problems_close(host);
     deadlines_close(&host->deadlines);
     watched_prefixes_close(&host->watched);
+    calls_close(host);
     inbox_close(&host->inbox);
     failure_events_close(host);
     request_table_close(&host->requests);
@@ -162,51 +156,7 @@ void script_host_free(struct script_host *host)
     free(host);
 }
 
-enum err script_host_load(struct script_host *host, const struct script_app *spec,
-                          struct errmsg *errmsg)
-{
-    if (app_find(host, spec->name) != NULL) {
-        return err_format(errmsg, ERR_EXISTS, "application '%s' already exists", spec->name);
-    }
-    struct app *app;
-    enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
-    if (err == ERR_OK) {
-        TAILQ_INSERT_TAIL(&host->apps, app, link);
-        status_publish(host); /* publish the app before its first run */
-    }
-    return err;
-}
-
-void host_load_failed(struct script_host *host, const struct script_app *spec, const char *reason,
-                      const char *traceback)
-{
-    struct script_app placeholder = *spec;
-    placeholder.source = "";
-    placeholder.lint = false;
-    struct errmsg errmsg = {""};
-    enum err err = script_host_load(host, &placeholder, &errmsg);
-    if (err != ERR_OK) { /* invalid configuration or out of memory */
-        placeholder.config = (struct bytes){0};
-        err = script_host_load(host, &placeholder, &errmsg);
-    }
-    if (err != ERR_OK) {
-        log_error(host->options.log, "cannot load application", log_text("app", spec->name),
-                  log_text("err", reason));
-        return;
-    }
-    struct app *app = app_find(host, spec->name);
-    app_mark_failed(app, reason, traceback);
-    report_error(app, NULL, "main chunk", reason, traceback, 1);
-    status_publish(host);
-}
-
-void script_host_load_failed(struct script_host *host, const struct script_app *spec,
-                             const char *reason)
-{
-    host_load_failed(host, spec, reason, NULL);
-}
-
-/* ---- run loop -------------------------------------------------------------------------------- */
+/* ---- shutdown -------------------------------------------------------------------------------- */
 
 static void on_app_ended(struct task *task)
 {
@@ -283,13 +233,46 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     }
 }
 
+static bool shutdown_hooks_done(const struct script_host *host)
+{
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        /* A leader's hooks must be able to demote its host. The app manager saves the events and
+         * leases that other apps submit while they stop. */
+        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
+                          hook->events.group == GROUP_ELECTION ||
+                          (hook->app->kind == SCRIPT_APP_MANAGER &&
+                           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
+        if (is_awaited && (hook->call != NULL || hook->events.queue.count > 0 ||
+                           states_will_repeat_demotion(hook, host->planned_end_us))) {
+            return false;
+        }
+    }
+    return !script_host_has_leader_work(host) && host->ending_apps == 0;
+}
+
+/* ---- run loop -------------------------------------------------------------------------------- */
+
+static void dispatch_reply_take(struct script_host *host, struct reply_item *reply)
+{
+    if (!request_complete(host, reply->id, reply->err, reply->message, reply->result)) {
+        /* These modules send requests for which no task waits. Each ignores unknown IDs. */
+        feed_on_reply(host, reply->id, reply->err, reply->message, reply->result);
+        process_on_released(host, reply->id);
+        lead_on_reply(host, reply->id, reply->err);
+        failure_events_on_reply(host, reply->id, reply->err);
+        free(reply->message);
+        slice_close(&reply->result);
+    }
+    free(reply);
+}
+
 static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
 {
     struct reply_item *reply;
     while ((reply = STAILQ_FIRST(&batch->replies)) != NULL) {
         STAILQ_REMOVE_HEAD(&batch->replies, link);
-        request_complete(host, reply->id, reply->err, reply->message, reply->result);
-        free(reply);
+        dispatch_reply_take(host, reply);
     }
     struct event_item *item;
     while ((item = STAILQ_FIRST(&batch->events)) != NULL) {
@@ -379,26 +362,6 @@ static void run_rounds(struct script_host *host)
     }
 }
 
-/* ---- published status ------------------------------------------------------------------------ */
-
-static bool shutdown_hooks_done(const struct script_host *host)
-{
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        /* A leader's hooks must be able to demote its host. The app manager saves the events and
-         * leases that other apps submit while they stop. */
-        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
-                          hook->events.group == GROUP_ELECTION ||
-                          (hook->app->kind == SCRIPT_APP_MANAGER &&
-                           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
-        if (is_awaited && (hook->call != NULL || hook->events.queue.count > 0 ||
-                           states_will_repeat_demotion(hook, host->planned_end_us))) {
-            return false;
-        }
-    }
-    return !script_host_has_leader_work(host) && host->ending_apps == 0;
-}
-
 static void publish(struct script_host *host)
 {
     struct script_stats stats = host->stats;
@@ -480,6 +443,8 @@ uint64_t script_host_run(struct script_host *host)
     atomic_store_explicit(&host->current_run, 0, memory_order_relaxed);
     return next_run(host);
 }
+
+/* ---- readers on other threads ---------------------------------------------------------------- */
 
 uint64_t script_host_current_run(const struct script_host *host)
 {

@@ -16,8 +16,10 @@
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/status.h"
 #include "script/http/serve.h"
 #include "script/sandbox/sandbox.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 
 /* The limits in the node's configuration apply only to the user's scripts. */
@@ -152,6 +154,50 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     }
     *out = app;
     return ERR_OK;
+}
+
+enum err script_host_load(struct script_host *host, const struct script_app *spec,
+                          struct errmsg *errmsg)
+{
+    if (app_find(host, spec->name) != NULL) {
+        return err_format(errmsg, ERR_EXISTS, "application '%s' already exists", spec->name);
+    }
+    struct app *app;
+    enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
+    if (err == ERR_OK) {
+        TAILQ_INSERT_TAIL(&host->apps, app, link);
+        status_publish(host); /* publish the app before its first run */
+    }
+    return err;
+}
+
+void app_add_failed(struct script_host *host, const struct script_app *spec, const char *reason,
+                    const char *traceback)
+{
+    struct script_app placeholder = *spec;
+    placeholder.source = "";
+    placeholder.lint = false;
+    struct errmsg errmsg = {""};
+    enum err err = script_host_load(host, &placeholder, &errmsg);
+    if (err != ERR_OK) { /* invalid configuration or out of memory */
+        placeholder.config = (struct bytes){0};
+        err = script_host_load(host, &placeholder, &errmsg);
+    }
+    if (err != ERR_OK) {
+        log_error(host->options.log, "cannot load application", log_text("app", spec->name),
+                  log_text("err", reason));
+        return;
+    }
+    struct app *app = app_find(host, spec->name);
+    app_mark_failed(app, reason, traceback);
+    report_error(app, NULL, "main chunk", reason, traceback, 1);
+    status_publish(host);
+}
+
+void script_host_load_failed(struct script_host *host, const struct script_app *spec,
+                             const char *reason)
+{
+    app_add_failed(host, spec, reason, NULL);
 }
 
 bool app_has_current_sources(const struct app *app, const struct script_app *spec)

@@ -8,6 +8,9 @@
  * is held until task_unhold(). Errors: see script_host_load(). */
 enum err app_new(struct script_host *host, const struct script_app *spec, enum app_phase phase,
                  struct app **out, struct errmsg *errmsg);
+/* Like script_host_load_failed(), with an optional traceback. */
+void app_add_failed(struct script_host *host, const struct script_app *spec, const char *reason,
+                    const char *traceback);
 /* Calls sources_are_current(), which can block on a file, in the name of the app. */
 bool app_has_current_sources(const struct app *app, const struct script_app *spec);
 /* Gives an app the memory to stop its work. If it is exhausted, its successor, which may be NULL,

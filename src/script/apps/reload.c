@@ -429,7 +429,7 @@ static void fail(struct handover *h)
     if (h->old != NULL) {
         resume_old_generation(h, traceback);
     } else if (!h->host->shutting_down) {
-        host_load_failed(h->host, h->spec, h->errmsg.text, traceback);
+        app_add_failed(h->host, h->spec, h->errmsg.text, traceback);
     }
     if (h->staged != NULL) {
         app_free(h->staged);

@@ -399,3 +399,12 @@ void calls_start_queued(struct script_host *host, struct call_items *items)
         start_call(host, call);
     }
 }
+
+void calls_close(struct script_host *host)
+{
+    struct call *call;
+    while ((call = STAILQ_FIRST(&host->inbox.calls)) != NULL) {
+        STAILQ_REMOVE_HEAD(&host->inbox.calls, waiting);
+        call_free(call);
+    }
+}

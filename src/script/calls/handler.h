@@ -49,5 +49,7 @@ struct call *call_new(const struct script_call *request);
 void call_free(struct call *call);
 /* Starts the calls received from the inbox. */
 void calls_start_queued(struct script_host *host, struct call_items *items);
+/* Drops the calls that are still in the inbox, without replying. */
+void calls_close(struct script_host *host);
 
 #endif

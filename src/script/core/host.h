@@ -316,8 +316,4 @@ static inline bool host_should_charge_cpu(const struct script_host *host)
            host->spent_us >= SPENT_US_MIN + host->options.free_cpu_us;
 }
 
-/* Like script_host_load_failed(), with an optional traceback. */
-void host_load_failed(struct script_host *host, const struct script_app *spec, const char *reason,
-                      const char *traceback);
-
 #endif

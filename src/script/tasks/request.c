@@ -222,28 +222,23 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
     return request_await(L, UINT64_MAX, k);
 }
 
-void request_complete(struct script_host *host, uint64_t id, enum err err, char *message_take,
-                      struct slice result_take)
+bool request_complete(struct script_host *host, uint64_t id, enum err err, char *message,
+                      struct slice result)
 {
     struct task *task = request_table_take(&host->requests, id);
     if (task == NULL) {
-        feed_on_reply(host, id, err, message_take, result_take);
-        free(message_take);
-        slice_close(&result_take);
-        process_on_released(host, id);
-        lead_on_reply(host, id, err);
-        failure_events_on_reply(host, id, err);
-        return;
+        return false;
     }
     if (err == ERR_MACHINE_ERROR) {
-        report_machine_error(task, message_take);
+        report_machine_error(task, message);
     }
     task->request_id = 0;
-    span_end_with_reply(&task->request, err, slice_bytes(result_take));
+    span_end_with_reply(&task->request, err, slice_bytes(result));
     free(task->reply_message);
     slice_close(&task->reply);
     task->reply_err = err;
-    task->reply_message = message_take;
-    task->reply = result_take;
+    task->reply_message = message;
+    task->reply = result;
     task_wake(task, WAKE_CALL);
+    return true;
 }

@@ -30,8 +30,9 @@ int request_result(lua_State *L);
 /* A continuation for a request without a result. Returns true, or nil and an error. */
 int request_on_done(lua_State *L, int status, lua_KContext ctx);
 
-/* Delivers a reply to the waiting task. Takes ownership of message and result. */
-void request_complete(struct script_host *host, uint64_t id, enum err err, char *message_take,
-                      struct slice result_take);
+/* Delivers a reply to the waiting task, which takes ownership of message and result. If no task
+ * waits for the reply, returns false, and the caller keeps both. */
+bool request_complete(struct script_host *host, uint64_t id, enum err err, char *message,
+                      struct slice result);
 
 #endif

@@ -1,0 +1,295 @@
+/* The functions of script.h through which any thread adds to the inbox (core/inbox.h). */
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "script/eval.h"
+#include "script/hooks/states.h"
+#include "script/http/serve.h"
+
+/* Entries that no hook wants wake the host only this often, so that its cursors release the log. */
+enum { SKIPPED_PER_WAKE = 4096 };
+
+/* Unlocks the inbox and wakes the host unless a wakeup is already pending. */
+static void unlock_and_wake(struct inbox *box)
+{
+    bool wake = !box->woken;
+    box->woken = true;
+    pthread_mutex_unlock(&box->lock);
+    if (wake && box->wake != NULL) {
+        box->wake(box->ctx);
+    }
+}
+
+/* Evicts the queued state event that this event supersedes. Returns false if the event cannot be
+ * coalesced. */
+static bool evict_superseded(struct script_host *host, const struct script_event *event)
+{
+    struct inbox *box = &host->inbox;
+    if (event_state_of(event->name) == STATE_NONE) {
+        return false;
+    }
+    struct event_item *item;
+    STAILQ_FOREACH (item, &box->events, link) {
+        if (states_can_evict(host, event, item->event)) {
+            STAILQ_REMOVE(&box->events, item, event_item, link);
+            box->events_count--;
+            script_event_free(item->event);
+            free(item);
+            break;
+        }
+    }
+    return true;
+}
+
+/* Reserves space for the payload of a call. */
+static bool reserve_message(struct inbox *box, size_t size_bytes)
+{
+    if (box->messages_count >= box->events_max / 2 ||
+        box->messages_bytes + size_bytes > MESSAGES_BYTES_MAX) {
+        return false;
+    }
+    box->messages_count++;
+    box->messages_bytes += size_bytes;
+    return true;
+}
+
+bool script_host_call(struct script_host *host, const struct script_call *request)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    if (!reserve_message(box, request->payload.size)) {
+        pthread_mutex_unlock(&box->lock);
+        return false;
+    }
+    struct call *call = call_new(request);
+    STAILQ_INSERT_TAIL(&box->calls, call, waiting);
+    unlock_and_wake(box);
+    return true;
+}
+
+void script_host_post(struct script_host *host, struct script_event *event_take)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    if (box->events_count >= box->events_max && !evict_superseded(host, event_take)) {
+        box->events_dropped++;
+        script_event_free(event_take);
+    } else {
+        struct event_item *item = NEW(struct event_item);
+        item->event = event_take;
+        STAILQ_INSERT_TAIL(&box->events, item, link);
+        box->events_count++;
+    }
+    unlock_and_wake(box);
+}
+
+void script_host_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
+                       struct slice result_take)
+{
+    const struct script_observer *observer = &host->options.observer;
+    if (observer->accepts_reply != NULL && !observer->accepts_reply(observer->ctx, id, err)) {
+        slice_close(&result_take);
+        return;
+    }
+    struct reply_item *item = NEW(struct reply_item);
+    *item = (struct reply_item){
+        .id = id,
+        .err = err,
+        .message = message != NULL ? alloc_string(message) : NULL,
+        .result = result_take,
+    };
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    STAILQ_INSERT_TAIL(&box->replies, item, link);
+    unlock_and_wake(box);
+}
+
+static struct commit_item *commit_item_new(const struct script_commit *commit)
+{
+    struct commit_item *item = alloc_bytes(sizeof *item);
+    *item = (struct commit_item){
+        .index = commit->index,
+        .term = commit->term,
+        .entry = slice_ref(commit->entry),
+        .outcome = commit->outcome,
+    };
+    return item;
+}
+
+static bool has_filters(const struct inbox *box)
+{
+    return box->filters.accepts_all || box->filters.count > 0;
+}
+
+void script_host_commit(struct script_host *host, const struct script_commit *commit)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    box->commits_last = commit->index;
+    if (!commit_filters_accept(&box->filters, slice_bytes(commit->entry))) {
+        if (commit->index % SKIPPED_PER_WAKE != 0) {
+            pthread_mutex_unlock(&box->lock);
+            return;
+        }
+    } else if (box->commits_count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
+        box->commits_floor = commit->index;
+    } else {
+        struct commit_item *item = commit_item_new(commit);
+        STAILQ_INSERT_TAIL(&box->commits, item, link);
+        box->commits_count++;
+        box->commits_bytes += commit->entry.size;
+    }
+    unlock_and_wake(box);
+}
+
+void script_host_skip_commits(struct script_host *host, uint64_t index)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    box->commits_last = box->commits_floor = index;
+    /* A hook may have subscribed since the node called script_host_wants_commits(). */
+    if (has_filters(box)) {
+        unlock_and_wake(box);
+    } else {
+        pthread_mutex_unlock(&box->lock);
+    }
+}
+
+/* Extends the deadline of leader-only processes to match the lease. Bypasses the script thread,
+ * which may be busy. */
+static void extend_process_deadlines(struct script_host *host, const struct script_view *view)
+{
+    const struct process_port *port = host->options.processes;
+    if (port == NULL || view->token == 0 || view->role != SCRIPT_LEADER) {
+        return;
+    }
+    uint64_t margin_us = host->options.limits.lease_margin_us;
+    uint64_t until_us = view->lease_until_us;
+    port->lease(port->ctx, view->token, until_us > margin_us ? until_us - margin_us : 0);
+}
+
+void script_host_set_view(struct script_host *host, const struct script_view *view)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    const struct script_view *old = &box->view;
+    bool wake = view->role != old->role || view->term != old->term ||
+                view->leader_ready != old->leader_ready || view->token != old->token ||
+                view->is_catching_up != old->is_catching_up ||
+                view->lease_until_us < old->lease_until_us;
+    script_view_copy(&box->view, view);
+    box->flags |= INBOX_VIEW;
+    if (wake) {
+        unlock_and_wake(box);
+    } else {
+        pthread_mutex_unlock(&box->lock);
+    }
+    extend_process_deadlines(host, view);
+}
+
+void script_host_eval(struct script_host *host, const struct script_eval *eval)
+{
+    struct eval *copy = eval_new(eval);
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    STAILQ_INSERT_TAIL(&box->evals, copy, waiting);
+    unlock_and_wake(box);
+}
+
+void script_host_reload(struct script_host *host, const struct script_reload *reload)
+{
+    struct reload *copy = reload_new(reload);
+    pthread_mutex_lock(&host->inbox.lock);
+    STAILQ_INSERT_TAIL(&host->inbox.reloads, copy, link);
+    unlock_and_wake(&host->inbox);
+}
+
+uint64_t script_host_http(struct script_host *host, const struct script_http_request *request)
+{
+    struct inbox *box = &host->inbox;
+    struct served *copy = serve_request_new(host, request);
+    pthread_mutex_lock(&box->lock);
+    const uint64_t id = copy->id = ++box->served_ids;
+    STAILQ_INSERT_TAIL(&box->served, copy, waiting);
+    unlock_and_wake(box);
+    return id;
+}
+
+/* If message is not NULL, its first event->bytes bytes are copied. */
+static void post_stream_event(struct script_host *host, const struct stream_event *event,
+                              const void *message)
+{
+    struct stream_event *item = alloc_bytes(sizeof *item + (message != NULL ? event->bytes : 0));
+    *item = *event;
+    if (message != NULL) {
+        memcpy(item->message, message, event->bytes);
+    }
+    pthread_mutex_lock(&host->inbox.lock);
+    STAILQ_INSERT_TAIL(&host->inbox.streams, item, link);
+    unlock_and_wake(&host->inbox);
+}
+
+void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes)
+{
+    const struct stream_event event = {.request = request, .kind = STREAM_READ, .bytes = bytes};
+    post_stream_event(host, &event, NULL);
+}
+
+void script_host_http_messages(struct script_host *host, uint64_t request,
+                               const struct bytes *messages)
+{
+    const struct stream_event event = {.request = request,
+                                       .kind = messages != NULL ? STREAM_SENT : STREAM_HALF_CLOSED,
+                                       .bytes = messages != NULL ? messages->size : 0};
+    post_stream_event(host, &event, messages != NULL ? messages->data : NULL);
+}
+
+void script_host_http_disconnect(struct script_host *host, uint64_t request)
+{
+    const struct stream_event event = {.request = request, .kind = STREAM_DISCONNECTED};
+    post_stream_event(host, &event, NULL);
+}
+
+static void raise_flag(struct script_host *host, unsigned flag, unsigned clear)
+{
+    struct inbox *box = &host->inbox;
+    box->flags = (box->flags & ~clear) | flag;
+    unlock_and_wake(box);
+}
+
+void script_host_users_changed(struct script_host *host)
+{
+    atomic_fetch_add(&host->users_generation, 1);
+}
+
+void script_host_deployments_changed(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_DEPLOYMENTS, 0);
+}
+
+void script_host_end_leader_work(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_END_LEADER_WORK, INBOX_RESUME_LEADER_WORK);
+}
+
+void script_host_resume_leader_work(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
+}
+
+void script_host_hurry_leader_work(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_HURRY_LEADER_WORK, 0);
+}
+
+void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    host->inbox.shutdown_deadline_us = deadline_us;
+    raise_flag(host, INBOX_SHUTDOWN, 0);
+}
