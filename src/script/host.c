@@ -18,6 +18,7 @@
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/hooks/status.h"
+#include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/preempt.h"
@@ -92,6 +93,7 @@ struct script_host *script_host_new(const struct script_options *options)
     inbox_init(&host->inbox, &host->options);
     feed_init(&host->feed, host->options.limits.commits_max);
     watched_prefixes_init(&host->watched);
+    host->on_uncaught = uncaught_handle;
     lead_init(host);
     cleanup_problems_init(host);
     host->shutdown_deadline.fire = on_shutdown_deadline;

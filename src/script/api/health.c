@@ -126,7 +126,7 @@ static int health_set_failing(lua_State *L)
         problem.until_us = api_opt_deadline_us(L, 4);
         text_copy(problem.name, sizeof problem.name, luaL_optstring(L, 5, ""));
     }
-    hook_set_callback_problem(problem.app->host->current, is_failing ? &problem : NULL);
+    failure_set_callback_problem(problem.app->host->current, is_failing ? &problem : NULL);
     return 0;
 }
 

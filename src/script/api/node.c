@@ -13,6 +13,7 @@
 #include "script/core/report.h"
 #include "script/core/secrets.h"
 #include "script/core/thread.h"
+#include "script/hooks/uncaught.h"
 #include "script/outage.h"
 #include "script/sandbox/display.h"
 #include "script/tasks/failure.h"
@@ -610,7 +611,7 @@ static int core_log(lua_State *L)
     }
     memcpy(fields + count, builtin.at, builtin.count * sizeof *builtin.at);
     count += builtin.count;
-    report_own_line(app, (enum log_level)level, bytes_of(message, size), fields, count);
+    overuse_log_line(app, (enum log_level)level, bytes_of(message, size), fields, count);
     return 0;
 }
 
@@ -677,7 +678,7 @@ static int core_report_error(lua_State *L)
     luaL_checkany(L, 2);
     char text[FAILURE_TEXT_BYTES];
     const char *message = failure_describe(app->host->current, report_text(L, 2), text);
-    report_error(app, app->host->current, where, message, traceback, app->errors + 1);
+    uncaught_handle(app, app->host->current, where, message, traceback, app->errors + 1);
     return 0;
 }
 

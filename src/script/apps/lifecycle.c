@@ -17,6 +17,7 @@
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/status.h"
+#include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
 #include "script/sandbox/sandbox.h"
 #include "script/tasks/app_state.h"
@@ -190,7 +191,7 @@ void app_add_failed(struct script_host *host, const struct script_app *spec, con
     }
     struct app *app = app_find(host, spec->name);
     app_mark_failed(app, reason, traceback);
-    report_error(app, NULL, "main chunk", reason, traceback, 1);
+    uncaught_handle(app, NULL, "main chunk", reason, traceback, 1);
     status_publish(host);
 }
 

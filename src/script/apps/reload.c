@@ -17,6 +17,7 @@
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/status.h"
+#include "script/hooks/uncaught.h"
 #include "script/http/serve.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
@@ -416,7 +417,7 @@ static void resume_old_generation(struct handover *h, const char *traceback)
     old->phase = APP_LIVE;
     hooks_wake_app(old);
     serve_dispatch_deferred(h->host);
-    report_error(old, NULL, "reload", buffer_text(&text), traceback, old->errors + 1);
+    uncaught_handle(old, NULL, "reload", buffer_text(&text), traceback, old->errors + 1);
     buffer_close(&text);
 }
 

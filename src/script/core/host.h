@@ -242,6 +242,9 @@ struct script_host {
     struct event_queue current_events; /* see hooks/states.h */
     struct event_queue recent;         /* for hooks that a main chunk registers late */
     LIST_HEAD(, callback_problem) callback_problems;
+    /* Receiver of the errors that no task catches; see uncaught_handle(). */
+    void (*on_uncaught)(struct app *app, const struct task *task, const char *where,
+                        const char *message, const char *traceback, uint64_t count);
     uint64_t call_ids; /* last ID from failure_begin_call() */
     uint64_t task_ids;
     uint64_t runs;

@@ -1,21 +1,15 @@
 #include "script/core/report.h"
 
 #include <lauxlib.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
-#include "base/min.h"
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
-#include "script/tasks/app_state.h"
-#include "script/tasks/failure.h"
-#include "script/tasks/span.h"
 #include "wire/reason.h"
-#include "wire/writer.h"
 
 #define ERROR_TYPE "moonkeeper.error" /* Registry key of the metatable. */
 
@@ -222,38 +216,7 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
     buffer_close(&masked_message);
 }
 
-void report_own_line(struct app *app, enum log_level level, struct bytes message,
-                     const struct log_field *fields, size_t fields_count)
-{
-    enum { LINES_MAX = 10000, BYTES_PER_LINE = 500 };
-    struct log_limit *limit = &app->own_lines;
-    if (!log_limit_allows_burst(limit, host_now_us(app->host), LINES_MAX)) {
-        overuse_on_limit(app, LINES_MAX, "log lines in 10 s");
-        return;
-    }
-    if (limit->last_suppressed > 0) {
-        const struct log_field notice[] = {log_text("app", app->name),
-                                           log_u64("lines", limit->last_suppressed)};
-        report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the application"),
-                   notice, 2);
-    }
-    size_t size_bytes = message.size;
-    for (size_t i = 0; i < fields_count; i++) {
-        size_bytes += fields[i].kind == LOG_FIELD_TEXT ? fields[i].text.size : 0;
-    }
-    limit->allowed += (uint32_t)min_u64(size_bytes / BYTES_PER_LINE, LINES_MAX);
-    report_log(app, level, message, fields, fields_count);
-}
-
-struct uncaught {
-    const char *where;
-    const char *message;
-    const char *traceback; /* may be empty */
-    uint64_t count;
-    uint64_t suppressed; /* errors omitted from the log since the previous line */
-};
-
-static void log_uncaught(const struct app *app, const struct task *task, const struct uncaught *e)
+void report_log_uncaught(const struct app *app, const struct task *task, const struct uncaught *e)
 {
     const struct log *log = app->host->options.log;
     if (log == NULL || log->level > LOG_LEVEL_ERROR) {
@@ -271,104 +234,23 @@ static void log_uncaught(const struct app *app, const struct task *task, const s
 }
 
 /* A user can make a faulty handler fail with every request. */
-static void log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e)
+void report_log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e)
 {
     if (log_limit_allows_burst(&app->error_lines, host_now_us(app->host), ERROR_LINES_MAX)) {
         e.suppressed = app->error_lines.last_suppressed;
-        log_uncaught(app, task, &e);
+        report_log_uncaught(app, task, &e);
     }
-}
-
-static void emit_uncaught(const struct app *app, const struct uncaught *e)
-{
-    if (strncmp(e->where, "hook error/", strlen("hook error/")) == 0) {
-        return; /* prevent an error hook from triggering itself */
-    }
-    struct buffer fields = {0};
-    write_map(&fields, 5);
-    write_text_field(&fields, "app", app->name);
-    write_text_field(&fields, "where", e->where);
-    write_text_field(&fields, "message", e->message);
-    write_text_field(&fields, "traceback", e->traceback);
-    write_u64_field(&fields, "count", e->count);
-    hooks_emit(app->host, "error", buffer_bytes(&fields));
-    buffer_close(&fields);
 }
 
 const char *report_withhold(struct app *app, const char *where, const char *message,
                             const char *traceback)
 {
     if (app->withheld_error != NULL) {
-        log_uncaught_limited(app, NULL,
-                             (struct uncaught){.where = where,
-                                               .message = message,
-                                               .traceback = traceback != NULL ? traceback : ""});
+        report_log_uncaught_limited(
+            app, NULL,
+            (struct uncaught){.where = where,
+                              .message = message,
+                              .traceback = traceback != NULL ? traceback : ""});
     }
     return app_public_error(app, message);
-}
-
-void report_error(struct app *app, const struct task *task, const char *where, const char *message,
-                  const char *traceback, uint64_t count)
-{
-    struct uncaught e = {.where = where,
-                         .message = message,
-                         .traceback = traceback != NULL ? traceback : "",
-                         .count = count};
-    if (task != NULL && task->is_console) { /* An operator's mistake is not the app's failure. */
-        log_uncaught_limited(app, task, e);
-        return;
-    }
-    /* Everything except the log can reach the Raft log or a user who is not an administrator. */
-    struct uncaught public = e;
-    char text[FAILURE_TEXT_BYTES];
-    if (app->withheld_error != NULL) {
-        public.message = app_public_error(app, message);
-        public.message =
-            task != NULL ? failure_describe(task, public.message, text) : public.message;
-        public.traceback = "";
-    }
-    uint64_t now_us = host_now_us(app->host);
-    memory_pressure_on_error(app, task, message);
-    span_add_error(app, where, e.traceback);
-    app->errors++;
-    app->host->unpublished = true;
-    /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */
-    if (task != NULL && task->is_anonymous) {
-        app->anonymous_errors++;
-        if (log_limit_allows(&app->anonymous_log, now_us)) {
-            e.suppressed = app->anonymous_log.last_suppressed;
-            log_uncaught(app, task, &e);
-            emit_uncaught(app, &public);
-        }
-        return;
-    }
-    /* Otherwise, no version could pass its trial while the destination of a hook is down, or
-     * replace leader-only work that hangs. */
-    const bool is_removed_work = task != NULL && task->lead != NULL && task->lead->removed;
-    if (!hook_note_error(task, public.message) && !is_removed_work) {
-        if (app->uncaught.message == NULL) {
-            manager_notify(app->host);
-        }
-        app_set_uncaught(app, public.message, public.traceback);
-    }
-    if (task == NULL || !hook_is_call_reported(task)) {
-        app->last_error_us = now_us;
-        snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);
-    }
-    log_uncaught_limited(app, task, e);
-    emit_uncaught(app, &public);
-}
-
-void report_machine_error(const struct task *task, const char *message)
-{
-    struct app *app = task->app;
-    const bool acts_for_client =
-        task->is_anonymous || task->is_console || task->is_command || task->principal.size > 0;
-    if (!acts_for_client && app->uncaught.message == NULL) {
-        struct errmsg text;
-        err_format(&text, ERR_MACHINE_ERROR, "state machine error: %s",
-                   message != NULL ? message : err_message(ERR_MACHINE_ERROR));
-        app_set_uncaught(app, text.text, "");
-        manager_notify(app->host);
-    }
 }

@@ -1,4 +1,4 @@
-/* Lua error objects and reporting of uncaught errors. */
+/* Lua error objects, and the log lines of apps. */
 #ifndef MK_SCRIPT_CORE_REPORT_H
 #define MK_SCRIPT_CORE_REPORT_H
 
@@ -42,25 +42,22 @@ size_t report_fields(const struct app *app, const struct task *task,
 void report_log(const struct app *app, enum log_level level, struct bytes message,
                 const struct log_field *fields, size_t fields_count);
 
-/* Like report_log(), for a line that the script itself logs. Drops the line if the app has reached
- * its limit. A later line reports the number of dropped ones. */
-void report_own_line(struct app *app, enum log_level level, struct bytes message,
-                     const struct log_field *fields, size_t fields_count);
+struct uncaught {
+    const char *where;
+    const char *message;
+    const char *traceback; /* may be empty */
+    uint64_t count;
+    uint64_t suppressed; /* errors omitted from the log since the previous line */
+};
 
-/* Returns app_public_error() for an error that is not passed to report_error(). If the text is
+/* Logs an uncaught error. task may be NULL. */
+void report_log_uncaught(const struct app *app, const struct task *task, const struct uncaught *e);
+/* Likewise, unless the app has logged too many errors recently. */
+void report_log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e);
+
+/* Returns app_public_error() for an error that is not passed to uncaught_handle(). If the text is
  * withheld, logs it, so that administrators can still read it. traceback may be NULL. */
 const char *report_withhold(struct app *app, const char *where, const char *message,
                             const char *traceback);
-
-/* Logs and counts an uncaught error, and emits an "error" event unless an error hook caused it.
- * Unless the task is anonymous, the error also becomes a health problem, and fails a trial unless it
- * is that of a hook that was already failing.
- * task and traceback may be NULL. count is the number of errors so far from the same source. */
-void report_error(struct app *app, const struct task *task, const char *where, const char *message,
-                  const char *traceback, uint64_t count);
-
-/* Makes an app fail its trial because a task has received ERR_MACHINE_ERROR, unless the task acts for
- * a client. The node has already logged the error. message may be NULL. */
-void report_machine_error(const struct task *task, const char *message);
 
 #endif

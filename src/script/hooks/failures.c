@@ -11,6 +11,7 @@
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/tasks/app_state.h"
+#include "script/tasks/failure.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -385,21 +386,6 @@ static void report_returned_error(const struct hook *hook, struct problems *out)
                                 "restart the work");
 }
 
-void hook_set_callback_problem(struct task *task, const struct callback_problem *problem)
-{
-    if (task->callback_problem != NULL) {
-        LIST_REMOVE(task->callback_problem, link);
-        free(task->callback_problem);
-        task->callback_problem = NULL;
-    }
-    /* As in report_error(), these tasks must not affect the node's health. */
-    if (problem != NULL && !task->is_anonymous && !task->is_console) {
-        task->callback_problem = NEW(struct callback_problem);
-        *task->callback_problem = *problem;
-        LIST_INSERT_HEAD(&task->app->host->callback_problems, task->callback_problem, link);
-    }
-}
-
 static void report_callbacks(const struct script_host *host, struct problems *out)
 {
     const struct callback_problem *p;
@@ -453,7 +439,7 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
 }
 
 /* The first failures of a function are a script_error, which ends when hook_failing quotes the same
- * error. report_error() keeps later failures from raising it again. */
+ * error. uncaught_handle() keeps later failures from raising it again. */
 void hooks_drop_repeated_error(struct app *app, struct problems *problems)
 {
     const char *message = strstr(app->last_error, ": "); /* It follows the name of the task. */

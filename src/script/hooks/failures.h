@@ -6,9 +6,6 @@
 
 #include <stdbool.h>
 #include <stdint.h>
-#include <sys/queue.h>
-
-#include "script/core/location.h"
 
 struct app;
 struct feed_item;
@@ -27,23 +24,11 @@ struct hook_failures {
     char message[256]; /* the hook's latest error, which a success does not clear */
 };
 
-/* The problem of a callback, owned by the task that calls it. */
-struct callback_problem {
-    LIST_ENTRY(callback_problem) link;
-    const struct app *app;
-    struct task_location origin; /* definition of the function */
-    char name[128];              /* replaces the origin in the subject, unless it is empty */
-    char cause[400];
-    uint64_t from_us, until_us; /* period in which it is reported */
-};
-
 /* A function that keeps failing for this long is an error. */
 enum { HOOK_ERROR_AFTER_US = 10000000 };
 
 /* Returns the delay before the next call after this many consecutive failures. */
 uint64_t hook_retry_delay_us(uint64_t failures);
-/* Replaces the problem of the task's callback with a copy of `problem`, or removes it for NULL. */
-void hook_set_callback_problem(struct task *task, const struct callback_problem *problem);
 
 /* Records an uncaught error with the hook that the task works for, if any. Returns true if that hook
  * was already failing. */

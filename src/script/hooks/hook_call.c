@@ -7,9 +7,9 @@
 #include "base/assert.h"
 #include "base/text.h"
 #include "script/core/app.h"
-#include "script/core/report.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "script/hooks/uncaught.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/span.h"
 
@@ -134,9 +134,9 @@ void hook_on_call_finished(struct task *task)
         task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || task->has_returned);
     if (timed_out) {
         char text[FAILURE_TEXT_BYTES];
-        report_error(hook->app, task, task->where,
-                     failure_describe(task, task->cancel_reason, text), NULL,
-                     hook->app->errors + 1);
+        uncaught_handle(hook->app, task, task->where,
+                        failure_describe(task, task->cancel_reason, text), NULL,
+                        hook->app->errors + 1);
     }
     /* A call that has caught its cancellation and returned may not have done its work. */
     if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {

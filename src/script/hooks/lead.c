@@ -10,8 +10,8 @@
 #include "script/api/api.h"
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
-#include "script/core/report.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/uncaught.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
@@ -442,9 +442,9 @@ static bool wait_for_cleanup(struct hook *hook)
     }
     char where[TASK_WHERE_MAX];
     snprintf(where, sizeof where, "while_leader %s", hook->name);
-    report_error(hook->app, NULL, where,
-                 "cannot start the work: a cleanup command of an earlier run has not finished",
-                 NULL, ++hook->errors);
+    uncaught_handle(hook->app, NULL, where,
+                    "cannot start the work: a cleanup command of an earlier run has not finished",
+                    NULL, ++hook->errors);
     hook->call_start_us = now_us;
     note_failure(hook, 0);
     retry_later(hook);

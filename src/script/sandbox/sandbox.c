@@ -101,7 +101,7 @@ static int print_to_log(lua_State *L)
         struct log_field fields[REPORT_FIELDS_MAX];
         size_t size, fields_count = report_fields(app, app->host->current, fields);
         const char *text = lua_tolstring(L, -1, &size);
-        report_own_line(app, LOG_LEVEL_INFO, bytes_of(text, size), fields, fields_count);
+        overuse_log_line(app, LOG_LEVEL_INFO, bytes_of(text, size), fields, fields_count);
     }
     return 0;
 }

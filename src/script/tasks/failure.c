@@ -1,8 +1,10 @@
 #include "script/tasks/failure.h"
 
 #include <lauxlib.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
 #include "script/debug/dead_tasks.h"
@@ -166,8 +168,8 @@ static int report_early(lua_State *L)
     mark_reported(L, final, 2);
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
-    report_error(task->app, final, final->where, message, lua_tostring(L, -1),
-                 task->app->errors + 1);
+    task->app->host->on_uncaught(task->app, final, final->where, message, lua_tostring(L, -1),
+                                 task->app->errors + 1);
     return 0;
 }
 
@@ -285,7 +287,8 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     if (task->kind != TASK_MAIN || task->app->phase != APP_STAGED) {
         dead_tasks_add(task, message);
         if (!is_reported(L, task, index)) {
-            report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
+            task->app->host->on_uncaught(task->app, task, task->where, message, traceback,
+                                         task->app->errors + 1);
         }
     } else {
         report_withhold(task->app, task->where, message, traceback);
@@ -330,5 +333,20 @@ void failure_on_finish(lua_State *L, struct task *task, int index)
     /* A kill during the cleanup is a second failure. */
     if (!task->error_is_propagated || task->outcome == TASK_WAS_KILLED) {
         propagate(L, task, index);
+    }
+}
+
+void failure_set_callback_problem(struct task *task, const struct callback_problem *problem)
+{
+    if (task->callback_problem != NULL) {
+        LIST_REMOVE(task->callback_problem, link);
+        free(task->callback_problem);
+        task->callback_problem = NULL;
+    }
+    /* As in uncaught_handle(), these tasks must not affect the node's health. */
+    if (problem != NULL && !task->is_anonymous && !task->is_console) {
+        task->callback_problem = NEW(struct callback_problem);
+        *task->callback_problem = *problem;
+        LIST_INSERT_HEAD(&task->app->host->callback_problems, task->callback_problem, link);
     }
 }

@@ -19,9 +19,7 @@
 #ifndef MK_SCRIPT_TASKS_FAILURE_H
 #define MK_SCRIPT_TASKS_FAILURE_H
 
-#include <lua.h>
-
-struct task;
+#include "script/tasks/task.h"
 
 /* Returns the message of the task's failure, followed by the line at which it failed unless the message
  * names one, as that of `error "text"` does. The result is message,
@@ -53,5 +51,18 @@ void failure_on_finish(lua_State *L, struct task *task, int index);
 /* Called for each task that a cancellation reaches, parents first. Records whether the task's error
  * could have been caught, which is no longer visible once its caller has unwound. */
 void failure_on_cancel(struct task *task);
+
+/* The problem of a callback, owned by the task that calls it. */
+struct callback_problem {
+    LIST_ENTRY(callback_problem) link;
+    const struct app *app;
+    struct task_location origin; /* definition of the function */
+    char name[128];              /* replaces the origin in the subject, unless it is empty */
+    char cause[400];
+    uint64_t from_us, until_us; /* period in which it is reported */
+};
+
+/* Replaces the problem of the task's callback with a copy of `problem`, or removes it for NULL. */
+void failure_set_callback_problem(struct task *task, const struct callback_problem *problem);
 
 #endif

@@ -5,6 +5,7 @@
 
 #include "base/min.h"
 #include "script/core/bundled.h"
+#include "script/core/report.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/app_state.h"
@@ -43,6 +44,29 @@ void overuse_on_limit(struct app *app, uint64_t limit, const char *resource)
     if (task == NULL || acts_for_app(task)) {
         overuse_on_limit_at(app, limit, resource, &at);
     }
+}
+
+void overuse_log_line(struct app *app, enum log_level level, struct bytes message,
+                      const struct log_field *fields, size_t fields_count)
+{
+    enum { LINES_MAX = 10000, BYTES_PER_LINE = 500 };
+    struct log_limit *limit = &app->own_lines;
+    if (!log_limit_allows_burst(limit, host_now_us(app->host), LINES_MAX)) {
+        overuse_on_limit(app, LINES_MAX, "log lines in 10 s");
+        return;
+    }
+    if (limit->last_suppressed > 0) {
+        const struct log_field notice[] = {log_text("app", app->name),
+                                           log_u64("lines", limit->last_suppressed)};
+        report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the application"),
+                   notice, 2);
+    }
+    size_t size_bytes = message.size;
+    for (size_t i = 0; i < fields_count; i++) {
+        size_bytes += fields[i].kind == LOG_FIELD_TEXT ? fields[i].text.size : 0;
+    }
+    limit->allowed += (uint32_t)min_u64(size_bytes / BYTES_PER_LINE, LINES_MAX);
+    report_log(app, level, message, fields, fields_count);
 }
 
 void overuse_on_kill(const struct task *task)

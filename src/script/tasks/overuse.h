@@ -10,6 +10,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "base/log.h"
 #include "script/core/location.h"
 
 struct app;
@@ -42,6 +43,10 @@ void overuse_on_limit(struct app *app, uint64_t limit, const char *resource);
 /* Likewise, at a given line. */
 void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
                          const struct task_location *at);
+/* Like report_log(), for a line that the script itself logs. Drops the line if the app has reached
+ * its limit. A later line reports the number of dropped ones. */
+void overuse_log_line(struct app *app, enum log_level level, struct bytes message,
+                      const struct log_field *fields, size_t fields_count);
 /* Records that a task was killed for exceeding its CPU budget. May mark the app as exhausted. */
 void overuse_on_kill(const struct task *task);
 

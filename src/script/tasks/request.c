@@ -7,9 +7,11 @@
 #include "base/alloc.h"
 #include "base/text.h"
 #include "lua/value.h"
+#include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
+#include "script/tasks/app_state.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
 #include "wire/reader.h"
@@ -220,6 +222,22 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
     overuse_on_request(host->current, method);
     submit_request(host, id, method, params);
     return request_await(L, UINT64_MAX, k);
+}
+
+/* Makes an app fail its trial because a task has received ERR_MACHINE_ERROR, unless the task acts for
+ * a client. The node has already logged the error. message may be NULL. */
+static void report_machine_error(const struct task *task, const char *message)
+{
+    struct app *app = task->app;
+    const bool acts_for_client =
+        task->is_anonymous || task->is_console || task->is_command || task->principal.size > 0;
+    if (!acts_for_client && app->uncaught.message == NULL) {
+        struct errmsg text;
+        err_format(&text, ERR_MACHINE_ERROR, "state machine error: %s",
+                   message != NULL ? message : err_message(ERR_MACHINE_ERROR));
+        app_set_uncaught(app, text.text, "");
+        manager_notify(app->host);
+    }
 }
 
 bool request_complete(struct script_host *host, uint64_t id, enum err err, char *message,

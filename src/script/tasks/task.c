@@ -77,8 +77,8 @@ static int on_error(lua_State *L)
         /* A deferred function failed. The task keeps its first error, so report this error now
          * unless it only repeats the cancellation. */
         const char *traceback = lua_tostring(L, -1);
-        report_error(task->app, task, task->where, report_text(L, 1), traceback,
-                     task->app->errors + 1);
+        task->app->host->on_uncaught(task->app, task, task->where, report_text(L, 1), traceback,
+                                     task->app->errors + 1);
     }
     lua_settop(L, 1);
     return 1;

@@ -65,7 +65,7 @@ struct task {
     uint64_t created_us;
     bool is_observed;                          /* see api/task_observer.c */
     bool is_timer;                             /* this task starts the callbacks of an mk.timer */
-    struct callback_problem *callback_problem; /* may be NULL; see hooks/failures.h */
+    struct callback_problem *callback_problem; /* may be NULL; see failure.h */
 
     uint64_t call_id;  /* see failure_begin_call(); inherited from the creator, or 0 */
     uint64_t call_key; /* hash of what that call is for; also inherited, or 0 */

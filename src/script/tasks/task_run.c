@@ -161,7 +161,7 @@ static void drop_resources(struct task *task)
     deadline_clear(&host->deadlines, &task->kill_deadline);
     deadline_clear(&host->deadlines, &task->pause_check);
     heap_claim_release(task);
-    hook_set_callback_problem(task, NULL);
+    failure_set_callback_problem(task, NULL);
     run_queue_remove(task);
     run_queue_set_urgent(task, false);
     slice_close(&task->reply);
