@@ -4,8 +4,8 @@
 
 #include "script/api/api.h"
 #include "script/core/app.h"
+#include "script/core/hook_lists.h"
 #include "script/core/report.h"
-#include "script/hooks/hook.h"
 #include "script/tasks/task.h"
 
 enum { HANDLER_TIMEOUT_US = 60000000 };
@@ -28,25 +28,12 @@ static int read_outcome(lua_State *L)
     return 0;
 }
 
-void reconfigure_resume_hooks(struct app *app)
-{
-    if (app->defers_hooks) {
-        app->defers_hooks = false;
-        hooks_wake_app(app);
-    }
-}
-
 static void on_handler_finished(struct task *task)
 {
     struct reconfiguration *r = task->owner;
     r->outcome = RECONFIGURE_RESTART;
     app_protect(r->app, read_outcome, task);
-    reconfigure_resume_hooks(r->app);
-}
-
-bool reconfigure_is_handler(const struct task *task)
-{
-    return task->on_finish == on_handler_finished;
+    app_resume_hooks(r->app);
 }
 
 /* Runs under app_protect(). */
@@ -60,7 +47,8 @@ static int spawn_handler(lua_State *L)
     const struct task_spec spec = {.kind = TASK_EVAL,
                                    .where = "config.on_change",
                                    .on_finish = on_handler_finished,
-                                   .owner = r};
+                                   .owner = r,
+                                   .applies_settings = true};
     struct task *task = task_spawn(L, &spec, 1);
     /* The handler may have to wait for work that it stops. */
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;

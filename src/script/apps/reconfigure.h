@@ -22,9 +22,5 @@ struct reconfiguration {
 /* Starts the handler as a task of the app. *r and its referents must remain valid while the outcome
  * is pending. The caller updates app->config. */
 void reconfigure_start(struct reconfiguration *r);
-/* Called when the handler waits or ends. Until then, no call of a state or commit hook starts. */
-void reconfigure_resume_hooks(struct app *app);
-/* Returns true for a task that reconfigure_start() has started. */
-bool reconfigure_is_handler(const struct task *task);
 
 #endif

@@ -19,7 +19,7 @@
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
-#include "script/core/host.h"
+#include "script/core/hook_lists.h"
 #include "script/hooks/commit_hook.h"
 #include "script/hooks/event_hook.h"
 #include "script/hooks/failures.h"
@@ -99,23 +99,13 @@ void hook_remove(struct hook *hook);
 void hook_set_name(struct hook *hook, const char *name);
 /* Interrupts the running call, if any, after at most this time. */
 void hook_limit_call(struct hook *hook, uint64_t duration_us);
-/* Removes the hooks owned by a finished task. */
-void hooks_remove_by_owner(const struct task *owner);
-/* Returns true if the task owns any hook. */
-bool task_owns_hooks(const struct task *owner);
 
 /* Pushes the hook. If it has been released, pushes nil and returns false. Stack: [-0, +1]. */
 bool hook_push(lua_State *L, const struct hook *hook);
 
-/* Schedules hook_dispatch() on the host's loop. Calls are never started from inside Lua. */
-void hook_wake(struct hook *hook);
-/* Calls hook_wake() for all active hooks of an app. */
-void hooks_wake_app(const struct app *app);
 /* Activates the staged hooks of an app, which must have become live. Each inherits the events and
  * counters of the hook with the same name in `old`, the previous generation, which may be NULL. */
 void hooks_activate(struct app *app, struct app *old);
-/* Returns the host's hook list, or the app's private list while it is staged. */
-struct hook_list *app_hook_list(struct app *app);
 /* Starts the next call if an event is queued. Frees the hook if it was removed. */
 void hook_dispatch(struct hook *hook);
 /* Returns true if the hook's calls are repeated until they succeed. */
@@ -129,9 +119,6 @@ void hook_spawn_call(lua_State *L, struct hook *hook);
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */
 void hook_release(struct hook *hook);
-
-/* Returns the enclosing hook task, whose owner field is the hook, or NULL. */
-const struct task *hook_enclosing_call(const struct task *task);
 
 uint64_t hook_p99_us(const struct hook *hook);
 /* Returns the number of events or commits pending for this hook. */

@@ -15,14 +15,6 @@
 
 /* ---- start ----------------------------------------------------------------------------------- */
 
-const struct task *hook_enclosing_call(const struct task *task)
-{
-    while (task != NULL && task->kind != TASK_HOOK) {
-        task = task->parent;
-    }
-    return task;
-}
-
 bool hook_is_repeated(const struct hook *hook)
 {
     return hook->kind == HOOK_COMMIT || hook->events.group != GROUP_NONE;

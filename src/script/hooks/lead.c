@@ -4,7 +4,6 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/assert.h"
 #include "base/checksum.h"
 #include "base/min.h"
 #include "script/api/api.h"
@@ -13,6 +12,7 @@
 #include "script/hooks/hook.h"
 #include "script/hooks/uncaught.h"
 #include "script/tasks/app_state.h"
+#include "script/tasks/lead_tasks.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
 #include "wire/writer.h"
@@ -65,41 +65,7 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token)
     return end_us > now_us ? end_us - now_us : 0;
 }
 
-/* ---- observation ----------------------------------------------------------------------------- */
-
-enum { WORK_NAME_BYTES = 512 };
-
-static const char *format_work(const struct hook *hook, char out[WORK_NAME_BYTES])
-{
-    snprintf(out, WORK_NAME_BYTES, "%s/%s", hook->app->name, hook->name);
-    return out;
-}
-
-static void observe_start(const struct hook *hook)
-{
-    const struct script_observer *observer = &hook->app->host->options.observer;
-    char work[WORK_NAME_BYTES];
-    if (observer->run_started != NULL) {
-        observer->run_started(observer->ctx, format_work(hook, work), false, hook->lead.token);
-    }
-}
-
-void lead_observe_request(const struct hook *hook, const struct script_request *request)
-{
-    const struct script_observer *observer = &hook->app->host->options.observer;
-    char work[WORK_NAME_BYTES];
-    if (observer->run_request != NULL) {
-        observer->run_request(observer->ctx, format_work(hook, work), request);
-    }
-}
-
 /* ---- ended tenures --------------------------------------------------------------------------- */
-
-static void note_end_of_tenure(const struct hook *hook)
-{
-    struct leadership *l = &hook->app->host->leadership;
-    l->has_unreported_end |= hook->lead.token == l->token;
-}
 
 /* A function that has returned does not start again, so the app may keep using its fence. */
 static bool has_open_tenure(const struct hook *hook)
@@ -188,70 +154,6 @@ void lead_on_reply(struct script_host *host, uint64_t id, enum err err)
     }
 }
 
-/* ---- task accounting ------------------------------------------------------------------------- */
-
-static void notify_if_idle(struct script_host *host)
-{
-    struct leadership *l = &host->leadership;
-    if (l->idle_wanted && l->tasks == 0 && (l->cleaners == 0 || l->is_hurried)) {
-        l->idle_wanted = false;
-        struct buffer params = {0};
-        write_array(&params, 0);
-        request_send(host, "leader_idle", &params);
-    }
-}
-
-static void on_work_ended(struct script_host *host)
-{
-    atomic_store(&host->leader_work, host->leadership.tasks > 0 || host->leadership.cleaners > 0);
-    notify_if_idle(host);
-}
-
-static void wake_cleaner(const struct hook *hook)
-{
-    struct task *task;
-    TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
-        if (task->cleaner.scope == hook->lead.scope) {
-            task_wake(task, WAKE_CALL);
-        }
-    }
-}
-
-void lead_attach_task(struct task *task, struct hook *hook)
-{
-    task->lead = hook;
-    if (hook != NULL) {
-        hook->lead.tasks++;
-        struct script_host *host = task->app->host;
-        host->leadership.tasks++;
-        atomic_store(&host->leader_work, true);
-    }
-}
-
-void lead_detach_task(struct task *task)
-{
-    struct script_host *host = task->app->host;
-    lead_abandon_cleaner(task);
-    if (task->lead == NULL) {
-        return;
-    }
-    ASSERT(host->leadership.tasks > 0);
-    ASSERT(task->lead->lead.tasks > 0);
-    if (--task->lead->lead.tasks == 0) {
-        note_end_of_tenure(task->lead);
-        wake_cleaner(task->lead);
-        hook_wake(task->lead);
-    }
-    task->lead = NULL;
-    host->leadership.tasks--;
-    on_work_ended(host);
-}
-
-bool script_host_has_leader_work(const struct script_host *host)
-{
-    return atomic_load(&host->leader_work);
-}
-
 /* ---- cleanup commands ------------------------------------------------------------------------ */
 
 /* The result is nonzero, and the same in every node process. */
@@ -272,15 +174,6 @@ void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit
     task->cleaner = (struct lead_cleaner){
         .scope = hook->lead.scope, .work = hash_name(hook->name), .is_awaited = true};
     app->grace_us = max_u64(app->grace_us, hook->lead.grace_us + limit_us);
-}
-
-void lead_abandon_cleaner(struct task *task)
-{
-    if (task->cleaner.is_awaited) {
-        task->cleaner.is_awaited = false;
-        task->app->host->leadership.cleaners--;
-        on_work_ended(task->app->host);
-    }
 }
 
 struct hook *lead_find_tenure(const struct task *cleaner)
@@ -475,7 +368,7 @@ void lead_dispatch(struct hook *hook)
     lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
     lead->tenure = ++host->leadership.last_tenure;
-    observe_start(hook);
+    lead_observe_start(hook);
     hook->calls++;
     hook->call_start_us = host_now_us(host);
     if (!app_protect(hook->app, start_tenure, hook)) {
@@ -585,7 +478,7 @@ void lead_stop(struct hook *hook, const char *reason)
 {
     struct script_host *host = hook->app->host;
     deadline_clear(&host->deadlines, &hook->lead.start);
-    note_end_of_tenure(hook); /* The function may have returned earlier. */
+    lead_note_end_of_tenure(hook); /* The function may have returned earlier. */
     struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
         if (task->lead == hook && task->parent == NULL) {
@@ -732,25 +625,14 @@ void lead_update(struct script_host *host)
     arm_lease_timer(host);
 }
 
-static void refresh_view(struct script_host *host)
-{
-    inbox_view(&host->inbox, &host->view);
-    lead_update(host);
-}
-
 static void on_lease_timer(struct deadline *d)
 {
     struct leadership *l =
         (struct leadership *)((char *)d - offsetof(struct leadership, lease_timer));
-    refresh_view((struct script_host *)((char *)l - offsetof(struct script_host, leadership)));
-}
-
-void lead_check_lease(struct script_host *host)
-{
-    if (host->view.role == SCRIPT_LEADER &&
-        !is_lease_valid_at(&host->view, host_now_us(host) + margin_us(host))) {
-        refresh_view(host);
-    }
+    struct script_host *host =
+        (struct script_host *)((char *)l - offsetof(struct script_host, leadership));
+    inbox_view(&host->inbox, &host->view);
+    lead_update(host);
 }
 
 void lead_init(struct script_host *host)
@@ -766,7 +648,7 @@ void lead_end_work(struct script_host *host, const char *reason)
     if (l->active) {
         on_leadership_lost(host, reason != NULL ? reason : reason_transfer, true);
     }
-    notify_if_idle(host);
+    lead_notify_if_idle(host);
 }
 
 void lead_hurry_work(struct script_host *host)
@@ -784,7 +666,7 @@ void lead_hurry_work(struct script_host *host)
         }
     }
     host->leadership.is_hurried = true;
-    notify_if_idle(host);
+    lead_notify_if_idle(host);
 }
 
 void lead_resume_work(struct script_host *host)

@@ -106,8 +106,6 @@ void lead_stop(struct hook *hook, const char *reason);
 void lead_dispatch(struct hook *hook);
 /* Handles the reply to an internal request. Ignores unknown IDs. */
 void lead_on_reply(struct script_host *host, uint64_t id, enum err err);
-/* Passes a request of one of the hook's tasks to the observer. */
-void lead_observe_request(const struct hook *hook, const struct script_request *request);
 /* Handles completion of the callback and applies the on_error policy. */
 void lead_on_finished(struct hook *hook, const struct task *task);
 enum lead_state lead_state(const struct hook *hook);
@@ -128,24 +126,13 @@ const char *lead_loss_reason(struct script_host *host, uint64_t token);
  * leadership has ended. */
 uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
 
-/* Checks the lease before each time slice of a leader-only task, because the process may have been
- * suspended (SIGSTOP). If the latest view confirms that the lease has expired, stops the tasks
- * immediately. */
-void lead_check_lease(struct script_host *host);
-
 /* Makes the task the cleaner of the hook's current tenure, or updates the time that it needs. */
 void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit_us);
-/* Lets transfers, reloads and shutdowns proceed without a cleaner. Ignores other tasks. */
-void lead_abandon_cleaner(struct task *task);
 /* Returns the hook whose tenure the task cleans up after, or NULL if that tenure has ended. */
 struct hook *lead_find_tenure(const struct task *cleaner);
 /* Returns true if work of this name has tasks or an awaited cleaner, even if its hook is gone. */
 bool lead_has_tenure(const struct app *app, const char *name);
 /* Returns the group of the app's cleanup commands; see struct process_cleanup. */
 uint64_t lead_cleanup_group(const struct app *app);
-
-/* Associates a task with a while_leader hook (may be NULL) for the task's lifetime. */
-void lead_attach_task(struct task *task, struct hook *hook);
-void lead_detach_task(struct task *task);
 
 #endif

@@ -4,9 +4,10 @@
 
 #include "base/alloc.h"
 #include "script/core/app.h"
+#include "script/core/hook_lists.h"
 #include "script/core/manager_state.h"
 #include "script/core/report.h"
-#include "script/hooks/hook.h"
+#include "script/tasks/task.h"
 
 void manager_notify(struct script_host *host)
 {

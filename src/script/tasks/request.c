@@ -12,6 +12,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/tasks/app_state.h"
+#include "script/tasks/lead_tasks.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
 #include "wire/reader.h"

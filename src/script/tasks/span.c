@@ -61,6 +61,12 @@ static struct span *new_span(struct app *app, const struct action *what, bool is
     return s;
 }
 
+/* A task that is being dropped with its app has no on_finish, and is no longer a call. */
+static bool is_hook_call(const struct task *task)
+{
+    return (task->kind == TASK_HOOK || task->kind == TASK_LEAD) && task->on_finish != NULL;
+}
+
 static struct span *begin_action(struct app *app, const struct action *what)
 {
     const struct task *task = app->host->current;
@@ -74,7 +80,7 @@ static struct span *begin_action(struct app *app, const struct action *what)
          task = task->parent) {
         if (task->run != NULL && task->run->site.line[0] != 0) {
             text_copy(s->site.line, sizeof s->site.line, task->run->site.line);
-        } else if (task->on_finish == hook_on_call_finished) {
+        } else if (is_hook_call(task)) {
             format_location(&((const struct hook *)task->owner)->origin, &s->site);
         }
     }

@@ -8,13 +8,13 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "base/text.h"
-#include "script/apps/reconfigure.h"
+#include "script/core/hook_lists.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
-#include "script/hooks/hook.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/lead_tasks.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/span.h"
 
@@ -284,7 +284,7 @@ static int function_done(lua_State *L, int status, lua_KContext ctx)
         status = lua_pcall(L, 2, 2, 1);
         if (status == LUA_OK) {
             if (task->kind == TASK_LEAD && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
-                task->lead->lead.returned_code = report_code(L, 3);
+                lead_note_returned_error(task, report_code(L, 3));
             }
             lua_settop(L, 1);
         }
@@ -365,7 +365,7 @@ bool task_is_deferred_block(const struct task *task)
 
 static bool always_declares(const struct task *task)
 {
-    return task->kind == TASK_MAIN || reconfigure_is_handler(task);
+    return task->kind == TASK_MAIN || task->applies_settings;
 }
 
 static void link_task(struct task *task, const struct task_spec *spec)
@@ -380,6 +380,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
     task->is_block = spec->is_block;
+    task->applies_settings = spec->applies_settings;
     task->is_declaring =
         always_declares(task) || (spec->creator != NULL && spec->creator->is_declaring);
     /* Apps that are loaded after the node has started are staged. */

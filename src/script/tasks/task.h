@@ -86,6 +86,7 @@ struct task {
     /* The main chunk, the handler that applies settings, or a task that one of them has spawned and
      * that has not yet waited. The hooks and the work that it registers are part of the version. */
     bool is_declaring;
+    bool applies_settings;  /* is that handler (apps/reconfigure.h) */
     bool is_scope;          /* owns timers created by descendants */
     bool is_call;           /* serves a request; drained before the app stops */
     bool is_daemon;         /* background service; canceled after regular tasks */
@@ -186,6 +187,8 @@ struct task {
      * completes_early. */
     void (*on_finish)(struct task *task);
     void *owner;
+    /* Optional callback that removes what an owner has registered in its scope. Precedes on_finish. */
+    void (*on_scope_end)(const struct task *task);
     /* Term and index (0 if none) of the event that started a TASK_HOOK. */
     uint64_t event_term;
     uint64_t event_index;
@@ -202,7 +205,7 @@ struct task_spec {
     const char *where; /* copied; may be truncated */
     void (*on_finish)(struct task *task);
     void *owner;
-    bool is_daemon, is_block; /* see struct task */
+    bool is_daemon, is_block, applies_settings; /* see struct task */
 };
 
 /* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */

@@ -4,8 +4,8 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "base/text.h"
-#include "script/hooks/hook.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/lead_tasks.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 

@@ -6,15 +6,15 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "script/apps/reconfigure.h"
 #include "script/core/app.h"
+#include "script/core/hook_lists.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
-#include "script/hooks/hook.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/lead_tasks.h"
 #include "script/tasks/memory_pressure.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/process.h"
@@ -180,8 +180,8 @@ static void finalize_task(struct task *task)
     enum task_outcome outcome = task->outcome;
     task->state = TASK_ENDED;
     drop_resources(task);
-    if (task->is_scope && task->is_owner) {
-        hooks_remove_by_owner(task);
+    if (task->is_scope && task->is_owner && task->on_scope_end != NULL) {
+        task->on_scope_end(task);
     }
     task_notify_exit(task);
     if (app->exit_waiter == task) {
@@ -328,8 +328,8 @@ static void handle_yield(struct task *task)
             kill_now(task);
         } else if (task->kind == TASK_MAIN) {
             app_mark_started(task->app);
-        } else if (reconfigure_is_handler(task)) {
-            reconfigure_resume_hooks(task->app);
+        } else if (task->applies_settings) {
+            app_resume_hooks(task->app);
         } else {
             complete_early(task);
         }
@@ -348,14 +348,6 @@ static void handle_yield(struct task *task)
     case YIELD_KILL:
         finish_killed(task);
         break;
-    }
-}
-
-static void observe_leader_work(const struct task *task)
-{
-    const struct script_observer *observer = &task->app->host->options.observer;
-    if (task->lead != NULL && observer->leader_work != NULL) {
-        observer->leader_work(observer->ctx, task->lead->lead.token);
     }
 }
 
@@ -420,7 +412,9 @@ void task_run(struct task *task, uint64_t now_us)
     int arguments = (int)task->arguments;
     task->arguments = 0;
     int results = 0;
-    observe_leader_work(task);
+    if (task->lead != NULL) {
+        lead_observe_slice(task);
+    }
     note_activity(task, now_us);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
     const size_t limit_bytes = app->memory.limit_bytes;
