@@ -14,8 +14,6 @@
 int api_core_open(lua_State *L);
 /* Opens "moonkeeper.protobuf". Stack: [-n, +1]. Raises: out of memory. */
 int api_protobuf_open(lua_State *L);
-/* Opens "moonkeeper.apps.host". Stack: [-0, +1]. Raises: out of memory. */
-int api_apps_open(lua_State *L);
 /* Registers metatables and the app configuration. Call once per state, before any script runs.
  * Stack: [-0, +0]. */
 void api_prepare(lua_State *L, struct bytes config);
@@ -48,7 +46,6 @@ void api_task_observer_add(lua_State *L);
 void api_hook_add(lua_State *L);
 void api_lead_add(lua_State *L);
 void api_metrics_add(lua_State *L);
-void api_modules_add(lua_State *L); /* modules.c */
 void api_net_add(lua_State *L);
 void api_span_add(lua_State *L);
 void api_node_add(lua_State *L);
@@ -80,13 +77,6 @@ int api_decode_records(lua_State *L);
  * The limits on a command bound its cost. Stack: [-1, +1 or +2]. */
 int api_decode_stored(lua_State *L);
 
-/* Validates and converts the HTTP header list {name, value, ...} at index. The result borrows the
- * list's strings. Stack: [-0, +1]. Raises: invalid header. */
-struct http_field;
-struct http_field *api_push_fields(lua_State *L, int index, size_t *count);
-/* Pushes the handler function of a route. Stack: [-0, +1]. */
-void api_push_route_handler(lua_State *L, uint64_t id);
-
 /* Reports the new task on top of the stack if the current task is observed.
  * Stack: [-0, +0]. Raises: errors of the observer. */
 void api_task_observer_on_spawn(lua_State *L);
@@ -94,12 +84,7 @@ void api_task_observer_on_spawn(lua_State *L);
  * their new number n. Stack: [-count, +n]. Raises: errors of the observer. */
 int api_task_observer_on_join(lua_State *L, int count);
 
-struct lead;
 struct task;
-/* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
-void api_lead_push(lua_State *L, const struct lead *lead);
-/* Pushes the argument of core.wrap_declared_leader_work(), or returns false. Stack: [-0, +0|1]. */
-bool api_lead_push_wrapper(lua_State *L);
 /* Raises an error if the task is a leader task and leadership has been lost. Called before
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);

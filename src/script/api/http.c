@@ -9,6 +9,7 @@
 #include "script/core/thread.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
+#include "script/http/fields.h"
 #include "script/http/serve.h"
 #include "script/protobuf/spool.h"
 #include "script/tasks/request.h"
@@ -22,56 +23,6 @@ enum { US_PER_MS = 1000 };
 static void cancel_request(struct script_host *host, uint64_t call)
 {
     host->options.http->cancel(host->options.http->ctx, call);
-}
-
-/* Returns true if the text is a valid header name (RFC 9110 §5.6.2). */
-static bool is_token(const char *text, size_t size)
-{
-    static const char marks[] = "!#$%&'*+-.^_`|~";
-    for (size_t i = 0; i < size; i++) {
-        char c = text[i];
-        bool letter = (c >= '0' && c <= '9') || (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z');
-        if (c == 0 || (!letter && strchr(marks, c) == NULL)) {
-            return false;
-        }
-    }
-    return size > 0;
-}
-
-/* Rejects control characters to prevent header injection. */
-static bool is_valid_header_value(const char *text, size_t size)
-{
-    for (size_t i = 0; i < size; i++) {
-        if (((unsigned char)text[i] < ' ' && text[i] != '\t') || text[i] == 127) {
-            return false;
-        }
-    }
-    return true;
-}
-
-struct http_field *api_push_fields(lua_State *L, int index, size_t *count)
-{
-    luaL_checktype(L, index, LUA_TTABLE);
-    lua_Integer texts = luaL_len(L, index);
-    luaL_argcheck(L, texts / 2 <= HTTP_FIELDS_MAX, index, "too many headers");
-    *count = (size_t)texts / 2;
-    struct http_field *fields = lua_newuserdatauv(L, (*count + 1) * sizeof *fields, 0);
-    size_t total = 0;
-    for (size_t i = 0; i < *count; i++) {
-        size_t name_size, value_size;
-        lua_rawgeti(L, index, (lua_Integer)(2 * i + 1));
-        lua_rawgeti(L, index, (lua_Integer)(2 * i + 2));
-        const char *name = luaL_checklstring(L, -2, &name_size);
-        const char *value = luaL_checklstring(L, -1, &value_size);
-        luaL_argcheck(L, is_token(name, name_size), index, "header name must be an ASCII token");
-        luaL_argcheck(L, is_valid_header_value(value, value_size), index,
-                      "header value must not contain line breaks or other control characters");
-        total += name_size + value_size;
-        fields[i] = (struct http_field){.name = name, .value = value};
-        lua_pop(L, 2);
-    }
-    luaL_argcheck(L, total <= HTTP_FIELD_BYTES_MAX, index, "headers exceed 16 KiB");
-    return fields;
 }
 
 static int on_response(lua_State *L, int status, lua_KContext ctx)
@@ -106,7 +57,7 @@ static int core_http_request(lua_State *L)
          i++) { /* Before a pushed value can occupy an absent argument. */
         spec.paths[i] = luaL_optstring(L, 7 + i, NULL);
     }
-    spec.fields = api_push_fields(L, 3, &spec.fields_count);
+    spec.fields = fields_push(L, 3, &spec.fields_count);
     const char *body = luaL_checklstring(L, 4, &body_size);
     luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4, "body exceeds 16 MiB");
     lua_Integer timeout_ms = luaL_checkinteger(L, 5), reply_max = luaL_checkinteger(L, 6);
@@ -141,20 +92,10 @@ static int core_http_request(lua_State *L)
 
 /* ---- routes ---------------------------------------------------------------------------------- */
 
-/* Registry key of the route handler table, indexed by route ID. */
-static const char handlers_key;
-
-void api_push_route_handler(lua_State *L, uint64_t id)
-{
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &handlers_key);
-    lua_rawgeti(L, -1, (lua_Integer)id);
-    lua_remove(L, -2);
-}
-
 /* Stack: [-1, +0]. */
 static void set_handler(lua_State *L, uint64_t id)
 {
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &handlers_key);
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &route_handlers_key);
     lua_insert(L, -2);
     lua_rawseti(L, -2, (lua_Integer)id);
     lua_pop(L, 1);
@@ -230,8 +171,8 @@ static int core_http_stream(lua_State *L)
     struct buffer list = {0};
     lua_Integer status = luaL_checkinteger(L, 1);
     serve_check_status(L, status);
-    const struct http_field *fields = api_push_fields(L, 2, &count);
-    serve_write_fields(&list, fields, count);
+    const struct http_field *fields = fields_push(L, 2, &count);
+    fields_write(&list, fields, count);
     struct served *s = serve_stream(thread_app(L)->host->current, (int)status, buffer_bytes(&list));
     buffer_close(&list);
     if (s == NULL) {
@@ -379,7 +320,7 @@ static int core_http_unroute(lua_State *L)
 void api_http_prepare(lua_State *L)
 {
     lua_newtable(L);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &handlers_key);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &route_handlers_key);
 }
 
 void api_http_add(lua_State *L)

@@ -13,28 +13,12 @@
 #include "script/tasks/task.h"
 #include "wire/fence.h"
 
-#define LEAD_TYPE "moonkeeper.lead"
-
 /* Registry key of the method table. */
 static const char methods_key;
-
-struct lead_handle {
-    uint64_t term;
-    uint64_t token;
-    uint64_t tenure;
-};
 
 static struct lead_handle *check_handle(lua_State *L)
 {
     return luaL_checkudata(L, 1, LEAD_TYPE);
-}
-
-void api_lead_push(lua_State *L, const struct lead *lead)
-{
-    struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
-    *handle =
-        (struct lead_handle){.term = lead->term, .token = lead->token, .tenure = lead->tenure};
-    luaL_setmetatable(L, LEAD_TYPE);
 }
 
 static void raise_if_not_leader(lua_State *L, const char *reason)
@@ -124,7 +108,7 @@ static int core_current_lead(lua_State *L)
         lua_pushnil(L);
         return 1;
     }
-    api_lead_push(L, &task->lead->lead);
+    lead_push_handle(L, &task->lead->lead);
     lua_pushstring(L, task->lead->name);
     return 2;
 }
@@ -184,24 +168,13 @@ static int core_is_declaring(lua_State *L)
     return 1;
 }
 
-static const char wrapper_key = 0;
-
 /* wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder) */
 static int core_wrap_declared_leader_work(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     lua_settop(L, 1);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &wrapper_key);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &lead_wrapper_key);
     return 0;
-}
-
-bool api_lead_push_wrapper(lua_State *L)
-{
-    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &wrapper_key) == LUA_TFUNCTION) {
-        return true;
-    }
-    lua_pop(L, 1);
-    return false;
 }
 
 void api_lead_prepare(lua_State *L)

@@ -16,6 +16,7 @@
 #include "script/hooks/uncaught.h"
 #include "script/outage.h"
 #include "script/sandbox/display.h"
+#include "script/sandbox/sandbox.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -764,7 +765,7 @@ int api_core_open(lua_State *L)
     api_hook_add(L);
     api_lead_add(L);
     api_metrics_add(L);
-    api_modules_add(L);
+    modules_add_bindings(L);
     api_node_add(L);
     api_cluster_add(L);
     api_cron_add(L);

@@ -10,6 +10,7 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/apps/manager.h"
 #include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
@@ -52,7 +53,7 @@ static int compile(lua_State *L, struct open_args *open_args)
 {
     const struct script_app *spec = open_args->spec;
     bool should_lint = spec->lint && !is_bundled_path(spec->path);
-    int status = sources_compile(L, spec->path, open_args->text);
+    int status = modules_compile(L, spec->path, open_args->text);
     if (status == LUA_OK && should_lint) {
         /* Compiling a large file in the main task would exceed its CPU budget. */
         status = sources_check_syntax(L, &thread_app(L)->sources);
@@ -68,6 +69,21 @@ static int compile(lua_State *L, struct open_args *open_args)
     return 0;
 }
 
+/* Makes the modules that are written in C available to require. Stack: [-0, +0]. */
+static void preload_bindings(lua_State *L)
+{
+    lua_getfield(L, LUA_REGISTRYINDEX, LUA_PRELOAD_TABLE);
+    lua_pushcfunction(L, api_core_open);
+    lua_setfield(L, -2, "moonkeeper.core");
+    lua_pushcfunction(L, api_protobuf_open);
+    lua_setfield(L, -2, "moonkeeper.protobuf");
+    if (thread_app(L)->kind == SCRIPT_APP_MANAGER) {
+        lua_pushcfunction(L, manager_api_open);
+        lua_setfield(L, -2, "moonkeeper.apps.host");
+    }
+    lua_pop(L, 1);
+}
+
 /* Runs in protected mode, with a struct open_args at stack index 1. */
 static int open_state(lua_State *L)
 {
@@ -78,6 +94,7 @@ static int open_state(lua_State *L)
     hooks_open(L);
     value_open(L);
     sandbox_open(L, open_args->spec);
+    preload_bindings(L);
     api_prepare(L, open_args->spec->config);
     return compile(L, open_args);
 }

@@ -7,7 +7,10 @@
 
 #include "script/core/manager_state.h"
 
-/* All of these functions accept a host without a manager. */
+/* Opens "moonkeeper.apps.host". Stack: [-0, +1]. Raises: out of memory. */
+int manager_api_open(lua_State *L);
+
+/* The following functions accept a host without a manager. */
 
 /* Records a change of the mk.apps state machine. */
 void manager_on_deployment(struct script_host *host);

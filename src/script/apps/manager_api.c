@@ -12,6 +12,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/apps/manager.h"
 #include "script/calls/console.h"
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
@@ -566,7 +567,7 @@ static int host_discard_gaps(lua_State *L)
     return 1;
 }
 
-int api_apps_open(lua_State *L)
+int manager_api_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"app", host_app},

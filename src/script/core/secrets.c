@@ -235,3 +235,30 @@ void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *o
         }
     }
 }
+
+void secrets_append_line(struct bytes text, const struct secrets *secrets, char *out,
+                         size_t capacity)
+{
+    static const char mask[] = "<secret>", ellipsis[] = "...";
+    size_t size = strlen(out), at = 0;
+    while (at < text.size) {
+        size_t hidden = secrets_match(secrets, text, at).size_bytes;
+        if (size + (hidden > 0 ? strlen(mask) : 1) >= capacity) {
+            size -= strlen(ellipsis);
+            while (size > 0 && (out[size] & 0xc0) == 0x80) { /* UTF-8 continuation byte */
+                size--;
+            }
+            memcpy(out + size, ellipsis, sizeof ellipsis);
+            return;
+        }
+        if (hidden > 0) {
+            memcpy(out + size, mask, sizeof mask);
+            size += strlen(mask);
+            at += hidden;
+        } else {
+            uint8_t byte = text.data[at++];
+            out[size++] = (char)(byte < ' ' || byte == 0x7f ? ' ' : byte);
+        }
+    }
+    out[size] = 0;
+}

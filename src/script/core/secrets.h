@@ -29,4 +29,9 @@ struct secret_match secrets_match(const struct secrets *set, struct bytes text, 
 /* Appends the text to out, with "<LABEL>" in place of each secret. */
 void secrets_mask(const struct secrets *set, struct bytes text, struct buffer *out);
 
+/* Appends text to the string `out` as a single line, which ends with "..." if it does not fit. Each
+ * occurrence of a secret becomes "<secret>". */
+void secrets_append_line(struct bytes text, const struct secrets *secrets, char *out,
+                         size_t capacity);
+
 #endif

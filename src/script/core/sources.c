@@ -9,7 +9,6 @@
 #include <xxhash.h>
 
 #include "base/alloc.h"
-#include "script/sandbox/openresty.h"
 #include "wire/reader.h"
 
 /* Beyond RECORDS_MAX, failed reads are not recorded, because a script can try any number of
@@ -164,9 +163,6 @@ int sources_compile(lua_State *L, const char *path, struct bytes text)
     const char *code = start < text.size ? (const char *)text.data + start : "";
     int status = luaL_loadbufferx(L, code, text.size - start, lua_pushfstring(L, "@%s", path), "t");
     lua_remove(L, -2);
-    if (status == LUA_OK) {
-        openresty_provide(L, text);
-    }
     return status;
 }
 

@@ -1,6 +1,6 @@
 #include "script/debug/action.h"
 
-#include "script/sandbox/display.h"
+#include "script/core/secrets.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 
@@ -32,15 +32,15 @@ bool action_is_background(const struct action *a)
 
 void action_add_call(struct action *a, struct bytes text)
 {
-    display_append(text, a->secrets, a->call, sizeof a->call);
+    secrets_append_line(text, a->secrets, a->call, sizeof a->call);
 }
 
 void action_add_subject(struct action *a, struct bytes text)
 {
     if (a->subject[0] != 0 && text.size > 0) {
-        display_append(bytes_of_string(" "), NULL, a->subject, sizeof a->subject);
+        secrets_append_line(bytes_of_string(" "), NULL, a->subject, sizeof a->subject);
     }
-    display_append(text, a->secrets, a->subject, sizeof a->subject);
+    secrets_append_line(text, a->secrets, a->subject, sizeof a->subject);
 }
 
 /* Returns the contents of a string, or no bytes for another value. */

@@ -6,7 +6,6 @@
 
 #include "base/checksum.h"
 #include "base/min.h"
-#include "script/api/api.h"
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
 #include "script/hooks/hook.h"
@@ -246,6 +245,26 @@ void lead_schedule(struct hook *hook)
     }
 }
 
+void lead_push_handle(lua_State *L, const struct lead *lead)
+{
+    struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
+    *handle =
+        (struct lead_handle){.term = lead->term, .token = lead->token, .tenure = lead->tenure};
+    luaL_setmetatable(L, LEAD_TYPE);
+}
+
+const char lead_wrapper_key;
+
+/* Pushes the wrapper of declared work, or returns false. Stack: [-0, +0|1]. */
+static bool push_wrapper(lua_State *L)
+{
+    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &lead_wrapper_key) == LUA_TFUNCTION) {
+        return true;
+    }
+    lua_pop(L, 1);
+    return false;
+}
+
 /* Runs under app_protect(). */
 static int start_tenure(lua_State *L)
 {
@@ -255,12 +274,12 @@ static int start_tenure(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
     const int hook_index = lua_gettop(L);
-    const bool is_wrapped = hook->lead.is_declared && api_lead_push_wrapper(L);
+    const bool is_wrapped = hook->lead.is_declared && push_wrapper(L);
     if (is_wrapped) {
         lua_pushstring(L, hook->name);
     }
     lua_getiuservalue(L, hook_index, HOOK_UV_FUNCTION);
-    api_lead_push(L, &hook->lead);
+    lead_push_handle(L, &hook->lead);
     struct task_spec spec = {.kind = TASK_LEAD,
                              .lead = hook,
                              .where = where,

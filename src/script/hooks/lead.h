@@ -16,6 +16,7 @@
 #ifndef MK_SCRIPT_HOOKS_LEAD_H
 #define MK_SCRIPT_HOOKS_LEAD_H
 
+#include <lua.h>
 #include <stdbool.h>
 #include <stdint.h>
 
@@ -80,6 +81,17 @@ struct lead {
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };
 
+/* The userdata that a while_leader callback receives. Its methods are in api/lead.c. */
+#define LEAD_TYPE "moonkeeper.lead"
+struct lead_handle {
+    uint64_t term;
+    uint64_t token;
+    uint64_t tenure;
+};
+
+/* Registry key of the argument of core.wrap_declared_leader_work(). */
+extern const char lead_wrapper_key;
+
 /* The part of a task that makes it a cleaner; zeroed in other tasks. */
 struct lead_cleaner {
     uint64_t scope;  /* scope of the tenure */
@@ -134,5 +146,8 @@ struct hook *lead_find_tenure(const struct task *cleaner);
 bool lead_has_tenure(const struct app *app, const char *name);
 /* Returns the group of the app's cleanup commands; see struct process_cleanup. */
 uint64_t lead_cleanup_group(const struct app *app);
+
+/* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
+void lead_push_handle(lua_State *L, const struct lead *lead);
 
 #endif

@@ -8,9 +8,9 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/json_text.h"
-#include "script/api/api.h"
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
+#include "script/http/fields.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
@@ -301,15 +301,6 @@ void serve_check_status(lua_State *L, lua_Integer status)
     }
 }
 
-void serve_write_fields(struct buffer *out, const struct http_field *fields, size_t count)
-{
-    write_array(out, (uint32_t)(2 * count));
-    for (size_t i = 0; i < count; i++) {
-        write_text(out, fields[i].name);
-        write_text(out, fields[i].value);
-    }
-}
-
 struct completion {
     struct served *served;
     struct task *task;
@@ -329,14 +320,14 @@ static int send_handler_result(lua_State *L)
     lua_rawgeti(L, 2, 2);
     lua_rawgeti(L, 2, 3);
     size_t count;
-    const struct http_field *fields = api_push_fields(L, 4, &count);
+    const struct http_field *fields = fields_push(L, 4, &count);
     size_t body_size;
     lua_Integer status = luaL_checkinteger(L, 3);
     const char *body = luaL_checklstring(L, 5, &body_size);
     serve_check_status(L, status);
     span_end_with_status(&completion->task->run, "", (int)status);
     struct buffer list = {0};
-    serve_write_fields(&list, fields, count);
+    fields_write(&list, fields, count);
     send_response(s, &(struct http_reply){.status = (int)status,
                                           .fields = buffer_bytes(&list),
                                           .body = bytes_of(body, body_size)});
@@ -546,6 +537,16 @@ static struct slice encode_principal(const struct served *s)
     return principal;
 }
 
+const char route_handlers_key;
+
+/* Stack: [-0, +1]. */
+static void push_route_handler(lua_State *L, uint64_t id)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &route_handlers_key);
+    lua_rawgeti(L, -1, (lua_Integer)id);
+    lua_remove(L, -2);
+}
+
 /* Spawns the handler task. Runs under app_protect(). */
 static int spawn_handler(lua_State *L)
 {
@@ -553,7 +554,7 @@ static int spawn_handler(lua_State *L)
     char where[TASK_WHERE_MAX];
     luaL_checkstack(L, 8, NULL);
     snprintf(where, sizeof where, "route %s %s", s->route->method, s->route->pattern);
-    api_push_route_handler(L, s->route->id);
+    push_route_handler(L, s->route->id);
     lua_createtable(L, 0, 10);
     set_text(L, "method", s->method);
     set_text(L, "path", s->path);

@@ -94,9 +94,6 @@ void serve_close(struct script_host *host);
 
 /* Raises an error if status is not a valid HTTP status code. */
 void serve_check_status(lua_State *L, lua_Integer status);
-/* Encodes headers as a MessagePack array of alternating names and values. */
-struct http_field;
-void serve_write_fields(struct buffer *out, const struct http_field *fields, size_t count);
 /* Starts a streaming response. Returns NULL if the task is not a route handler or a response was
  * already sent. */
 struct served *serve_stream(struct task *task, int status, struct bytes fields);
@@ -111,6 +108,8 @@ void serve_chunk(struct served *s, struct bytes chunk);
 /* Frees s->received, so that further messages can be requested. */
 void serve_free_received(struct served *s);
 
+/* Registry key of the table of handler functions, indexed by route ID. */
+extern const char route_handlers_key;
 /* Adds a route; the caller stores the handler under *id. If this replaces a route of the same app,
  * *replaced is the old ID, otherwise 0. Errors: EXISTS (owned by another app), INVALID. */
 enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint64_t *replaced,

@@ -9,32 +9,6 @@
 
 enum { STRING_BYTES_MAX = 256 };
 
-void display_append(struct bytes text, const struct secrets *secrets, char *out, size_t capacity)
-{
-    static const char mask[] = "<secret>", ellipsis[] = "...";
-    size_t size = strlen(out), at = 0;
-    while (at < text.size) {
-        size_t hidden = secrets_match(secrets, text, at).size_bytes;
-        if (size + (hidden > 0 ? strlen(mask) : 1) >= capacity) {
-            size -= strlen(ellipsis);
-            while (size > 0 && (out[size] & 0xc0) == 0x80) { /* UTF-8 continuation byte */
-                size--;
-            }
-            memcpy(out + size, ellipsis, sizeof ellipsis);
-            return;
-        }
-        if (hidden > 0) {
-            memcpy(out + size, mask, sizeof mask);
-            size += strlen(mask);
-            at += hidden;
-        } else {
-            uint8_t byte = text.data[at++];
-            out[size++] = (char)(byte < ' ' || byte == 0x7f ? ' ' : byte);
-        }
-    }
-    out[size] = 0;
-}
-
 /* Replaces the buffer at the top of the stack with its text. Stack: [-1, +1]. */
 static const char *replace_with_text(lua_State *L, struct buffer *masked)
 {
@@ -65,13 +39,13 @@ const char *display_push_masked_with(lua_State *L, struct bytes text, int list_i
     return replace_with_text(L, masked);
 }
 
-/* Returns a string argument as display_append() shows it. */
+/* Returns a string argument as secrets_append_line() shows it. */
 static int abridge(lua_State *L)
 {
     size_t size;
     const char *text = luaL_checklstring(L, 1, &size);
     char line[STRING_BYTES_MAX] = "";
-    display_append(bytes_of(text, size), thread_app(L)->secrets, line, sizeof line);
+    secrets_append_line(bytes_of(text, size), thread_app(L)->secrets, line, sizeof line);
     lua_pushstring(L, line);
     return 1;
 }

@@ -7,10 +7,6 @@
 #include "base/bytes.h"
 #include "script/core/secrets.h"
 
-/* Appends text to the string `out` as a single line, which ends with "..." if it does not fit. Each
- * occurrence of a secret becomes "<secret>". */
-void display_append(struct bytes text, const struct secrets *secrets, char *out, size_t capacity);
-
 /* Pushes and returns the text with the app's secrets masked. Stack: [-0, +1]. */
 const char *display_push_masked(lua_State *L, struct bytes text);
 /* Like display_push_masked(), but masks the strings of the list at an absolute index instead. */

@@ -8,11 +8,11 @@
 #include "lua/compile.h"
 #include "lua/embed.h"
 #include "machine/machine.h"
-#include "script/api/api.h"
 #include "script/core/bundled.h"
 #include "script/core/host.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
+#include "script/sandbox/openresty.h"
 #include "script/sandbox/sandbox.h"
 
 #define REQUIRE_KEY "moonkeeper.require"
@@ -126,7 +126,7 @@ static bool push_file_loader(lua_State *L, const char *file)
     }
     /* Lua code could read the file again, which would invalidate the borrowed text. */
     text = bytes_of(lua_pushlstring(L, (const char *)text.data, text.size), text.size);
-    if (!push_substitute(L, lua_gettop(L)) && sources_compile(L, file, text) != LUA_OK) {
+    if (!push_substitute(L, lua_gettop(L)) && modules_compile(L, file, text) != LUA_OK) {
         luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1), file,
                    lua_tostring(L, -1));
     }
@@ -227,6 +227,15 @@ static void set_searchers(lua_State *L, bool c_modules)
     lua_pop(L, 1);
 }
 
+int modules_compile(lua_State *L, const char *path, struct bytes text)
+{
+    int status = sources_compile(L, path, text);
+    if (status == LUA_OK) {
+        openresty_provide(L, text);
+    }
+    return status;
+}
+
 void modules_open(lua_State *L, const struct script_app *app)
 {
     bool c_modules = app->lua_cpath != NULL && !thread_app(L)->host->options.simulated;
@@ -249,16 +258,7 @@ void modules_open(lua_State *L, const struct script_app *app)
     lua_pushstring(L, c_modules ? app->lua_cpath : "");
     lua_setfield(L, -2, "cpath");
     set_searchers(L, c_modules);
-    lua_getfield(L, -1, "preload");
-    lua_pushcfunction(L, api_core_open);
-    lua_setfield(L, -2, "moonkeeper.core");
-    lua_pushcfunction(L, api_protobuf_open);
-    lua_setfield(L, -2, "moonkeeper.protobuf");
-    if (app->kind == SCRIPT_APP_MANAGER) {
-        lua_pushcfunction(L, api_apps_open);
-        lua_setfield(L, -2, "moonkeeper.apps.host");
-    }
-    lua_pop(L, 2);
+    lua_pop(L, 1);
 }
 
 /* read_relative_file(path) -> contents | nil, err. Relative paths are resolved against the script's
@@ -297,7 +297,7 @@ static int embedded_file(lua_State *L)
     return 1;
 }
 
-void api_modules_add(lua_State *L)
+void modules_add_bindings(lua_State *L)
 {
     lua_pushcfunction(L, embedded_file);
     lua_setfield(L, -2, "embedded_file");

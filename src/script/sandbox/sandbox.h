@@ -6,6 +6,8 @@
 #include <lauxlib.h>
 #include <lua.h>
 
+#include "base/bytes.h"
+
 struct script_app;
 
 /* Stack: [-0, +0]. Raises: out of memory. */
@@ -28,6 +30,10 @@ void sandbox_wrap(lua_State *L, const luaL_Reg *functions);
 void modules_open(lua_State *L, const struct script_app *app);
 /* Pushes a module, even if the script has replaced require. Stack: [-0, +1]. Raises: as require. */
 void modules_require(lua_State *L, const char *name);
+/* Like sources_compile(), for a chunk that is going to run and may need `ngx` (openresty.h). */
+int modules_compile(lua_State *L, const char *path, struct bytes text);
+/* Adds the file readers of moonkeeper.core to the table on top of the stack. Stack: [-0, +0]. */
+void modules_add_bindings(lua_State *L);
 /* shell.c: installs os.execute and io.popen. Stack: [-0, +0]. */
 void shell_open(lua_State *L);
 

@@ -1,0 +1,16 @@
+/* The header fields that scripts set in HTTP requests and responses. */
+#ifndef MK_SCRIPT_HTTP_FIELDS_H
+#define MK_SCRIPT_HTTP_FIELDS_H
+
+#include <lua.h>
+
+#include "base/bytes.h"
+#include "port/http.h"
+
+/* Validates and converts the HTTP header list {name, value, ...} at index. The result borrows the
+ * list's strings. Stack: [-0, +1]. Raises: invalid header. */
+struct http_field *fields_push(lua_State *L, int index, size_t *count);
+/* Encodes headers as a MessagePack array of alternating names and values. */
+void fields_write(struct buffer *out, const struct http_field *fields, size_t count);
+
+#endif
