@@ -766,51 +766,51 @@ function core.socket_shutdown(...) end
 ---@return any ...
 function core.socket_start_tls(...) end
 
--- spawn(fn, ...) -> Task. Spawns an internal helper of the current task. (src/script/api/task.c)
+-- spawn(fn, ...) -> Task. Spawns an internal helper of the current task. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn(...) end
 
 -- spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_block(...) end
 
 -- spawn_daemon(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app stops.
--- During a reload, it does not start until the new generation is active. (src/script/api/task.c)
+-- During a reload, it does not start until the new generation is active. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_daemon(...) end
 
 -- spawn_daemon_work(fn, ...) -> Task. Like spawn_daemon, for a task of the script.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_daemon_work(...) end
 
--- spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. (src/script/api/task.c)
+-- spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_in_scope(...) end
 
 -- spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_named(...) end
 
 -- spawn_scope(fn, ...) -> Task. Spawns a block that fails if any of its children fails.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_scope(...) end
 
 -- spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
--- permissions. Intended for library tasks that serve several users. (src/script/api/task.c)
+-- permissions. Intended for library tasks that serve several users. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_shared(...) end
 
 -- spawn_timer(fn) -> Task. Like spawn_in_scope, for the task behind an mk.timer.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_timer(...) end
 
 -- spawn_work(fn, ...) -> Task. Spawns a child that the current task waits for before finishing.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_work(...) end
 
@@ -820,12 +820,12 @@ function core.stall_ms(...) end
 
 -- start_daemon(fn, ...) -> Task. Like spawn_daemon, but the task starts even during a reload. Intended
 -- for tasks that look after a process or lease that the caller is already using.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.start_daemon(...) end
 
 -- start_shared(fn, ...) -> Task. Like spawn_shared, but the task starts even during a reload.
--- (src/script/api/task.c)
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.start_shared(...) end
 

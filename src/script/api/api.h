@@ -48,6 +48,7 @@ void api_lead_add(lua_State *L);
 void api_metrics_add(lua_State *L);
 void api_net_add(lua_State *L);
 void api_span_add(lua_State *L);
+void api_spawn_add(lua_State *L);
 void api_node_add(lua_State *L);
 
 /* Register metatables. Stack: [-0, +0]. */
@@ -85,6 +86,9 @@ void api_task_observer_on_spawn(lua_State *L);
 int api_task_observer_on_join(lua_State *L, int count);
 
 struct task;
+/* Returns the parent for a new task. Tasks spawned by a main chunk or eval have no parent, so they
+ * outlive the chunk. */
+struct task *api_spawn_parent(lua_State *L);
 /* Raises an error if the task is a leader task and leadership has been lost. Called before
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);

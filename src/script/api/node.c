@@ -759,6 +759,7 @@ void api_node_add(lua_State *L)
 int api_core_open(lua_State *L)
 {
     lua_newtable(L);
+    api_spawn_add(L);
     api_task_add(L);
     api_task_observer_add(L);
     api_changes_add(L);
