@@ -11,7 +11,7 @@
  *   activate: Atomically move queued events to the new hooks of the same name.
  *
  * If any phase before stop fails, the old generation resumes and receives the queued events. A
- * newly added app that fails is listed as failed. See reload.c for the phase timeouts.
+ * newly added app that fails is listed as failed. See handover.c for the phase timeouts.
  *
  * Reloads run concurrently unless they can affect the same app.
  *
