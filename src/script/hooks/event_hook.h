@@ -16,13 +16,10 @@
 #ifndef MK_SCRIPT_HOOKS_EVENT_HOOK_H
 #define MK_SCRIPT_HOOKS_EVENT_HOOK_H
 
-#include <lua.h>
-
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/event_queue.h"
 
 struct hook;
-struct hook_spec;
 
 struct event_hook {
     bool replay; /* the script has asked for the current state events */
@@ -36,24 +33,13 @@ struct event_hook {
     uint64_t text_hash;        /* hash of a declared hook, to detect an edit */
 };
 
-/* Initializes hook->events. The hook is on top of the stack. Stack: [-0, +0]. */
-void event_hook_init(lua_State *L, struct hook *hook, const struct hook_spec *spec);
-/* Discards the events of a hook that has been removed. Its last call may still be running. */
-void event_hook_stop(struct hook *hook);
-/* Moves the pending events of a replaced hook to its replacement. */
-void event_hook_inherit_queue(struct hook *hook, struct hook *old);
-/* Queues the events after after_seq, so that an app that waits while it loads or applies settings
- * does not miss them. Events older than a minute are skipped, and so are superseded ones, because
- * another hook may already have handled their successors. */
-void event_hook_catch_up(struct hook *hook, uint64_t after_seq);
-bool hook_wants_event(const struct hook *hook, const struct script_event *event);
-/* Queues an event that occurred before the hook was registered, unless the hook already has it. */
-void event_hook_queue_missed(struct hook *hook, struct queued_event *queued);
-
 /* Assigns a sequence number and queues the event for all matching hooks. Takes ownership. */
 void hooks_deliver(struct script_host *host, struct script_event *event_take);
 /* Creates and delivers an event that originates in the script host. */
 void hooks_emit(struct script_host *host, const char *name, struct bytes fields);
+bool hook_wants_event(const struct hook *hook, const struct script_event *event);
+/* Adds an event to the hook's queue, or counts it as dropped. The caller wakes the hook. */
+void event_hook_enqueue(struct hook *hook, struct queued_event *queued);
 
 /* Starts a call if the hook has an event to handle and it is the hook's turn. */
 void event_hook_dispatch(struct hook *hook);
