@@ -5,8 +5,9 @@ add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.p
 add_test(NAME lint/dependencies COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/dependencies.py)
 add_test(NAME lint/internal_methods COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/internal_methods.py)
 add_test(NAME lint/variables COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/variables.py)
-add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS
-         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/node_layers.py $<TARGET_OBJECTS:mk_node>)
+add_test(NAME lint/call_layers COMMAND_EXPAND_LISTS
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/call_layers.py $<TARGET_OBJECTS:mk_node>
+                 "$<FILTER:$<TARGET_OBJECTS:mk_script>,INCLUDE,/src/script/>")
 if(NOT CMAKE_CROSSCOMPILING)
     add_test(NAME lint/installation COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/installation.sh ${CMAKE_BINARY_DIR})
 endif()

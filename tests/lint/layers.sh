@@ -1,6 +1,7 @@
 #!/bin/sh
 # A directory of src/ may include headers only from itself and from earlier directories in the list.
-# The only public header of raft/ is raft.h. node_layers.py checks the layers inside node/.
+# The only public header of raft/ is raft.h. call_layers.py checks the layers inside node/ and
+# script/.
 set -eu
 cd "$(dirname "$0")/../.."
 

@@ -1,14 +1,25 @@
 #!/usr/bin/env python3
-"""Checks the order of the layers in src/node: node_layers.py OBJECT_FILE...
+"""Checks the order of the layers in src/node and src/script: call_layers.py OBJECT_FILE...
 
 A layer may reference only symbols that are defined in the same or an earlier layer. The check reads
-object files because all layers include the same header for struct node."""
+object files because the layers of a directory all include the header of their shared state."""
 import os
 import re
 import subprocess
 import sys
 
 LAYERS = [
+    "script/core",
+    "script/debug",
+    "script/protobuf",
+    "script/tasks",
+    "script/sandbox",
+    "script/hooks",
+    "script/http",
+    "script/calls",
+    "script/api",
+    "script/apps",
+    "script",
     "node/core",
     "node/events",
     "node/kv",
@@ -19,7 +30,7 @@ LAYERS = [
     "node/api",
     "node",
 ]
-# Every layer submits events to the Raft core through this function.
+# Every layer of src/node submits events to the Raft core through this function.
 ALLOWED = {"node_turn"}
 
 
@@ -40,8 +51,8 @@ def layer_of(path):
 
 def main(objects):
     owners = {name: layer_of(path) for path, name in list_symbols(objects, "--defined-only")}
-    if not ALLOWED <= owners.keys():
-        return "cannot find the symbols of src/node in the object files"
+    if set(owners.values()) != set(range(len(LAYERS))):
+        return "cannot find the symbols of every layer in the object files"
     return (
         "\n".join(
             f"{path.rpartition('/src/')[2]}: {name} belongs to the higher layer {LAYERS[owners[name]]}"
