@@ -345,7 +345,7 @@ static struct script_host *new_host(struct sim_scripts *s)
         .log = &s->log,
         .simulated = true,
         .no_route_message = "no app route matches this path; built-in endpoints require "
-                            "moonkeeper test --real",
+                            "moonkeeper test --real, but node:metrics() works in simulation",
         .node = {.id = o->node.name,
                  .addr = o->node.peer_address,
                  .version = "simulated",
