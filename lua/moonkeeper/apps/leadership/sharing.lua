@@ -1,5 +1,5 @@
--- Copies the streaks (failing_work.lua) and the rotation (rotation.lua) from the leader to the other nodes, so
--- that the next leader keeps reporting the errors, and does not move the leadership again too soon.
+-- Copies the streaks (failing_work.lua) and the rotation (rotation.lua) from the leader to the other nodes,
+-- so that the next leader keeps reporting the errors, and does not move the leadership again too soon.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
