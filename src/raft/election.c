@@ -292,7 +292,7 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
 {
     bool prevote = m->vote_reply.prevote;
     /* A reply to an earlier campaign must not count. A granted pre-vote echoes the requested term.
-     * A refused one has the voter's own term, and is dropped here because it changes nothing. */
+     * A refused one matters only if the voter's term is higher, which receive_reply() handles. */
     bool waiting = prevote ? r->role == RAFT_PRE_CANDIDATE && m->term == r->term + 1
                            : r->role == RAFT_CANDIDATE && m->term == r->term;
     if (!waiting) {

@@ -63,7 +63,7 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
         return false;
     }
     bool is_follower = r->role == RAFT_FOLLOWER || r->role == RAFT_LEARNER;
-    /* A candidate also gives up when another node has won its own term (§5.2). */
+    /* A candidate also gives up when another node has won the election of the same term (§5.2). */
     if (m->term > r->term || !is_follower) {
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
