@@ -227,7 +227,8 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_proposal(n, q, ERR_SHUTDOWN);
         return;
     }
-    if (get_payload_size(q) > n->options.proposal_bytes_max) {
+    /* Sources have their own limit, so that no setting keeps out a built-in state machine. */
+    if (q->kind != ENTRY_MACHINE && get_payload_size(q) > n->options.proposal_bytes_max) {
         reject_proposal(n, q, ERR_TOO_LARGE);
         return;
     }

@@ -364,3 +364,8 @@ t.describe("a long queue", function()
     end
   end, OPTIONS)
 end)
+
+t.it("runs tasks although the source of mk.jobs exceeds limits.proposal_bytes", function()
+  local c <close> = start({}, { limits = { proposal_bytes = 64 * 1024 } })
+  tasks.wait(c, tasks.submit(c, { argv = { "greets" } }), "done")
+end)
