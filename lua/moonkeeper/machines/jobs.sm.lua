@@ -12,7 +12,7 @@
 -- A run has these fields, by state. Versions before 2 can also have set name, is_invalid and loss.
 --
 --   always      kind, sequence, state, attempt, submitted_ms, failures, earlier, input_bytes, output_bytes;
---               from the submission: key, keep, retries, timeout_ms, placement
+--               from the submission: key, keep, retries, timeout_ms, placement, owner
 --   serial      slot, slot_ms, expires_ms, requested_by
 --   attempted   node, token, started_ms; after the result: outcome, error, code, signal, duration_ms, lost
 --   unfinished  avoid and is_last, which place the next attempt
@@ -1041,7 +1041,7 @@ end
 local function conclude(ctx, id, run, result)
   local kind = kind_of(ctx, run)
   local outcome = result.outcome
-  -- Otherwise, two such nodes could take turns forever.
+  -- The node had no free process slot. Unless the run avoids it, two such nodes could take turns forever.
   if result.is_starved then
     avoid_node(run)
   end
@@ -1258,13 +1258,14 @@ local FIELDS = {
       return not has_depth(value, ARGS_LEVELS_MAX + 1)
     end,
   },
+  -- packed_args and json_bytes replace large args; see moonkeeper.queue.arguments.
   packed_args = {
     "at most 300 KiB",
     function(text)
       return type(text) == "string" and #text <= PACKED_ARGS_BYTES_MAX
     end,
   },
-  json_bytes = integer_from(0), -- These two replace large args; see moonkeeper.queue.arguments.
+  json_bytes = integer_from(0),
   -- A slot is substituted into commands, so it must be safe in a shell.
   slot = {
     "a time",

@@ -4,7 +4,7 @@
 --   st.leases[id]         { ttl_ms, deadline, keys = count, owner = user name, account, member }
 --   st.groups[member]     lease IDs ordered by group or proof hash, then by account
 --   st.deadlines[text]    lease IDs ordered by deadline
---   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
+--   st.attached[text]     one row per leased key: true if the owner attached it as meta.user, else false
 --   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
 --   st.removed_ms[user]   cluster time of a recent removal; the table is nil until a user is removed
 --   st.lease_limits[user] replaces USER_LEASES_DEFAULT; the table is nil until a limit is set
@@ -1178,8 +1178,8 @@ local READ_OPS = {
   names = "get, list, abort or txn (queries are read-only)",
 }
 
--- Evaluates all comparisons, including nested ones, before any write. Returns the plan { succeeded
--- =, ops = }, in which each nested transaction is replaced by its own plan.
+-- Evaluates all comparisons, including nested ones, before any write. Returns the plan
+-- { succeeded =, ops = }, in which each nested transaction is replaced by its own plan.
 local function plan_txn(st, args, limits)
   only(args, "compare ops otherwise")
   local failed
