@@ -43,7 +43,7 @@ end)
 
 t.it("runs exactly one copy after any faults", function()
   local c <close> = start()
-  c:explore { for_ms = 2000 }
+  c:explore { for_ms = 2000, runs = 32 }
   c:run_until(function()
     return is_running(c, "poller")
   end, 60000, "the poller")
