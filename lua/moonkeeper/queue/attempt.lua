@@ -294,6 +294,15 @@ local function work(self)
   core.cancel_children "the attempt has ended"
 end
 
+-- A function that has returned has succeeded only if all of its deferred functions have too.
+---@param self queue.Attempt
+local function withdraw_false_success(self)
+  local has_returned = self.definition.run and self.ending and self.ending.outcome == "ok"
+  if has_returned and core.failed(self.work) and not core.was_killed_for_leftovers(self.work) then
+    self.ending = nil
+  end
+end
+
 -- Waits for the work, and enforces the time limit.
 ---@param self queue.Attempt
 local function wait_for_work(self)
@@ -314,11 +323,7 @@ local function wait_for_work(self)
     end
     _, err = self.work:join(left_ms)
   end
-  -- A function that has returned has not succeeded if one of its deferred functions then fails.
-  local has_returned = self.definition.run and self.ending and self.ending.outcome == "ok"
-  if err and has_returned and not core.was_killed_for_leftovers(self.work) then
-    self.ending = nil
-  end
+  withdraw_false_success(self)
   -- The work was killed for its CPU time, or one of its tasks has failed.
   if err and not self.ending and not self:is_lost() then
     self.ending = { outcome = "failed", error = describe_error(self, err) }
@@ -340,6 +345,7 @@ function Attempt:conclude()
     outcome = "unstarted",
     is_starved = self.is_starved,
   }
+  withdraw_false_success(self) -- The attempt's task may have been canceled or killed while it waited.
   local ending = self.ending or self.session:describe_interruption(self)
   if self.started_ms or ending.outcome == "failed" then
     for name, value in pairs(ending) do

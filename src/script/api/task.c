@@ -388,15 +388,21 @@ static int core_call_failed(lua_State *L)
     return 1;
 }
 
-/* Returns true if the task at index 1 has ended inside a deferred function of the script, as opposed
- * to one of the library. Stack: [-0, +0]. */
-static bool has_ended_in_deferred(lua_State *L)
+/* Returns true if the task at index 1 has interrupted or skipped a deferred function of the script,
+ * as opposed to one of the library. Stack: [-0, +0]. */
+static bool has_unfinished_deferred(lua_State *L)
 {
     const int top = lua_gettop(L);
-    struct task_location at;
-    const bool is_found = lua_getiuservalue(L, 1, TASK_UV_DEFERRED) == LUA_TTABLE &&
-                          lua_rawgeti(L, -1, TASK_DEFERRED_RUNNING) == LUA_TFUNCTION &&
-                          task_info_locate_function(L, -1, &at);
+    bool is_found = false;
+    if (lua_getiuservalue(L, 1, TASK_UV_DEFERRED) == LUA_TTABLE) {
+        const lua_Integer last = (lua_Integer)lua_rawlen(L, -1);
+        for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last && !is_found; i++) {
+            struct task_location at;
+            is_found =
+                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && task_info_locate_function(L, -1, &at);
+            lua_pop(L, 1);
+        }
+    }
     lua_settop(L, top);
     return is_found;
 }
@@ -407,7 +413,7 @@ static int core_was_killed_for_leftovers(lua_State *L)
 {
     const struct task *task = check_task(L, 1);
     const bool was_killed = task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED;
-    lua_pushboolean(L, was_killed && !has_ended_in_deferred(L));
+    lua_pushboolean(L, was_killed && !task->failed && !has_unfinished_deferred(L));
     return 1;
 }
 

@@ -639,8 +639,53 @@ it(
     t.eq(run("deferred_raises").error, "no luck at the end")
     t.match(run("deferred_hangs").error, "deferred functions timed out")
     t.eq(run("leaves_program").state, "done")
+    t.eq(run("deferred_is_skipped").state, "failed")
+    t.eq(run("deferred_raises_and_leaves_program").state, "failed")
   end
 )
+
+t.describe("a run that is interrupted in a deferred function", function()
+  local function expire_lease(c)
+    c:pause(1)
+    c:run_for(30000)
+    c:resume(1)
+  end
+
+  local function restart_app(c)
+    t.ok(c:reload(1, { force = true }))
+  end
+
+  -- Returns the number of attempts until the run is done. In the first, the program exits with `code`.
+  local function count_attempts(interrupt, code)
+    local c <close> = t.cluster { n = 1, scripts = { APP } }
+    c:allow_errors "send failed"
+    c:program("send", { run_ms = 1000, code = code })
+    c:start()
+    c:run_for(1000)
+    local id =
+      t.ok(c:node(1):eval '(mk.queue("images"):submit("deferred_sends", nil, { retries = 1 }))')
+    c:run_until(function()
+      return c:programs("send")[1]
+    end, 5000, "the deferred function")
+    c:program("send", { run_ms = 10 })
+    interrupt(c)
+    c:run_for(40000)
+    t.eq(t.ok(c:query("mk.jobs", "run", { queue = "images", id = id })).state, "done")
+    return #c:programs "send"
+  end
+
+  it("is repeated if the end of its lease kills that function", function()
+    t.eq(count_attempts(expire_lease, 1), 2)
+  end)
+
+  it("is repeated if that function fails during a restart of the app", function()
+    t.eq(count_attempts(restart_app, 1), 2)
+  end)
+
+  it("is done if that function succeeds during a restart of the app", function()
+    t.eq(count_attempts(restart_app, 0), 1)
+  end)
+end)
 
 it(
   "an app's functions fail and are canceled without affecting others under the same lease [slow]",

@@ -35,6 +35,24 @@ queue:define {
   leaves_program = function()
     assert(mk.exec.spawn({ "stubborn" }, { stop_ms = 60000 }))
   end,
+  deferred_is_skipped = function()
+    mk.task.defer(function() end)
+    assert(mk.exec.spawn({ "stubborn" }, { stop_ms = 60000 }))
+  end,
+  deferred_raises_and_leaves_program = function()
+    assert(mk.exec.spawn({ "stubborn" }, { stop_ms = 60000 }))
+    mk.task.defer(function()
+      error("no luck at the end", 0)
+    end)
+  end,
+  deferred_sends = {
+    exclusive = true,
+    run = function()
+      mk.task.defer(function()
+        mk.exec.run({ "send" }, { check = true })
+      end)
+    end,
+  },
   sleeps = {
     exclusive = true,
     leader = "prefer",
