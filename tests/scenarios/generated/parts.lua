@@ -14,6 +14,7 @@
 ---@field needs string? Trait that an enclosing part must give.
 ---@field gives table<string, true>? Traits; see below.
 ---@field interrupts boolean? True if the part may stop a healthy program in a tolerated stall.
+---@field ends_at_once boolean? True if the work ends when $next returns, which cancels its timers.
 ---@field poke fun(node: t.Node, key: string)? Causes a call, if a write under "in/" does not.
 
 -- The traits:
@@ -67,7 +68,12 @@ parts.HELPERS = {
     end)
     done:wait()]],
   },
-  { "mk.task.defer(function() assert($next(arg)) end)", needs = "task", interrupts = true },
+  {
+    "mk.task.defer(function() assert($next(arg)) end)",
+    needs = "task",
+    interrupts = true,
+    ends_at_once = true,
+  },
   { "mk.timer.after(0, function() return $next(arg) end)", needs = "timers", interrupts = true },
 }
 
@@ -78,7 +84,7 @@ parts.ENDINGS = {
   { "$check mk.task.spawn($next, arg):join($ms)" },
   { "local task = mk.task.spawn($next, arg)\nmk.task.sleep($ms)\ntask:cancel()$(| task:wait())" },
   { 'mk.task.spawn($next, arg)\nmk.task.sleep($ms)\n$check nil, "planted"' },
-  { '$check $next(arg)\n$check nil, "planted"' },
+  { '$check $next(arg)\n$check nil, "planted"', ends_at_once = true },
   { 'mk.task.spawn(function() mk.task.sleep($ms) error "planted" end)\n$check $next(arg)' },
   {
     [[

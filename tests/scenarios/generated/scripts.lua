@@ -43,6 +43,9 @@ function Chain:accepts(part)
   if part.interrupts and self.is_steady then
     return false
   end
+  if part.needs == "timers" and self.ends_at_once then
+    return false
+  end
   return not part.needs or self.traits[part.needs]
 end
 
@@ -55,6 +58,7 @@ function Chain:add(list, count)
     until self:accepts(part)
     table.insert(self.templates, part[1])
     self.traits = part.gives or self.traits
+    self.ends_at_once = part.ends_at_once or self.ends_at_once
     self.poke = part.poke or self.poke
   end
 end
