@@ -89,7 +89,8 @@ local TimedCall = {
 
 -- Runs fn for at most ms. Returns its results, or nil and a timeout error, and propagates its
 -- errors. Child tasks are canceled and get a limited time to unwind before this function returns.
--- The results of fn are returned even if leftover processes had to be killed.
+-- The results of fn are returned even if leftover processes had to be killed, provided that its deferred
+-- functions have succeeded.
 function task.with_timeout(ms, fn, ...)
   if type(ms) ~= "number" then
     error("duration in ms must be a number, got " .. type(ms), 2)
