@@ -16,6 +16,7 @@ local IS_ROUTINE = { not_joined = true, catching_up = true, no_leader = true, sh
 ---@class changes.Reports
 ---@field has_cause boolean A fault or a broken version may cause errors.
 ---@field down_since_ms table<string, number> By program or file, the time at which it was first found down.
+---@field unreported table<string, boolean> True for those that lacked their error at the last poll.
 local Reports = { OUTAGE_MS = REPORT_MS + MARGIN_MS + 5 * POLL_MS }
 Reports.__index = Reports
 
@@ -75,14 +76,17 @@ function Reports:check()
     t.fail("an error has no cause: " .. reported)
   end
   local now_ms = self.c:now_ms()
-  local since_ms = {}
+  local since_ms, unreported = {}, {}
   for _, name in ipairs(self:list_down()) do
     since_ms[name] = self.down_since_ms[name] or now_ms
     local down_ms = now_ms - since_ms[name]
-    if down_ms > REPORT_MS + MARGIN_MS and has_answer and not reported then
-      t.fail(("no node reports an error, but %s has been down for %.0f ms"):format(name, down_ms))
+    -- A corrected version ends the error just before its program starts, so the next poll decides.
+    if self.unreported[name] then
+      t.fail(("no node reported an error, but %s has been down for %.0f ms"):format(name, down_ms))
     end
+    unreported[name] = down_ms > REPORT_MS + MARGIN_MS and has_answer and not reported
   end
+  self.unreported = unreported
   self.down_since_ms = since_ms
 end
 
@@ -95,6 +99,7 @@ function Reports.start(oracle, list_wanted)
     list_wanted = list_wanted,
     has_cause = true,
     down_since_ms = {},
+    unreported = {},
   }, Reports)
   self.task = mk.task.spawn(function()
     while true do
