@@ -333,6 +333,10 @@ class Release07(Release06):
     archive = "0.7.0.tar.xz"
 
 
+class Release08(Release06):
+    archive = "0.8.0.tar.xz"
+
+
 class Release04(Release05):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True
