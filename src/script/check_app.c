@@ -132,7 +132,7 @@ static struct task *main_task(struct app *app)
 {
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        if (task->kind == TASK_MAIN) {
+        if (task->role == TASK_MAIN) {
             return task;
         }
     }

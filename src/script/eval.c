@@ -166,7 +166,7 @@ static int spawn_eval_task(lua_State *L)
         return 0;
     }
     struct task_spec spec = {
-        .kind = TASK_EVAL, .where = "eval", .on_finish = on_eval_finished, .owner = e};
+        .role = TASK_EVAL, .where = "eval", .on_finish = on_eval_finished, .owner = e};
     task_spawn(L, &spec, arguments);
     e->err = ERR_OK;
     return 0;

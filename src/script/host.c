@@ -171,7 +171,7 @@ static int spawn_end_task(lua_State *L)
     struct script_host *host = lua_touserdata(L, 1);
     if (api_push_on_end(L)) {
         const struct task_spec spec = {
-            .kind = TASK_SPAWNED, .where = "on_end", .on_finish = on_app_ended, .is_daemon = true};
+            .role = TASK_HELPER, .where = "on_end", .on_finish = on_app_ended, .is_daemon = true};
         lua_pushboolean(L, true);
         task_spawn(L, &spec, 1);
         host->ending_apps++;

@@ -54,7 +54,7 @@ end
 -- Runs fn and waits for all tasks that it spawned. The first error cancels the remaining tasks and
 -- is propagated.
 function task.scope(fn, ...)
-  local child = core.spawn_scope(function(...)
+  local child = core.spawn_block("scope", function(...)
     core.defer(function() -- Runs after the deferred functions of fn, which may have spawned tasks.
       core.cancel_children("scope finished")
       local child_error = core.join_children()
@@ -97,7 +97,7 @@ function task.with_timeout(ms, fn, ...)
   end
   core.until_ms(ms) -- Validates ms before fn starts.
   local call = setmetatable({}, TimedCall)
-  local child = core.spawn_block(function(...)
+  local child = core.spawn_block("timeout", function(...)
     core.defer(function()
       core.cancel_children("with_timeout")
       core.join_children()

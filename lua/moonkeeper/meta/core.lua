@@ -699,12 +699,6 @@ function core.set_cleaner(...) end
 ---@return any ...
 function core.set_expiry(...) end
 
--- set_owner(task, is_scope): makes a task that has not started an owner (tasks/failure.h). If is_scope
--- is true, the task also owns the timers and hooks that its descendants create.
--- (src/script/api/task.c)
----@return any ...
-function core.set_owner(...) end
-
 -- set_urgent(task, is_urgent): see tasks/run_queue.h (src/script/api/task.c)
 ---@return any ...
 function core.set_urgent(...) end
@@ -770,8 +764,8 @@ function core.socket_start_tls(...) end
 ---@return any ...
 function core.spawn(...) end
 
--- spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again.
--- (src/script/api/spawn.c)
+-- spawn_block(role, fn, ...) -> Task. Spawns a child whose error the caller will raise again. The role
+-- is "scope", "timeout", "lease" or "run"; see core/role.h. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_block(...) end
 
@@ -785,7 +779,8 @@ function core.spawn_daemon(...) end
 ---@return any ...
 function core.spawn_daemon_work(...) end
 
--- spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. (src/script/api/spawn.c)
+-- spawn_in_scope(fn, ...) -> Task. Spawns a child of the task that owns the current task's timers.
+-- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_in_scope(...) end
 
@@ -794,15 +789,15 @@ function core.spawn_in_scope(...) end
 ---@return any ...
 function core.spawn_named(...) end
 
--- spawn_scope(fn, ...) -> Task. Spawns a block that fails if any of its children fails.
--- (src/script/api/spawn.c)
----@return any ...
-function core.spawn_scope(...) end
-
 -- spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
 -- permissions. Intended for library tasks that serve several users. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_shared(...) end
+
+-- spawn_supervised(where, fn, ...) -> Task. Like spawn_named, but the task owns the errors, timers and
+-- hooks of its descendants. (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_supervised(...) end
 
 -- spawn_timer(fn) -> Task. Like spawn_in_scope, for the task behind an mk.timer.
 -- (src/script/api/spawn.c)

@@ -389,10 +389,8 @@ function Attempt:execute()
     self:conclude()
   end)
   if not self.ending then
-    self.work = core.spawn_block(work, self)
-    -- As an owner, the task keeps its errors from failing the other attempts under the same lease.
-    local OWNS_TIMERS_AND_HOOKS <const> = true
-    core.set_owner(self.work, OWNS_TIMERS_AND_HOOKS)
+    -- In this role, the task keeps its errors from failing the other attempts under the same lease.
+    self.work = core.spawn_block("run", work, self)
     wait_for_work(self)
   end
   self:conclude()

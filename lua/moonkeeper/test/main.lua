@@ -38,7 +38,7 @@ end
 -- Runs a test in a scope. An error in any of its tasks fails the test.
 local function run_case(case)
   local report
-  local child = core.spawn_scope(function()
+  local child = core.spawn_block("scope", function()
     core.spawn(mocks.serve)
     report = cases.run(case, setup.mode, setup.seed)
     core.cancel_children("test finished")

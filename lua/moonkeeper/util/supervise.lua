@@ -1,8 +1,6 @@
 -- Runs a callback of the script for library code that retries it after a failure.
 local core = require "moonkeeper.core"
 
-local WITH_TIMERS_AND_HOOKS <const> = true -- The task also owns those that its descendants create.
-
 local function stop_children()
   core.cancel_children("the work has ended")
   core.join_children()
@@ -20,9 +18,7 @@ end
 ---@return any result The first result of fn, or the error.
 ---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
-  local owner = core.spawn_named(where, call_with_cleanup, fn, ...)
-  -- An owner fails when any of its descendants fails.
-  core.set_owner(owner, WITH_TIMERS_AND_HOOKS)
+  local owner = core.spawn_supervised(where, call_with_cleanup, fn, ...)
   -- The error of a task that is being joined counts as handled, and is not reported. So wait without joining,
   -- and join afterward only to fetch the result.
   core.wait_task(owner)

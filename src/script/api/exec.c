@@ -216,7 +216,7 @@ static bool get_bool_option(lua_State *L, const char *name)
 /* Returns NULL for a main chunk or eval task, whose processes are owned by the app. */
 static struct task *get_process_owner(struct task *task)
 {
-    return task->kind == TASK_MAIN || task->kind == TASK_EVAL ? NULL : task;
+    return task_has(task, TRAIT_ACTS_AS_APP) ? NULL : task;
 }
 
 /* Binds the process to the lease of the leadership with spec->token, if any. */

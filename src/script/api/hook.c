@@ -269,13 +269,9 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
  * hook is removed when that work ends. */
 static int core_on(lua_State *L)
 {
-    /* A plain mk.task.scope is not such work. It would end at once, and take the hook with it. */
-    struct task *work = task_scope(thread_app(L)->host->current);
-    while (work != NULL && !work->is_owner) {
-        work = task_scope(work->parent);
-    }
+    struct task *work = task_find_enclosing(thread_app(L)->host->current, TRAIT_OWNS_HOOKS);
     const char *event = luaL_checkstring(L, 1);
-    if (work != NULL && work->kind == TASK_LEAD &&
+    if (work != NULL && work->role == TASK_LEAD &&
         (strcmp(event, "step_down") == 0 || strcmp(event, "leader_lost") == 0 ||
          strcmp(event, "shutdown") == 0)) {
         return luaL_error(L,

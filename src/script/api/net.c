@@ -110,7 +110,7 @@ static int core_socket_connect(lua_State *L)
                                      .is_datagram = lua_toboolean(L, 5),
                                      .timeout_us = until_us > now_us ? until_us - now_us : 1};
     task_require_waitable(L);
-    if (owner->kind == TASK_MAIN || owner->kind == TASK_EVAL) {
+    if (task_has(owner, TRAIT_ACTS_AS_APP)) {
         owner = NULL;
     } else if (owner->state >= TASK_ENDING) {
         return report_fail(L, ERR_CANCELED, "the task that created the socket has finished");

@@ -83,8 +83,8 @@ static int core_runs_for_operator(lua_State *L)
 {
     const struct app *app = thread_app(L);
     const struct task *task = app->host->current;
-    bool is_ordered =
-        task != NULL && (task->is_console || task->is_command || task->principal.size > 0);
+    bool is_ordered = task != NULL && (task->client == CLIENT_CONSOLE ||
+                                       task->client == CLIENT_COMMAND || task->principal.size > 0);
     lua_pushboolean(L, is_ordered || app->kind == SCRIPT_APP_EVAL);
     return 1;
 }

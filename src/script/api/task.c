@@ -354,16 +354,6 @@ static int core_failed(lua_State *L)
     return 1;
 }
 
-/* set_owner(task, is_scope): makes a task that has not started an owner (tasks/failure.h). If
- * is_scope is true, the task also owns the timers and hooks that its descendants create. */
-static int core_set_owner(lua_State *L)
-{
-    struct task *task = check_task(L, 1);
-    task->is_owner = true;
-    task->is_scope = lua_toboolean(L, 2);
-    return 0;
-}
-
 /* failed_by_descendant(task) -> true if the error of an owner was raised by another task */
 static int core_failed_by_descendant(lua_State *L)
 {
@@ -542,7 +532,7 @@ static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
     task->awaits_children = false;
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
-    if (task->fails_with_child) {
+    if (task_has(task, TRAIT_SCOPE)) {
         lua_pushnil(L);
         lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
     }
@@ -647,7 +637,6 @@ void api_task_add(lua_State *L)
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
         {"stall_ms", core_stall_ms},
-        {"set_owner", core_set_owner},
         {"failed_by_descendant", core_failed_by_descendant},
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},

@@ -49,16 +49,11 @@ static void enter_phase(struct handover *h, enum handover_phase phase)
     deadline_clear(&h->host->deadlines, &h->timeout);
 }
 
-static bool is_call(const struct task *task)
-{
-    return task->kind == TASK_HOOK || task->is_call;
-}
-
 static bool has_call(const struct app *app)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        if (is_call(task)) {
+        if (task_has(task, TRAIT_DRAINED)) {
             return true;
         }
     }
@@ -74,7 +69,7 @@ static void start_main_chunk(struct handover *h)
     }
     struct task *task;
     TAILQ_FOREACH (task, &h->staged->tasks, app_link) {
-        if (task->kind == TASK_MAIN) {
+        if (task->role == TASK_MAIN) {
             task_unhold(task);
         }
     }
@@ -155,7 +150,7 @@ static int start_save(lua_State *L)
     h->old_role = RELOAD_ROLE_CAUSE;
     enter_timed_phase(h, PHASE_SAVE, SAVE_US);
     const struct task_spec spec = {
-        .kind = TASK_EVAL, .where = "on_reload", .on_finish = on_save_finished, .owner = h};
+        .role = TASK_EVAL, .where = "on_reload", .on_finish = on_save_finished, .owner = h};
     struct task *task = task_spawn(L, &spec, 0);
     run_queue_set_urgent(task, true); /* Queued computations must not use up its time limit. */
     task_set_kill_deadline(task, host_now_us(h->host) + SAVE_US, "timed out after 2 s");
@@ -181,7 +176,7 @@ static void cancel_root_tasks(struct app *app, bool is_daemon)
 {
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        if (task->parent == NULL && !is_call(task) && task->lead == NULL &&
+        if (task->parent == NULL && !task_has(task, TRAIT_DRAINED) && task->lead == NULL &&
             task->is_daemon == is_daemon) {
             task_cancel(task, ERR_CANCELED, reload_reason, task_unwind_deadline(task));
         }
@@ -194,7 +189,7 @@ static int spawn_cleanup_task(lua_State *L)
     const struct handover *h = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
     if (api_push_on_end(L)) {
-        const struct task_spec spec = {.kind = TASK_SPAWNED, .where = "on_end"};
+        const struct task_spec spec = {.role = TASK_HELPER, .where = "on_end"};
         lua_pushboolean(L, false);
         lua_pushboolean(L, h->staged != NULL);
         lua_pushboolean(L, h->reload->suspend);
@@ -227,7 +222,7 @@ static void cancel_calls(struct app *app)
 {
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        if (is_call(task)) {
+        if (task_has(task, TRAIT_DRAINED)) {
             task_cancel(task, ERR_CANCELED, reload_reason, task_unwind_deadline(task));
         }
     }

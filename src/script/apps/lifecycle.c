@@ -64,7 +64,7 @@ static int compile(lua_State *L, struct open_args *open_args)
     if (status != LUA_OK) {
         return lua_error(L);
     }
-    struct task_spec task = {.kind = TASK_MAIN, .where = "main chunk"};
+    struct task_spec task = {.role = TASK_MAIN, .where = "main chunk"};
     task_spawn(L, &task, should_lint ? wrap_with_lint(L, spec->lint_strictly) : 0);
     return 0;
 }

@@ -44,11 +44,10 @@ static int spawn_handler(lua_State *L)
         return 0;
     }
     api_push_config(L, r->config);
-    const struct task_spec spec = {.kind = TASK_EVAL,
+    const struct task_spec spec = {.role = TASK_SETTINGS,
                                    .where = "config.on_change",
                                    .on_finish = on_handler_finished,
-                                   .owner = r,
-                                   .applies_settings = true};
+                                   .owner = r};
     struct task *task = task_spawn(L, &spec, 1);
     /* The handler may have to wait for work that it stops. */
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;

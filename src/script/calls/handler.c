@@ -305,9 +305,9 @@ static int spawn_console_task(lua_State *L)
     console_push(L);
     push_payload(L, call);
     const struct task_spec spec = {
-        .kind = TASK_EVAL, .where = "console", .on_finish = on_call_finished, .owner = call};
+        .role = TASK_EVAL, .where = "console", .on_finish = on_call_finished, .owner = call};
     call->task = task_spawn(L, &spec, 2);
-    call->task->is_console = true;
+    call->task->client = CLIENT_CONSOLE;
     return 0;
 }
 
@@ -325,13 +325,13 @@ static int spawn_handler_task(lua_State *L)
     push_payload(L, call);
     lua_pushstring(L, call->request.from);
     struct task_spec spec = {
-        .kind = TASK_CALL, .where = where, .on_finish = on_call_finished, .owner = call};
+        .role = TASK_HANDLER, .where = where, .on_finish = on_call_finished, .owner = call};
     call->task = task_spawn(L, &spec, 2);
-    call->task->is_command = inspect_owns_topic(call->request.topic);
-    if (!call->task->is_command) {
+    if (inspect_owns_topic(call->request.topic)) {
+        call->task->client = CLIENT_COMMAND;
+    } else {
         span_begin_run(call->task, &s->handler->origin);
     }
-    call->task->completes_early = true;
     return 0;
 }
 

@@ -20,7 +20,7 @@ bool task_owns_hooks(const struct task *owner)
 
 const struct task *hook_enclosing_call(const struct task *task)
 {
-    while (task != NULL && task->kind != TASK_HOOK) {
+    while (task != NULL && !task_has(task, TRAIT_HOOK_CALL)) {
         task = task->parent;
     }
     return task;

@@ -89,9 +89,9 @@ static void remove_matching(const struct task *task,
 void dead_tasks_add(const struct task *task, const char *message)
 {
     struct app *app = task->app;
-    bool is_timer_call = task->parent != NULL && task->parent->is_timer;
-    if (!task->is_work || task->canceled != ERR_OK || is_timer_call || task->is_anonymous ||
-        task->is_console) {
+    bool is_timer_call = task->parent != NULL && task->parent->role == TASK_TIMER;
+    if (!task_has(task, TRAIT_WORK) || task->canceled != ERR_OK || is_timer_call ||
+        task->client == CLIENT_ANONYMOUS || task->client == CLIENT_CONSOLE) {
         return;
     }
     remove_matching(task, is_replaced_by);
@@ -121,7 +121,7 @@ void dead_tasks_on_join(const struct task *task)
 void dead_tasks_on_finish(const struct task *task)
 {
     struct app *app = task->app;
-    if (task->is_scope || task->canceled != ERR_OK) {
+    if (task_has(task, TRAIT_OWNS_TIMERS) || task->canceled != ERR_OK) {
         remove_matching(task, has_ancestor);
     }
     for (uint32_t i = 0; i < app->dead_tasks_count; i++) {

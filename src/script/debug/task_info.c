@@ -95,7 +95,7 @@ void task_info_locate_task(const struct task *task, struct task_location *out)
         }
     }
     const struct hook *hook =
-        task->kind == TASK_HOOK || task->kind == TASK_LEAD ? task->owner : NULL;
+        task_has(task, TRAIT_HOOK_CALL) || task->role == TASK_LEAD ? task->owner : NULL;
     if (hook == NULL && task->origin.line == 0) {
         hook = task->lead; /* The library has started the task, as it does for a subscription. */
     }
@@ -218,23 +218,12 @@ static void summarize_stack(const struct task *task, struct stack_summary *s)
     }
 }
 
-static const char *describe_kind(const struct task *task)
-{
-    static const char *const names[] = {
-        [TASK_MAIN] = "main",         [TASK_SPAWNED] = "task", [TASK_HOOK] = "hook",
-        [TASK_LEAD] = "while_leader", [TASK_EVAL] = "eval",    [TASK_CALL] = "handler"};
-    if (task->is_timer) {
-        return "timer";
-    }
-    return task->kind == TASK_SPAWNED && !task->is_work ? "helper" : names[task->kind];
-}
-
 static const char *describe_wait(const struct task *task, const struct stack_summary *s)
 {
     if (task->state != TASK_WAITING) {
         return task->state == TASK_ENDING ? "process exit" : "runnable";
     }
-    if (task->is_timer) {
+    if (task->role == TASK_TIMER) {
         return deadline_is_set(&task->alarm) ? "next tick" : "callback";
     }
     if (task->awaits_children) {
@@ -247,8 +236,7 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
  * of the script has none of its lines on the stack after a tail call, so that test is not enough. */
 static bool is_internal(const struct task *task, const struct stack_summary *s)
 {
-    return task->kind == TASK_SPAWNED && s->current.line == 0 && task->wait == NULL &&
-           !task->is_work && !task->is_block && !task->is_call;
+    return task->role == TASK_HELPER && s->current.line == 0 && task->wait == NULL;
 }
 
 static void put_text(struct buffer *out, const char *key, const char *text)
@@ -288,7 +276,7 @@ void task_info_write(const struct task *task, struct buffer *out)
     write_u64(out, task->id);
     put_optional(out, "parent", task->parent != NULL, task->parent != NULL ? task->parent->id : 0);
     put_text(out, "app", task->app->name);
-    put_text(out, "kind", describe_kind(task));
+    put_text(out, "kind", task_roles[task->role].kind);
     put_text(out, "label", task->where);
     put_location(out, "origin", task->origin.line != 0 ? &task->origin : &stack.entry);
     put_text(out, "wait", describe_wait(task, &stack));

@@ -22,16 +22,15 @@ bool hook_is_repeated(const struct hook *hook)
 
 void hook_spawn_call(lua_State *L, struct hook *hook)
 {
-    struct task_spec spec = {.kind = TASK_HOOK,
+    /* The calls of a hook that some work owns pass their errors on to that work. */
+    const bool is_owner = hook_is_repeated(hook) && hook->owner == NULL;
+    struct task_spec spec = {.role = is_owner ? TASK_REPEATED_HOOK : TASK_HOOK,
                              .parent = hook->owner,
                              .where = hook->where,
                              .on_finish = hook_on_call_finished,
                              .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
-    /* An error in any task of the call makes the call fail, so that it is repeated. The calls of a
-     * scoped hook pass their errors on to the work that registered the hook. */
-    hook->call->is_owner = hook_is_repeated(hook) && hook->owner == NULL;
 }
 
 enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };

@@ -280,7 +280,7 @@ static int start_tenure(lua_State *L)
     }
     lua_getiuservalue(L, hook_index, HOOK_UV_FUNCTION);
     lead_push_handle(L, &hook->lead);
-    struct task_spec spec = {.kind = TASK_LEAD,
+    struct task_spec spec = {.role = TASK_LEAD,
                              .lead = hook,
                              .where = where,
                              .on_finish = hook_on_call_finished,
@@ -288,8 +288,6 @@ static int start_tenure(lua_State *L)
     hook->call = task_spawn(L, &spec, is_wrapped ? 3 : 1);
     hook_restrict_call(L, hook);
     span_begin_run(hook->call, &hook->origin);
-    hook->call->is_scope = true;
-    hook->call->is_owner = true;
     hook->call->grace_us = hook->lead.grace_us;
     return 0;
 }

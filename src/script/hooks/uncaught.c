@@ -34,7 +34,8 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
                          .message = message,
                          .traceback = traceback != NULL ? traceback : "",
                          .count = count};
-    if (task != NULL && task->is_console) { /* An operator's mistake is not the app's failure. */
+    if (task != NULL &&
+        task->client == CLIENT_CONSOLE) { /* An operator's mistake is not the app's failure. */
         report_log_uncaught_limited(app, task, e);
         return;
     }
@@ -53,7 +54,7 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
     app->errors++;
     app->host->unpublished = true;
     /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */
-    if (task != NULL && task->is_anonymous) {
+    if (task != NULL && task->client == CLIENT_ANONYMOUS) {
         app->anonymous_errors++;
         if (log_limit_allows(&app->anonymous_log, now_us)) {
             e.suppressed = app->anonymous_log.last_suppressed;

@@ -390,7 +390,7 @@ static struct served *make_long_lived(struct task *task, enum served_mode mode)
     deadline_clear(&s->host->deadlines, &s->timeout);
     /* Without a timeout, it must keep neither other requests nor a reload waiting. */
     release_claims(s);
-    task->is_call = false;
+    task->role = TASK_STREAM;
     return s;
 }
 
@@ -571,16 +571,13 @@ static int spawn_handler(lua_State *L)
     set_params(L, s);
     const struct task_spec spec = {.user = s->user_id,
                                    .account = s->account,
-                                   .kind = TASK_SPAWNED,
+                                   .role = TASK_ROUTE,
                                    .where = where,
                                    .on_finish = on_handler_finished,
                                    .owner = s};
     s->task = task_spawn(L, &spec, 1);
     span_begin_run(s->task, &s->route->origin);
-    s->task->is_call = true;
-    s->task->is_anonymous = s->is_anonymous;
-    s->task->awaits_work = true;
-    s->task->completes_early = true;
+    s->task->client = s->is_anonymous ? CLIENT_ANONYMOUS : CLIENT_HTTP;
     if (s->route->as_user) {
         s->task->principal = encode_principal(s);
     }

@@ -52,26 +52,26 @@ static struct task *find_joiner(const struct task *task)
 
 static bool is_in_scope(const struct task *task)
 {
-    return task->parent != NULL && task->parent->fails_with_child;
+    return task->parent != NULL && task_has(task->parent, TRAIT_SCOPE);
 }
 
 static bool fails_its_scope(const struct task *task)
 {
-    return is_in_scope(task) && task->parent->canceled == ERR_OK && !task->is_block &&
-           (task->is_work || find_joiner(task) == NULL);
+    return is_in_scope(task) && task->parent->canceled == ERR_OK && !task_has(task, TRAIT_BLOCK) &&
+           (task_has(task, TRAIT_WORK) || find_joiner(task) == NULL);
 }
 
 /* Returns true for an error that belongs to the caller of a block, even if that caller has stopped
  * waiting. Otherwise, a client could turn a handled error into an uncaught one by disconnecting. */
 static bool belongs_to_caller(const struct task *task)
 {
-    if (task->outcome == TASK_WAS_KILLED || !(task->is_block || is_in_scope(task))) {
+    if (task->outcome == TASK_WAS_KILLED || !(task_has(task, TRAIT_BLOCK) || is_in_scope(task))) {
         return false;
     }
-    if (task->is_block && task->canceled == ERR_OK && !task->is_abandoned) {
+    if (task_has(task, TRAIT_BLOCK) && task->canceled == ERR_OK && !task->is_abandoned) {
         return true; /* A timeout has woken the caller, which will join the block again. */
     }
-    const struct task *block = task->is_block ? task : task->parent;
+    const struct task *block = task_has(task, TRAIT_BLOCK) ? task : task->parent;
     return task->has_own_error && block->was_catchable;
 }
 
@@ -136,14 +136,13 @@ static bool may_catch(const struct task *caller)
  * task that is already unwinding can discard the error, and a main chunk has its own reporting. */
 static struct task *find_final_task(struct task *task)
 {
-    while (task->canceled == ERR_OK && !task->failed && task->kind != TASK_MAIN &&
-           task->kind != TASK_EVAL) {
+    while (task->canceled == ERR_OK && !task->failed && !task_has(task, TRAIT_ACTS_AS_APP)) {
         struct task *joiner = find_joiner(task);
         if (fails_its_scope(task)) {
             task = task->parent;
         } else if (joiner == NULL) {
-            return task->is_block ? NULL : task;
-        } else if (task->is_block && !may_catch(joiner)) {
+            return task_has(task, TRAIT_BLOCK) ? NULL : task;
+        } else if (task_has(task, TRAIT_BLOCK) && !may_catch(joiner)) {
             task = joiner;
         } else {
             break;
@@ -185,10 +184,11 @@ void failure_before_unwind(lua_State *L, struct task *task, int index)
 static bool is_catchable(const struct task *task)
 {
     for (; task->parent != NULL && !task->is_abandoned; task = task->parent) {
-        if (!task->is_block && !is_in_scope(task)) {
+        if (!task_has(task, TRAIT_BLOCK) && !is_in_scope(task)) {
             break;
         }
-        if (task->is_block && task->parent->state < TASK_ENDING && may_catch(task->parent)) {
+        if (task_has(task, TRAIT_BLOCK) && task->parent->state < TASK_ENDING &&
+            may_catch(task->parent)) {
             return true;
         }
     }
@@ -201,11 +201,8 @@ void failure_on_cancel(struct task *task)
     if (task->is_abandoned || parent == NULL || parent->canceled == ERR_OK) {
         return;
     }
-    /* A task that is canceled while it is being created may still become a block. */
-    bool may_be_block = task->is_block || parent->state == TASK_RUNNING;
-    if (may_be_block || is_in_scope(task)) {
-        task->was_catchable = (may_be_block && parent->state < TASK_ENDING && may_catch(parent)) ||
-                              is_catchable(parent);
+    if (task_has(task, TRAIT_BLOCK) || is_in_scope(task)) {
+        task->was_catchable = is_catchable(task);
     }
     task->is_abandoned = true;
 }
@@ -228,18 +225,15 @@ static void cancel_ancestor(lua_State *L, struct task *ancestor, int index, cons
  * a block has an error of its own. */
 static bool is_excused(const struct task *task)
 {
-    return task->canceled != ERR_OK && (task->is_block || !task->was_canceled_late);
+    return task->canceled != ERR_OK && (task_has(task, TRAIT_BLOCK) || !task->was_canceled_late);
 }
 
 static void fail_owner(lua_State *L, const struct task *task, int index)
 {
-    if (task->is_owner || is_excused(task)) {
+    if (task_has(task, TRAIT_OWNER) || is_excused(task)) {
         return;
     }
-    struct task *owner = task->parent;
-    while (owner != NULL && !owner->is_owner) {
-        owner = owner->parent;
-    }
+    struct task *owner = task_find_enclosing(task->parent, TRAIT_OWNER);
     if (owner != NULL && !owner->failed && owner->canceled == ERR_OK) {
         owner->failed_by_descendant = true;
         owner->failed_at = task->failed_at;
@@ -255,7 +249,7 @@ void failure_begin_call(struct task *task)
 
 static void fail_call(const struct task *failed)
 {
-    if (failed->call_id == 0 || failed->is_owner || is_excused(failed)) {
+    if (failed->call_id == 0 || task_has(failed, TRAIT_OWNER) || is_excused(failed)) {
         return;
     }
     /* The caller need not be an ancestor, because the tasks of a main chunk have no parent. */
@@ -280,11 +274,11 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     /* This cancels the task too, so it is not listed as dead while its owner is restarted. */
     fail_owner(L, task, index);
     fail_call(task);
-    if (task->kind == TASK_MAIN) {
+    if (task->role == TASK_MAIN) {
         app_mark_failed(task->app, message, traceback);
     }
     /* The reload reports the failure of a staged main chunk. */
-    if (task->kind != TASK_MAIN || task->app->phase != APP_STAGED) {
+    if (task->role != TASK_MAIN || task->app->phase != APP_STAGED) {
         dead_tasks_add(task, message);
         if (!is_reported(L, task, index)) {
             task->app->host->on_uncaught(task->app, task, task->where, message, traceback,
@@ -299,11 +293,12 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
 /* Returns false if the error is left to a joining task, or if it is not an error at all. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
+    const bool is_evaluation = task->role == TASK_EVAL || task->role == TASK_SETTINGS;
     bool has_lost_lease = task->outcome == TASK_WAS_KILLED && task->lease_lost;
     if (fails_its_scope(task)) {
         task->parent->has_own_error = true;
         cancel_ancestor(L, task->parent, index, "a task in the scope failed");
-    } else if (task->kind == TASK_EVAL || find_joiner(task) != NULL || has_lost_lease ||
+    } else if (is_evaluation || find_joiner(task) != NULL || has_lost_lease ||
                belongs_to_caller(task)) {
         return false;
     } else {
@@ -323,7 +318,7 @@ static int propagate_protected(lua_State *L)
 void failure_on_raise(lua_State *L, struct task *task, int index)
 {
     /* A staged app is freed as soon as it has failed, which would skip its deferred functions. */
-    if (task->kind != TASK_MAIN) {
+    if (task->role != TASK_MAIN) {
         call_protected(L, propagate_protected, task, index);
     }
 }
@@ -344,7 +339,7 @@ void failure_set_callback_problem(struct task *task, const struct callback_probl
         task->callback_problem = NULL;
     }
     /* As in uncaught_handle(), these tasks must not affect the node's health. */
-    if (problem != NULL && !task->is_anonymous && !task->is_console) {
+    if (problem != NULL && task->client != CLIENT_ANONYMOUS && task->client != CLIENT_CONSOLE) {
         task->callback_problem = NEW(struct callback_problem);
         *task->callback_problem = *problem;
         LIST_INSERT_HEAD(&task->app->host->callback_problems, task->callback_problem, link);

@@ -18,11 +18,15 @@ static bool exceeds(const struct app *app, unsigned percent)
     return app->memory.used_bytes > app->memory.limit_bytes / 100 * percent;
 }
 
-/* The tasks that a route or command starts inherit its label. */
+/* A timer outlives the request that has started it. */
 static bool serves_request(const struct task *task)
 {
-    return task->is_console || strncmp(task->where, "route ", strlen("route ")) == 0 ||
-           strncmp(task->where, "command ", strlen("command ")) == 0;
+    for (const struct task *t = task; t != NULL; t = t->parent) {
+        if (t->role == TASK_TIMER) {
+            return task->client == CLIENT_CONSOLE;
+        }
+    }
+    return task->client != CLIENT_NONE;
 }
 
 static bool has_requests(const struct app *app)

@@ -17,8 +17,8 @@ enum { PERIOD_US = 10000000, BUSY_THREAD_US = 5000000, BUSY_REQUESTS = 25000 };
 /* A client must not be able to fail an app or to change its health, nor an operator's experiment. */
 static bool acts_for_app(const struct task *task)
 {
-    return task->user == SHARE_EXEMPT && !task->is_anonymous && !task->is_console &&
-           task->app->kind != SCRIPT_APP_EVAL;
+    return task->user == SHARE_EXEMPT && task->client != CLIENT_ANONYMOUS &&
+           task->client != CLIENT_CONSOLE && task->app->kind != SCRIPT_APP_EVAL;
 }
 
 void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,

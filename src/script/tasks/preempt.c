@@ -102,12 +102,12 @@ static void enforce_deadlines_if_overrun(struct task *task, uint64_t used_us)
 uint64_t preempt_budget_us(const struct task *task)
 {
     uint64_t budget_us = task->app->host->options.limits.budget_us;
-    return task->is_console ? min_u64(budget_us, CONSOLE_BUDGET_US) : budget_us;
+    return task->client == CLIENT_CONSOLE ? min_u64(budget_us, CONSOLE_BUDGET_US) : budget_us;
 }
 
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
-    uint64_t exempt_us = task->is_console ? 0 : task->exempt_us;
+    uint64_t exempt_us = task->client == CLIENT_CONSOLE ? 0 : task->exempt_us;
     bool over = used_us >= preempt_budget_us(task) / (task->closing ? 5 : 1) + exempt_us;
     return (over && task->app->kind != SCRIPT_APP_MANAGER) ||
            (task->kill_requested && !task->closing);

@@ -231,7 +231,7 @@ static void report_machine_error(const struct task *task, const char *message)
 {
     struct app *app = task->app;
     const bool acts_for_client =
-        task->is_anonymous || task->is_console || task->is_command || task->principal.size > 0;
+        (task->client != CLIENT_NONE && task->client != CLIENT_HTTP) || task->principal.size > 0;
     if (!acts_for_client && app->uncaught.message == NULL) {
         struct errmsg text;
         err_format(&text, ERR_MACHINE_ERROR, "state machine error: %s",

@@ -140,7 +140,7 @@ static bool has_working_child(const struct task *task)
 {
     const struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        if (child->is_work) {
+        if (task_has(child, TRAIT_WORK)) {
             return true;
         }
     }
@@ -151,8 +151,8 @@ static bool has_working_child(const struct task *task)
  * that it registered. */
 static bool has_work_left(const struct task *task)
 {
-    return task->awaits_work && !task->failed && task->canceled == ERR_OK &&
-           (has_working_child(task) || (task->kind == TASK_LEAD && task_owns_hooks(task)));
+    return task_has(task, TRAIT_AWAITS_WORK) && !task->failed && task->canceled == ERR_OK &&
+           (has_working_child(task) || (task->role == TASK_LEAD && task_owns_hooks(task)));
 }
 
 bool task_is_awaiting_children(const struct task *task)
@@ -168,7 +168,7 @@ bool task_is_awaiting_children(const struct task *task)
 static int await_work(lua_State *L, struct task *task)
 {
     int count = lua_gettop(L) - 1;
-    if (task->completes_early && !task->has_returned) {
+    if (task_has(task, TRAIT_REPLIES_EARLY) && !task->has_returned) {
         luaL_checkstack(L, 4, "results");
         task_push(L, task);
         lua_createtable(L, count, 1);
@@ -274,16 +274,15 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
 static int function_done(lua_State *L, int status, lua_KContext ctx)
 {
     const struct task *task = thread_app(L)->host->current;
-    const bool is_callback = task->kind == TASK_HOOK || task->kind == TASK_LEAD;
     const bool has_results = (status == LUA_OK || status == LUA_YIELD) && lua_gettop(L) > 1;
-    if (is_callback && has_results) {
+    if (has_results && task_has(task, TRAIT_RAISES_RESULT)) {
         /* A returned error passes through the message handler, like one that was raised. */
         lua_settop(L, 3);
         lua_pushcfunction(L, failure_check_results);
         lua_insert(L, 2);
         status = lua_pcall(L, 2, 2, 1);
         if (status == LUA_OK) {
-            if (task->kind == TASK_LEAD && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
+            if (task->role == TASK_LEAD && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
                 lead_note_returned_error(task, report_code(L, 3));
             }
             lua_settop(L, 1);
@@ -360,31 +359,26 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
 
 bool task_is_deferred_block(const struct task *task)
 {
-    return task->is_block && task->parent->shielded && task->canceled == ERR_OK;
+    return task_has(task, TRAIT_BLOCK) && task->parent->shielded && task->canceled == ERR_OK;
 }
 
 static bool always_declares(const struct task *task)
 {
-    return task->kind == TASK_MAIN || task->applies_settings;
+    return task->role == TASK_MAIN || task->role == TASK_SETTINGS;
 }
 
 static void link_task(struct task *task, const struct task_spec *spec)
 {
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
-    task->kind = spec->kind;
     task->created_us = task->active_us = host_now_us(app->host);
-    task->awaits_work =
-        spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
-    task->is_block = spec->is_block;
-    task->applies_settings = spec->applies_settings;
     task->is_declaring =
         always_declares(task) || (spec->creator != NULL && spec->creator->is_declaring);
     /* Apps that are loaded after the node has started are staged. */
-    task->starts_with_node = spec->kind == TASK_MAIN
+    task->starts_with_node = spec->role == TASK_MAIN
                                  ? app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE
                                  : spec->creator != NULL && spec->creator->starts_with_node;
     task->parent = spec->parent;
@@ -395,9 +389,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
         task->principal = slice_ref(spec->creator->principal);
         task->call_id = spec->creator->call_id;
         task->call_key = spec->creator->call_key;
-        task->is_console = spec->creator->is_console;
-        task->is_command = spec->creator->is_command;
-        task->is_anonymous = spec->creator->is_anonymous;
+        task->client = spec->creator->client;
         run_queue_set_urgent(task, spec->creator->is_urgent);
     }
     lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
@@ -477,14 +469,15 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     struct app *app = thread_app(L);
     luaL_checkstack(L, 6, "tasks");
     /* A runaway loop in the console must leave room for the app's own tasks. */
-    uint32_t share = spec->creator != NULL && spec->creator->is_console ? 2 : 1;
+    uint32_t share = spec->creator != NULL && spec->creator->client == CLIENT_CONSOLE ? 2 : 1;
     const uint32_t tasks_max = app->host->options.limits.tasks_max + app->extra_tasks;
     if (app->tasks_count >= tasks_max / share) {
         overuse_on_limit(app, tasks_max, "tasks");
         report_raise(L, ERR_BUSY, "too many tasks");
     }
     int slots = arguments + 8;
-    struct task *task = spec->kind == TASK_HOOK ? push_spare_task(L, app, slots) : NULL;
+    const bool is_hook_call = (task_roles[spec->role].traits & TRAIT_HOOK_CALL) != 0;
+    struct task *task = is_hook_call ? push_spare_task(L, app, slots) : NULL;
     task = task != NULL ? task : push_new_task(L, app, slots);
     /* Nothing below can raise. */
     lua_insert(L, -(arguments + 2));
@@ -492,11 +485,12 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     lua_xmove(L, task->L, arguments + 1);
     task->app = app;
     task->arguments = (uint32_t)arguments + 1;
-    if (spec->kind == TASK_SPAWNED) {
+    task->role = spec->role;
+    if (task_has(task, TRAIT_SPAWNED)) {
         task_info_set_origin(L, task);
     }
     link_task(task, spec);
-    if (spec->kind == TASK_SPAWNED) {
+    if (task_has(task, TRAIT_SPAWNED)) {
         dead_tasks_on_spawn(task);
     }
     return task;
@@ -652,9 +646,9 @@ void task_wake(struct task *task, enum task_wake wake)
     task_make_ready(task);
 }
 
-struct task *task_scope(struct task *task)
+struct task *task_find_enclosing(struct task *task, enum task_trait trait)
 {
-    while (task != NULL && !task->is_scope) {
+    while (task != NULL && !task_has(task, trait)) {
         task = task->parent;
     }
     return task;

@@ -18,8 +18,16 @@
 #include "auth/share.h"
 #include "script/core/host.h"
 #include "script/core/location.h"
+#include "script/core/role.h"
 
-enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
+/* On whose behalf a task runs. Inherited from the creator. */
+enum task_client {
+    CLIENT_NONE,
+    CLIENT_HTTP,
+    CLIENT_ANONYMOUS, /* an HTTP request without a token */
+    CLIENT_COMMAND,   /* an operator command */
+    CLIENT_CONSOLE,   /* an operator's code (calls/console.h) */
+};
 enum task_state {
     TASK_READY,
     TASK_RUNNING,
@@ -57,14 +65,13 @@ struct task {
     struct app *app;
     lua_State *L;
     uint64_t id;
-    enum task_kind kind;
+    enum task_role role;
     enum task_state state;
     enum task_outcome outcome;
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
-    struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
+    struct task_location origin; /* TRAIT_SPAWNED: the script line that created the task */
     uint64_t created_us;
     bool is_observed;                          /* see api/task_observer.c */
-    bool is_timer;                             /* this task starts the callbacks of an mk.timer */
     struct callback_problem *callback_problem; /* may be NULL; see failure.h */
 
     uint64_t call_id;  /* see failure_begin_call(); inherited from the creator, or 0 */
@@ -78,28 +85,17 @@ struct task {
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct budget_account *account; /* that client's account, or NULL */
     struct heap_claim heap;
-    bool is_anonymous; /* serves a request without a token; inherited from the creator */
-    bool is_console;   /* runs an operator's code (calls/console.h); also inherited */
-    bool is_command;   /* runs an operator command; also inherited */
+    enum task_client client;
     struct task *parent;
     struct task_list children;
     /* The main chunk, the handler that applies settings, or a task that one of them has spawned and
      * that has not yet waited. The hooks and the work that it registers are part of the version. */
     bool is_declaring;
-    bool applies_settings;  /* is that handler (apps/reconfigure.h) */
-    bool is_scope;          /* owns timers created by descendants */
-    bool is_call;           /* serves a request; drained before the app stops */
     bool is_daemon;         /* background service; canceled after regular tasks */
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
-    bool fails_with_child;  /* canceled when a child fails */
-    bool is_block;          /* its caller joins it and raises its error again (failure.h) */
-    bool is_owner;          /* fails when any descendant has an uncaught error (failure.h) */
     bool awaits_children;   /* in an uncancelable wait for its children */
     bool stops_children;    /* that wait follows a failure or a cancellation */
-    bool is_work;           /* the parent waits for this task */
-    bool awaits_work;       /* waits for work children before finishing */
     bool has_returned;      /* function has returned; work children remain */
-    bool completes_early;   /* on_finish runs before waiting for children */
     bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
     bool has_opened_socket; /* it may own sockets (socket.h) */
     bool exit_watched;      /* registered for exit notification */
@@ -184,12 +180,12 @@ struct task {
     bool is_referenced;
     bool reusable; /* thread finished cleanly and can be pooled */
     /* Optional completion callback, called once before the children are reparented. See also
-     * completes_early. */
+     * TRAIT_REPLIES_EARLY. */
     void (*on_finish)(struct task *task);
     void *owner;
     /* Optional callback that removes what an owner has registered in its scope. Precedes on_finish. */
     void (*on_scope_end)(const struct task *task);
-    /* Term and index (0 if none) of the event that started a TASK_HOOK. */
+    /* Term and index (0 if none) of the event that started a hook call. */
     uint64_t event_term;
     uint64_t event_index;
 };
@@ -197,7 +193,7 @@ struct task {
 struct task_spec {
     share_id user; /* see struct task */
     struct budget_account *account;
-    enum task_kind kind;
+    enum task_role role;
     struct task *parent;
     /* Task to inherit permissions from, or NULL to use the script's permissions. */
     const struct task *creator;
@@ -205,8 +201,13 @@ struct task_spec {
     const char *where; /* copied; may be truncated */
     void (*on_finish)(struct task *task);
     void *owner;
-    bool is_daemon, is_block, applies_settings; /* see struct task */
+    bool is_daemon; /* see struct task */
 };
+
+static inline bool task_has(const struct task *task, enum task_trait trait)
+{
+    return (task_roles[task->role].traits & trait) != 0;
+}
 
 /* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
 void tasks_open(lua_State *L);
@@ -214,7 +215,7 @@ void tasks_open(lua_State *L);
 bool task_push(lua_State *L, struct task *task);
 
 /* Schedules a new task for the function and arguments on top of the stack. Stack: [-(1 +
- * arguments), +1 (task)]. The caller must discard a pushed TASK_HOOK. Raises: out of memory, too
+ * arguments), +1 (task)]. The caller must discard a pushed hook call. Raises: out of memory, too
  * many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
 
@@ -291,8 +292,8 @@ bool task_is_deferred_block(const struct task *task);
 /* Returns true if the task is waiting for unfinished children. */
 bool task_is_awaiting_children(const struct task *task);
 
-/* Returns the innermost enclosing scope, which may be task itself, or NULL for app scope. */
-struct task *task_scope(struct task *task);
+/* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
+struct task *task_find_enclosing(struct task *task, enum task_trait trait);
 
 /* Makes a held task runnable. Does nothing for other tasks. */
 void task_unhold(struct task *task);

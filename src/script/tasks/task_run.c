@@ -66,8 +66,7 @@ static int store_result(lua_State *L)
         return store_error(L, task);
     }
     int results = lua_gettop(task->L);
-    if ((task->kind == TASK_SPAWNED || task->kind == TASK_EVAL || task->kind == TASK_CALL) &&
-        results > 0) {
+    if (results > 0 && task->role != TASK_MAIN) {
         luaL_checkstack(L, results + 4, "results");
         lua_createtable(L, results, 1);
         lua_xmove(task->L, L, results);
@@ -105,7 +104,7 @@ static int release(lua_State *L)
 /* Returns true for a hook call that has returned. Nothing reads its results. */
 static bool is_returned_hook(const struct task *task)
 {
-    return task->kind == TASK_HOOK && task->outcome == TASK_RETURNED;
+    return task_has(task, TRAIT_HOOK_CALL) && task->outcome == TASK_RETURNED;
 }
 
 /* Keeps a finished task as a spare, or releases it. May free the task. */
@@ -180,7 +179,7 @@ static void finalize_task(struct task *task)
     enum task_outcome outcome = task->outcome;
     task->state = TASK_ENDED;
     drop_resources(task);
-    if (task->is_scope && task->is_owner && task->on_scope_end != NULL) {
+    if (task->on_scope_end != NULL) {
         task->on_scope_end(task);
     }
     task_notify_exit(task);
@@ -202,12 +201,12 @@ static void finalize_task(struct task *task)
         task->outcome = TASK_FAILED;
         app_protect(app, store_descendant_error, task);
     }
-    if (task->kind == TASK_MAIN && !kept && task->outcome != TASK_RETURNED) {
+    if (task->role == TASK_MAIN && !kept && task->outcome != TASK_RETURNED) {
         app_mark_failed(app, "main chunk failed; not enough memory to report the error", NULL);
-    } else if (task->kind == TASK_MAIN) {
+    } else if (task->role == TASK_MAIN) {
         app_mark_started(app);
     }
-    if (task->kind == TASK_MAIN) {
+    if (task->role == TASK_MAIN) {
         app->main_ended = true;
         manager_notify(app->host);
     }
@@ -308,10 +307,10 @@ static void kill_now(struct task *task)
 
 /* ---- time slices ----------------------------------------------------------------------------- */
 
-/* Calls on_finish as soon as the function has returned, if completes_early is set. */
+/* Calls on_finish as soon as the function has returned, if the task replies early. */
 static void complete_early(struct task *task)
 {
-    if (task->has_returned && task->completes_early && task->on_finish != NULL) {
+    if (task->has_returned && task_has(task, TRAIT_REPLIES_EARLY) && task->on_finish != NULL) {
         task->outcome = TASK_RETURNED;
         task->on_finish(task);
         task->on_finish = NULL;
@@ -326,9 +325,9 @@ static void handle_yield(struct task *task)
         ASSERT(task->state == TASK_WAITING);
         if (task->kill_requested) {
             kill_now(task);
-        } else if (task->kind == TASK_MAIN) {
+        } else if (task->role == TASK_MAIN) {
             app_mark_started(task->app);
-        } else if (task->applies_settings) {
+        } else if (task->role == TASK_SETTINGS) {
             app_resume_hooks(task->app);
         } else {
             complete_early(task);
@@ -385,7 +384,7 @@ static void note_activity(struct task *task, uint64_t now_us)
     enum { STALL_MIN_US = 1000000 }; /* Keeps the search for processes off the hot path. */
     for (; task != NULL; task = task->parent) {
         uint64_t gap_us = now_us - task->active_us;
-        if (task->is_owner && gap_us > STALL_MIN_US && gap_us > task->stall_us &&
+        if (task_has(task, TRAIT_OWNER) && gap_us > STALL_MIN_US && gap_us > task->stall_us &&
             !process_exists_under(task)) {
             task->stall_us = gap_us;
         }
@@ -418,11 +417,12 @@ void task_run(struct task *task, uint64_t now_us)
     note_activity(task, now_us);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
     const size_t limit_bytes = app->memory.limit_bytes;
-    app->memory.limit_bytes = task->is_console ? app->console_limit_bytes : limit_bytes;
+    app->memory.limit_bytes =
+        task->client == CLIENT_CONSOLE ? app->console_limit_bytes : limit_bytes;
     preempt_begin(task);
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
-    if (task->is_console) { /* Another task may have raised the limit. */
+    if (task->client == CLIENT_CONSOLE) { /* Another task may have raised the limit. */
         app->memory.limit_bytes = limit_bytes;
     }
     heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);

@@ -14,7 +14,6 @@ local holds = require "moonkeeper.api.lease.holds"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
 local NOT_URGENT <const> = false
-local ERRORS_ONLY <const> = false -- The work owns the errors of its tasks, but not their timers and hooks.
 local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descendants.
 
 --- The fields of a lease that this module maintains.
@@ -182,12 +181,11 @@ local function work(lease, fn, ...)
 end
 
 local function start(lease, fn, ...)
-  lease.work = core.spawn_block(work, lease, fn, ...)
+  lease.work = core.spawn_block("lease", work, lease, fn, ...)
   by_task[lease.work] = lease
   lease.owner = lease.work
   lease.scope = core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
-  core.set_owner(lease.work, ERRORS_ONLY)
   core.set_urgent(lease.work, NOT_URGENT)
   core.set_urgent(lease.releaser, URGENT)
   running[lease.id] = lease

@@ -1,0 +1,64 @@
+/* The roles of tasks. A task's role is fixed by whoever starts it, and determines what the task owns and
+ * how it ends. The scheduler decides by traits, which role.c assigns to the roles. */
+#ifndef MK_SCRIPT_CORE_ROLE_H
+#define MK_SCRIPT_CORE_ROLE_H
+
+#include <stdint.h>
+
+enum task_role {
+    /* The host starts these. */
+    TASK_MAIN,
+    TASK_EVAL,
+    TASK_SETTINGS, /* the handler that applies settings (apps/reconfigure.h) */
+    TASK_HOOK,
+    TASK_REPEATED_HOOK, /* a hook call that is repeated after an error in any of its tasks */
+    TASK_LEAD,          /* a tenure of leader-only work */
+    TASK_HANDLER,       /* serves mk.cluster.call */
+    TASK_ROUTE,
+    TASK_STREAM, /* a route that has lifted its time limit */
+
+    /* Lua starts these. */
+    TASK_HELPER, /* serves the library, and keeps no call open */
+    TASK_WORK,   /* mk.task.spawn, or the call of a callback */
+    TASK_TIMER,  /* starts the calls of an mk.timer */
+    TASK_SCOPE,
+    TASK_TIMEOUT,    /* the function of mk.task.with_timeout */
+    TASK_LEASE,      /* the work under a lease, such as the function of mk.lock.with */
+    TASK_RUN,        /* an attempt of a queue */
+    TASK_SUPERVISED, /* the function of a singleton or a subscription */
+    TASK_ROLES
+};
+
+enum task_trait {
+    /* Its children, programs and sockets belong to the app instead. */
+    TRAIT_ACTS_AS_APP = 1 << 0,
+    /* It is started by Lua, so it has an origin. */
+    TRAIT_SPAWNED = 1 << 1,
+    /* It is the call of an event hook or a commit hook. */
+    TRAIT_HOOK_CALL = 1 << 2,
+    /* A reload lets it finish before the app stops. */
+    TRAIT_DRAINED = 1 << 3,
+    /* It is work: a parent with TRAIT_AWAITS_WORK waits for it before finishing. */
+    TRAIT_WORK = 1 << 4,
+    TRAIT_AWAITS_WORK = 1 << 5,
+    /* Its on_finish runs as soon as its function has returned, before that wait. */
+    TRAIT_REPLIES_EARLY = 1 << 6,
+    /* An error that its function returns is raised; see failure_check_results(). */
+    TRAIT_RAISES_RESULT = 1 << 7,
+    /* It is a block, an owner or a scope. failure.h defines these terms. */
+    TRAIT_BLOCK = 1 << 8,
+    TRAIT_OWNER = 1 << 9,
+    TRAIT_SCOPE = 1 << 10,
+    /* The timers, or the hooks, that its descendants create end with it. */
+    TRAIT_OWNS_TIMERS = 1 << 11,
+    TRAIT_OWNS_HOOKS = 1 << 12,
+};
+
+struct task_role_info {
+    const char *kind; /* name in `moonkeeper apps tasks` */
+    uint32_t traits;
+};
+
+extern const struct task_role_info task_roles[TASK_ROLES];
+
+#endif
