@@ -268,7 +268,7 @@ def core_bindings():
     paths = {
         *glob.glob("src/script/api/*.[ch]", root_dir=ROOT),
         "src/script/sandbox/modules.c",
-        "src/script/tasks/task.h",
+        "src/script/tasks/ending.h",
     }
     for path in paths - {"src/script/api/protobuf.c"}:  # This is a separate module.
         pattern = r"^/\* (([a-z][\w.]*)\((?:(?!\*/).)*) \*/\n(?:static )?int \w+\(lua_State \*L\)"

@@ -842,11 +842,6 @@ function core.ticket(...) end
 ---@return any ...
 function core.trace_only_errors(...) end
 
--- try(fn, ...): like pcall, for library code that raises the error again after some cleanup. The error
--- is reported as if fn had been called directly. (src/script/tasks/task.h)
----@return any ...
-function core.try(...) end
-
 -- until_ms(ms?) -> deadline on the core.now_ms clock, or nil if ms is absent. Errors are reported at
 -- the calling script line. (src/script/api/task.c)
 ---@return any ...

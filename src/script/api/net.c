@@ -310,7 +310,7 @@ static int core_socket_close(lua_State *L)
     } else if (s != NULL) {
         /* A deferred function closes deliberately, unlike a <close> variable of a canceled task. */
         script_socket_close(s, task == NULL || task->closing ||
-                                   (task->canceled != ERR_OK && !task->shielded));
+                                   (task->canceled != ERR_OK && !task_is_in_deferred(task)));
     }
     return 0;
 }

@@ -137,7 +137,7 @@ static int core_park(lua_State *L)
 {
     uint64_t until_us = api_opt_deadline_us(L, 1);
     struct task *task = thread_app(L)->host->current;
-    if (task->canceled != ERR_OK && !task->shielded) {
+    if (task->canceled != ERR_OK && !task_is_in_deferred(task)) {
         lua_pushliteral(L, "canceled");
         return 1;
     }
@@ -357,7 +357,7 @@ static int core_failed(lua_State *L)
 /* failed_by_descendant(task) -> true if the error of an owner was raised by another task */
 static int core_failed_by_descendant(lua_State *L)
 {
-    lua_pushboolean(L, check_task(L, 1)->failed_by_descendant);
+    lua_pushboolean(L, check_task(L, 1)->ending.fault == FAULT_DESCENDANT);
     return 1;
 }
 
@@ -403,7 +403,8 @@ static int core_was_killed_for_leftovers(lua_State *L)
 {
     const struct task *task = check_task(L, 1);
     const bool was_killed = task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED;
-    lua_pushboolean(L, was_killed && !task->failed && !has_unfinished_deferred(L));
+    lua_pushboolean(L, was_killed && task->ending.result != RESULT_RAISED &&
+                           !has_unfinished_deferred(L));
     return 1;
 }
 
@@ -529,7 +530,7 @@ static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     struct task *task = thread_app(L)->host->current;
-    task->awaits_children = false;
+    task->ending.awaited = AWAITS_NOTHING;
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
     if (task_has(task, TRAIT_SCOPE)) {
@@ -550,7 +551,7 @@ static int core_join_children(lua_State *L)
     if (TAILQ_EMPTY(&task->children)) {
         return on_children_finished(L, LUA_OK, 0);
     }
-    task->awaits_children = true;
+    task->ending.awaited = AWAITS_ALL;
     return task_wait(L, UINT64_MAX, on_children_finished, 0);
 }
 
@@ -610,7 +611,7 @@ void api_task_prepare(lua_State *L)
 void api_task_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"try", task_try},
+        {"try", ending_try},
         {"current", core_current},
         {"lookup_inherited", core_lookup_inherited},
         {"sleep", core_sleep},

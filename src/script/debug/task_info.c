@@ -226,7 +226,7 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
     if (task->role == TASK_TIMER) {
         return deadline_is_set(&task->alarm) ? "next tick" : "callback";
     }
-    if (task->awaits_children) {
+    if (task->ending.awaited != AWAITS_NOTHING) {
         return "child tasks";
     }
     return s->call[0] != 0 ? s->call : "unknown";

@@ -380,7 +380,7 @@ static void report_returned_error(const struct hook *hook, struct problems *out)
         problems_add(out, PROBLEM_APP_REPORT, label.subject,
                      "application \"%s\": the function of the leader-only work %s has ended with "
                      "the error %s, and is not called again",
-                     hook->app->name, hook->name, err_name(hook->lead.returned_code));
+                     hook->app->name, hook->name, err_name(lead_returned_code(hook)));
     problem->severity = SEVERITY_WARNING;
     problem_set_remedy(problem, "Handle the error in the function, or raise it with assert to "
                                 "restart the work");
@@ -418,7 +418,8 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
             can_change = true;
             report_unreadable(hook, out);
         }
-        if (hook->lead.returned_code != ERR_OK && lead_state(hook) != LEAD_WAITING) {
+        if (hook->kind == HOOK_LEAD && lead_returned_code(hook) != ERR_OK &&
+            lead_state(hook) != LEAD_WAITING) {
             can_change = true;
             report_returned_error(hook, out);
         }

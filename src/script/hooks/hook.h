@@ -72,6 +72,7 @@ struct hook {
     struct task *call; /* running call, or NULL */
     uint64_t call_start_us;
     struct deadline timeout;
+    bool had_returned;     /* at the last timeout, the call was only waiting for its children */
     struct deadline retry; /* set during the backoff after a call that did not succeed */
 
     /* Only the part for the hook's kind is in use. The others stay zeroed, so a loop over all hooks

@@ -122,7 +122,7 @@ void hook_on_call_finished(struct task *task)
     hook->call = NULL;
     deadline_clear(&host->deadlines, &hook->timeout);
     bool timed_out =
-        task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || task->has_returned);
+        task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || hook->had_returned);
     if (timed_out) {
         char text[FAILURE_TEXT_BYTES];
         uncaught_handle(hook->app, task, task->where,

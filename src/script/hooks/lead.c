@@ -423,6 +423,7 @@ static void handle_failure(struct hook *hook, enum lead_on_error action, uint64_
 void lead_on_finished(struct hook *hook, const struct task *task)
 {
     struct lead *lead = &hook->lead;
+    lead->returned_code = task->ending.tolerated;
     if (lead->has_released) {
         if (hook->state == HOOK_ON) {
             handle_failure(hook, LEAD_STEP_DOWN, 0);
@@ -430,7 +431,7 @@ void lead_on_finished(struct hook *hook, const struct task *task)
     } else if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
-               (task->canceled == ERR_OK || task->failed_by_descendant)) {
+               (task->canceled == ERR_OK || task->ending.fault == FAULT_DESCENDANT)) {
         handle_failure(hook, lead->on_error, task->stall_us);
     }
 }
@@ -447,6 +448,11 @@ void lead_release(struct hook *hook)
     if (hook->call == NULL) {
         handle_failure(hook, LEAD_STEP_DOWN, 0);
     }
+}
+
+enum err lead_returned_code(const struct hook *hook)
+{
+    return hook->call != NULL ? hook->call->ending.tolerated : hook->lead.returned_code;
 }
 
 enum lead_state lead_state(const struct hook *hook)

@@ -76,7 +76,7 @@ struct lead {
     uint64_t failed_stall_us; /* stall_us of its task */
     bool has_stopped;         /* LEAD_STOP has disabled the hook */
     bool has_released;        /* the last tenure has ended with holder:release */
-    enum err returned_code;   /* conflict or exists if its function has returned that error */
+    enum err returned_code;   /* see lead_returned_code() */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };
@@ -120,6 +120,8 @@ void lead_dispatch(struct hook *hook);
 void lead_on_reply(struct script_host *host, uint64_t id, enum err err);
 /* Handles completion of the callback and applies the on_error policy. */
 void lead_on_finished(struct hook *hook, const struct task *task);
+/* Returns conflict or exists if the function of the latest tenure has returned that error. */
+enum err lead_returned_code(const struct hook *hook);
 enum lead_state lead_state(const struct hook *hook);
 const char *lead_state_name(enum lead_state state);
 /* Returns true if the token is current and the lease has not expired. */

@@ -38,6 +38,11 @@ int failure_check_results(lua_State *L)
     return lua_gettop(L);
 }
 
+/* ---- where an error goes --------------------------------------------------------------------- */
+
+/* The four rules of failure.h, in their order. */
+enum destination { TO_SCOPE, TO_JOINER, TO_NOBODY, TO_REPORT };
+
 /* Returns a task that will receive the error of this task, or NULL. */
 static struct task *find_joiner(const struct task *task)
 {
@@ -57,34 +62,61 @@ static bool is_in_scope(const struct task *task)
 
 static bool fails_its_scope(const struct task *task)
 {
-    return is_in_scope(task) && task->parent->canceled == ERR_OK && !task_has(task, TRAIT_BLOCK) &&
-           (task_has(task, TRAIT_WORK) || find_joiner(task) == NULL);
+    if (!is_in_scope(task) || task->parent->canceled != ERR_OK || task_has(task, TRAIT_BLOCK)) {
+        return false;
+    }
+    return task_has(task, TRAIT_WORK) || find_joiner(task) == NULL;
 }
 
 /* Returns true for an error that belongs to the caller of a block, even if that caller has stopped
  * waiting. Otherwise, a client could turn a handled error into an uncaught one by disconnecting. */
 static bool belongs_to_caller(const struct task *task)
 {
-    if (task->outcome == TASK_WAS_KILLED || !(task_has(task, TRAIT_BLOCK) || is_in_scope(task))) {
+    const bool is_block = task_has(task, TRAIT_BLOCK);
+    if (!is_block && !is_in_scope(task)) {
         return false;
     }
-    if (task_has(task, TRAIT_BLOCK) && task->canceled == ERR_OK && !task->is_abandoned) {
+    if (is_block && task->canceled == ERR_OK && task->ending.caller == CALLER_PRESENT) {
         return true; /* A timeout has woken the caller, which will join the block again. */
     }
-    const struct task *block = task_has(task, TRAIT_BLOCK) ? task : task->parent;
-    return task->has_own_error && block->was_catchable;
+    const struct task *block = is_block ? task : task->parent;
+    return task->ending.is_own_error && block->ending.caller == CALLER_CANCELED_IN_CATCH;
+}
+
+static enum destination find_destination(const struct task *task)
+{
+    if (fails_its_scope(task)) {
+        return TO_SCOPE;
+    }
+    /* The host receives the error of an evaluation. */
+    if (find_joiner(task) != NULL || task->role == TASK_EVAL || task->role == TASK_SETTINGS) {
+        return TO_JOINER;
+    }
+    if (task->outcome == TASK_WAS_KILLED) {
+        return task->lease_lost ? TO_NOBODY : TO_REPORT;
+    }
+    return belongs_to_caller(task) ? TO_NOBODY : TO_REPORT;
+}
+
+/* Pushes the value that stands for the error at index in TASK_UV_REPORTED_ERROR, where nil means
+ * that there is none. Stack: [-0, +1]. */
+static void push_error_mark(lua_State *L, int index)
+{
+    if (lua_isnil(L, index)) {
+        lua_pushboolean(L, false);
+    } else {
+        lua_pushvalue(L, index);
+    }
 }
 
 /* Returns true if the error at index has been reported on its way to the task. Stack: [-0, +0]. */
 static bool is_reported(lua_State *L, struct task *task, int index)
 {
-    if (!task->has_reported_error) {
-        return false;
-    }
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_REPORTED_ERROR);
-    bool is_same = lua_rawequal(L, -1, index);
-    lua_pop(L, 2);
+    push_error_mark(L, index);
+    const bool is_same = lua_rawequal(L, -1, -2);
+    lua_pop(L, 3);
     return is_same;
 }
 
@@ -92,10 +124,9 @@ static bool is_reported(lua_State *L, struct task *task, int index)
 static void mark_reported(lua_State *L, struct task *task, int index)
 {
     task_push(L, task);
-    lua_pushvalue(L, index);
+    push_error_mark(L, index);
     lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
     lua_pop(L, 1);
-    task->has_reported_error = true;
 }
 
 /* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
@@ -125,7 +156,7 @@ static bool may_catch(const struct task *caller)
         lua_getinfo(L, "f", &frame);
         lua_CFunction fn = lua_tocfunction(L, -1);
         lua_pop(L, 1);
-        if (fn != NULL && fn != task_try) {
+        if (fn != NULL && fn != ending_try) {
             return true;
         }
     }
@@ -136,7 +167,8 @@ static bool may_catch(const struct task *caller)
  * task that is already unwinding can discard the error, and a main chunk has its own reporting. */
 static struct task *find_final_task(struct task *task)
 {
-    while (task->canceled == ERR_OK && !task->failed && !task_has(task, TRAIT_ACTS_AS_APP)) {
+    while (task->canceled == ERR_OK && task->ending.result != RESULT_RAISED &&
+           !task_has(task, TRAIT_ACTS_AS_APP)) {
         struct task *joiner = find_joiner(task);
         if (fails_its_scope(task)) {
             task = task->parent;
@@ -174,7 +206,8 @@ static int report_early(lua_State *L)
 
 void failure_before_unwind(lua_State *L, struct task *task, int index)
 {
-    task->has_own_error |= task->canceled == ERR_OK || (!task->is_unwinding && !task->shielded);
+    const bool is_unaware = task->notice == NOTICE_PENDING && !task_is_in_deferred(task);
+    task->ending.is_own_error |= task->canceled == ERR_OK || is_unaware;
     call_protected(L, report_early, task, index);
 }
 
@@ -183,7 +216,7 @@ void failure_before_unwind(lua_State *L, struct task *task, int index)
 /* Returns true if an error that ends the task could be handled, were it not for a cancellation. */
 static bool is_catchable(const struct task *task)
 {
-    for (; task->parent != NULL && !task->is_abandoned; task = task->parent) {
+    for (; task->parent != NULL && task->ending.caller == CALLER_PRESENT; task = task->parent) {
         if (!task_has(task, TRAIT_BLOCK) && !is_in_scope(task)) {
             break;
         }
@@ -192,19 +225,21 @@ static bool is_catchable(const struct task *task)
             return true;
         }
     }
-    return task->is_abandoned ? task->was_catchable : find_joiner(task) != NULL;
+    if (task->ending.caller == CALLER_PRESENT) {
+        return find_joiner(task) != NULL;
+    }
+    return task->ending.caller == CALLER_CANCELED_IN_CATCH;
 }
 
 void failure_on_cancel(struct task *task)
 {
     const struct task *parent = task->parent;
-    if (task->is_abandoned || parent == NULL || parent->canceled == ERR_OK) {
+    if (task->ending.caller != CALLER_PRESENT || parent == NULL || parent->canceled == ERR_OK) {
         return;
     }
-    if (task_has(task, TRAIT_BLOCK) || is_in_scope(task)) {
-        task->was_catchable = is_catchable(task);
-    }
-    task->is_abandoned = true;
+    const bool has_caller = task_has(task, TRAIT_BLOCK) || is_in_scope(task);
+    task->ending.caller =
+        has_caller && is_catchable(task) ? CALLER_CANCELED_IN_CATCH : CALLER_CANCELED;
 }
 
 /* ---- propagation ----------------------------------------------------------------------------- */
@@ -225,7 +260,7 @@ static void cancel_ancestor(lua_State *L, struct task *ancestor, int index, cons
  * a block has an error of its own. */
 static bool is_excused(const struct task *task)
 {
-    return task->canceled != ERR_OK && (task_has(task, TRAIT_BLOCK) || !task->was_canceled_late);
+    return task->canceled != ERR_OK && (task_has(task, TRAIT_BLOCK) || task->notice != NOTICE_LATE);
 }
 
 static void fail_owner(lua_State *L, const struct task *task, int index)
@@ -234,8 +269,8 @@ static void fail_owner(lua_State *L, const struct task *task, int index)
         return;
     }
     struct task *owner = task_find_enclosing(task->parent, TRAIT_OWNER);
-    if (owner != NULL && !owner->failed && owner->canceled == ERR_OK) {
-        owner->failed_by_descendant = true;
+    if (owner != NULL && owner->ending.result != RESULT_RAISED && owner->canceled == ERR_OK) {
+        owner->ending.fault = FAULT_DESCENDANT;
         owner->failed_at = task->failed_at;
         cancel_ancestor(L, owner, index, "another task of the same work failed");
     }
@@ -293,25 +328,21 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
 /* Returns false if the error is left to a joining task, or if it is not an error at all. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
-    const bool is_evaluation = task->role == TASK_EVAL || task->role == TASK_SETTINGS;
-    bool has_lost_lease = task->outcome == TASK_WAS_KILLED && task->lease_lost;
-    if (fails_its_scope(task)) {
-        task->parent->has_own_error = true;
+    const enum destination destination = find_destination(task);
+    if (destination == TO_SCOPE) {
+        task->parent->ending.is_own_error = true;
         cancel_ancestor(L, task->parent, index, "a task in the scope failed");
-    } else if (is_evaluation || find_joiner(task) != NULL || has_lost_lease ||
-               belongs_to_caller(task)) {
-        return false;
-    } else {
+    } else if (destination == TO_REPORT) {
         report_uncaught(L, task, index);
     }
-    return true;
+    return destination == TO_SCOPE || destination == TO_REPORT;
 }
 
 /* Expects the task at stack index 1 and its error at index 2. */
 static int propagate_protected(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
-    task->error_is_propagated = !task_is_cancellation(L, task, 2) && propagate(L, task, 2);
+    task->ending.is_error_delivered = !task_is_cancellation(L, task, 2) && propagate(L, task, 2);
     return 0;
 }
 
@@ -326,7 +357,7 @@ void failure_on_raise(lua_State *L, struct task *task, int index)
 void failure_on_finish(lua_State *L, struct task *task, int index)
 {
     /* A kill during the cleanup is a second failure. */
-    if (!task->error_is_propagated || task->outcome == TASK_WAS_KILLED) {
+    if (!task->ending.is_error_delivered || task->outcome == TASK_WAS_KILLED) {
         propagate(L, task, index);
     }
 }

@@ -25,11 +25,6 @@ void lead_note_end_of_tenure(const struct hook *hook)
     l->has_unreported_end |= hook->lead.token == l->token;
 }
 
-void lead_note_returned_error(const struct task *task, enum err code)
-{
-    task->lead->lead.returned_code = code;
-}
-
 void lead_notify_if_idle(struct script_host *host)
 {
     struct leadership *l = &host->leadership;

@@ -16,8 +16,6 @@ void lead_detach_task(struct task *task);
 void lead_abandon_cleaner(struct task *task);
 /* Records that the node must settle the writes of the hook's tenure before another one starts. */
 void lead_note_end_of_tenure(const struct hook *hook);
-/* Records the error that the function of a TASK_LEAD has returned without failing. */
-void lead_note_returned_error(const struct task *task, enum err code);
 /* Sends "leader_idle" if the node is waiting for the work to stop, and it has stopped. */
 void lead_notify_if_idle(struct script_host *host);
 

@@ -56,7 +56,8 @@ void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
 {
     struct app *app = (struct app *)((char *)memory - offsetof(struct app, memory));
     struct task *task = app->host->current;
-    if (task == NULL || task->app != app || task->failed || task->raising || task->closing) {
+    if (task == NULL || task->app != app || task->ending.result == RESULT_RAISED || task->raising ||
+        task->closing) {
         return;
     }
     bool is_moving = is_moving_stack(task->L, held_bytes);

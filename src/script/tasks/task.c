@@ -8,12 +8,10 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "base/text.h"
-#include "script/core/hook_lists.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
-#include "script/tasks/failure.h"
 #include "script/tasks/lead_tasks.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/span.h"
@@ -46,257 +44,6 @@ bool task_push(lua_State *L, struct task *task)
 {
     task->is_referenced = true;
     return push_anchored(L, task);
-}
-
-/* ---- task entry point ------------------------------------------------------------------------ */
-
-static int main_done(lua_State *L, int status, lua_KContext ctx);
-
-/* Message handler: saves the traceback and propagates the error. */
-static int on_error(lua_State *L)
-{
-    struct task *task = thread_app(L)->host->current;
-    if (task->raising || !task_push(L, task)) {
-        lua_settop(L, 1);
-        return 1;
-    }
-    /* A cancellation is never reported, and a traceback costs far more than the unwinding. */
-    bool is_cancellation = task_is_cancellation(L, task, 1);
-    if (is_cancellation) {
-        lua_pushnil(L);
-    } else {
-        luaL_traceback(L, L, NULL, 1);
-    }
-    if (!task->failed) {
-        lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
-        if (!task->failed_by_descendant) {
-            task_info_locate_task(task, &task->failed_at);
-        }
-        failure_before_unwind(L, task, 1);
-    } else if (!is_cancellation) {
-        /* A deferred function failed. The task keeps its first error, so report this error now
-         * unless it only repeats the cancellation. */
-        const char *traceback = lua_tostring(L, -1);
-        task->app->host->on_uncaught(task->app, task, task->where, report_text(L, 1), traceback,
-                                     task->app->errors + 1);
-    }
-    lua_settop(L, 1);
-    return 1;
-}
-
-/* The stack holds the message handler, then the results or error. */
-static int try_done(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)ctx;
-    bool ok = status == LUA_OK || status == LUA_YIELD;
-    if (!ok && thread_app(L)->host->current->raising) {
-        return lua_error(L);
-    }
-    luaL_checkstack(L, 1, "results");
-    lua_pushboolean(L, ok);
-    lua_replace(L, 1);
-    return lua_gettop(L);
-}
-
-int task_try(lua_State *L)
-{
-    luaL_checkany(L, 1);
-    lua_pushcfunction(L, on_error);
-    lua_insert(L, 1);
-    return try_done(L, lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, try_done), 0);
-}
-
-/* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on
- * success]. */
-static bool next_deferred(lua_State *L, struct task *task)
-{
-    if (!task->is_referenced) {
-        return false;
-    }
-    task_push(L, task);
-    lua_getiuservalue(L, -1, TASK_UV_DEFERRED);
-    lua_remove(L, -2);
-    if (!lua_istable(L, -1)) {
-        lua_pop(L, 1);
-        return false;
-    }
-    lua_Integer n = (lua_Integer)lua_rawlen(L, -1);
-    if (n == 0) {
-        lua_pushboolean(L, false);
-        lua_rawseti(L, -2, TASK_DEFERRED_RUNNING);
-        lua_pop(L, 1);
-        return false;
-    }
-    lua_rawgeti(L, -1, n);
-    lua_pushvalue(L, -1);
-    lua_rawseti(L, -3, TASK_DEFERRED_RUNNING);
-    lua_pushnil(L);
-    lua_rawseti(L, -3, n);
-    lua_remove(L, -2);
-    return true;
-}
-
-static bool has_working_child(const struct task *task)
-{
-    const struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        if (task_has(child, TRAIT_WORK)) {
-            return true;
-        }
-    }
-    return false;
-}
-
-/* Returns true if the task must stay alive for its work children or, in a while_leader, for hooks
- * that it registered. */
-static bool has_work_left(const struct task *task)
-{
-    return task_has(task, TRAIT_AWAITS_WORK) && !task->failed && task->canceled == ERR_OK &&
-           (has_working_child(task) || (task->role == TASK_LEAD && task_owns_hooks(task)));
-}
-
-bool task_is_awaiting_children(const struct task *task)
-{
-    if (!task->awaits_children || !task->has_returned || task->stops_children) {
-        return task->awaits_children && !TAILQ_EMPTY(&task->children);
-    }
-    return has_working_child(task) || has_work_left(task);
-}
-
-/* Waits for work children, saving the results for early completion. The stack holds the message
- * handler, then the results. */
-static int await_work(lua_State *L, struct task *task)
-{
-    int count = lua_gettop(L) - 1;
-    if (task_has(task, TRAIT_REPLIES_EARLY) && !task->has_returned) {
-        luaL_checkstack(L, 4, "results");
-        task_push(L, task);
-        lua_createtable(L, count, 1);
-        for (int i = 1; i <= count; i++) {
-            lua_pushvalue(L, i + 1);
-            lua_rawseti(L, -2, i);
-        }
-        lua_pushinteger(L, count);
-        lua_setfield(L, -2, "n");
-        lua_setiuservalue(L, -2, TASK_UV_RESULT);
-        lua_pop(L, 1);
-    }
-    task->has_returned = true;
-    task->awaits_children = true;
-    return task_wait(L, UINT64_MAX, main_done, 0);
-}
-
-/* Runs deferred functions. The stack holds the message handler, then the results or error. */
-static int run_deferred(lua_State *L, struct task *task)
-{
-    while (next_deferred(L, task)) {
-        task->shielded = true;
-        task_set_kill_deadline(task, task_unwind_deadline(task),
-                               "killed: deferred functions timed out");
-        int status = lua_pcallk(L, 0, 0, 1, 0, main_done);
-        if (status != LUA_OK) {
-            return main_done(L, status, 0);
-        }
-    }
-    return has_work_left(task) ? await_work(L, task) : lua_gettop(L) - 1;
-}
-
-static const char parent_failed_reason[] = "the parent task failed";
-
-static bool must_stop_children(const struct task *task)
-{
-    bool is_interrupted = task->failed || task->canceled != ERR_OK;
-    return is_interrupted && !task->shielded && !TAILQ_EMPTY(&task->children);
-}
-
-static int on_children_stopped(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    struct task *task = thread_app(L)->host->current;
-    task->awaits_children = task->stops_children = false;
-    return run_deferred(L, task);
-}
-
-/* Cancels the children and waits for them, because the deferred functions may release what the
- * children use. The stack holds the message handler, then the results or error. */
-static int stop_children(lua_State *L, struct task *task)
-{
-    if (task->canceled == ERR_OK) { /* A cancellation has already reached the children. */
-        struct task *child;
-        TAILQ_FOREACH (child, &task->children, sibling) {
-            task_cancel(child, ERR_CANCELED, parent_failed_reason, task_unwind_deadline(child));
-        }
-    }
-    /* The deadline of an expiring leadership cannot be extended, so the children get only half of
-     * the remaining time. */
-    uint64_t until_us = UINT64_MAX;
-    if (task->lead != NULL && task->lease_lost && deadline_is_set(&task->kill_deadline)) {
-        until_us = host_now_us(task->app->host) / 2 + task->kill_deadline.at_us / 2;
-    }
-    task->awaits_children = task->stops_children = true;
-    return task_wait(L, until_us, on_children_stopped, 0);
-}
-
-static int main_done(lua_State *L, int status, lua_KContext ctx)
-{
-    struct task *task = thread_app(L)->host->current;
-    if (status != LUA_OK && status != LUA_YIELD) {
-        if (task->raising) {
-            return lua_error(L);
-        }
-        if (task->shielded && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
-            cleanup_problems_add_interruption(task); /* It can no longer start programs. */
-        }
-        /* An error in a deferred function replaces a successful result, but not an earlier error;
-         * see on_error(). */
-        if (task->failed) {
-            lua_pop(L, 1);
-        } else {
-            if (lua_gettop(L) > 2) {
-                lua_replace(L, 2);
-            }
-            lua_settop(L, 2);
-            task->failed = true;
-            failure_on_raise(L, task, 2);
-        }
-    }
-    (void)ctx;
-    task->awaits_children = false;
-    if (must_stop_children(task)) {
-        return stop_children(L, task);
-    }
-    return has_work_left(task) ? await_work(L, task) : run_deferred(L, task);
-}
-
-/* Continues after the task's function. The stack holds the message handler, then the results or
- * error. */
-static int function_done(lua_State *L, int status, lua_KContext ctx)
-{
-    const struct task *task = thread_app(L)->host->current;
-    const bool has_results = (status == LUA_OK || status == LUA_YIELD) && lua_gettop(L) > 1;
-    if (has_results && task_has(task, TRAIT_RAISES_RESULT)) {
-        /* A returned error passes through the message handler, like one that was raised. */
-        lua_settop(L, 3);
-        lua_pushcfunction(L, failure_check_results);
-        lua_insert(L, 2);
-        status = lua_pcall(L, 2, 2, 1);
-        if (status == LUA_OK) {
-            if (task->role == TASK_LEAD && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
-                lead_note_returned_error(task, report_code(L, 3));
-            }
-            lua_settop(L, 1);
-        }
-    }
-    return main_done(L, status, ctx);
-}
-
-static int task_main(lua_State *L)
-{
-    lua_pushcfunction(L, on_error);
-    lua_insert(L, 1);
-    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, function_done);
-    return function_done(L, status, 0);
 }
 
 /* ---- start ----------------------------------------------------------------------------------- */
@@ -359,7 +106,8 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
 
 bool task_is_deferred_block(const struct task *task)
 {
-    return task_has(task, TRAIT_BLOCK) && task->parent->shielded && task->canceled == ERR_OK;
+    return task_has(task, TRAIT_BLOCK) && task_is_in_deferred(task->parent) &&
+           task->canceled == ERR_OK;
 }
 
 static bool always_declares(const struct task *task)
@@ -408,8 +156,9 @@ static void link_task(struct task *task, const struct task_spec *spec)
         if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
-        } else if (task->parent->stops_children) { /* A descendant has started a timer. */
-            task_cancel(task, ERR_CANCELED, parent_failed_reason, task_unwind_deadline(task));
+        } else if (task->parent->ending.phase ==
+                   TASK_STOPPING_CHILDREN) { /* A descendant has started a timer. */
+            ending_stop_child(task);
         }
     } else if (app->phase == APP_STOPPING && !task->is_daemon) {
         task_cancel(task, ERR_CANCELED, "the app is being unloaded", task_unwind_deadline(task));
@@ -481,7 +230,7 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     task = task != NULL ? task : push_new_task(L, app, slots);
     /* Nothing below can raise. */
     lua_insert(L, -(arguments + 2));
-    lua_pushcfunction(task->L, task_main);
+    lua_pushcfunction(task->L, ending_run_task);
     lua_xmove(L, task->L, arguments + 1);
     task->app = app;
     task->arguments = (uint32_t)arguments + 1;
@@ -501,8 +250,8 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
 void task_check_canceled(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
-    if (task != NULL && task->canceled != ERR_OK && !task->shielded) {
-        task->is_unwinding = task->awaits_catch = true;
+    if (task != NULL && task->canceled != ERR_OK && !task_is_in_deferred(task)) {
+        task->notice = NOTICE_RAISED;
         report_raise(L, ERR_CANCELED, task->cancel_reason);
     }
 }
@@ -524,7 +273,7 @@ void task_check_catch(lua_State *L)
 {
     /* The error itself proves nothing, because a message handler can replace it. */
     struct task *task = thread_app(L)->host->current;
-    if (task == NULL || !task->awaits_catch) {
+    if (task == NULL || task->notice != NOTICE_RAISED) {
         return;
     }
     uint32_t hash = hash_call_stack(L);
@@ -534,7 +283,7 @@ void task_check_catch(lua_State *L)
     }
     if (may_catch) {
         task->catches[task->catches_count++] = hash;
-        task->awaits_catch = false;
+        task->notice = NOTICE_CAUGHT;
     } else {
         task_check_canceled(L);
     }
@@ -636,7 +385,7 @@ void task_wake(struct task *task, enum task_wake wake)
     if (task->state != TASK_WAITING) {
         return;
     }
-    if (task->awaits_children && task->canceled != ERR_OK) {
+    if (task->ending.awaited != AWAITS_NOTHING && task->canceled != ERR_OK) {
         uint64_t since_us = max_u64(task->waiting_since_us, task->canceled_us);
         task->delay_us += host_now_us(task->app->host) - since_us;
     }

@@ -19,6 +19,7 @@
 #include "script/core/host.h"
 #include "script/core/location.h"
 #include "script/core/role.h"
+#include "script/tasks/ending.h"
 
 /* On whose behalf a task runs. Inherited from the creator. */
 enum task_client {
@@ -36,6 +37,13 @@ enum task_state {
     TASK_ENDED
 };
 enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELED, TASK_WAS_KILLED };
+/* How a cancellation has reached a task. */
+enum task_notice {
+    NOTICE_PENDING,
+    NOTICE_RAISED,
+    NOTICE_CAUGHT, /* raised, and caught since */
+    NOTICE_LATE,   /* not at all, because its deferred functions were already running */
+};
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
 /* Registry keys: live tasks indexed by address, and the thread pool. */
@@ -68,6 +76,7 @@ struct task {
     enum task_role role;
     enum task_state state;
     enum task_outcome outcome;
+    struct task_ending ending;
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TRAIT_SPAWNED: the script line that created the task */
     uint64_t created_us;
@@ -93,9 +102,6 @@ struct task {
     bool is_declaring;
     bool is_daemon;         /* background service; canceled after regular tasks */
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
-    bool awaits_children;   /* in an uncancelable wait for its children */
-    bool stops_children;    /* that wait follows a failure or a cancellation */
-    bool has_returned;      /* function has returned; work children remain */
     bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
     bool has_opened_socket; /* it may own sockets (socket.h) */
     bool exit_watched;      /* registered for exit notification */
@@ -136,13 +142,11 @@ struct task {
     enum err canceled; /* the cause, or ERR_OK if not canceled */
     uint64_t canceled_us;
     char cancel_reason[TASK_WHERE_MAX];
-    bool is_unwinding; /* the cancellation has been raised in the task */
-    bool awaits_catch; /* it has been raised since it was last caught */
+    enum task_notice notice;
     uint8_t catches_count;
     uint32_t catches[TASK_CATCHES_MAX]; /* hashes of the call stacks that have caught it */
-    bool shielded;       /* running deferred functions, which may block despite cancellation */
-    bool kill_requested; /* close the task instead of resuming it */
-    bool raising;        /* killed while unable to yield; every instruction raises an error */
+    bool kill_requested;                /* close the task instead of resuming it */
+    bool raising; /* killed while unable to yield; every instruction raises an error */
     char kill_reason[TASK_WHERE_MAX];
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
@@ -168,14 +172,6 @@ struct task {
     uint32_t arguments; /* argument count for the first resume */
     /* The script line at which it last raised an error, lacked memory or was killed. */
     struct task_location failed_at;
-    bool failed;               /* function raised an error, stored as the result */
-    bool has_own_error;        /* it or a task in its scope failed, not due to a cancellation */
-    bool is_abandoned;         /* its parent has been canceled */
-    bool was_catchable;        /* until then, a caller could have caught its error */
-    bool error_is_propagated;  /* that error has been reported or passed to a scope */
-    bool has_reported_error;   /* TASK_UV_REPORTED_ERROR was reported on its way to this task */
-    bool was_canceled_late;    /* its deferred functions were already running */
-    bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */
     /* The task was passed to task_push(), so Lua may reference it or its user values. */
     bool is_referenced;
     bool reusable; /* thread finished cleanly and can be pooled */
@@ -209,6 +205,11 @@ static inline bool task_has(const struct task *task, enum task_trait trait)
     return (task_roles[task->role].traits & trait) != 0;
 }
 
+static inline bool task_is_in_deferred(const struct task *task)
+{
+    return task->ending.phase == TASK_IN_DEFERRED;
+}
+
 /* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
 void tasks_open(lua_State *L);
 /* Pushes the task. If it has finished, pushes nil and returns false. Stack: [-0, +1]. */
@@ -218,10 +219,6 @@ bool task_push(lua_State *L, struct task *task);
  * arguments), +1 (task)]. The caller must discard a pushed hook call. Raises: out of memory, too
  * many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
-
-/* try(fn, ...): like pcall, for library code that raises the error again after some cleanup. The
- * error is reported as if fn had been called directly. */
-int task_try(lua_State *L);
 
 /* Raises `denied` if the current task runs with a user's permissions. `action` is the text that
  * follows "cannot" in the error message. Stack: [-0, +0]. */
@@ -289,8 +286,6 @@ uint64_t task_extend_for_deferred(struct task *task);
 /* Returns true for a block that is part of a deferred function. Like that function, the block is
  * not interrupted when the parent is canceled, and is killed with the parent. */
 bool task_is_deferred_block(const struct task *task);
-/* Returns true if the task is waiting for unfinished children. */
-bool task_is_awaiting_children(const struct task *task);
 
 /* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
 struct task *task_find_enclosing(struct task *task, enum task_trait trait);

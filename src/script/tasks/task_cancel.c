@@ -61,12 +61,12 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
     task_set_kill_deadline(task, end_us, overdue_reason);
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = cause;
-        task->was_canceled_late = task->shielded;
+        task->notice = task_is_in_deferred(task) ? NOTICE_LATE : NOTICE_PENDING;
         task->canceled_us = host_now_us(task->app->host);
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);
         heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
-        if (!task->shielded && !task_is_awaiting_children(task)) {
+        if (!task_is_in_deferred(task) && !ending_is_waiting(task)) {
             task_wake(task, WAKE_CANCEL);
         }
     }
@@ -120,7 +120,6 @@ void task_enforce_expiry(struct task *task)
             }
         }
         task->lease_lost = true;
-        task->shielded = false;
         if (!task->kill_requested) {
             task_kill(holder->cancels_at_expiry ? task : holder, grace_ended_reason);
         }
@@ -183,7 +182,7 @@ void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reaso
 
 static uint64_t get_extension_us(const struct task *task)
 {
-    return task->awaits_children ? PROCESS_KILL_TIMEOUT_US : task->delay_us;
+    return task->ending.awaited != AWAITS_NOTHING ? PROCESS_KILL_TIMEOUT_US : task->delay_us;
 }
 
 /* Keeps slow children from costing a task its deferred functions. If the task is still waiting,
@@ -202,7 +201,7 @@ static bool extend_deadline(struct task *task, const char *reason)
     task->end_reason = reason;
     uint64_t from_us = max_u64(host_now_us(host), task->kill_deadline.at_us);
     deadline_set(&host->deadlines, &task->kill_deadline, from_us + extension_us);
-    if (task->awaits_children) {
+    if (task->ending.awaited != AWAITS_NOTHING) {
         struct task *child;
         TAILQ_FOREACH (child, &task->children, sibling) {
             /* The child usually has the same deadline, which may have been handled first. */

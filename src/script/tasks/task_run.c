@@ -197,7 +197,7 @@ static void finalize_task(struct task *task)
         }
     }
     bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
-    if (task->failed_by_descendant) {
+    if (task->ending.fault == FAULT_DESCENDANT) {
         task->outcome = TASK_FAILED;
         app_protect(app, store_descendant_error, task);
     }
@@ -228,7 +228,7 @@ static void finalize_task(struct task *task)
     app->regular_roots_count -= parent == NULL && !task->is_daemon;
     lead_detach_task(task);
     retire(task);
-    if (parent != NULL && parent->awaits_children && !task_is_awaiting_children(parent)) {
+    if (parent != NULL && parent->ending.awaited != AWAITS_NOTHING && !ending_is_waiting(parent)) {
         task_wake(parent, WAKE_CALL);
     }
     if (parent != NULL && TAILQ_EMPTY(&parent->children)) {
@@ -310,7 +310,8 @@ static void kill_now(struct task *task)
 /* Calls on_finish as soon as the function has returned, if the task replies early. */
 static void complete_early(struct task *task)
 {
-    if (task->has_returned && task_has(task, TRAIT_REPLIES_EARLY) && task->on_finish != NULL) {
+    if (task->ending.awaited == AWAITS_WORK && task_has(task, TRAIT_REPLIES_EARLY) &&
+        task->on_finish != NULL) {
         task->outcome = TASK_RETURNED;
         task->on_finish(task);
         task->on_finish = NULL;
@@ -436,7 +437,7 @@ void task_run(struct task *task, uint64_t now_us)
         handle_yield(task);
     } else if (status == LUA_OK) {
         task->reusable = true;
-        finish(task, task->failed ? TASK_FAILED : TASK_RETURNED);
+        finish(task, task->ending.result == RESULT_RAISED ? TASK_FAILED : TASK_RETURNED);
     } else {
         finish(task, task->raising ? TASK_WAS_KILLED : TASK_FAILED);
     }
