@@ -9,6 +9,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/lead_accounting.h"
 #include "script/tasks/lead_tasks.h"
 #include "script/tasks/task.h"
 #include "wire/fence.h"

@@ -82,6 +82,16 @@ static void push_gap(lua_State *L, const struct feed_item *gap)
     lua_setfield(L, -2, "to");
 }
 
+/* A hook that triggers itself waits for each commit, so the rate of its writes would not reveal it. */
+static void on_write(const struct task *call)
+{
+    struct hook *hook = call->owner;
+    if (hook->commits.writing_since_us == 0) {
+        hook->commits.writing_since_us = host_now_us(hook->app->host);
+    }
+    overuse_on_hook_write(hook->app, hook->commits.writing_since_us, &hook->origin);
+}
+
 struct start {
     struct hook *hook;
     const struct feed_item *item;
@@ -105,6 +115,7 @@ static int start_call(lua_State *L)
         commit_event_push(L, item, term, hook->commits.fields);
     }
     hook_spawn_call(L, hook);
+    hook->call->on_write = on_write;
     hook->call->event_term = term;
     hook->call->event_index = item->first;
     return 0;

@@ -116,7 +116,7 @@ void hook_on_call_finished(struct task *task)
         took_us < UINT32_MAX ? (uint32_t)took_us : UINT32_MAX;
     histogram_add(&hook->durations, took_us);
     if (hook->kind == HOOK_COMMIT) {
-        span_add_commit_call(hook, task, took_us);
+        span_add_commit_call(task, &hook->origin, took_us, &hook->commits.traced);
     }
     hook->killed += task->outcome == TASK_WAS_KILLED;
     hook->call = NULL;

@@ -9,6 +9,7 @@
 #include "script/core/app.h"
 #include "script/core/manager_state.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/lead_accounting.h"
 #include "script/hooks/uncaught.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/lead_tasks.h"
@@ -661,6 +662,8 @@ static void on_lease_timer(struct deadline *d)
 void lead_init(struct script_host *host)
 {
     host->leadership.lease_timer.fire = on_lease_timer;
+    host->leadership.on_task_start = lead_attach_task;
+    host->leadership.on_task_end = lead_detach_task;
 }
 
 void lead_end_work(struct script_host *host, const char *reason)

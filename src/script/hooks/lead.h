@@ -44,6 +44,8 @@ struct leadership {
     bool has_unreported_end; /* a tenure with this token has ended since the last "tenures" */
     uint64_t report_id;      /* ID of the pending "tenures" request, or 0 */
     struct deadline lease_timer;
+    void (*on_task_start)(struct task *task); /* for a leader-only task */
+    void (*on_task_end)(struct task *task);   /* for such a task, or an awaited cleaner */
 };
 
 enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };

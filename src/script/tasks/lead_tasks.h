@@ -1,4 +1,4 @@
-/* Accounting for the tasks of leader-only work, which hooks/lead.h starts and stops. */
+/* Checks and observes the tasks of leader-only work, which hooks/lead.h starts and stops. */
 #ifndef MK_SCRIPT_TASKS_LEAD_TASKS_H
 #define MK_SCRIPT_TASKS_LEAD_TASKS_H
 
@@ -8,16 +8,6 @@
  * suspended (SIGSTOP). If the latest view confirms that the lease has expired, stops the tasks
  * immediately. */
 void lead_check_lease(struct script_host *host);
-
-/* Associates a task with a while_leader hook (may be NULL) for the task's lifetime. */
-void lead_attach_task(struct task *task, struct hook *hook);
-void lead_detach_task(struct task *task);
-/* Lets transfers, reloads and shutdowns proceed without a cleaner. Ignores other tasks. */
-void lead_abandon_cleaner(struct task *task);
-/* Records that the node must settle the writes of the hook's tenure before another one starts. */
-void lead_note_end_of_tenure(const struct hook *hook);
-/* Sends "leader_idle" if the node is waiting for the work to stop, and it has stopped. */
-void lead_notify_if_idle(struct script_host *host);
 
 /* These pass the start of a tenure, and the requests and time slices of its tasks, to the observer. */
 void lead_observe_start(const struct hook *hook);

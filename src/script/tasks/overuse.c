@@ -5,9 +5,9 @@
 
 #include "base/min.h"
 #include "script/core/bundled.h"
+#include "script/core/hook_lists.h"
 #include "script/core/report.h"
 #include "script/debug/task_info.h"
-#include "script/hooks/hook.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/task.h"
 
@@ -115,20 +115,12 @@ static void charge(const struct task *task, uint64_t now_us, uint64_t thread_us,
     }
 }
 
-/* A hook that triggers itself waits for each commit, so it stays far below BUSY_REQUESTS. */
-static void note_write(const struct task *task, uint64_t now_us)
+void overuse_on_hook_write(struct app *app, uint64_t since_us, const struct task_location *origin)
 {
-    const struct task *call = hook_enclosing_call(task);
-    struct hook *hook = call != NULL ? call->owner : NULL;
-    if (hook == NULL || hook->kind != HOOK_COMMIT) {
-        return;
-    }
-    if (hook->commits.writing_since_us == 0) {
-        hook->commits.writing_since_us = now_us;
-    } else if (now_us - hook->commits.writing_since_us >= PERIOD_US) {
-        struct overuse *o = &task->app->overuse;
-        o->busy_warning =
-            (struct overuse_warning){.until_us = now_us + PERIOD_US, .at = hook->origin};
+    const uint64_t now_us = host_now_us(app->host);
+    if (now_us - since_us >= PERIOD_US) {
+        struct overuse *o = &app->overuse;
+        o->busy_warning = (struct overuse_warning){.until_us = now_us + PERIOD_US, .at = *origin};
         o->excess = "a commit hook that has been writing for 10 s without being idle";
     }
 }
@@ -141,10 +133,10 @@ void overuse_on_request(const struct task *task, const char *method)
     }
     const bool is_write = strcmp(method, "propose") == 0;
     if (is_write || strcmp(method, "query") == 0 || strcmp(method, "range") == 0) {
-        const uint64_t now_us = host_now_us(task->app->host);
-        charge(task, now_us, 0, 1);
-        if (is_write) {
-            note_write(task, now_us);
+        charge(task, host_now_us(task->app->host), 0, 1);
+        const struct task *call = is_write ? hook_enclosing_call(task) : NULL;
+        if (call != NULL && call->on_write != NULL) {
+            call->on_write(call);
         }
     }
 }

@@ -52,6 +52,8 @@ void overuse_on_kill(const struct task *task);
 
 /* Counts a request to the node if it is a read or a write. */
 void overuse_on_request(const struct task *task, const char *method);
+/* Notes a write of a commit hook that has been writing without a rest since the given time. */
+void overuse_on_hook_write(struct app *app, uint64_t since_us, const struct task_location *origin);
 /* Charges the time slice that has just ended, and the host's work to prepare it. */
 void overuse_on_slice(const struct task *task);
 

@@ -246,18 +246,19 @@ void span_end_task(struct task *task)
     }
 }
 
-void span_add_commit_call(struct hook *hook, struct task *task, uint64_t duration_us)
+void span_add_commit_call(struct task *task, const struct task_location *origin,
+                          uint64_t duration_us, struct trace_run *traced)
 {
     bool is_ok = task->outcome == TASK_RETURNED && task->canceled == ERR_OK;
-    if (is_ok && trace_repeat(hook->app->host->tracing.trace, hook->commits.traced, duration_us,
+    if (is_ok && trace_repeat(task->app->host->tracing.trace, *traced, duration_us,
                               task->created_us + duration_us)) {
         return;
     }
-    span_begin_run(task, &hook->origin);
+    span_begin_run(task, origin);
     if (task->run != NULL) {
         task->run->started_us = task->created_us;
         struct trace_run run = finish(&task->run, describe_outcome(task));
-        hook->commits.traced = is_ok ? run : hook->commits.traced;
+        *traced = is_ok ? run : *traced;
     }
 }
 

@@ -8,6 +8,7 @@
 #define MK_SCRIPT_TASKS_SPAN_H
 
 #include "script/debug/action.h"
+#include "script/debug/trace.h"
 #include "script/tasks/task.h"
 
 struct span {
@@ -40,8 +41,10 @@ void span_end_with_status(struct span **slot, const char *prefix, int status);
 /* Ends the spans of a task that has finished or is being dropped. */
 void span_end_task(struct task *task);
 
-/* Records a finished call of a commit hook, which is too frequent to have a span. */
-void span_add_commit_call(struct hook *hook, struct task *task, uint64_t duration_us);
+/* Records a finished call of a commit hook, which is too frequent to have a span. `traced` is
+ * the record of the hook's successful calls, which this function extends or replaces. */
+void span_add_commit_call(struct task *task, const struct task_location *origin,
+                          uint64_t duration_us, struct trace_run *traced);
 /* Records an uncaught error at the innermost line of the script in a traceback, which may be empty. */
 void span_add_error(struct app *app, const char *where, const char *traceback);
 

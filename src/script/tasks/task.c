@@ -12,7 +12,6 @@
 #include "script/core/thread.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
-#include "script/tasks/lead_tasks.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/span.h"
 
@@ -140,7 +139,10 @@ static void link_task(struct task *task, const struct task_spec *spec)
         task->client = spec->creator->client;
         run_queue_set_urgent(task, spec->creator->is_urgent);
     }
-    lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
+    task->lead = spec->parent != NULL ? spec->parent->lead : spec->lead;
+    if (task->lead != NULL) {
+        app->host->leadership.on_task_start(task);
+    }
     task->alarm.fire = on_alarm;
     task->kill_deadline.fire = on_kill_deadline;
     task->pause_check.fire = on_pause_check;

@@ -181,6 +181,8 @@ struct task {
     void *owner;
     /* Optional callback that removes what an owner has registered in its scope. Precedes on_finish. */
     void (*on_scope_end)(const struct task *task);
+    /* Optional callback of a hook call, for each write that it or a descendant makes for the app. */
+    void (*on_write)(const struct task *call);
     /* Term and index (0 if none) of the event that started a hook call. */
     uint64_t event_term;
     uint64_t event_index;

@@ -226,7 +226,9 @@ static void finalize_task(struct task *task)
     TAILQ_REMOVE(&app->tasks, task, app_link);
     app->tasks_count--;
     app->regular_roots_count -= parent == NULL && !task->is_daemon;
-    lead_detach_task(task);
+    if (task->lead != NULL || task->cleaner.is_awaited) {
+        app->host->leadership.on_task_end(task);
+    }
     retire(task);
     if (parent != NULL && parent->ending.awaited != AWAITS_NOTHING && !ending_is_waiting(parent)) {
         task_wake(parent, WAKE_CALL);
