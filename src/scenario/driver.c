@@ -202,6 +202,14 @@ static void finish_clusters(struct driver *d)
     }
 }
 
+void driver_note_open_calls(struct driver *d, struct target *t)
+{
+    if (t != NULL && t->vtable->list_open_calls != NULL) {
+        buffer_clear(&d->open_calls);
+        t->vtable->list_open_calls(t, &d->open_calls);
+    }
+}
+
 static void collect_timelines(struct driver *d)
 {
     for (uint32_t i = 0; i < d->clusters_count; i++) {
@@ -348,9 +356,12 @@ static void run_and_close(struct driver *d, const struct scenario_file *file)
     if (d->result->outcome == SCENARIO_FAILED) {
         for (uint32_t i = 0; i < d->clusters_count; i++) {
             driver_cluster_preserve(d->clusters[i]);
+            driver_note_open_calls(d, d->clusters[i]->target);
         }
+        buffer_add_bytes(&d->result->message, buffer_bytes(&d->open_calls));
         collect_timelines(d);
     }
+    buffer_close(&d->open_calls);
     d->result->simulated_us = now_us(d) - start_us;
     free_clusters(d);
     driver_mocks_close(&d->mocks);

@@ -54,10 +54,15 @@ struct driver {
     uint32_t clusters_count;
     struct driver_mocks mocks;
     struct coverage *coverage; /* NULL if disabled */
+    struct buffer open_calls;  /* see driver_note_open_calls() */
     uint64_t deadline_us;
     bool woken; /* the script host has pending work */
     bool ended; /* the test has finished running, or the file has finished loading */
 };
+
+/* Records the functions that wait for a task or timer in a cluster, in place of those of an earlier one.
+ * A failure of the test mentions them, because they may be its cause. */
+void driver_note_open_calls(struct driver *d, struct target *t);
 
 /* Fails the test. Only the first failure is recorded. */
 void driver_fail(struct driver *d, const char *where, const char *format, ...)

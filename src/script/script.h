@@ -616,6 +616,10 @@ struct slice script_host_hooks(const struct script_host *host);
  * end. memory_bytes is 0 in simulation. The caller owns the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
 
+/* Appends a newline and a sentence for each task or timer that a function still waits for although it
+ * has returned. Omits the sentences that out already has. */
+void script_host_list_open_calls(const struct script_host *host, struct buffer *out);
+
 /* Adds the problems of all apps, at most 250 ms old, to out. [any thread] */
 void script_host_check_health(struct script_host *host, struct problems *out);
 

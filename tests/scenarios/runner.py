@@ -350,6 +350,14 @@ class Failures(Runner):
             options="{ timeout_ms = 5000 }",
         )
 
+    def test_failure_names_the_task_that_keeps_a_function_open(self):
+        script = "local mk = require 'moonkeeper'\nmk.lock.with('l', function()\n"
+        self.file(script + "mk.task.spawn(mk.task.sleep, 1e9) end)", "app.lua")
+        start = "local c <close> = t.cluster { n = 1, scripts = { 'app.lua' } } c:start() "
+        for failure in ["c:run_for(1000) t.fail 'no result'", "c:run_for(1e6)"]:
+            output = self.assert_fails(start + failure, "app.lua:3; if that is not intended")
+            self.assertIn("cancel the task before returning", output)
+
     def test_background_task_error_fails_the_test(self):
         self.assert_fails(
             "require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"

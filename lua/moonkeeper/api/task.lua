@@ -1,7 +1,8 @@
 -- mk.task: structured concurrency, events and channels.
 --
--- The scheduler is in src/script/tasks. This module adds blocks (scope, with_timeout and map), which return
--- only after the tasks that were spawned in them have ended, and the means by which tasks wait for others.
+-- The scheduler is in src/script/tasks, whose ending.h states how every task ends. This module adds blocks
+-- (scope, with_timeout and map), which run a function in a task of its own and wait for it, and the means by
+-- which tasks wait for others.
 --
 -- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
 -- CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes the scheduler's
@@ -51,75 +52,66 @@ local function unwrap_results(child, fn, args, ...)
   return ...
 end
 
--- Runs fn and waits for all tasks that it spawned. The first error cancels the remaining tasks and
--- is propagated.
-function task.scope(fn, ...)
-  local child = core.spawn_block("scope", function(...)
-    core.defer(function() -- Runs after the deferred functions of fn, which may have spawned tasks.
-      core.cancel_children("scope finished")
-      local child_error = core.join_children()
-      if child_error ~= nil then
-        error(child_error, 0)
-      end
-    end)
-    local results = table.pack(core.try(fn, ...))
-    local ok = results[1]
-    if not ok then
-      core.cancel_children("scope failed")
-    end
-    local child_error = core.join_children()
-    if child_error ~= nil then
-      error(child_error, 0)
-    end
-    if not ok then
-      error(results[2], 0)
-    end
-    return table.unpack(results, 2, results.n)
-  end, ...)
+-- Lets a table with __call be the function of a task.
+local function call(fn, ...)
+  return fn(...)
+end
+
+local function run_block(role, fn, ...)
+  local child = core.spawn_as(role, call, fn, ...)
   return unwrap_results(child, fn, { ... }, child:join())
 end
 
+-- Runs fn and waits for all tasks that it spawned. The first error cancels the remaining tasks and
+-- is propagated.
+function task.scope(fn, ...)
+  return run_block("scope", fn, ...)
+end
+
 -- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
--- only if it has returned. Its task may then still be stopping what fn has left behind.
+-- only if it has returned. Its task may then still be waiting for what fn has left behind.
 local TimedCall = {
-  __close = function(call)
-    call.finished = true
+  __close = function(timed)
+    timed.finished = true
   end,
 }
 
--- Runs fn for at most ms. Returns its results, or nil and a timeout error, and propagates its
--- errors. Child tasks are canceled and get a limited time to unwind before this function returns.
--- The results of fn are returned even if leftover processes had to be killed, provided that its deferred
--- functions have succeeded.
+-- Runs fn and the tasks that it spawns for at most ms. Returns its results, or nil and a timeout error, and
+-- propagates its errors. The results of fn are returned even if leftover processes had to be killed, provided
+-- that its deferred functions have succeeded.
 function task.with_timeout(ms, fn, ...)
   if type(ms) ~= "number" then
     error("duration in ms must be a number, got " .. type(ms), 2)
   end
   core.until_ms(ms) -- Validates ms before fn starts.
-  local call = setmetatable({}, TimedCall)
-  local child = core.spawn_block("timeout", function(...)
-    core.defer(function()
-      core.cancel_children("with_timeout")
-      core.join_children()
-    end)
-    local _ <close> = call
-    call.results = table.pack(fn(...))
-    return table.unpack(call.results, 1, call.results.n)
+  local timed = setmetatable({}, TimedCall)
+  local child = core.spawn_as("timeout", function(...)
+    local _ <close> = timed
+    timed.results = table.pack(fn(...))
+    return table.unpack(timed.results, 1, timed.results.n)
   end, ...)
   child:join(ms)
-  if call.finished or child:is_done() then
-    -- fn has ended in time. The wait for its cleanup does not count against ms.
-    local results = table.pack(child:join())
-    if call.results and core.was_killed_for_leftovers(child) then
-      core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
-      holds.pass(child, core.current(), fn, { ... }, table.unpack(call.results, 1, call.results.n))
-      return table.unpack(call.results, 1, call.results.n)
+  local timeout
+  if not child:is_done() then
+    timeout = core.error("timeout", core.explain_timeout(child, "timed out after " .. ms .. " ms"))
+    child:cancel "with_timeout"
+    if not timed.finished and core.outcome(child) ~= "child_failed" then
+      core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
+      return nil, timeout
     end
-    return unwrap_results(child, fn, { ... }, table.unpack(results, 1, results.n))
   end
-  child:cancel("with_timeout")
-  core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
-  return nil, core.error("timeout", "timed out after " .. ms .. " ms")
+  -- fn has ended in time. Its cleanup does not count against ms, but the tasks that it has spawned do.
+  local results = table.pack(child:join())
+  local outcome = core.outcome(child)
+  if timeout and outcome == "canceled" then
+    return nil, timeout
+  end
+  if timed.results and outcome == "lingered" then
+    core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
+    holds.pass(child, core.current(), fn, { ... }, table.unpack(timed.results, 1, timed.results.n))
+    return table.unpack(timed.results, 1, timed.results.n)
+  end
+  return unwrap_results(child, fn, { ... }, table.unpack(results, 1, results.n))
 end
 
 -- The value of mk.kv.retry() is an error. Among the results of a map, a subscription would not see it.
@@ -157,6 +149,7 @@ function task.map(list, limit, fn)
   local count = #list
   local function worker(scope)
     while next_index <= count do
+      core.check()
       local index = next_index
       next_index = index + 1
       local result, err = convert_retry(fn(list[index], index))
@@ -164,13 +157,14 @@ function task.map(list, limit, fn)
       if not result and err then
         errors[index] = err
       end
+      core.join_work() -- The limit includes the tasks of a call.
     end
     -- The scope keeps the locks of this worker while the others finish, and then returns them.
     holds.pass(core.current(), scope, results, fn, list)
   end
-  task.scope(function()
+  run_block("map", function()
     for _ = 1, math.min(limit, count) do
-      core.spawn(worker, core.current())
+      core.spawn_as("map_worker", worker, core.current())
     end
     return results, fn, list
   end)

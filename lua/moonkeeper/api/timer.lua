@@ -1,9 +1,11 @@
--- mk.timer: a timer is a task owned by the enclosing scope (the application, while_leader or
--- task.scope). It outlives the function that created it and stops with the scope.
+-- mk.timer: a timer is a child of the nearest task that owns timers (src/script/core/role.c), or else
+-- belongs to the app. It can therefore outlive the function that has created it.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
 local names = require "moonkeeper.util.names"
+
+local REPEATS <const> = true
 
 local timer = {}
 
@@ -15,8 +17,10 @@ function Timer:cancel()
   self.task:cancel("timer canceled")
 end
 
-local function start(fn)
-  local task = core.spawn_timer(fn)
+Timer.__close = Timer.cancel
+
+local function start(fn, repeats)
+  local task = core.spawn_timer(fn, repeats)
   holds.add_timer(task)
   return setmetatable({ task = task }, Timer)
 end
@@ -44,7 +48,7 @@ function timer.every(ms, fn)
       core.sleep_until(tick_ms)
       call()
     end
-  end)
+  end, REPEATS)
 end
 
 -- Calls fn once after ms milliseconds.

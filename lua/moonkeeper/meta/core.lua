@@ -213,6 +213,11 @@ function core.error(...) end
 ---@return any ...
 function core.event_name_error(...) end
 
+-- explain_timeout(task, text) -> the text, followed by the task or timer that keeps a call within the
+-- task open, if there is one (src/script/api/task.c)
+---@return any ...
+function core.explain_timeout(...) end
+
 -- extend_for_deferred(task) -> the ms that the task needs because its children have used up its grace
 -- period. Kills the children that it is waiting for. (src/script/api/task.c)
 ---@return any ...
@@ -230,11 +235,6 @@ function core.fail_run(...) end
 -- failed(task) -> true if the task raised an error, was canceled or was killed (src/script/api/task.c)
 ---@return any ...
 function core.failed(...) end
-
--- failed_by_descendant(task) -> true if the error of an owner was raised by another task
--- (src/script/api/task.c)
----@return any ...
-function core.failed_by_descendant(...) end
 
 -- forget_cleanup_failure(description): ends that report (src/script/api/exec.c)
 ---@return any ...
@@ -386,10 +386,15 @@ function core.is_node_stopping(...) end
 ---@return any ...
 function core.is_root(...) end
 
--- join_children() -> first child error, or nil. Cancellation propagates to the children instead of
--- interrupting the wait. (src/script/api/task.c)
+-- join_children(): waits for all children. A cancellation reaches them, but does not end the wait.
+-- (src/script/api/task.c)
 ---@return any ...
 function core.join_children(...) end
+
+-- join_work(): like join_children, but waits only as the task would if its function had returned
+-- (src/script/api/task.c)
+---@return any ...
+function core.join_work(...) end
 
 -- json.converter(msgpack) -> step, buffer. Converts leniently. The text stays in the buffer
 -- (text_buffer.h) and is charged to the client of the task. (src/script/api/json.c)
@@ -414,6 +419,11 @@ function core.json.decode_request(...) end
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end
+
+-- locate(fn?) -> "FILE:LINE" of a function of the script, or else of the line that is running
+-- (src/script/api/task.c)
+---@return any ...
+function core.locate(...) end
 
 -- log(level, message, fields?) (src/script/api/node.c)
 ---@return any ...
@@ -528,6 +538,12 @@ function core.on_reload(...) end
 -- outage_ms() -> the time without renewals that a default lease must outlast (src/script/api/node.c)
 ---@return any ...
 function core.outage_ms(...) end
+
+-- outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed". A
+-- task has lingered if it was killed only because its leftover programs or helpers did not stop in
+-- time. The last outcome is known before the task has ended. (src/script/api/task.c)
+---@return any ...
+function core.outcome(...) end
 
 -- park(ms?) -> "woken" | "timeout" | "canceled". Call check() after a cancellation.
 -- (src/script/api/task.c)
@@ -764,10 +780,10 @@ function core.socket_start_tls(...) end
 ---@return any ...
 function core.spawn(...) end
 
--- spawn_block(role, fn, ...) -> Task. Spawns a child whose error the caller will raise again. The role
--- is "scope", "timeout", "lease" or "run"; see core/role.h. (src/script/api/spawn.c)
+-- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "map_worker",
+-- "timeout", "lease" or "run"; see core/role.h. (src/script/api/spawn.c)
 ---@return any ...
-function core.spawn_block(...) end
+function core.spawn_as(...) end
 
 -- spawn_daemon(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app stops.
 -- During a reload, it does not start until the new generation is active. (src/script/api/spawn.c)
@@ -778,6 +794,11 @@ function core.spawn_daemon(...) end
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_daemon_work(...) end
+
+-- spawn_in_app(fn, ...) -> Task. Like spawn_work in a main chunk, whichever task calls it.
+-- (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_in_app(...) end
 
 -- spawn_in_scope(fn, ...) -> Task. Spawns a child of the task that owns the current task's timers.
 -- (src/script/api/spawn.c)
@@ -799,7 +820,7 @@ function core.spawn_shared(...) end
 ---@return any ...
 function core.spawn_supervised(...) end
 
--- spawn_timer(fn) -> Task. Like spawn_in_scope, for the task behind an mk.timer.
+-- spawn_timer(fn, repeats) -> Task. Like spawn_in_scope, for the task behind an mk.timer.
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_timer(...) end
@@ -841,6 +862,11 @@ function core.ticket(...) end
 -- (src/script/api/span.c)
 ---@return any ...
 function core.trace_only_errors(...) end
+
+-- try(fn, ...): like pcall, for library code that raises the error again after some cleanup. The error
+-- is reported as if fn had been called directly. (src/script/tasks/ending.h)
+---@return any ...
+function core.try(...) end
 
 -- until_ms(ms?) -> deadline on the core.now_ms clock, or nil if ms is absent. Errors are reported at
 -- the calling script line. (src/script/api/task.c)
@@ -884,11 +910,6 @@ function core.wake(...) end
 -- wall_ms() -> Unix time (src/script/api/node.c)
 ---@return any ...
 function core.wall_ms(...) end
-
--- was_killed_for_leftovers(task) -> true if a task whose function has returned was killed only because
--- its remaining tasks or processes did not stop in time (src/script/api/task.c)
----@return any ...
-function core.was_killed_for_leftovers(...) end
 
 -- watch_exit() -> current task. Registers the task to be reported by next_exit(). Returns nil in a
 -- main chunk or eval, whose resources live as long as the app. (src/script/api/task.c)

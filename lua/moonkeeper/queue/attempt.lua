@@ -44,6 +44,7 @@ local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 ---@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input, is_kind_new }.
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
+---@field success table? The ending of a function that has returned, which holds only if its task succeeds.
 ---@field result table? The argument for the state machine.
 local Attempt = {}
 Attempt.__index = Attempt
@@ -81,12 +82,9 @@ local function describe_error(self, err)
   return text:sub(1, ERROR_BYTES_MAX):gsub(LAST_MULTIBYTE_CHARACTER, "") .. " [truncated]"
 end
 
---- Ends the attempt, unless it has already ended for another reason.
+--- Stops the work. The attempt gets this ending, unless it has already ended for another reason.
 function Attempt:stop(ending)
-  if self.ending then
-    return
-  end
-  self.ending = ending
+  self.ending = self.ending or ending
   -- Work that waits for a process slot is not canceled. It sees the ending and gives up by itself, which
   -- makes it certain that no program has started.
   if self.work and not self.is_spawning then
@@ -110,7 +108,21 @@ local function may_start(self)
   return self.executor:accepts(self.class)
 end
 
--- Calls the function of the kind, and returns the ending.
+local function encode_result(result)
+  if result == nil then
+    return { outcome = "ok" }
+  end
+  -- Encoding raises an error unless the result leaves room for the five tables that will enclose it.
+  local encoded = core.msgpack.encode { { { { { result } } } } }
+  if #encoded - ENCLOSING_TABLES > RESULT_BYTES_MAX then
+    return { outcome = "failed", error = ("result exceeds %d bytes"):format(RESULT_BYTES_MAX) }
+  end
+  -- The result is copied, because the script may change its table while the result waits for delivery.
+  local copy = core.msgpack.decode(encoded:sub(ENCLOSING_TABLES + 1))
+  return { outcome = "ok", result = copy, bytes = #encoded }
+end
+
+-- Calls the function of the kind. If it returns an error, returns the ending and that error.
 ---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
@@ -123,19 +135,12 @@ local function call_function(self, input)
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
   if err then
-    return { outcome = "failed", error = describe_error(self, err) }
+    return { outcome = "failed", error = describe_error(self, err) }, err
   end
-  if result == nil then
-    return { outcome = "ok" }
+  if not self.ending then
+    core.join_work() -- The tasks of the function may still add to its result.
+    self.success = encode_result(result)
   end
-  -- Encoding raises an error unless the result leaves room for the five tables that will enclose it.
-  local encoded = core.msgpack.encode { { { { { result } } } } }
-  if #encoded - ENCLOSING_TABLES > RESULT_BYTES_MAX then
-    return { outcome = "failed", error = ("result exceeds %d bytes"):format(RESULT_BYTES_MAX) }
-  end
-  -- The result is copied, because the script may change its table while the result waits for delivery.
-  local copy = core.msgpack.decode(encoded:sub(ENCLOSING_TABLES + 1))
-  return { outcome = "ok", result = copy, bytes = #encoded }
 end
 
 ---@param self queue.Attempt
@@ -216,17 +221,20 @@ local function run_program(self, input)
 end
 
 -- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has one.
+-- Returns nil and an error after a failure, so that the task cancels its children.
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
-  local ok, ending = pcall(fn, self, ...)
+  local ok, ending, err = pcall(fn, self, ...)
   if not ok then
     core.check() -- Raises an error if this task was canceled.
     if self:is_lost() then
-      return
+      return nil, "the lease was lost"
     end
     ending = { outcome = "failed", error = describe_error(self, ending) }
+    err = ending.error
   end
   self.ending = self.ending or ending
+  return nil, err
 end
 
 -- Runs a program that has a cleanup command, and sets the ending. Such a command runs when its lease ends,
@@ -281,25 +289,13 @@ local function run_work(self)
   return run_program(self, input)
 end
 
-local function end_children()
-  core.cancel_children "the attempt has ended"
-  core.join_children()
-end
-
--- The function of the child task.
+-- A function that has returned has succeeded only if its tasks and deferred functions have too. A stop that
+-- has come too late to interrupt any of them does not count.
 ---@param self queue.Attempt
-local function work(self)
-  core.defer(end_children) -- A task from core.spawn_block does not wait for its children by itself.
-  run_to_ending(self, run_work)
-  core.cancel_children "the attempt has ended"
-end
-
--- A function that has returned has succeeded only if all of its deferred functions have too.
----@param self queue.Attempt
-local function withdraw_false_success(self)
-  local has_returned = self.definition.run and self.ending and self.ending.outcome == "ok"
-  if has_returned and core.failed(self.work) and not core.was_killed_for_leftovers(self.work) then
-    self.ending = nil
+local function confirm_success(self)
+  local outcome = self.success and core.outcome(self.work)
+  if outcome == "returned" or outcome == "lingered" then
+    self.ending = self.success
   end
 end
 
@@ -315,15 +311,13 @@ local function wait_for_work(self)
       left_ms = self.started_ms + timeout_ms - core.now_ms()
     end
     if left_ms <= 0 then
-      self:stop {
-        outcome = "timeout",
-        error = ("exceeded the time limit of %d ms"):format(timeout_ms),
-      }
+      local text = ("exceeded the time limit of %d ms"):format(timeout_ms)
+      self:stop { outcome = "timeout", error = core.explain_timeout(self.work, text) }
       left_ms = nil -- The work may take any time to stop.
     end
     _, err = self.work:join(left_ms)
   end
-  withdraw_false_success(self)
+  confirm_success(self)
   -- The work was killed for its CPU time, or one of its tasks has failed.
   if err and not self.ending and not self:is_lost() then
     self.ending = { outcome = "failed", error = describe_error(self, err) }
@@ -345,7 +339,7 @@ function Attempt:conclude()
     outcome = "unstarted",
     is_starved = self.is_starved,
   }
-  withdraw_false_success(self) -- The attempt's task may have been canceled or killed while it waited.
+  confirm_success(self) -- The attempt's task may have been canceled or killed while it waited.
   local ending = self.ending or self.session:describe_interruption(self)
   if self.started_ms or ending.outcome == "failed" then
     for name, value in pairs(ending) do
@@ -390,7 +384,7 @@ function Attempt:execute()
   end)
   if not self.ending then
     -- In this role, the task keeps its errors from failing the other attempts under the same lease.
-    self.work = core.spawn_block("run", work, self)
+    self.work = core.spawn_as("run", run_to_ending, self, run_work)
     wait_for_work(self)
   end
   self:conclude()

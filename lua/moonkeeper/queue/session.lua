@@ -212,6 +212,7 @@ local function run_exclusive(self)
       conclude_attempts(self)
     end)
     serve_attempts(self)
+    core.cancel_children "the session has ended" -- The lease would otherwise wait for the attempts.
   end)
 end
 

@@ -38,14 +38,11 @@ end
 -- Runs a test in a scope. An error in any of its tasks fails the test.
 local function run_case(case)
   local report
-  local child = core.spawn_block("scope", function()
+  local child = core.spawn_as("scope", function()
     core.spawn(mocks.serve)
     report = cases.run(case, setup.mode, setup.seed)
     core.cancel_children("test finished")
-    local err = core.join_children()
-    if err ~= nil then
-      error(err, 0)
-    end
+    core.join_children()
   end)
   local _, err = child:join()
   local has_located_failure = report and report.outcome == "failed" and report.where

@@ -239,7 +239,7 @@ end
 
 -- Any long pause can make a hook, a route or a reload callback exceed its time limit.
 local function is_time_limit(event)
-  if event.message:find "^[%w ']+ exceeded [%w ']*timeout_ms$" then
+  if event.message:match("^[^:]*"):find "^[%w ']+ exceeded [%w ']*timeout_ms$" then
     return true
   end
   return matches_any(event.where, { "on_reload", "on_change" })

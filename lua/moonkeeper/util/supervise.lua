@@ -1,24 +1,14 @@
 -- Runs a callback of the script for library code that retries it after a failure.
 local core = require "moonkeeper.core"
 
-local function stop_children()
-  core.cancel_children("the work has ended")
-  core.join_children()
-end
-
-local function call_with_cleanup(fn, ...)
-  core.defer(stop_children) -- Runs after the deferred functions of fn, which may have spawned tasks.
-  return fn(...)
-end
-
---- Calls fn(...) in a new task. When fn ends, stops the tasks, timers and processes that it has started, and
---- waits until they have ended. An uncaught error in any of them is reported at once and stops the others.
+--- Calls fn(...) in a new task, which owns the tasks, timers, hooks and processes that fn starts, and waits
+--- until all of them have ended. An uncaught error in any of them is reported at once and stops the others.
 ---@param where string Label for error reports.
 ---@return boolean ok
 ---@return any result The first result of fn, or the error.
 ---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
-  local owner = core.spawn_supervised(where, call_with_cleanup, fn, ...)
+  local owner = core.spawn_supervised(where, fn, ...)
   -- The error of a task that is being joined counts as handled, and is not reported. So wait without joining,
   -- and join afterward only to fetch the result.
   core.wait_task(owner)

@@ -168,6 +168,14 @@ static void sim_timeline(struct target *target, uint32_t lines_max, struct buffe
     cluster_timeline(target_sim_of(target)->cluster, lines_max, out);
 }
 
+static void sim_list_open_calls(struct target *target, struct buffer *out)
+{
+    const struct target_sim *t = target_sim_of(target);
+    for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
+        sim_process_list_open_calls(target_sim_process(t, node), out);
+    }
+}
+
 static void sim_set_live(struct target *target, void (*live)(void *ctx, const char *line),
                          void *ctx)
 {
@@ -249,6 +257,7 @@ static const struct target_vtable sim_vtable = {
     .failure = sim_failure,
     .show_scripts = sim_show_scripts,
     .timeline = sim_timeline,
+    .list_open_calls = sim_list_open_calls,
     .set_live = sim_set_live,
     .trace_hash = sim_trace_hash,
     .http_servers = target_sim_http_servers,

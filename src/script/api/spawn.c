@@ -46,15 +46,24 @@ static int core_spawn_work(lua_State *L)
     return spawn_child(L, TASK_WORK);
 }
 
-/* spawn_block(role, fn, ...) -> Task. Spawns a child whose error the caller will raise again. The
- * role is "scope", "timeout", "lease" or "run"; see core/role.h. */
-static int core_spawn_block(lua_State *L)
+/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "map_worker", "timeout",
+ * "lease" or "run"; see core/role.h. */
+static int core_spawn_as(lua_State *L)
 {
-    static const char *const names[] = {"scope", "timeout", "lease", "run", NULL};
-    static const enum task_role roles[] = {TASK_SCOPE, TASK_TIMEOUT, TASK_LEASE, TASK_RUN};
+    static const char *const names[] = {"scope", "map", "map_worker", "timeout",
+                                        "lease", "run", NULL};
+    static const enum task_role roles[] = {TASK_SCOPE,   TASK_MAP,   TASK_MAP_WORKER,
+                                           TASK_TIMEOUT, TASK_LEASE, TASK_RUN};
     const enum task_role role = roles[luaL_checkoption(L, 1, NULL, names)];
     lua_remove(L, 1);
     return spawn_child(L, role);
+}
+
+/* spawn_in_app(fn, ...) -> Task. Like spawn_work in a main chunk, whichever task calls it. */
+static int core_spawn_in_app(lua_State *L)
+{
+    spawn(L, TASK_WORK, NULL, inherited_label(NULL));
+    return 1;
 }
 
 static int spawn_callback(lua_State *L, enum task_role role)
@@ -94,10 +103,12 @@ static int core_spawn_in_scope(lua_State *L)
     return spawn_in_scope(L, TASK_WORK);
 }
 
-/* spawn_timer(fn) -> Task. Like spawn_in_scope, for the task behind an mk.timer. */
+/* spawn_timer(fn, repeats) -> Task. Like spawn_in_scope, for the task behind an mk.timer. */
 static int core_spawn_timer(lua_State *L)
 {
-    return spawn_in_scope(L, TASK_TIMER);
+    const bool repeats = lua_toboolean(L, 2);
+    lua_settop(L, 1);
+    return spawn_in_scope(L, repeats ? TASK_REPEATING_TIMER : TASK_TIMER);
 }
 
 /* Pushes the new task and returns it. */
@@ -165,7 +176,8 @@ void api_spawn_add(lua_State *L)
         {"start_daemon", core_start_daemon},
         {"spawn_shared", core_spawn_shared},
         {"start_shared", core_start_shared},
-        {"spawn_block", core_spawn_block},
+        {"spawn_as", core_spawn_as},
+        {"spawn_in_app", core_spawn_in_app},
         {"spawn_supervised", core_spawn_supervised},
         {NULL, NULL},
     };

@@ -10,6 +10,7 @@
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/open_calls.h"
 #include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 
@@ -354,13 +355,6 @@ static int core_failed(lua_State *L)
     return 1;
 }
 
-/* failed_by_descendant(task) -> true if the error of an owner was raised by another task */
-static int core_failed_by_descendant(lua_State *L)
-{
-    lua_pushboolean(L, check_task(L, 1)->ending.fault == FAULT_DESCENDANT);
-    return 1;
-}
-
 /* begin_call(key?): starts the call of a callback in the current task (tasks/failure.h) */
 static int core_begin_call(lua_State *L)
 {
@@ -397,14 +391,53 @@ static bool has_unfinished_deferred(lua_State *L)
     return is_found;
 }
 
-/* was_killed_for_leftovers(task) -> true if a task whose function has returned was killed only because
- * its remaining tasks or processes did not stop in time */
-static int core_was_killed_for_leftovers(lua_State *L)
+static const char *name_outcome(lua_State *L, const struct task *task)
 {
-    const struct task *task = check_task(L, 1);
-    const bool was_killed = task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED;
-    lua_pushboolean(L, was_killed && task->ending.result != RESULT_RAISED &&
-                           !has_unfinished_deferred(L));
+    if (task->ending.fault == FAULT_DESCENDANT) {
+        return "child_failed";
+    }
+    if (task->state != TASK_ENDED) {
+        return "pending";
+    }
+    if (task->outcome == TASK_WAS_KILLED) {
+        const bool had_finished = task->ending.phase >= TASK_STOPPING_CHILDREN &&
+                                  task->ending.result != RESULT_RAISED &&
+                                  task->ending.fault == FAULT_NONE && !has_unfinished_deferred(L);
+        return had_finished ? "lingered" : "failed";
+    }
+    if (task->outcome == TASK_WAS_CANCELED) {
+        return "canceled";
+    }
+    return task->outcome == TASK_RETURNED ? "returned" : "failed";
+}
+
+/* outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed". A task
+ * has lingered if it was killed only because its leftover programs or helpers did not stop in time. The
+ * last outcome is known before the task has ended. */
+static int core_outcome(lua_State *L)
+{
+    lua_pushstring(L, name_outcome(L, check_task(L, 1)));
+    return 1;
+}
+
+/* explain_timeout(task, text) -> the text, followed by the task or timer that keeps a call within the
+ * task open, if there is one */
+static int core_explain_timeout(lua_State *L)
+{
+    char cause[OPEN_CALL_TEXT_BYTES];
+    const bool is_open = open_calls_describe(check_task(L, 1), cause);
+    lua_pushfstring(L, "%s%s%s", luaL_checkstring(L, 2), is_open ? ": " : "", cause);
+    return 1;
+}
+
+/* locate(fn?) -> "FILE:LINE" of a function of the script, or else of the line that is running */
+static int core_locate(lua_State *L)
+{
+    struct task_location at;
+    if (!task_info_locate_function(L, 1, &at)) {
+        task_info_locate_task(thread_app(L)->host->current, &at);
+    }
+    lua_pushfstring(L, "%s:%d", at.file, at.line);
     return 1;
 }
 
@@ -435,6 +468,14 @@ static int task_cancel_method(lua_State *L)
     struct task *task = check_task(L, 1);
     task_cancel(task, ERR_CANCELED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
     return 0;
+}
+
+/* The metamethod __close, whose second argument is an error and not a reason. */
+static int task_close(lua_State *L)
+{
+    lua_settop(L, 1);
+    lua_pushliteral(L, "the task was closed");
+    return task_cancel_method(L);
 }
 
 static void extend_grace(struct task *task, uint64_t grace_us)
@@ -529,30 +570,34 @@ static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    struct task *task = thread_app(L)->host->current;
-    task->ending.awaited = AWAITS_NOTHING;
-    task_push(L, task);
-    lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
-    if (task_has(task, TRAIT_SCOPE)) {
-        lua_pushnil(L);
-        lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
-    }
-    return 1;
+    thread_app(L)->host->current->ending.awaited = AWAITS_NOTHING;
+    return 0;
 }
 
-/* join_children() -> first child error, or nil. Cancellation propagates to the children instead of
- * interrupting the wait. */
+/* Like task_require_waitable(), but accepts a canceled task. */
+static struct task *require_joiner(lua_State *L)
+{
+    if (!task_can_wait(L)) {
+        luaL_error(L, "cannot block in this context");
+    }
+    return thread_app(L)->host->current;
+}
+
+/* join_children(): waits for all children. A cancellation reaches them, but does not end the wait. */
 static int core_join_children(lua_State *L)
 {
-    struct task *task = thread_app(L)->host->current;
-    if (task == NULL || task->blocked > 0 || !lua_isyieldable(L)) {
-        return luaL_error(L, "cannot block in this context");
-    }
+    struct task *task = require_joiner(L);
     if (TAILQ_EMPTY(&task->children)) {
-        return on_children_finished(L, LUA_OK, 0);
+        return 0;
     }
     task->ending.awaited = AWAITS_ALL;
     return task_wait(L, UINT64_MAX, on_children_finished, 0);
+}
+
+/* join_work(): like join_children, but waits only as the task would if its function had returned */
+static int core_join_work(lua_State *L)
+{
+    return ending_join_work(L, require_joiner(L), on_children_finished);
 }
 
 /* cancel_children(reason) */
@@ -603,6 +648,8 @@ void api_task_prepare(lua_State *L)
     lua_setfield(L, -2, "__index");
     lua_pushcfunction(L, task_tostring);
     lua_setfield(L, -2, "__tostring");
+    lua_pushcfunction(L, task_close);
+    lua_setfield(L, -2, "__close");
     lua_pushliteral(L, "task");
     lua_setfield(L, -2, "__metatable");
     lua_pop(L, 1);
@@ -638,14 +685,16 @@ void api_task_add(lua_State *L)
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
         {"stall_ms", core_stall_ms},
-        {"failed_by_descendant", core_failed_by_descendant},
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},
-        {"was_killed_for_leftovers", core_was_killed_for_leftovers},
+        {"outcome", core_outcome},
+        {"explain_timeout", core_explain_timeout},
+        {"locate", core_locate},
         {"error", core_error},
         {"check_results", core_check_results},
         {"usage_error", core_usage_error},
         {"join_children", core_join_children},
+        {"join_work", core_join_work},
         {"cancel_children", core_cancel_children},
         {"defer", core_defer},
         {NULL, NULL},

@@ -162,6 +162,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     TAILQ_INIT(&app->tasks);
     TAILQ_INIT(&app->spare_tasks);
     TAILQ_INIT(&app->exited_tasks);
+    TAILQ_INIT(&app->open_calls);
     TAILQ_INIT(&app->staged_hooks);
     atomic_store(&host->running_app, app->name);
     enum err err = open_app(app, spec, errmsg);

@@ -129,6 +129,7 @@ struct app {
     struct heap_users heap_users;
     struct task_list tasks;        /* live tasks, oldest first */
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
+    struct task_list open_calls;   /* see tasks/open_calls.h; oldest first */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
     uint32_t regular_roots_count; /* tasks that have no parent and are not daemons */

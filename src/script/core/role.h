@@ -20,8 +20,11 @@ enum task_role {
     /* Lua starts these. */
     TASK_HELPER, /* serves the library, and keeps no call open */
     TASK_WORK,   /* mk.task.spawn, or the call of a callback */
-    TASK_TIMER,  /* starts the calls of an mk.timer */
+    TASK_TIMER,  /* starts the call of mk.timer.after */
+    TASK_REPEATING_TIMER,
     TASK_SCOPE,
+    TASK_MAP,
+    TASK_MAP_WORKER, /* calls the function of mk.task.map for one item after another */
     TASK_TIMEOUT,    /* the function of mk.task.with_timeout */
     TASK_LEASE,      /* the work under a lease, such as the function of mk.lock.with */
     TASK_RUN,        /* an attempt of a queue */
@@ -52,6 +55,17 @@ enum task_trait {
     /* The timers, or the hooks, that its descendants create end with it. */
     TRAIT_OWNS_TIMERS = 1 << 11,
     TRAIT_OWNS_HOOKS = 1 << 12,
+    TRAIT_TIMER = 1 << 13,
+    /* It is a call: its caller acts on its success, which requires all of its work to finish. */
+    TRAIT_CALL = 1 << 14,
+    /* It finishes only after all of its children, including helpers. */
+    TRAIT_JOINS_ALL = 1 << 15,
+    /* An error that its function returns cancels its children, as a raised one does. */
+    TRAIT_STOPS_ON_RESULT = 1 << 16,
+    /* It stops its repeating timers instead of waiting for them. */
+    TRAIT_STOPS_TIMERS = 1 << 17,
+    /* A long wait for its work is a warning in `status`; see open_calls.h. */
+    TRAIT_WARNS_IF_OPEN = 1 << 18,
 };
 
 struct task_role_info {

@@ -89,7 +89,7 @@ static void remove_matching(const struct task *task,
 void dead_tasks_add(const struct task *task, const char *message)
 {
     struct app *app = task->app;
-    bool is_timer_call = task->parent != NULL && task->parent->role == TASK_TIMER;
+    bool is_timer_call = task->parent != NULL && task_has(task->parent, TRAIT_TIMER);
     if (!task_has(task, TRAIT_WORK) || task->canceled != ERR_OK || is_timer_call ||
         task->client == CLIENT_ANONYMOUS || task->client == CLIENT_CONSOLE) {
         return;

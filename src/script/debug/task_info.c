@@ -223,7 +223,7 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
     if (task->state != TASK_WAITING) {
         return task->state == TASK_ENDING ? "process exit" : "runnable";
     }
-    if (task->role == TASK_TIMER) {
+    if (task_has(task, TRAIT_TIMER)) {
         return deadline_is_set(&task->alarm) ? "next tick" : "callback";
     }
     if (task->ending.awaited != AWAITS_NOTHING) {

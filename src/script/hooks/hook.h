@@ -23,6 +23,7 @@
 #include "script/hooks/commit_hook.h"
 #include "script/hooks/event_hook.h"
 #include "script/hooks/failures.h"
+#include "script/tasks/open_calls.h"
 #include "script/tasks/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"
@@ -72,6 +73,7 @@ struct hook {
     struct task *call; /* running call, or NULL */
     uint64_t call_start_us;
     struct deadline timeout;
+    char open_call[OPEN_CALL_TEXT_BYTES]; /* explanation of the last timeout, or empty */
     bool had_returned;     /* at the last timeout, the call was only waiting for its children */
     struct deadline retry; /* set during the backoff after a call that did not succeed */
 

@@ -106,6 +106,15 @@ void hook_dispatch(struct hook *hook)
 
 /* ---- completion ------------------------------------------------------------------------------ */
 
+static void report_timeout(const struct hook *hook, const struct task *task)
+{
+    char cause[sizeof task->cancel_reason + sizeof hook->open_call + 2], text[FAILURE_TEXT_BYTES];
+    snprintf(cause, sizeof cause, "%s%s%s", task->cancel_reason,
+             hook->open_call[0] != 0 ? ": " : "", hook->open_call);
+    uncaught_handle(hook->app, task, task->where, failure_describe(task, cause, text), NULL,
+                    hook->app->errors + 1);
+}
+
 void hook_on_call_finished(struct task *task)
 {
     struct hook *hook = task->owner;
@@ -124,10 +133,7 @@ void hook_on_call_finished(struct task *task)
     bool timed_out =
         task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || hook->had_returned);
     if (timed_out) {
-        char text[FAILURE_TEXT_BYTES];
-        uncaught_handle(hook->app, task, task->where,
-                        failure_describe(task, task->cancel_reason, text), NULL,
-                        hook->app->errors + 1);
+        report_timeout(hook, task);
     }
     /* A call that has caught its cancellation and returned may not have done its work. */
     if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {

@@ -8,6 +8,7 @@
 #include "script/core/manager_state.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/open_calls.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -246,21 +247,24 @@ static void app_check_health(const struct app *app, struct problems *out)
     memory_pressure_check_health(app, out);
     overuse_check_health(app, out);
     dead_tasks_check_health(app, out);
+    open_calls_check_health(app, out);
     problems_add_all(out, &app->reports);
 }
 
 static void publish_problems(struct script_host *host)
 {
     struct problems problems = {0};
+    bool has_open_calls = false;
     struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         app_check_health(app, &problems);
+        has_open_calls |= !TAILQ_EMPTY(&app->open_calls);
     }
     if (host->manager != NULL) {
         app_check_health(host->manager->app, &problems);
     }
     cleanup_problems_check_health(host, &problems);
-    const bool can_change = hooks_check_health(host, &problems) ||
+    const bool can_change = hooks_check_health(host, &problems) || has_open_calls ||
                             problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
                             problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;
@@ -282,6 +286,14 @@ void status_publish(struct script_host *host)
     publish_apps(host);
     publish_metrics(host);
     publish_problems(host);
+}
+
+void script_host_list_open_calls(const struct script_host *host, struct buffer *out)
+{
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        open_calls_list(app, out);
+    }
 }
 
 /* ---- readers on other threads ---------------------------------------------------------------- */

@@ -8,7 +8,17 @@
 #include "script/debug/task_info.h"
 #include "script/tasks/failure.h"
 
-static int main_done(lua_State *L, int status, lua_KContext ctx);
+static int on_step_done(lua_State *L, int status, lua_KContext ctx);
+
+/* ---- errors ---------------------------------------------------------------------------------- */
+
+/* Returns true if an error that is raised now cannot become the task's result. */
+static bool has_earlier_error(const struct task *task)
+{
+    return task->ending.result == RESULT_RAISED ||
+           (task->ending.fault == FAULT_DESCENDANT && task_has(task, TRAIT_BLOCK) &&
+            task_is_in_deferred(task));
+}
 
 /* Message handler: saves the traceback and propagates the error. */
 static int on_error(lua_State *L)
@@ -25,7 +35,7 @@ static int on_error(lua_State *L)
     } else {
         luaL_traceback(L, L, NULL, 1);
     }
-    if (task->ending.result != RESULT_RAISED) {
+    if (!has_earlier_error(task)) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
         if (task->ending.fault != FAULT_DESCENDANT) {
             task_info_locate_task(task, &task->failed_at);
@@ -64,6 +74,169 @@ int ending_try(lua_State *L)
     return try_done(L, lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, try_done), 0);
 }
 
+/* Makes the error on top of the stack the task's result, unless the task has already raised one. */
+static void store_raised_error(lua_State *L, struct task *task)
+{
+    if (task_is_in_deferred(task) && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
+        cleanup_problems_add_interruption(task); /* It can no longer start programs. */
+    }
+    if (task->ending.result == RESULT_RAISED) {
+        lua_pop(L, 1);
+        return;
+    }
+    if (lua_gettop(L) > 2) {
+        lua_replace(L, 2);
+    }
+    lua_settop(L, 2);
+    task->ending.result = RESULT_RAISED;
+    failure_on_raise(L, task, 2);
+}
+
+/* ---- children -------------------------------------------------------------------------------- */
+
+static bool has_succeeded_so_far(const struct task *task)
+{
+    return task->ending.result == RESULT_OK && task->canceled == ERR_OK;
+}
+
+bool ending_awaits(const struct task *task, const struct task *child)
+{
+    if (child->role == TASK_REPEATING_TIMER && task_has(task, TRAIT_STOPS_TIMERS)) {
+        return child->canceled != ERR_OK || child->state == TASK_ENDING;
+    }
+    return task_has(child, TRAIT_WORK);
+}
+
+/* The hooks of leader-only work also keep it running. */
+static bool has_work(const struct task *task)
+{
+    const struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        if (ending_awaits(task, child)) {
+            return true;
+        }
+    }
+    return task->role == TASK_LEAD && has_succeeded_so_far(task) && task_owns_hooks(task);
+}
+
+bool ending_is_waiting(const struct task *task)
+{
+    if (task->ending.awaited == AWAITS_WORK) {
+        return has_work(task);
+    }
+    return task->ending.awaited == AWAITS_ALL && !TAILQ_EMPTY(&task->children);
+}
+
+int ending_join_work(lua_State *L, struct task *task, lua_KFunction k)
+{
+    if (!has_work(task)) {
+        return k(L, LUA_OK, 0);
+    }
+    if (task_has(task, TRAIT_CALL)) {
+        task_enqueue_waiter(task, &task->app->open_calls);
+    }
+    task->ending.awaited = AWAITS_WORK;
+    return task_wait(L, UINT64_MAX, k, 0);
+}
+
+static void stop_child(struct task *child)
+{
+    const bool has_failed = child->parent->ending.result != RESULT_OK;
+    task_cancel(child, ERR_CANCELED, has_failed ? "the parent task failed" : "parent task finished",
+                task_unwind_deadline(child));
+}
+
+/* Returns true if the task had any. */
+static bool stop_repeating_timers(const struct task *task)
+{
+    bool is_found = false;
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        if (child->role == TASK_REPEATING_TIMER) {
+            stop_child(child);
+            is_found = true;
+        }
+    }
+    return is_found;
+}
+
+void ending_on_spawn(struct task *task)
+{
+    const enum task_phase phase = task->parent->ending.phase;
+    if (phase == TASK_STOPPING_CHILDREN || phase == TASK_STOPPING_REST) {
+        stop_child(task); /* A descendant has started a timer. */
+    }
+}
+
+void ending_drop_work(const struct task *task)
+{
+    if (!task_has(task, TRAIT_WORK)) {
+        return;
+    }
+    /* A repeating timer never finishes, so stopping it or its current call drops nothing. */
+    while (task->role != TASK_REPEATING_TIMER && task->parent != NULL &&
+           task->parent->canceled != ERR_OK) {
+        if (task->parent->ending.fault == FAULT_NONE) {
+            task->parent->ending.fault = FAULT_DROPPED_WORK;
+        }
+        task = task->parent;
+    }
+}
+
+/* ---- the steps ------------------------------------------------------------------------------- */
+
+/* In this section, the stack holds the message handler, and then the results or the error. */
+
+static const char deferred_reason[] = "killed: deferred functions timed out";
+
+/* Saves the results for a task that replies before it waits. */
+static void save_results(lua_State *L, struct task *task)
+{
+    const int count = lua_gettop(L) - 1;
+    luaL_checkstack(L, 4, "results");
+    task_push(L, task);
+    lua_createtable(L, count, 1);
+    for (int i = 1; i <= count; i++) {
+        lua_pushvalue(L, i + 1);
+        lua_rawseti(L, -2, i);
+    }
+    lua_pushinteger(L, count);
+    lua_setfield(L, -2, "n");
+    lua_setiuservalue(L, -2, TASK_UV_RESULT);
+    lua_pop(L, 1);
+}
+
+static int await_work(lua_State *L, struct task *task)
+{
+    if (task_has(task, TRAIT_REPLIES_EARLY) && task->on_finish != NULL) {
+        save_results(L, task);
+    }
+    /* The time limit of deferred functions does not apply to the work that they have started. */
+    if (task->end_reason == deferred_reason) {
+        deadline_clear(&task->app->host->deadlines, &task->kill_deadline);
+    }
+    task->ending.phase = TASK_AWAITING_WORK;
+    return ending_join_work(L, task, on_step_done);
+}
+
+static int stop_children(lua_State *L, struct task *task, enum task_phase phase)
+{
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        stop_child(child);
+    }
+    /* The deadline of an expiring leadership cannot be extended, so the children leave half of the
+     * remaining time to the deferred functions. */
+    uint64_t until_us = UINT64_MAX;
+    if (phase == TASK_STOPPING_CHILDREN && task->lead != NULL && task->lease_lost &&
+        deadline_is_set(&task->kill_deadline)) {
+        until_us = host_now_us(task->app->host) / 2 + task->kill_deadline.at_us / 2;
+    }
+    task->ending.phase = phase;
+    task->ending.awaited = AWAITS_ALL;
+    return task_wait(L, until_us, on_step_done, 0);
+}
+
 /* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on
  * success]. */
 static bool next_deferred(lua_State *L, struct task *task)
@@ -94,172 +267,91 @@ static bool next_deferred(lua_State *L, struct task *task)
     return true;
 }
 
-static bool has_working_child(const struct task *task)
+/* Stack: [-0, +0]. */
+static bool has_deferred(lua_State *L, struct task *task)
 {
-    const struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        if (task_has(child, TRAIT_WORK)) {
-            return true;
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_DEFERRED);
+    const bool is_found = lua_rawlen(L, -1) > 0;
+    lua_pop(L, 2);
+    return is_found;
+}
+
+static bool must_await_work(lua_State *L, struct task *task)
+{
+    /* Such a wait would send the reply, although a later deferred function can still fail. */
+    if (task_is_in_deferred(task) && task_has(task, TRAIT_REPLIES_EARLY) && has_deferred(L, task)) {
+        return false;
+    }
+    return task_has(task, TRAIT_AWAITS_WORK) && has_succeeded_so_far(task) &&
+           (has_work(task) || stop_repeating_timers(task));
+}
+
+/* Takes the next step, after a wait or a call of the task's code has ended with `status`. */
+static int on_step_done(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)ctx;
+    struct task *task = thread_app(L)->host->current;
+    task->ending.awaited = AWAITS_NOTHING;
+    for (;;) {
+        if (status != LUA_OK && status != LUA_YIELD) {
+            if (task->raising) {
+                return lua_error(L);
+            }
+            store_raised_error(L, task);
         }
-    }
-    return false;
-}
-
-/* Returns true if the task must stay alive for its work children or, in a while_leader, for hooks
- * that it registered. */
-static bool has_work_left(const struct task *task)
-{
-    return task_has(task, TRAIT_AWAITS_WORK) && task->ending.result != RESULT_RAISED &&
-           task->canceled == ERR_OK &&
-           (has_working_child(task) || (task->role == TASK_LEAD && task_owns_hooks(task)));
-}
-
-bool ending_is_waiting(const struct task *task)
-{
-    if (task->ending.awaited == AWAITS_WORK) {
-        return has_working_child(task) || has_work_left(task);
-    }
-    return task->ending.awaited == AWAITS_ALL && !TAILQ_EMPTY(&task->children);
-}
-
-/* Waits for work children, saving the results for early completion. The stack holds the message
- * handler, then the results. */
-static int await_work(lua_State *L, struct task *task)
-{
-    int count = lua_gettop(L) - 1;
-    if (task_has(task, TRAIT_REPLIES_EARLY) && task->on_finish != NULL) {
-        luaL_checkstack(L, 4, "results");
-        task_push(L, task);
-        lua_createtable(L, count, 1);
-        for (int i = 1; i <= count; i++) {
-            lua_pushvalue(L, i + 1);
-            lua_rawseti(L, -2, i);
+        if (must_await_work(L, task)) {
+            return await_work(L, task);
         }
-        lua_pushinteger(L, count);
-        lua_setfield(L, -2, "n");
-        lua_setiuservalue(L, -2, TASK_UV_RESULT);
-        lua_pop(L, 1);
-    }
-    if (task->ending.phase == TASK_IN_FUNCTION) {
-        task->ending.phase = TASK_AWAITING_WORK;
-    }
-    task->ending.awaited = AWAITS_WORK;
-    return task_wait(L, UINT64_MAX, main_done, 0);
-}
-
-/* Runs deferred functions. The stack holds the message handler, then the results or error. */
-static int run_deferred(lua_State *L, struct task *task)
-{
-    while (next_deferred(L, task)) {
+        if (task->ending.phase < TASK_STOPPING_CHILDREN && !has_succeeded_so_far(task) &&
+            !TAILQ_EMPTY(&task->children)) {
+            return stop_children(L, task, TASK_STOPPING_CHILDREN);
+        }
+        if (!next_deferred(L, task)) {
+            break;
+        }
         task->ending.phase = TASK_IN_DEFERRED;
-        task_set_kill_deadline(task, task_unwind_deadline(task),
-                               "killed: deferred functions timed out");
-        int status = lua_pcallk(L, 0, 0, 1, 0, main_done);
-        if (status != LUA_OK) {
-            return main_done(L, status, 0);
-        }
+        task_set_kill_deadline(task, task_unwind_deadline(task), deferred_reason);
+        status = lua_pcallk(L, 0, 0, 1, 0, on_step_done);
     }
-    return has_work_left(task) ? await_work(L, task) : lua_gettop(L) - 1;
-}
-
-void ending_stop_child(struct task *child)
-{
-    task_cancel(child, ERR_CANCELED, "the parent task failed", task_unwind_deadline(child));
-}
-
-static bool must_stop_children(const struct task *task)
-{
-    bool is_interrupted = task->ending.result == RESULT_RAISED || task->canceled != ERR_OK;
-    return is_interrupted && !task_is_in_deferred(task) && !TAILQ_EMPTY(&task->children);
-}
-
-static int on_children_stopped(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    struct task *task = thread_app(L)->host->current;
-    task->ending.awaited = AWAITS_NOTHING;
-    return run_deferred(L, task);
-}
-
-/* Cancels the children and waits for them, because the deferred functions may release what the
- * children use. The stack holds the message handler, then the results or error. */
-static int stop_children(lua_State *L, struct task *task)
-{
-    if (task->canceled == ERR_OK) { /* A cancellation has already reached the children. */
-        struct task *child;
-        TAILQ_FOREACH (child, &task->children, sibling) {
-            ending_stop_child(child);
-        }
+    if (task_has(task, TRAIT_JOINS_ALL) && !TAILQ_EMPTY(&task->children)) {
+        return stop_children(L, task, TASK_STOPPING_REST);
     }
-    /* The deadline of an expiring leadership cannot be extended, so the children get only half of
-     * the remaining time. */
-    uint64_t until_us = UINT64_MAX;
-    if (task->lead != NULL && task->lease_lost && deadline_is_set(&task->kill_deadline)) {
-        until_us = host_now_us(task->app->host) / 2 + task->kill_deadline.at_us / 2;
-    }
-    task->ending.phase = TASK_STOPPING_CHILDREN;
-    task->ending.awaited = AWAITS_ALL;
-    return task_wait(L, until_us, on_children_stopped, 0);
+    return lua_gettop(L) - 1;
 }
 
-static int main_done(lua_State *L, int status, lua_KContext ctx)
+/* Applies the task's role to results that are nil or false and an error. Returns the new status. */
+static int handle_returned_error(lua_State *L, struct task *task)
 {
-    struct task *task = thread_app(L)->host->current;
-    if (status != LUA_OK && status != LUA_YIELD) {
-        if (task->raising) {
-            return lua_error(L);
-        }
-        if (task_is_in_deferred(task) && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
-            cleanup_problems_add_interruption(task); /* It can no longer start programs. */
-        }
-        /* An error in a deferred function replaces a successful result, but not an earlier error;
-         * see on_error(). */
-        if (task->ending.result == RESULT_RAISED) {
-            lua_pop(L, 1);
-        } else {
-            if (lua_gettop(L) > 2) {
-                lua_replace(L, 2);
-            }
-            lua_settop(L, 2);
-            task->ending.result = RESULT_RAISED;
-            failure_on_raise(L, task, 2);
-        }
-    }
-    (void)ctx;
-    task->ending.awaited = AWAITS_NOTHING;
-    if (must_stop_children(task)) {
-        return stop_children(L, task);
-    }
-    return has_work_left(task) ? await_work(L, task) : run_deferred(L, task);
-}
-
-/* Continues after the task's function. The stack holds the message handler, then the results or
- * error. */
-static int function_done(lua_State *L, int status, lua_KContext ctx)
-{
-    struct task *task = thread_app(L)->host->current;
-    const bool has_results = (status == LUA_OK || status == LUA_YIELD) && lua_gettop(L) > 1;
-    if (has_results && task_has(task, TRAIT_RAISES_RESULT)) {
-        /* A returned error passes through the message handler, like one that was raised. */
+    const enum err code = report_code(L, 3);
+    if (failure_is_tolerated(code)) {
+        task->ending.tolerated = code;
+    } else if (task_has(task, TRAIT_STOPS_ON_RESULT)) {
+        task->ending.result = RESULT_RETURNED_ERROR;
+    } else if (task_has(task, TRAIT_RAISES_RESULT)) {
+        /* The error passes through the message handler, like one that was raised. */
         lua_settop(L, 3);
-        lua_pushcfunction(L, failure_check_results);
-        lua_insert(L, 2);
-        status = lua_pcall(L, 2, 2, 1);
-        if (status == LUA_OK) {
-            if (!lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
-                task->ending.tolerated = report_code(L, 3);
-            }
-            lua_settop(L, 1);
-        }
+        lua_pushcfunction(L, lua_error);
+        lua_replace(L, 2);
+        return lua_pcall(L, 1, 0, 1);
     }
-    return main_done(L, status, ctx);
+    return LUA_OK;
+}
+
+static int on_function_done(lua_State *L, int status, lua_KContext ctx)
+{
+    const bool has_returned = status == LUA_OK || status == LUA_YIELD;
+    if (has_returned && lua_gettop(L) >= 3 && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
+        luaL_checkstack(L, 4, "results");
+        status = handle_returned_error(L, thread_app(L)->host->current);
+    }
+    return on_step_done(L, status, ctx);
 }
 
 int ending_run_task(lua_State *L)
 {
     lua_pushcfunction(L, on_error);
     lua_insert(L, 1);
-    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, function_done);
-    return function_done(L, status, 0);
+    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, on_function_done);
+    return on_function_done(L, status, 0);
 }

@@ -1,9 +1,12 @@
-/* How a task ends. After its function, a task passes through these steps:
+/* How a task ends, whoever has started it. Its role (core/role.h) selects the steps that apply:
  *
- * 1. If it has succeeded so far, it waits for its work (core/role.h). Otherwise, it cancels all of its
- *    children and waits for them, because its deferred functions may release what they use.
- * 2. It runs its deferred functions, which a cancellation does not interrupt.
+ * 1. If it has succeeded so far, it waits for its work, and then stops its repeating timers. Otherwise,
+ *    it cancels all of its children and waits for them, because step 2 may release what they use.
+ * 2. It runs its deferred functions, which a cancellation does not interrupt. If one of them starts
+ *    work, and the task has succeeded so far, it returns to step 1.
+ * 3. It cancels the children that remain, and waits for them.
  *
+ * A call that is canceled can still succeed, unless the cancellation has dropped some of its work.
  * failure.h describes where an error goes. */
 #ifndef MK_SCRIPT_TASKS_ENDING_H
 #define MK_SCRIPT_TASKS_ENDING_H
@@ -20,6 +23,7 @@ enum task_phase {
     TASK_AWAITING_WORK,
     TASK_STOPPING_CHILDREN,
     TASK_IN_DEFERRED,
+    TASK_STOPPING_REST,
 };
 
 /* The children for which a task is in a wait that a cancellation does not interrupt. */
@@ -27,14 +31,16 @@ enum task_awaited { AWAITS_NOTHING, AWAITS_WORK, AWAITS_ALL };
 
 /* What has come of a task's own code, which is its function and its deferred functions. */
 enum task_result {
-    RESULT_OK,     /* no error so far */
-    RESULT_RAISED, /* the error is stored in place of the results */
+    RESULT_OK,             /* no error so far */
+    RESULT_RETURNED_ERROR, /* see TRAIT_STOPS_ON_RESULT */
+    RESULT_RAISED,         /* the error is stored in place of the results */
 };
 
 /* What its descendants have contributed. */
 enum task_fault {
     FAULT_NONE,
-    FAULT_DESCENDANT, /* it was canceled because of the error in TASK_UV_CHILD_ERROR */
+    FAULT_DROPPED_WORK, /* its cancellation has kept some work from finishing */
+    FAULT_DESCENDANT,   /* it was canceled because of the error in TASK_UV_CHILD_ERROR */
 };
 
 /* What has become of the task that would receive the error of a block. */
@@ -64,10 +70,17 @@ int ending_run_task(lua_State *L);
  * error is reported as if fn had been called directly. */
 int ending_try(lua_State *L);
 
-/* Cancels a task because its parent is stopping its children. */
-void ending_stop_child(struct task *child);
-
+/* Returns true if the child is work for which the task waits in step 1. */
+bool ending_awaits(const struct task *task, const struct task *child);
 /* Returns true if the task is waiting for children, and some of them remain. */
 bool ending_is_waiting(const struct task *task);
+/* Makes the running task wait for its work, if it has any, and then continues in k. The continuation
+ * must reset ending.awaited. Use only as `return ending_join_work(...)`. */
+int ending_join_work(lua_State *L, struct task *task, lua_KFunction k);
+
+/* Cancels a new task if its parent is stopping its children. */
+void ending_on_spawn(struct task *task);
+/* Records in its canceled ancestors that the task has not finished, if it is work. */
+void ending_drop_work(const struct task *task);
 
 #endif

@@ -26,14 +26,16 @@ const char *failure_describe(const struct task *task, const char *message,
     return out;
 }
 
+bool failure_is_tolerated(enum err code)
+{
+    return code == ERR_CONFLICT || code == ERR_EXISTS;
+}
+
 int failure_check_results(lua_State *L)
 {
-    if (!lua_toboolean(L, 1) && lua_toboolean(L, 2)) {
-        const enum err code = report_code(L, 2);
-        if (code != ERR_CONFLICT && code != ERR_EXISTS) {
-            lua_settop(L, 2);
-            return lua_error(L);
-        }
+    if (!lua_toboolean(L, 1) && lua_toboolean(L, 2) && !failure_is_tolerated(report_code(L, 2))) {
+        lua_settop(L, 2);
+        return lua_error(L);
     }
     return lua_gettop(L);
 }
@@ -120,13 +122,20 @@ static bool is_reported(lua_State *L, struct task *task, int index)
     return is_same;
 }
 
-/* Stack: [-0, +0]. */
-static void mark_reported(lua_State *L, struct task *task, int index)
+/* Marks the error at index as reported in the task, and in its ancestors up to `final`. A cancellation
+ * can make any of them the last one to receive it. Stack: [-0, +0]. */
+static void mark_reported(lua_State *L, struct task *task, struct task *final, int index)
 {
-    task_push(L, task);
-    push_error_mark(L, index);
-    lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
-    lua_pop(L, 1);
+    for (;;) {
+        task_push(L, task);
+        push_error_mark(L, index);
+        lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
+        lua_pop(L, 1);
+        if (task == final) {
+            return;
+        }
+        task = task->parent != NULL ? task->parent : final;
+    }
 }
 
 /* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
@@ -192,11 +201,7 @@ static int report_early(lua_State *L)
     }
     char text[FAILURE_TEXT_BYTES];
     const char *message = failure_describe(task, report_text(L, 2), text);
-    /* A cancellation can make any task on the way the last one to receive the error. */
-    for (struct task *t = task; t != final && t->parent != NULL; t = t->parent) {
-        mark_reported(L, t, 2);
-    }
-    mark_reported(L, final, 2);
+    mark_reported(L, task, final, 2);
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
     task->app->host->on_uncaught(task->app, final, final->where, message, lua_tostring(L, -1),
@@ -244,14 +249,18 @@ void failure_on_cancel(struct task *task)
 
 /* ---- propagation ----------------------------------------------------------------------------- */
 
-/* Cancels an ancestor because of the error at index. Stack: [-0, +0]. */
-static void cancel_ancestor(lua_State *L, struct task *ancestor, int index, const char *reason)
+/* Makes an ancestor fail with the task's error at index. Stack: [-0, +0]. */
+static void fail_ancestor(lua_State *L, const struct task *task, struct task *ancestor, int index)
 {
+    ancestor->ending.fault = FAULT_DESCENDANT;
+    ancestor->failed_at = task->failed_at;
     if (task_push(L, ancestor)) {
         lua_pushvalue(L, index);
         lua_setiuservalue(L, -2, TASK_UV_CHILD_ERROR);
     }
     lua_pop(L, 1);
+    const char *reason = task_has(ancestor, TRAIT_SCOPE) ? "a task in the scope failed"
+                                                         : "another task of the same work failed";
     task_cancel(ancestor, ERR_CANCELED, reason, task_unwind_deadline(ancestor));
 }
 
@@ -270,9 +279,10 @@ static void fail_owner(lua_State *L, const struct task *task, int index)
     }
     struct task *owner = task_find_enclosing(task->parent, TRAIT_OWNER);
     if (owner != NULL && owner->ending.result != RESULT_RAISED && owner->canceled == ERR_OK) {
-        owner->ending.fault = FAULT_DESCENDANT;
-        owner->failed_at = task->failed_at;
-        cancel_ancestor(L, owner, index, "another task of the same work failed");
+        /* The caller of a block raises the error again, which must not report it a second time. */
+        struct task *final = find_final_task(owner);
+        mark_reported(L, owner, final != NULL ? final : owner, index);
+        fail_ancestor(L, task, owner, index);
     }
 }
 
@@ -331,7 +341,7 @@ static bool propagate(lua_State *L, struct task *task, int index)
     const enum destination destination = find_destination(task);
     if (destination == TO_SCOPE) {
         task->parent->ending.is_own_error = true;
-        cancel_ancestor(L, task->parent, index, "a task in the scope failed");
+        fail_ancestor(L, task, task->parent, index);
     } else if (destination == TO_REPORT) {
         report_uncaught(L, task, index);
     }

@@ -9,13 +9,12 @@
  * 4. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
  *    canceled and fails with the same error.
  *
- * An owner is the root task of leader-only work, of the work under a lease, or of a callback that
- * the library retries. The creator of an owner applies an error policy when the owner has finished,
- * so the failure of an owner does not spread to an enclosing owner.
+ * core/role.c lists the scopes, owners and blocks. The creator of an owner acts on its failure, for example by
+ * raising the error or by repeating the call, so that failure does not spread to an enclosing owner.
  *
- * A block (a scope, with_timeout or the work under a lease) is a task whose caller joins it and
- * then raises its error again. That happens after the block's cleanup, which can outlast a trial.
- * An error is therefore reported as soon as it is raised if nothing on its way can catch it. */
+ * A block is a task whose caller joins it and then raises its error again. That happens after the
+ * block's cleanup, which can outlast a trial. An error is therefore reported as soon as it is raised if
+ * nothing on its way can catch it. */
 #ifndef MK_SCRIPT_TASKS_FAILURE_H
 #define MK_SCRIPT_TASKS_FAILURE_H
 
@@ -28,9 +27,11 @@ enum { FAILURE_TEXT_BYTES = 1024 };
 const char *failure_describe(const struct task *task, const char *message,
                              char out[FAILURE_TEXT_BYTES]);
 
+/* Returns true for conflict and exists. To return them is not a failure, because a hook's conditional
+ * write normally loses on all nodes but one. */
+bool failure_is_tolerated(enum err code);
 /* A Lua function that returns its arguments, which are the results of a callback. If they are nil or
- * false and an error, it raises the error instead. The codes conflict and exists are exempt, because
- * a hook's conditional write normally loses on all nodes but one. */
+ * false and an error that is not tolerated, it raises the error instead. */
 int failure_check_results(lua_State *L);
 
 /* Marks the start of a callback that the task calls directly, and that therefore has no owner of its

@@ -22,7 +22,7 @@ static bool exceeds(const struct app *app, unsigned percent)
 static bool serves_request(const struct task *task)
 {
     for (const struct task *t = task; t != NULL; t = t->parent) {
-        if (t->role == TASK_TIMER) {
+        if (task_has(t, TRAIT_TIMER)) {
             return task->client == CLIENT_CONSOLE;
         }
     }

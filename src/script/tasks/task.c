@@ -158,9 +158,8 @@ static void link_task(struct task *task, const struct task_spec *spec)
         if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
-        } else if (task->parent->ending.phase ==
-                   TASK_STOPPING_CHILDREN) { /* A descendant has started a timer. */
-            ending_stop_child(task);
+        } else {
+            ending_on_spawn(task);
         }
     } else if (app->phase == APP_STOPPING && !task->is_daemon) {
         task_cancel(task, ERR_CANCELED, "the app is being unloaded", task_unwind_deadline(task));

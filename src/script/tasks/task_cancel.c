@@ -62,6 +62,9 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = cause;
         task->notice = task_is_in_deferred(task) ? NOTICE_LATE : NOTICE_PENDING;
+        if (task->notice == NOTICE_PENDING) {
+            ending_drop_work(task);
+        }
         task->canceled_us = host_now_us(task->app->host);
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);
@@ -237,7 +240,9 @@ void task_kill_overdue(struct task *task)
         return;
     }
     char reason[2 * TASK_WHERE_MAX];
-    bool has_reason = task->cancel_reason[0] != 0;
+    /* A late cancellation is not the cause if the deferred functions have used up their own time. */
+    const bool is_cause = task->notice != NOTICE_LATE || task->end_reason == overdue_reason;
+    const bool has_reason = is_cause && task->cancel_reason[0] != 0;
     snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, has_reason ? ": " : "",
              has_reason ? task->cancel_reason : "");
     task_kill(task, reason);

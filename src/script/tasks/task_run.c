@@ -47,12 +47,22 @@ static int store_error(lua_State *L, struct task *task)
     return 0;
 }
 
-/* Replaces the result of an owner with the error that failed it. Runs under app_protect(). */
+/* Replaces the result of an owner or a scope with the error that failed it. Runs under
+ * app_protect(). */
 static int store_descendant_error(lua_State *L)
 {
-    task_push(L, lua_touserdata(L, 1));
+    struct task *task = lua_touserdata(L, 1);
+    const bool was_killed = task->outcome == TASK_WAS_KILLED;
+    task->outcome = TASK_FAILED;
+    luaL_checkstack(L, 8, NULL);
+    task_push(L, task);
     lua_getiuservalue(L, 2, TASK_UV_CHILD_ERROR);
+    lua_pushvalue(L, 3);
     lua_setiuservalue(L, 2, TASK_UV_RESULT);
+    /* An error that has reached an owner was reported. One that has reached a scope is still on its way. */
+    if (task_has(task, TRAIT_SCOPE) && !was_killed) {
+        failure_on_finish(L, task, 3);
+    }
     return 0;
 }
 
@@ -66,7 +76,7 @@ static int store_result(lua_State *L)
         return store_error(L, task);
     }
     int results = lua_gettop(task->L);
-    if (results > 0 && task->role != TASK_MAIN) {
+    if (results > 0 && task->role != TASK_MAIN && task->role != TASK_LEAD) {
         luaL_checkstack(L, results + 4, "results");
         lua_createtable(L, results, 1);
         lua_xmove(task->L, L, results);
@@ -198,8 +208,12 @@ static void finalize_task(struct task *task)
     }
     bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
     if (task->ending.fault == FAULT_DESCENDANT) {
-        task->outcome = TASK_FAILED;
         app_protect(app, store_descendant_error, task);
+        task->outcome = TASK_FAILED; /* also if there was no memory for that call */
+    }
+    /* A cancellation does not interrupt deferred functions, so only their outcome shows a loss. */
+    if (task->notice == NOTICE_LATE && task->outcome != TASK_RETURNED) {
+        ending_drop_work(task);
     }
     if (task->role == TASK_MAIN && !kept && task->outcome != TASK_RETURNED) {
         app_mark_failed(app, "main chunk failed; not enough memory to report the error", NULL);
@@ -312,7 +326,7 @@ static void kill_now(struct task *task)
 /* Calls on_finish as soon as the function has returned, if the task replies early. */
 static void complete_early(struct task *task)
 {
-    if (task->ending.awaited == AWAITS_WORK && task_has(task, TRAIT_REPLIES_EARLY) &&
+    if (task->ending.phase == TASK_AWAITING_WORK && task_has(task, TRAIT_REPLIES_EARLY) &&
         task->on_finish != NULL) {
         task->outcome = TASK_RETURNED;
         task->on_finish(task);
@@ -395,6 +409,18 @@ static void note_activity(struct task *task, uint64_t now_us)
     }
 }
 
+/* Returns the outcome of a task whose code has run to its end. */
+static enum task_outcome find_outcome(const struct task *task)
+{
+    if (task->ending.result == RESULT_RAISED) {
+        return TASK_FAILED;
+    }
+    if (task->ending.fault == FAULT_DROPPED_WORK && task_has(task, TRAIT_CALL)) {
+        return TASK_WAS_CANCELED;
+    }
+    return TASK_RETURNED;
+}
+
 void task_run(struct task *task, uint64_t now_us)
 {
     struct app *app = task->app;
@@ -439,7 +465,7 @@ void task_run(struct task *task, uint64_t now_us)
         handle_yield(task);
     } else if (status == LUA_OK) {
         task->reusable = true;
-        finish(task, task->ending.result == RESULT_RAISED ? TASK_FAILED : TASK_RETURNED);
+        finish(task, find_outcome(task));
     } else {
         finish(task, task->raising ? TASK_WAS_KILLED : TASK_FAILED);
     }

@@ -294,6 +294,13 @@ static bool has_scripts(const struct sim_process *p)
     return p->node != NULL && !p->terminating && p->scripts != NULL;
 }
 
+void sim_process_list_open_calls(struct sim_process *p, struct buffer *out)
+{
+    if (has_scripts(p)) {
+        script_host_list_open_calls(sim_scripts_host(p->scripts), out);
+    }
+}
+
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request)
 {
     return has_scripts(p) ? script_host_http(sim_scripts_host(p->scripts), request) : 0;

@@ -156,6 +156,9 @@ bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes p
  * exactly once, with ERR_SHUTDOWN if the process exits first. */
 bool sim_process_eval(struct sim_process *p, const struct script_eval *eval);
 
+/* Wraps script_host_list_open_calls(). Does nothing if there is no script host. */
+void sim_process_list_open_calls(struct sim_process *p, struct buffer *out);
+
 /* Wraps script_host_http(). Returns 0 if the script host is missing. Otherwise done is
  * called exactly once. */
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request);

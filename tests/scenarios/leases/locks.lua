@@ -139,7 +139,10 @@ t.describe("locks", function()
     end
     check(2000, "timed_out")
     check(5000, "timed_out") -- the maximum cleanup time
-    check(2000, "function() mk.task.spawn(job) mk.task.sleep(500) return 'timeout' end")
+    check(
+      2000,
+      "function() local _ <close> = mk.task.spawn(job) mk.task.sleep(500) return 'timeout' end"
+    )
     check(2000, "function() return mk.task.spawn(timed_out):join() end")
   end, { seeds = 5, modes = { "sim" } })
 

@@ -143,7 +143,11 @@ exists
 raises test:1: cannot send nil
 > mk.task.channel():recv(1)
 nil {code=timeout message=timed out waiting for a value}
-> mk.task.scope(function() mk.task.defer(function() mk.task.spawn(mk.task.sleep, 1e9) end) return 1, 2 end)
+> mk.task.scope(function() mk.task.defer(function() mk.task.spawn(mk.task.sleep, 10) end) return 1, 2 end)
+1 2
+> mk.task.scope(function() local _ <close> = mk.task.spawn(mk.task.sleep, 1e9) return 1, 2 end)
+1 2
+> mk.task.scope(function() local _ <close> = mk.timer.every(1, os.time) return 1, 2 end)
 1 2
 > mk.task.scope(function() mk.task.spawn(mk.task.sleep, 1e9) error("failed", 0) end)
 raises failed

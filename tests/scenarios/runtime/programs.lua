@@ -200,7 +200,10 @@ t.describe("mk.exec.run in simulation", function()
     c:start()
     t.ok(c:wait_leader():eval [[
       mk.task.scope(function()
-        mk.task.defer(function() mk.task.spawn(mk.exec.run, { "job" }):join(100) end)
+        mk.task.defer(function()
+          local job <close> = mk.task.spawn(mk.exec.run, { "job" })
+          job:join(100)
+        end)
       end)
       return true
     ]])

@@ -264,7 +264,8 @@ static void with_timeout_waits_for_cleanup(void **state)
     (void)state;
     EXPECT(SLOW
            "limited(function() task.spawn(slow, 300, 'child') slow(100, 'itself') end)\n"
-           "limited(function() task.spawn(slow, 200, 'left') task.sleep(9) return 'done' end)\n"
+           "limited(function() local _ <close> = task.spawn(slow, 200, 'left') task.sleep(9) "
+           "return 'done' end)\n"
            "limited(function() task.spawn(slow, 200, 'other') task.sleep(9) error('no', 0) end)\n"
            "limited(function() pcall(task.sleep, 99) error('instead', 0) end)",
            3000, "child at 1350", "itself at 1450", "timed out after 50 ms at 1450", "left at 1659",
@@ -278,7 +279,8 @@ static void with_timeout_bounds_cleanup_time(void **state)
 {
     (void)state;
     EXPECT(SLOW "limited(function() slow(1e6, 'NO') end)\n"
-                "limited(function() task.spawn(slow, 1e6, 'NO') task.sleep(9) return 'done' end)\n"
+                "limited(function() local _ <close> = task.spawn(slow, 1e6, 'NO') task.sleep(9) "
+                "return 'done' end)\n"
                 "log(select(2, pcall(task.with_timeout, 500, function() while true do end end)))\n"
                 "local t = task.spawn(function()\n"
                 "  task.defer(function() log('its caller at ' .. mk.time.now_ms()) end)\n"

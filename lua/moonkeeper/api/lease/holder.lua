@@ -164,10 +164,6 @@ local function release(lease)
 end
 
 local function work(lease, fn, ...)
-  core.defer(function()
-    core.cancel_children("lease released")
-    core.join_children() -- This also stops the processes that the child tasks started.
-  end)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
   local has_returned = results[1]
@@ -178,10 +174,11 @@ local function work(lease, fn, ...)
   if not has_returned then
     error(results[2], 0)
   end
+  return results[2], results[3] -- A returned error cancels the children.
 end
 
 local function start(lease, fn, ...)
-  lease.work = core.spawn_block("lease", work, lease, fn, ...)
+  lease.work = core.spawn_as("lease", work, lease, fn, ...)
   by_task[lease.work] = lease
   lease.owner = lease.work
   lease.scope = core.process_scope()
@@ -242,7 +239,7 @@ function holder.run(lease, fn, ...)
   if not core.failed(lease.work) then
     return table.unpack(results, 2, results.n)
   end
-  if core.failed_by_descendant(lease.work) then
+  if core.outcome(lease.work) == "child_failed" then
     error(work_error, 0)
   end
   if results and not results[1] then

@@ -24,6 +24,7 @@ local APP_PROBLEMS = {
   app_not_deployed = true,
   script_error = true,
   task_died = true,
+  call_open = true,
   app_report = true,
   no_standby = true,
   work_at_risk = true,
