@@ -40,7 +40,7 @@ local OPTIONS = {
 ---@field is_read boolean? True if the request may run only a read-only command.
 ---@field is_check boolean? True if the request is only to be authorized.
 
----@type table<string, { declaration: command.Declaration, fn: function }>
+---@type table<string, { declaration: command.Declaration, fn: function, work_id: integer }>
 local commands = {}
 local count = 0
 
@@ -118,7 +118,9 @@ end
 -- An uncaught error would make the app fail its trial, which no caller may be able to cause. The command's
 -- own task catches the error, because the caller may have stopped waiting by then.
 -- Returns true and the reply, or false and the error.
-local function run_protected(fn, request)
+local function run_protected(command, request)
+  local fn = command.fn
+  core.set_work_id(command.work_id)
   core.begin_run(fn) -- Records the call in the app's trace, where fail_run() marks it as failed.
   local ok, outcome = pcall(call_function, fn, request)
   if not ok or outcome.error then
@@ -141,7 +143,7 @@ local function handle(request)
     return {}
   end
   local where = "command " .. request.text
-  local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
+  local ok, outcome = core.spawn_named(where, run_protected, command, request):join()
   if ok then
     if command.declaration.read_only then
       outcome.is_concealed = true -- The app manager then hides the app's secrets in the result.
@@ -214,5 +216,5 @@ return function(name, fn, opts)
   if not commands[name] then
     count = count + 1
   end
-  commands[name] = { declaration = declaration, fn = fn }
+  commands[name] = { declaration = declaration, fn = fn, work_id = core.work_id(fn) }
 end

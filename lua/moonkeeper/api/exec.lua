@@ -10,7 +10,8 @@
 --
 -- A process is running, then possibly stopping (`is_stopping`), and finally ended (`exited`). It is
 -- *abandoned* if monitor() has ended without an exit status. A process that is started under a lease is
--- killed before that lease expires. defer() only registers a command, which runs when the work ends.
+-- killed before that lease expires. If a callback of exclusive work starts it, its owner is a *keeper* within
+-- that work (src/script/tasks/exclusive.h). defer() only registers a command, which runs when the work ends.
 local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local callback = require "moonkeeper.util.callback"
@@ -112,6 +113,7 @@ end
 ---@field logged table<string, table> Event for each logged stream, which is set when the logging ends.
 ---@field is_quiet boolean? True if the logged streams are read, but kept out of the log.
 ---@field on_output function?
+---@field work_id integer? The exclusive work under which on_output runs its programs.
 ---@field tail_bytes integer?
 ---@field recent string? Last tail_bytes of both streams.
 ---@field recent_errors string? Last tail_bytes of stderr.
@@ -316,6 +318,18 @@ local function set_on_exit(event)
   })
 end
 
+-- Starts read_stream(p, ...) in a daemon task. If that task calls on_output, it has the leases of the process.
+local function start_reader(read_stream, p, ...)
+  if not p.on_output then
+    return core.start_daemon(read_stream, p, ...)
+  end
+  holds.add_heir(core.start_daemon(function(...)
+    core.set_work_id(p.work_id)
+    read_stream(p, ...)
+    core.join_work() -- for the tasks that on_output has spawned
+  end, ...))
+end
+
 -- Logs the lines of a text. Returns an incomplete last line, unless the stream has ended.
 local function log_text(p, stream, text, is_at_eof)
   local from = 1
@@ -467,20 +481,54 @@ end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
 
+local function stop_with_current_task(owner)
+  task.defer(function()
+    stop_all(owner)
+  end)
+end
+
 -- Adds the process to `running`, arranges for it to stop with its owner, and starts to monitor it.
-local function register(p, is_owned_by_task)
-  local owner = is_owned_by_task and core.current() or APP
+local function register(p, owner)
   running[owner] = running[owner] or {}
   last_number = last_number + 1
   p.number = last_number
   running[owner][p.number] = p
-  if is_owned_by_task and not deferred[owner] then
+  if owner ~= APP and not deferred[owner] then
     deferred[owner] = true
-    task.defer(function()
-      stop_all(owner)
-    end)
+    stop_with_current_task(owner)
   end
   core.start_daemon(monitor, p, owner)
+end
+
+local keepers = setmetatable({}, { __mode = "k" }) -- by the task whose programs they own
+
+-- The function of a keeper. The programs stop when either the caller or the exclusive work ends.
+local function keep_programs(caller)
+  stop_with_current_task(core.current())
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      keepers[caller] = nil
+    end,
+  })
+  core.wait_task(caller)
+end
+
+-- Returns the keeper of the current task, or nil if it needs none. Raises an error if it cannot have one.
+local function find_keeper(program)
+  if not core.needs_keeper() then
+    return nil
+  end
+  local caller = core.current()
+  if not keepers[caller] or keepers[caller]:is_done() then
+    keepers[caller] = core.spawn_keeper(keep_programs, caller)
+  end
+  if not keepers[caller] then
+    local cause = "the exclusive work that registered this callback has ended. Register the callback "
+      .. "outside of that work, such as in the main chunk, or run the program from a task or timer of the work"
+    core.mark_error_harmless(cause, PARTIAL_TEXT)
+    error(core.error("fenced", ("cannot run %s: %s"):format(program, cause)))
+  end
+  return keepers[caller]
 end
 
 -- Starting ----------------------------------------------------------------------------------------
@@ -536,8 +584,10 @@ local function start(argv, opts, output)
   if err then
     return nil, err
   end
-  local lease = core.lookup_inherited(leases_by_task) -- this task's lease, or its closest ancestor's
+  local keeper = find_keeper(argv[1])
+  local lease = core.lookup_inherited(leases_by_task, keeper) -- of the owner, or its closest ancestor
   local spec = build_spec(opts, output, lease)
+  spec.keeper = keeper
   local leases, lock_err = apply_holds(spec, argv[1])
   if not leases then
     return nil, lock_err
@@ -548,6 +598,7 @@ local function start(argv, opts, output)
   if not handle then
     return nil, pid_or_err
   end
+  local owner = keeper or is_owned_by_task and core.current() or APP
   local p = setmetatable({
     handle = handle,
     pid = pid_or_err,
@@ -565,6 +616,7 @@ local function start(argv, opts, output)
     at_eof = false,
     tail_bytes = opts.tail_bytes,
     on_output = opts.on_output,
+    work_id = opts.on_output and core.work_id(opts.on_output, owner),
     is_quiet = opts.quiet,
     user = opts.user,
     last_errors = "",
@@ -572,10 +624,10 @@ local function start(argv, opts, output)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
       p.logged[stream] = task.event()
-      core.start_daemon(log_lines, p, stream)
+      start_reader(log_lines, p, stream)
     end
   end
-  register(p, is_owned_by_task)
+  register(p, owner)
   for _, bound in ipairs(leases) do
     bound:bind_process(p)
   end
@@ -650,7 +702,7 @@ local function await_result(p, opts)
     if kind == "capture" then
       local done = task.event()
       collected[#collected + 1] = done
-      core.start_daemon(collect, p, stream, opts.max_bytes or OUTPUT_MAX, result, done)
+      start_reader(collect, p, stream, opts.max_bytes or OUTPUT_MAX, result, done)
     end
   end
   if opts.stdin then

@@ -188,7 +188,8 @@ local function replace_problems(self, problems)
 end
 
 ---@param self health.Monitor
-local function check_loop(self, check, interval_ms)
+local function check_loop(self, check, interval_ms, work_id)
+  core.set_work_id(work_id)
   local wait_ms
   -- call() runs the function below in a new task, and waits for it. If that keeps failing or takes HANG_MS,
   -- a problem is reported with the source line of `check`.
@@ -236,7 +237,7 @@ function health.monitor(check, opts)
     error("interval_ms must be positive", 2)
   end
   local self = setmetatable({ changed = task.event(), since_ms = {}, reported = {} }, Monitor)
-  core.spawn_shared(check_loop, self, check, opts.interval_ms or INTERVAL_MS)
+  core.spawn_shared(check_loop, self, check, opts.interval_ms or INTERVAL_MS, core.work_id(check))
   if opts.prefix then
     core.spawn_shared(watch_loop, self, opts.prefix)
   end

@@ -410,7 +410,9 @@ function http.route(method, path, fn, opts)
   if type(fn) ~= "function" then
     error("route handler must be a function, got " .. type(fn), 2)
   end
+  local work_id = core.work_id(fn)
   local function handle_request(req)
+    core.set_work_id(work_id)
     req.query = parse_query(req.query)
     req.headers = index_headers(req.headers)
     if not req.query then

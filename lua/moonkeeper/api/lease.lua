@@ -50,6 +50,8 @@ local REVOCATION_EVENT = "moonkeeper.revocation"
 ---@field key string? Key of that holder, or the key or prefix of a claim in progress.
 ---@field is_revoking boolean? True once the revocation has been sent.
 ---@field start_key string? Key to delete with a late revocation.
+---@field unfired_timers table<string, true>? For mk.lock.with, the lines of the repeating timers that have
+--- neither fired nor been canceled.
 ---@field processes table[] Processes that are killed at the deadline.
 ---@field is_detached boolean? True if those processes no longer depend on the lease.
 ---@field kills_processes boolean? True after kill_processes().

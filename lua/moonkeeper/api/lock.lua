@@ -338,6 +338,21 @@ function lock.acquire(name, opts)
   return contender
 end
 
+-- A script that creates such a timer probably expects it to outlive the lock.
+local function warn_of_unfired_timers(contender, ...)
+  for _, line in ipairs(names.sorted_keys(contender.lease.unfired_timers)) do
+    core.log(
+      "warn",
+      "timer ended with its lock before it had fired; create it outside of mk.lock.with",
+      {
+        lock = contender.name,
+        timer = line,
+      }
+    )
+  end
+  return ...
+end
+
 -- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
 -- be acquired or is lost; losing the lock cancels fn. The lock is released only after all tasks and
 -- processes started by fn have finished and the lock's cleanup commands have succeeded.
@@ -357,7 +372,8 @@ function lock.with(name, opts, fn)
   end
   contender.lease:set_outlasts_shutdown(opts.stop_on_shutdown == false)
   local _ <close> = core.begin_span("wait", "holding the lock " .. name)
-  return contender.lease:run(fn, contender)
+  contender.lease.unfired_timers = {}
+  return warn_of_unfired_timers(contender, contender.lease:run(fn, contender))
 end
 
 return lock

@@ -3,6 +3,7 @@
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
+local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 
 local REPEATS <const> = true
@@ -13,7 +14,25 @@ local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
+-- mk.lock.with warns about a repeating timer that it has stopped before its first call.
+local function watch_first_call(self)
+  local lease = core.lookup_inherited(leases_by_task)
+  self.unfired = lease and lease.unfired_timers
+  if self.unfired then
+    self.line = core.locate()
+    self.unfired[self.line] = true
+  end
+end
+
+local function stop_watching(self)
+  if self.unfired then
+    self.unfired[self.line] = nil
+    self.unfired = nil
+  end
+end
+
 function Timer:cancel()
+  stop_watching(self)
   self.task:cancel("timer canceled")
 end
 
@@ -33,7 +52,8 @@ function timer.every(ms, fn)
   if type(fn) ~= "function" then
     error("every(ms, fn): fn must be a function", 2)
   end
-  return start(function()
+  local self
+  self = start(function()
     local tick_ms = core.now_ms()
     -- call() runs fn in a new task and waits for it. An error in fn is reported, and the timer continues.
     local call = callback.periodic("timer", fn)
@@ -46,9 +66,12 @@ function timer.every(ms, fn)
         tick_ms = tick_ms + missed_ticks * ms
       end
       core.sleep_until(tick_ms)
+      stop_watching(self)
       call()
     end
   end, REPEATS)
+  watch_first_call(self)
+  return self
 end
 
 -- Calls fn once after ms milliseconds.

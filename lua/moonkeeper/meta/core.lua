@@ -429,8 +429,8 @@ function core.locate(...) end
 ---@return any ...
 function core.log(...) end
 
--- lookup_inherited(t) -> t[task] for the current task or its closest ancestor with an entry, or nil
--- (src/script/api/task.c)
+-- lookup_inherited(t, task?) -> t[task] for the task, by default the current one, or for its closest
+-- ancestor with an entry, or nil (src/script/api/task.c)
 ---@return any ...
 function core.lookup_inherited(...) end
 
@@ -481,6 +481,11 @@ function core.msgpack.decode(...) end
 -- msgpack.encode(value) -> bytes. Raises: unserializable value. (src/script/api/msgpack.c)
 ---@return any ...
 function core.msgpack.encode(...) end
+
+-- needs_keeper() -> true if the current task's programs need a keeper (tasks/exclusive.h)
+-- (src/script/api/spawn.c)
+---@return any ...
+function core.needs_keeper(...) end
 
 -- next_exit() -> next registered task that has finished or been canceled. Blocks until there is such a
 -- task. Only one task per app may call this. (src/script/api/task.c)
@@ -611,10 +616,11 @@ function core.process_set_deadline(...) end
 function core.process_signal(...) end
 
 -- process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
--- cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path}) -> process, pid,
--- owned_by_task | nil, err input, stdout and stderr enable the corresponding pipes. The process is
--- killed at until_ms unless process_set_deadline extends the deadline. stop_signal and stop_ms apply
--- to leftover child processes. (src/script/api/exec.c)
+-- cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path, keeper}) -> process, pid,
+-- owned_by_task | nil, err A keeper owns the process in place of the current task. input, stdout and
+-- stderr enable the corresponding pipes. The process is killed at until_ms unless process_set_deadline
+-- extends the deadline. stop_signal and stop_ms apply to leftover child processes.
+-- (src/script/api/exec.c)
 ---@return any ...
 function core.process_start(...) end
 
@@ -719,6 +725,10 @@ function core.set_expiry(...) end
 ---@return any ...
 function core.set_urgent(...) end
 
+-- set_work_id(id): makes the current task one that calls such a callback (src/script/api/spawn.c)
+---@return any ...
+function core.set_work_id(...) end
+
 -- signal_name(number) -> name, such as "TERM" (src/script/api/exec.c)
 ---@return any ...
 function core.signal_name(...) end
@@ -804,6 +814,10 @@ function core.spawn_in_app(...) end
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_in_scope(...) end
+
+-- spawn_keeper(fn, ...) -> that keeper, or nil if its work has ended (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_keeper(...) end
 
 -- spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages.
 -- (src/script/api/spawn.c)
@@ -924,6 +938,12 @@ function core.watch_prefix(...) end
 -- while_leader(name, fn, opts?) -> Hook (src/script/api/hook.c)
 ---@return any ...
 function core.while_leader(...) end
+
+-- work_id(fn, owner?) -> the ID of the exclusive work for a callback that is being registered, or 0.
+-- `owner` is a task within that work, to whose lifetime the callback's programs are limited.
+-- (src/script/api/spawn.c)
+---@return any ...
+function core.work_id(...) end
 
 -- wrap_declared_leader_work(wrapper): each tenure of such work calls wrapper(name, fn, holder)
 -- (src/script/api/lead.c)

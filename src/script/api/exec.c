@@ -106,10 +106,9 @@ static size_t strings_count(const char *const *strings)
     return count;
 }
 
-static void add_builtin_variables(lua_State *L, struct strings *s)
+static void add_builtin_variables(lua_State *L, const struct task *task, struct strings *s)
 {
     struct script_host *host = thread_app(L)->host;
-    const struct task *task = host->current;
     struct script_view view;
     inbox_view(&host->inbox, &view);
     lua_pushfstring(L, "MOONKEEPER_NODE=%s", host->node_id);
@@ -127,7 +126,7 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
                         fence_tenure_format(task->lead->lead.tenure, key));
         strings_add(L, s);
     }
-    const struct task *call = hook_enclosing_call(task);
+    const struct task *call = hook_enclosing_call(host->current);
     if (call != NULL) {
         const struct hook *hook = call->owner;
         lua_pushfstring(L, "MOONKEEPER_EVENT=%s", hook->event);
@@ -139,9 +138,9 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
     }
 }
 
-/* Builds the environment. Entries in the table at index override the built-in variables. Stack:
+/* Builds the environment of a program that the task owns. Entries in the table at index override the built-in variables. Stack:
  * [-0, +2]. */
-static struct strings push_env(lua_State *L, int index)
+static struct strings push_env(lua_State *L, const struct task *task, int index)
 {
     bool given = !lua_isnil(L, index);
     lua_Integer count = 0;
@@ -155,7 +154,7 @@ static struct strings push_env(lua_State *L, int index)
     const char *const *host_env = thread_app(L)->host->options.environment;
     struct strings s =
         strings_new(L, count + BUILTIN_VARIABLES + (lua_Integer)strings_count(host_env));
-    add_builtin_variables(L, &s);
+    add_builtin_variables(L, task, &s);
     if (!given) {
         return s;
     }
@@ -402,8 +401,9 @@ static int core_process_is_running(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path})
+ *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path, keeper})
  *   -> process, pid, owned_by_task | nil, err
+ * A keeper owns the process in place of the current task.
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
 static int core_process_start(lua_State *L)
@@ -413,6 +413,11 @@ static int core_process_start(lua_State *L)
     const struct process_port *port = get_process_port(L);
     struct task *task = task_require_waitable(L);
     struct script_host *host = task->app->host;
+    if (lua_getfield(L, 2, "keeper") != LUA_TNIL) {
+        task = luaL_checkudata(L, -1, TASK_TYPE);
+        luaL_argcheck(L, task->state != TASK_ENDED, 2, "the keeper has ended");
+    }
+    lua_pop(L, 1);
     if (port == NULL) {
         return luaL_error(L, "process execution is not available in this context");
     }
@@ -426,7 +431,7 @@ static int core_process_start(lua_State *L)
         check_text(L, 5, "cwd");
     }
     struct strings argv = push_argv(L);
-    struct strings env = push_env(L, 4);
+    struct strings env = push_env(L, task, 4);
     struct process_spec spec = {
         .argv = argv.items,
         .env = env.items,

@@ -4,6 +4,7 @@
 
 #include "script/api/api.h"
 #include "script/core/thread.h"
+#include "script/tasks/exclusive.h"
 #include "script/tasks/span.h"
 
 struct task *api_spawn_parent(lua_State *L)
@@ -21,8 +22,12 @@ static const char *inherited_label(const struct task *parent)
 static struct task *spawn(lua_State *L, enum task_role role, struct task *parent, const char *where)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
-    const struct task_spec spec = {
-        .role = role, .parent = parent, .creator = thread_app(L)->host->current, .where = where};
+    const struct task *creator = thread_app(L)->host->current;
+    const struct task_spec spec = {.role = role,
+                                   .parent = parent,
+                                   .creator = creator,
+                                   .work_id = creator != NULL ? creator->work_id : 0,
+                                   .where = where};
     return task_spawn(L, &spec, lua_gettop(L) - 1);
 }
 
@@ -62,8 +67,45 @@ static int core_spawn_as(lua_State *L)
 /* spawn_in_app(fn, ...) -> Task. Like spawn_work in a main chunk, whichever task calls it. */
 static int core_spawn_in_app(lua_State *L)
 {
-    spawn(L, TASK_WORK, NULL, inherited_label(NULL));
+    spawn(L, TASK_WORK, NULL, inherited_label(NULL))->work_id = 0;
     return 1;
+}
+
+/* needs_keeper() -> true if the current task's programs need a keeper (tasks/exclusive.h) */
+static int core_needs_keeper(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    lua_pushboolean(L, task != NULL && exclusive_needs_keeper(task));
+    return 1;
+}
+
+/* spawn_keeper(fn, ...) -> that keeper, or nil if its work has ended */
+static int core_spawn_keeper(lua_State *L)
+{
+    struct task *work = exclusive_find_work(task_require_waitable(L));
+    if (work == NULL) {
+        lua_pushnil(L);
+    } else {
+        spawn(L, TASK_KEEPER, work, inherited_label(work));
+    }
+    return 1;
+}
+
+/* work_id(fn, owner?) -> the ID of the exclusive work for a callback that is being registered, or 0.
+ * `owner` is a task within that work, to whose lifetime the callback's programs are limited. */
+static int core_work_id(lua_State *L)
+{
+    const uint64_t id = exclusive_id_for_callback(L, 1);
+    const struct task *owner = luaL_testudata(L, 2, TASK_TYPE);
+    lua_pushinteger(L, (lua_Integer)(id != 0 && owner != NULL ? owner->id : id));
+    return 1;
+}
+
+/* set_work_id(id): makes the current task one that calls such a callback */
+static int core_set_work_id(lua_State *L)
+{
+    thread_app(L)->host->current->work_id = (uint64_t)luaL_checkinteger(L, 1);
+    return 0;
 }
 
 static int spawn_callback(lua_State *L, enum task_role role)
@@ -178,6 +220,10 @@ void api_spawn_add(lua_State *L)
         {"start_shared", core_start_shared},
         {"spawn_as", core_spawn_as},
         {"spawn_in_app", core_spawn_in_app},
+        {"needs_keeper", core_needs_keeper},
+        {"spawn_keeper", core_spawn_keeper},
+        {"work_id", core_work_id},
+        {"set_work_id", core_set_work_id},
         {"spawn_supervised", core_spawn_supervised},
         {NULL, NULL},
     };

@@ -48,13 +48,14 @@ static int core_current(lua_State *L)
     return 1;
 }
 
-/* lookup_inherited(t) -> t[task] for the current task or its closest ancestor with an entry, or
- * nil */
+/* lookup_inherited(t, task?) -> t[task] for the task, by default the current one, or for its closest
+ * ancestor with an entry, or nil */
 static int core_lookup_inherited(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
-    for (struct task *task = thread_app(L)->host->current; task != NULL; task = task->parent) {
-        lua_settop(L, 1);
+    struct task *task = lua_isnoneornil(L, 2) ? thread_app(L)->host->current : check_task(L, 2);
+    for (; task != NULL && task->state != TASK_ENDED; task = task->parent) {
+        lua_settop(L, 2);
         task_push(L, task);
         if (lua_rawget(L, 1) != LUA_TNIL) {
             return 1;

@@ -14,6 +14,7 @@
 #include "script/core/report.h"
 #include "script/core/thread.h"
 #include "script/debug/task_info.h"
+#include "script/tasks/exclusive.h"
 #include "script/tasks/request.h"
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
@@ -126,7 +127,7 @@ struct handler *handler_add(lua_State *L, const char *topic)
                    topic);
     }
     struct handler *handler = lua_newuserdatauv(L, sizeof *handler, 1);
-    *handler = (struct handler){0};
+    *handler = (struct handler){.work_id = exclusive_id_for_callback(L, -2)};
     text_copy(handler->topic, sizeof handler->topic, topic);
     luaL_setmetatable(L, HANDLER_TYPE);
     lua_insert(L, -2);
@@ -324,8 +325,11 @@ static int spawn_handler_task(lua_State *L)
     lua_getiuservalue(L, -1, 1);
     push_payload(L, call);
     lua_pushstring(L, call->request.from);
-    struct task_spec spec = {
-        .role = TASK_HANDLER, .where = where, .on_finish = on_call_finished, .owner = call};
+    struct task_spec spec = {.role = TASK_HANDLER,
+                             .work_id = s->handler->work_id,
+                             .where = where,
+                             .on_finish = on_call_finished,
+                             .owner = call};
     call->task = task_spawn(L, &spec, 2);
     if (inspect_owns_topic(call->request.topic)) {
         call->task->client = CLIENT_COMMAND;

@@ -23,6 +23,7 @@ const struct task_role_info task_roles[TASK_ROLES] = {
     [TASK_ROUTE] = {"helper", REQUEST | TRAIT_DRAINED},
     [TASK_STREAM] = {"helper", REQUEST},
     [TASK_HELPER] = {"helper", TRAIT_SPAWNED},
+    [TASK_KEEPER] = {"helper", TRAIT_SPAWNED},
     [TASK_WORK] = {"task", WORK},
     [TASK_TIMER] = {"timer", WORK | TRAIT_TIMER},
     [TASK_REPEATING_TIMER] = {"timer", WORK | TRAIT_TIMER},

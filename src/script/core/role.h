@@ -19,6 +19,7 @@ enum task_role {
 
     /* Lua starts these. */
     TASK_HELPER, /* serves the library, and keeps no call open */
+    TASK_KEEPER, /* a helper that owns the programs of a callback (exclusive.h) */
     TASK_WORK,   /* mk.task.spawn, or the call of a callback */
     TASK_TIMER,  /* starts the call of mk.timer.after */
     TASK_REPEATING_TIMER,

@@ -66,6 +66,7 @@ struct hook {
     uint64_t order;
     uint64_t timeout_us;
     struct task *owner;
+    uint64_t work_id; /* of its calls; see tasks/exclusive.h */
     TAILQ_ENTRY(hook) link;
     TAILQ_ENTRY(hook) due_link;
     bool due; /* on host->due_hooks */

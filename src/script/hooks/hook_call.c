@@ -26,6 +26,7 @@ void hook_spawn_call(lua_State *L, struct hook *hook)
     const bool is_owner = hook_is_repeated(hook) && hook->owner == NULL;
     struct task_spec spec = {.role = is_owner ? TASK_REPEATED_HOOK : TASK_HOOK,
                              .parent = hook->owner,
+                             .work_id = hook->work_id,
                              .where = hook->where,
                              .on_finish = hook_on_call_finished,
                              .owner = hook};

@@ -105,8 +105,8 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
 
 bool task_is_deferred_block(const struct task *task)
 {
-    return task_has(task, TRAIT_BLOCK) && task_is_in_deferred(task->parent) &&
-           task->canceled == ERR_OK;
+    return (task_has(task, TRAIT_BLOCK) || task->role == TASK_KEEPER) &&
+           task_is_in_deferred(task->parent) && task->canceled == ERR_OK;
 }
 
 static bool always_declares(const struct task *task)
@@ -114,10 +114,17 @@ static bool always_declares(const struct task *task)
     return task->role == TASK_MAIN || task->role == TASK_SETTINGS;
 }
 
+static bool is_exclusive_work(const struct task *task, const struct task_spec *spec)
+{
+    return task->role == TASK_LEAD || task->role == TASK_LEASE ||
+           (spec->work_id != 0 && task_has(task, TRAIT_OWNS_HOOKS));
+}
+
 static void link_task(struct task *task, const struct task_spec *spec)
 {
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
+    task->work_id = is_exclusive_work(task, spec) ? task->id : spec->work_id;
     task->created_us = task->active_us = host_now_us(app->host);
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;

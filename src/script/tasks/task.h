@@ -88,6 +88,7 @@ struct task {
     bool call_failed;  /* a task with the same call_id has had an uncaught error */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
+    uint64_t work_id;  /* see exclusive.h; 0 for none */
     struct lead_cleaner cleaner;
     /* Effective user as [name, added_ms, permissions, address]; empty if unrestricted. */
     struct slice principal;
@@ -196,6 +197,7 @@ struct task_spec {
     /* Task to inherit permissions from, or NULL to use the script's permissions. */
     const struct task *creator;
     struct hook *lead; /* used only if parent is NULL */
+    uint64_t work_id;  /* replaced by the task's own ID if it is exclusive work */
     const char *where; /* copied; may be truncated */
     void (*on_finish)(struct task *task);
     void *owner;
@@ -285,7 +287,7 @@ void task_kill_overdue(struct task *task);
  * its length in microseconds, or 0 if the task is not entitled to one. */
 uint64_t task_extend_for_deferred(struct task *task);
 
-/* Returns true for a block that is part of a deferred function. Like that function, the block is
+/* Returns true for a block or a keeper that is part of a deferred function. Like that function, the block is
  * not interrupted when the parent is canceled, and is killed with the parent. */
 bool task_is_deferred_block(const struct task *task);
 

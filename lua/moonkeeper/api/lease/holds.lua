@@ -3,7 +3,7 @@
 -- Such a lock has no function that delimits its work, so its *hold* lists the tasks that it covers:
 --
 --   owner   The task has acquired the lock, has received it, or is a timer that was created under it.
---   heir    A covered task has spawned it. A daemon is never an heir.
+--   heir    A covered task has spawned it, or it calls on_output for such a task. Other daemons are no heirs.
 --
 -- The programs of these tasks are bound to the lock's lease, which is renewed while any of the tasks or
 -- programs runs. A hold has these states:
@@ -67,12 +67,15 @@ local function cover(hold, task, role)
   core.observe_task(task, observer)
 end
 
-function observer.on_spawn(child)
+--- Puts a new task under the locks of the current one.
+function holds.add_heir(child)
   for _, hold in ipairs(holds.list()) do
     cover(hold, child, "heir")
     hold.timer_tasks[child] = hold.timer_tasks[core.current()]
   end
 end
+
+observer.on_spawn = holds.add_heir
 
 --- Returns the holds under which a task was spawned.
 ---@return lease.Hold[]

@@ -1,0 +1,184 @@
+-- A callback runs its programs under the leases of the work that has registered it.
+local app = require "lib.source_app"
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local PROGRAMS = { server = { stdout = "ready\n" }, work = { stop_ms = 300 } }
+local REFUSAL = "cannot run work: the exclusive work .* has ended. Register the callback outside"
+
+-- Each of these calls body() on one node at a time.
+local WORK = {
+  singleton = "mk.singleton('s', body)",
+  while_leader = "mk.while_leader('w', body)",
+  ["lock.with"] = [[mk.task.spawn(function()
+    while true do pcall(mk.lock.with, "l", body) mk.task.sleep(1000) end
+  end)]],
+  ["an exclusive queue"] = [[
+    local queue = mk.queue "q"
+    queue:define("job", { run = body, exclusive = true, retries = 5 })
+    mk.timer.after(100, function() queue:submit("job", nil, { idempotency_key = "k" }) end)]],
+}
+
+-- Each of these registers fn(). The function `poke` causes a call, if one is needed.
+local CALLBACKS = {
+  timer = { "mk.timer.every(1000, fn)" },
+  on_output = { "mk.exec.spawn({ 'server' }, { on_output = fn })" },
+  ["a task of on_output"] = {
+    "mk.exec.run({ 'server' }, { on_output = function() mk.task.spawn(fn) end })",
+  },
+  monitor = { "mk.health.monitor(fn, { interval_ms = 1000 })", outlives = true },
+  ["a timer of a monitor"] = {
+    "mk.health.monitor(function() timer = timer or mk.timer.every(1000, fn) end)",
+    outlives = true,
+  },
+  hook = {
+    "mk.on('my.event', fn, { timeout_ms = 0 })",
+    poke = function(node)
+      node:eval "mk.emit 'my.event'"
+    end,
+  },
+  route = {
+    "mk.http.route('GET', '/x', fn, { timeout_ms = 3600000 })",
+    outlives = true,
+    poke = function(node)
+      node:http("GET", "/x", nil, { timeout_ms = 3600000 })
+    end,
+  },
+  command = {
+    "mk.command('x', fn, { help = 'Work' })",
+    poke = function(node)
+      node:call("app", "x")
+    end,
+  },
+  handler = {
+    "mk.cluster.handle('x', fn)",
+    outlives = true,
+    poke = function(node)
+      node:eval "return mk.cluster.call(mk.info().id, 'x', nil, 3600000)"
+    end,
+  },
+}
+
+local function start(work, registration, n)
+  local source = [[
+    local last
+    local function fn()
+      if last and not last:wait(0) then return end -- Requests must not overlap on one host either.
+      last = assert(mk.exec.spawn { "work" })
+      last:wait()
+    end
+    local function body() %s idle() end
+    %s]]
+  return app.start(source:format(registration, work), PROGRAMS, n)
+end
+
+-- Waits until the program has been started once more, and returns that run.
+local function await_run(c, callback)
+  local count = #c:programs "work"
+  return c:run_until(function()
+    for _, node in ipairs(callback.poke and c:nodes() or {}) do
+      mk.task.spawn(callback.poke, node)
+    end
+    c:run_for(2000)
+    return c:programs("work")[count + 1]
+  end, 90000, "the program starts")
+end
+
+local function is_refused(c)
+  for _, event in ipairs(c:events { name = "error" }) do
+    if event.message:find(REFUSAL) then
+      return true
+    end
+  end
+  return false
+end
+
+for work_name, work in pairs(WORK) do
+  for name, callback in pairs(CALLBACKS) do
+    local speed = (work_name == "lock.with" or name == "monitor") and "[slow]" or "[long]"
+    t.it(("%s within %s runs on one host %s"):format(name, work_name, speed), function()
+      local c <close> = start(work, callback[1], 3)
+      local first = c:programs("work")[1] or await_run(c, callback)
+      c:isolate(first.node)
+      await_run(c, callback)
+      c:heal()
+      c:run_for(5000)
+      c:check_no_overlap { program = "work" }
+      t.ok(is_refused(c) or not callback.outlives, "the former holder reports the refusal")
+    end, { timeout_ms = 300000 })
+  end
+end
+
+t.it("a planned handover waits for the program of a monitor [slow]", function()
+  local c <close> = start(WORK.while_leader, CALLBACKS.monitor[1], 3)
+  t.ok(c:transfer())
+  c:run_for(3000)
+  local runs = c:programs "work"
+  t.eq({ #runs, runs[1].code }, { 2, 0 }, "the program has stopped gracefully")
+  t.le(runs[1].ended_ms, runs[2].started_ms)
+end)
+
+t.it("a callback outlives its lock, but runs no program without a lease of its own", function()
+  local c <close> = app.start(
+    [[
+    local function work() return mk.exec.run({ "work" }, { check = true }) end
+    assert(mk.lock.with("l", function()
+      return mk.on("my.event", function()
+        note(select(2, pcall(work)).message)
+        note(assert(mk.lock.with("own", work)).code)
+        note(assert(mk.task.spawn_daemon(work):join()).code)
+      end)
+    end))
+    mk.emit "my.event"]],
+    { work = { run_ms = 10 } }
+  )
+  local notes = app.list_notes(c)
+  t.match(notes[1], REFUSAL)
+  t.eq({ notes[2], notes[3] }, { 0, 0 })
+end)
+
+t.it(
+  "the program of a callback stops with the call, and has the fence of the work [slow]",
+  function()
+    local c <close> = app.start(
+      [[mk.singleton("s", function(held)
+      note(tostring(held.token))
+      mk.health.monitor(function() mk.exec.spawn { "work" } end, { interval_ms = 3600000 })
+    end)]],
+      PROGRAMS
+    )
+    c:run_for(500)
+    local run = c:programs("work")[1]
+    t.eq({ run.code, run.env.MOONKEEPER_FENCE }, { 0, app.list_notes(c)[1] })
+  end
+)
+
+t.it("on_output runs its programs under an acquired lock [slow]", function()
+  local c <close> = app.start(
+    [[mk.task.spawn(function()
+      local _ <close> = assert(mk.lock.acquire "l")
+      mk.exec.run({ "server" }, { on_output = function() mk.exec.run { "work" } end })
+    end)]],
+    PROGRAMS,
+    3
+  )
+  c:isolate(c:programs("work")[1].node)
+  await_run(c, {})
+  c:check_no_overlap { program = "work" }
+end, { timeout_ms = 300000 })
+
+t.it("lock.with warns only about a repeating timer that has never fired [slow]", function()
+  local c <close> = app.start [[
+    mk.lock.with("l", function()
+      mk.timer.every(10, os.time)
+      mk.timer.every(1000, os.time):cancel()
+      mk.timer.every(1000, os.time)
+      mk.task.sleep(20)
+    end)]]
+  local logs = c:node(1):eval 'return require("moonkeeper.core").request("app_logs", "n1", "app")'
+  t.eq(#logs.lines, 1)
+  t.match(mk.json.encode(logs.lines[1]), "before it had fired")
+  t.match(mk.json.encode(logs.lines[1]), "app:4")
+end)
