@@ -338,6 +338,17 @@ function lock.acquire(name, opts)
   return contender
 end
 
+-- A call of lock.with(). If a planned stop ends it, the enclosing work must not count as done or as failed,
+-- whatever the script makes of the error.
+local WithCall = {
+  __close = function(call)
+    local has_ended_by_itself = call.lease and call.lease.has_ended_by_itself
+    if not has_ended_by_itself and not call.has_timed_out then
+      core.note_unfinished()
+    end
+  end,
+}
+
 -- A script that creates such a timer probably expects it to outlive the lock.
 local function warn_of_unfired_timers(contender, ...)
   for _, line in ipairs(names.sorted_keys(contender.lease.unfired_timers)) do
@@ -366,10 +377,13 @@ function lock.with(name, opts, fn)
   if type(fn) ~= "function" then
     error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2)
   end
+  local call <close> = setmetatable({}, WithCall)
   local contender, err = acquire_in_span(name, opts)
   if not contender then
+    call.has_timed_out = err.code == "timeout" and opts.timeout_ms ~= nil
     return nil, err
   end
+  call.lease = contender.lease
   contender.lease:set_outlasts_shutdown(opts.stop_on_shutdown == false)
   local _ <close> = core.begin_span("wait", "holding the lock " .. name)
   contender.lease.unfired_timers = {}

@@ -496,6 +496,12 @@ function core.next_exit(...) end
 ---@return any ...
 function core.next_index(...) end
 
+-- note_unfinished(): reports that some work of the current task has not finished. During a shutdown or
+-- a restart of the app, the enclosing run of a queue or call of a commit hook then counts as
+-- interrupted. (src/script/api/task.c)
+---@return any ...
+function core.note_unfinished(...) end
+
 -- notify(method, ...) -> request ID. Sends a request without waiting for the reply.
 -- (src/script/api/node.c)
 ---@return any ...
@@ -544,9 +550,10 @@ function core.on_reload(...) end
 ---@return any ...
 function core.outage_ms(...) end
 
--- outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed". A
--- task has lingered if it was killed only because its leftover programs or helpers did not stop in
--- time. The last outcome is known before the task has ended. (src/script/api/task.c)
+-- outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed" |
+-- "interrupted". A task has lingered if it was killed only because its leftover programs or helpers
+-- did not stop in time. The last two outcomes are known before the task has ended; see
+-- note_unfinished(). (src/script/api/task.c)
 ---@return any ...
 function core.outcome(...) end
 

@@ -100,6 +100,12 @@ function Attempt:is_lost()
   return self.session:is_lost()
 end
 
+-- Returns true if a lost lease or a planned stop may be the cause of a failure.
+---@param self queue.Attempt
+local function is_interrupted(self)
+  return self:is_lost() or core.outcome(self.work) == "interrupted"
+end
+
 ---@param self queue.Attempt
 local function may_start(self)
   if self.ending or not self.session:is_valid() then
@@ -137,7 +143,7 @@ local function call_function(self, input)
   if err then
     return { outcome = "failed", error = describe_error(self, err) }, err
   end
-  if not self.ending then
+  if not self.ending or self.ending.is_planned then
     core.join_work() -- The tasks of the function may still add to its result.
     self.success = encode_result(result)
   end
@@ -225,11 +231,13 @@ end
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
   local ok, ending, err = pcall(fn, self, ...)
-  if not ok then
+  if not ok or err then
     core.check() -- Raises an error if this task was canceled.
-    if self:is_lost() then
-      return nil, "the lease was lost"
+    if is_interrupted(self) then
+      return nil, "the attempt was interrupted"
     end
+  end
+  if not ok then
     ending = { outcome = "failed", error = describe_error(self, ending) }
     err = ending.error
   end
@@ -319,7 +327,7 @@ local function wait_for_work(self)
   end
   confirm_success(self)
   -- The work was killed for its CPU time, or one of its tasks has failed.
-  if err and not self.ending and not self:is_lost() then
+  if err and not self.ending and not is_interrupted(self) then
     self.ending = { outcome = "failed", error = describe_error(self, err) }
   end
 end

@@ -394,6 +394,9 @@ static bool has_unfinished_deferred(lua_State *L)
 
 static const char *name_outcome(lua_State *L, const struct task *task)
 {
+    if (task->role == TASK_RUN && task->ending.is_interrupted) {
+        return "interrupted";
+    }
     if (task->ending.fault == FAULT_DESCENDANT) {
         return "child_failed";
     }
@@ -412,13 +415,26 @@ static const char *name_outcome(lua_State *L, const struct task *task)
     return task->outcome == TASK_RETURNED ? "returned" : "failed";
 }
 
-/* outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed". A task
- * has lingered if it was killed only because its leftover programs or helpers did not stop in time. The
- * last outcome is known before the task has ended. */
+/* outcome(task) -> "pending" | "returned" | "lingered" | "canceled" | "failed" | "child_failed" |
+ * "interrupted". A task has lingered if it was killed only because its leftover programs or helpers did not
+ * stop in time. The last two outcomes are known before the task has ended; see note_unfinished(). */
 static int core_outcome(lua_State *L)
 {
     lua_pushstring(L, name_outcome(L, check_task(L, 1)));
     return 1;
+}
+
+/* note_unfinished(): reports that some work of the current task has not finished. During a shutdown or a
+ * restart of the app, the enclosing run of a queue or call of a commit hook then counts as interrupted. */
+static int core_note_unfinished(lua_State *L)
+{
+    const struct app *app = thread_app(L);
+    if (app->host->shutting_down || app->phase == APP_STOPPING) {
+        for (struct task *task = app->host->current; task != NULL; task = task->parent) {
+            task->ending.is_interrupted = true;
+        }
+    }
+    return 0;
 }
 
 /* explain_timeout(task, text) -> the text, followed by the task or timer that keeps a call within the
@@ -689,6 +705,7 @@ void api_task_add(lua_State *L)
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},
         {"outcome", core_outcome},
+        {"note_unfinished", core_note_unfinished},
         {"explain_timeout", core_explain_timeout},
         {"locate", core_locate},
         {"error", core_error},

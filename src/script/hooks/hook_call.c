@@ -116,6 +116,26 @@ static void report_timeout(const struct hook *hook, const struct task *task)
                     hook->app->errors + 1);
 }
 
+static bool was_stopped_by_plan(const struct task *task)
+{
+    return task->ending.is_interrupted ||
+           (task->app->phase == APP_STOPPING && task->canceled == ERR_CANCELED &&
+            task->ending.fault != FAULT_DESCENDANT);
+}
+
+static enum call_outcome judge_call(const struct hook *hook, const struct task *task,
+                                    bool timed_out)
+{
+    if (hook->kind == HOOK_COMMIT && was_stopped_by_plan(task)) {
+        return CALL_INTERRUPTED;
+    }
+    if (task->outcome == TASK_FAILED || task->outcome == TASK_WAS_KILLED || timed_out) {
+        return CALL_FAILED;
+    }
+    /* A call that has caught its cancellation and returned may not have done its work. */
+    return task->canceled == ERR_OK ? CALL_SUCCEEDED : CALL_INTERRUPTED;
+}
+
 void hook_on_call_finished(struct task *task)
 {
     struct hook *hook = task->owner;
@@ -136,14 +156,7 @@ void hook_on_call_finished(struct task *task)
     if (timed_out) {
         report_timeout(hook, task);
     }
-    /* A call that has caught its cancellation and returned may not have done its work. */
-    if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
-        end_call(hook, CALL_SUCCEEDED);
-    } else if (task->outcome == TASK_FAILED || task->outcome == TASK_WAS_KILLED || timed_out) {
-        end_call(hook, CALL_FAILED);
-    } else {
-        end_call(hook, CALL_INTERRUPTED);
-    }
+    end_call(hook, judge_call(hook, task, timed_out));
     if (hook->kind == HOOK_LEAD) {
         lead_on_finished(hook, task);
     }

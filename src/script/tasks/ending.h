@@ -59,6 +59,7 @@ struct task_ending {
     enum task_caller caller;
     bool is_own_error;       /* the error is not a response to a cancellation */
     bool is_error_delivered; /* it has been reported, or passed to a scope */
+    bool is_interrupted;     /* a planned stop has kept an mk.lock.with within it from finishing */
     enum err tolerated;      /* conflict or exists, if a callback has returned that error */
 };
 

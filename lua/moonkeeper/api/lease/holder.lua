@@ -26,6 +26,8 @@ local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descend
 ---@field stop_error mk.Error? Why the work was told to stop. The code is "fenced" after a loss.
 ---@field results table? Packed results of the protected call of the function.
 ---@field is_work_finished boolean?
+---@field has_returned_in_time boolean? True if the function has returned before any stop.
+---@field has_ended_by_itself boolean? True once the work has ended, unless a stop has interrupted it.
 ---@field before_release fun()?
 ---@field released mk.Event Set once the releaser has revoked the lease or let it expire.
 
@@ -167,6 +169,7 @@ local function work(lease, fn, ...)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
   local has_returned = results[1]
+  lease.has_returned_in_time = has_returned and not lease.stop_error
   -- After a stop, run() returns `stop_error` instead of raising the function's error.
   if has_returned or not lease.stop_error then
     lease.results = results
@@ -232,6 +235,8 @@ function holder.run(lease, fn, ...)
   core.call_atomic(start, lease, fn, ...)
   local _, work_error = lease.work:join()
   local results = lease.results
+  local was_stop_too_late = lease.has_returned_in_time and not core.failed(lease.work)
+  lease.has_ended_by_itself = was_stop_too_late or not lease.stop_error
   if not core.failed(lease.work) then -- The cleanup can outlast a lock that fn has returned.
     holds.pass(lease.work, core.current(), fn, table.unpack(results, 2, results.n))
   end
