@@ -169,7 +169,9 @@ function task.map(list, limit, fn)
     return results, fn, list
   end)
   if next(errors) then
-    return nil, select_error(errors, count), errors, results
+    local err = select_error(errors, count)
+    core.map_errors()[list] = err -- Every item was handled, which matters if the list is a batch.
+    return nil, err, errors, results
   end
   return results
 end

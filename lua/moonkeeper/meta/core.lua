@@ -434,6 +434,11 @@ function core.log(...) end
 ---@return any ...
 function core.lookup_inherited(...) end
 
+-- map_errors() -> a weak table in which mk.task.map records the error that it returns for a list
+-- (src/script/api/hook.c)
+---@return any ...
+function core.map_errors(...) end
+
 -- mark_config_validated(valid): records the result of validating the configuration against a schema
 -- (src/script/api/node.c)
 ---@return any ...

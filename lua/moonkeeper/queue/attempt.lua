@@ -140,7 +140,7 @@ local function call_function(self, input)
     input.args,
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
-  if err then
+  if not result and err then
     return { outcome = "failed", error = describe_error(self, err) }, err
   end
   if not self.ending or self.ending.is_planned then

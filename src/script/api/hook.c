@@ -330,6 +330,13 @@ static int core_next_index(lua_State *L)
     return 1;
 }
 
+/* map_errors() -> a weak table in which mk.task.map records the error that it returns for a list */
+static int core_map_errors(lua_State *L)
+{
+    commit_hook_push_map_errors(L);
+    return 1;
+}
+
 /* replay_index() -> index of the last entry that the node replays after a restart */
 static int core_replay_index(lua_State *L)
 {
@@ -406,6 +413,7 @@ void api_hook_add(lua_State *L)
         {"observe", core_observe},
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},
+        {"map_errors", core_map_errors},
         {"replay_index", core_replay_index},
         {"starts_with_node", core_starts_with_node},
         {"emit", core_emit},

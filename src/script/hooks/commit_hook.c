@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 
 #include "base/min.h"
+#include "script/core/app.h"
 #include "script/hooks/hook.h"
 
 /* Time for the running call of a commit hook that new settings have removed, as in a reload. */
@@ -48,6 +49,11 @@ void commit_hook_release(struct hook *hook)
     }
 }
 
+bool commit_hook_is_batch(const struct hook *hook)
+{
+    return !hook->commits.is_gap_called && hook->commits.called.last != hook->commits.called.first;
+}
+
 /* Pushes a list of this entry and those at hand after it, and extends hook->commits.called over them.
  * Stack: [-0, +1]. Raises: out of memory. */
 static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
@@ -56,7 +62,7 @@ static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
     /* Batches start again at one entry after a failure, so a hook that cannot handle some entry
      * ends up failing on that entry alone. */
     hook->commits.batch_limit =
-        hook->failures.count > 0
+        hook->failures.count > 0 || item.first <= hook->commits.single_until
             ? 1
             : (uint32_t)min_u64(2 * (uint64_t)hook->commits.batch_limit, hook->commits.batch_max);
     struct feed_cursor ahead = hook->commits.cursor;
@@ -111,6 +117,10 @@ static int start_call(lua_State *L)
         push_gap(L, item);
     } else if (hook->commits.batch_max != 0) {
         push_batch(L, hook, *item);
+        if (commit_hook_is_batch(hook)) {
+            lua_pushvalue(L, -1);
+            lua_setiuservalue(L, -4, HOOK_UV_BATCH);
+        }
     } else {
         commit_event_push(L, item, term, hook->commits.fields);
     }
@@ -147,6 +157,60 @@ void commit_hook_dispatch(struct hook *hook)
     }
     hook->app->host->stats.commits_delivered++;
     hook_invoke(hook, start_call, &(struct start){.hook = hook, .item = &item});
+}
+
+void commit_hook_push_map_errors(lua_State *L)
+{
+    static const char key;
+    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &key) == LUA_TNIL) {
+        lua_pop(L, 1);
+        lua_newtable(L);
+        lua_createtable(L, 0, 1);
+        lua_pushliteral(L, "k");
+        lua_setfield(L, -2, "__mode");
+        lua_setmetatable(L, -2);
+        lua_pushvalue(L, -1);
+        lua_rawsetp(L, LUA_REGISTRYINDEX, &key);
+    }
+}
+
+struct batch_end {
+    const struct task *call;
+    bool is_handled;
+};
+
+/* Releases the batch, and accepts an error that a map over it has returned. Runs under app_protect(). */
+static int end_batch(lua_State *L)
+{
+    struct batch_end *end = lua_touserdata(L, 1);
+    luaL_checkstack(L, 8, NULL);
+    hook_push(L, end->call->owner);
+    commit_hook_push_map_errors(L);
+    lua_getiuservalue(L, 2, HOOK_UV_BATCH);
+    lua_pushnil(L);
+    lua_setiuservalue(L, 2, HOOK_UV_BATCH);
+    lua_rawget(L, 3);
+    if (!end->is_handled && lua_checkstack(end->call->L, 1)) {
+        lua_pushvalue(end->call->L, 2); /* The results of a hook call remain on its thread. */
+        lua_xmove(end->call->L, L, 1);
+        end->is_handled = lua_rawequal(L, -1, -2);
+    }
+    return 0;
+}
+
+bool commit_hook_end_batch(struct hook *hook, const struct task *call)
+{
+    if (!commit_hook_is_batch(hook)) {
+        return true;
+    }
+    struct batch_end end = {.call = call,
+                            .is_handled =
+                                call->outcome != TASK_RETURNED || call->ending.tolerated == ERR_OK};
+    app_protect(hook->app, end_batch, &end);
+    if (!end.is_handled) {
+        hook->commits.single_until = hook->commits.called.last;
+    }
+    return end.is_handled;
 }
 
 void commit_hook_advance(struct hook *hook)

@@ -21,6 +21,7 @@
 
 struct hook;
 struct hook_spec;
+struct task;
 
 struct commit_hook {
     /* Options; see struct hook_spec. */
@@ -34,6 +35,7 @@ struct commit_hook {
     struct feed_cursor cursor;
     uint64_t cursor_id;         /* see struct script_delivery */
     uint32_t batch_limit;       /* at most batch_max; lower after a failure */
+    uint64_t single_until;      /* entries up to this index are delivered one at a time */
     struct commit_range called; /* the entries or gap of the latest call */
     bool is_gap_called;
     struct trace_run traced; /* the record of its successful calls */
@@ -62,6 +64,14 @@ void commit_hook_release(struct hook *hook);
 
 /* Starts a call if the hook is idle and has an entry or a gap to handle. */
 void commit_hook_dispatch(struct hook *hook);
+/* Returns true if the latest call was for several entries. */
+bool commit_hook_is_batch(const struct hook *hook);
+/* Returns false if a call has returned conflict or exists for several entries, of which it may have
+ * handled only the first. They are then delivered one at a time. Call this once for each finished call. */
+bool commit_hook_end_batch(struct hook *hook, const struct task *call);
+/* Pushes a weak table with the error that mk.task.map has last returned for each list. Unlike other errors,
+ * such an error speaks for the whole list. Stack: [-0, +1]. Raises: out of memory. */
+void commit_hook_push_map_errors(lua_State *L);
 /* Moves the cursor past the entries or gap in `called`. */
 void commit_hook_advance(struct hook *hook);
 /* Returns the number of applied entries that the cursor has yet to pass. */

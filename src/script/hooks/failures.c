@@ -44,8 +44,7 @@ void hook_count_failure(struct hook *hook)
     f->since_us = f->count++ == 0 ? hook->call_start_us : f->since_us;
     f->last_us = host_now_us(hook->app->host);
     f->index = hook->commits.called.first;
-    f->is_batch =
-        !hook->commits.is_gap_called && hook->commits.called.last != hook->commits.called.first;
+    f->is_batch = commit_hook_is_batch(hook);
 }
 
 void hook_expire_failures(struct hook *hook)

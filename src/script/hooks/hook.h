@@ -27,7 +27,7 @@
 #include "script/tasks/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"
-enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_ON_GAP, HOOK_UV_COUNT = 3 };
+enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_ON_GAP, HOOK_UV_BATCH, HOOK_UV_COUNT = 4 };
 
 enum hook_state { HOOK_ON, HOOK_OFF };
 enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };

@@ -156,6 +156,10 @@ void hook_on_call_finished(struct task *task)
     if (timed_out) {
         report_timeout(hook, task);
     }
+    if (hook->kind == HOOK_COMMIT && !commit_hook_end_batch(hook, task)) {
+        hook_wake(hook);
+        return;
+    }
     end_call(hook, judge_call(hook, task, timed_out));
     if (hook->kind == HOOK_LEAD) {
         lead_on_finished(hook, task);

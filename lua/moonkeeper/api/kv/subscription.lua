@@ -38,6 +38,9 @@ local PERMANENT = {
   too_large = true,
 }
 
+local PARTIAL_TEXT <const> = true -- Only this part of an error is known to contain no secret.
+local SPLIT = {} -- the result of a call whose batch must be delivered one transaction at a time
+
 local subscription = {}
 
 local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that call handlers
@@ -119,6 +122,7 @@ end
 ---@field lead table Holder of the leader-only work, which fences the commands.
 ---@field id integer? ID of the subscription, once its settings are stored.
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
+---@field split_until integer? Sequence number up to which each batch is one transaction.
 local Consumer = {}
 Consumer.__index = Consumer
 
@@ -167,21 +171,46 @@ function Consumer:read_batch(limit)
   )
 end
 
+-- Returns a retry request, SPLIT, or any other value if the batch has been handled. Raises the handler's error.
 function Consumer:call_handler(items)
   if not items[1] then
     return nil
   end
-  local result, err = self.handler(decode_batch(self.name, items), self.lead)
+  local changes = decode_batch(self.name, items)
+  local result, err = self.handler(changes, self.lead)
   if getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
     return err
   end
-  return core.check_results(result, err)
+  core.check_results(result, err)
+  -- Only `conflict` and `exists` remain. Such an error may have ended the handler's loop early.
+  if result or not err or #items == 1 or core.map_errors()[changes] == err then
+    return result
+  end
+  if items[1].index ~= items[#items].index then
+    return SPLIT
+  end
+  local cause = "which may have left some unhandled. Continue with the next change after that error, or "
+    .. "return the results of mk.task.map over the batch"
+  core.mark_error_harmless(cause, PARTIAL_TEXT)
+  error(
+    ("the handler has returned %s for a transaction of %d changes, %s"):format(
+      err.code,
+      #items,
+      cause
+    ),
+    0
+  )
+end
+
+function Consumer:find_batch_limit()
+  local is_split = self.split_until and self.acknowledged < self.split_until
+  return is_split and 1 or self.settings.batch
 end
 
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
 -- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
 function Consumer:deliver_batch()
-  local limit = self.settings.batch
+  local limit = self:find_batch_limit()
   local pause_ms = self.settings.retry_ms
   local failing_since_ms
   while true do
@@ -192,6 +221,10 @@ function Consumer:deliver_batch()
     -- The handler runs in its own task. If it fails, `result` is the error and `text` its public form.
     local ok, result, text =
       supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    if ok and result == SPLIT then
+      self.split_until = batch.sequence
+      return self:deliver_batch()
+    end
     if ok and getmetatable(result) ~= Retry then
       return batch
     end
@@ -227,6 +260,7 @@ function Consumer:consume()
     return err
   end
   self.id = reply.id
+  self.split_until = nil
   self.acknowledged = reply.acknowledged
   repeat
     self:clear_report()

@@ -1,0 +1,95 @@
+-- A result speaks only for the changes that the function has handled.
+local app = require "lib.source_app"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+-- handle() notes its key, and returns a conflict for in/2. The first call waits, so that a batch forms.
+local PROLOGUE = [[
+  local function handle(change)
+    local key = change.key or change.args.key
+    if key == "in/0" then return mk.task.sleep(1000) end
+    note(key)
+    if key == "in/2" then return nil, { code = "conflict" } end
+  end
+  local function loop(batch)
+    for _, change in ipairs(batch) do
+      local _, err = handle(change)
+      if err then return nil, err end
+    end
+  end
+]]
+
+local CONSUMERS = {
+  ["a subscription"] = "mk.kv.subscribe('s', 'in/', %s)",
+  ["a commit hook"] = "mk.on('commit', %s, { name = 'h', cmd = 'set', batch = 100 })",
+}
+
+local function write(c, ...)
+  for _, number in ipairs { ... } do
+    t.ok(c:propose("kv", "set", { key = "in/" .. number, value = true }))
+  end
+end
+
+local function start(consumer, handler)
+  local c = app.start(PROLOGUE .. consumer:format(handler))
+  write(c, 0)
+  return c
+end
+
+local function list_handled(c)
+  return (table.concat(app.list_notes(c), " "):gsub("in/", ""))
+end
+
+for name, consumer in pairs(CONSUMERS) do
+  t.it(name .. " that returns a conflict receives its batch again, one at a time", function()
+    local c <close> = start(consumer, "function(batch) note(#batch .. ':') return loop(batch) end")
+    write(c, 1, 2, 3)
+    c:run_for(1100)
+    t.eq(list_handled(c), "1: 3: 1 2 1: 1 1: 2 1: 3")
+    write(c, 0, 4, 5)
+    c:run_for(1100)
+    t.match(list_handled(c), "2: 4 5$", "later batches grow again")
+    t.eq(t.ok(c:node(1):status()).problems, {})
+  end)
+
+  for form, handler in pairs {
+    ["returns the results"] = "function(batch) return mk.task.map(batch, 1, handle) end",
+    ["passes on the error"] = [[function(batch)
+      local ok, err = mk.task.with_timeout(5000, mk.task.map, batch, 1, handle)
+      if not ok then return false, err end
+    end]],
+  } do
+    t.it(
+      ("%s that %s of a map over its batch is not repeated [slow]"):format(name, form),
+      function()
+        local c <close> = start(consumer, handler)
+        write(c, 1, 2, 3)
+        c:run_for(2000)
+        t.eq(list_handled(c), "1 2 3")
+      end
+    )
+  end
+
+  t.it(name .. " is repeated after a map over a part of its batch [slow]", function()
+    local c <close> =
+      start(consumer, "function(batch) return mk.task.map({ batch[1], batch[2] }, 1, handle) end")
+    write(c, 1, 2, 3)
+    c:run_for(2000)
+    t.eq(list_handled(c), "1 2 1 2 3")
+  end)
+end
+
+t.it("a subscription fails visibly on a transaction of several changes [slow]", function()
+  local c <close> = start(CONSUMERS["a subscription"], "loop")
+  local ops = {}
+  for i = 2, 3 do
+    table.insert(ops, { op = "set", key = "in/" .. i, value = true })
+  end
+  write(c, 1)
+  t.ok(c:propose("kv", "txn", { ops = ops }))
+  c:run_for(13000)
+  t.match(list_handled(c), "^1 2 1 2 2 2")
+  local cause = t.ok(app.find_problem(c, "hook_failing")).cause
+  t.match(cause, "returned conflict for a transaction of 2 changes.*mk.task.map")
+end)
