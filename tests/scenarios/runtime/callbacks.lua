@@ -3,7 +3,8 @@
 --   A function that keeps something up to date is called again after an error. If it keeps failing for 10 s,
 --   that is an error in `status`, with its line, until it succeeds.
 --
--- To return nil or false and an error is the same as to raise the error.
+-- To return nil or false and an error is the same as to raise the error. endings.lua continues this table
+-- with what a function leaves behind.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"

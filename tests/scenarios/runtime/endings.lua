@@ -1,0 +1,252 @@
+-- The second table of callbacks.lua: each class of caller, crossed with what its function leaves behind and
+-- with how the call ends. "How a call ends" in lua/reference/tasks.md states the rules.
+--
+-- The outcome of a case has two parts. The leftover has "finished", was "stopped" or "repeats". The call has
+-- "succeeded", has "failed", or is still "open". One cluster runs the cases of all leftovers.
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local SCRIPT = "tests/scenarios/scripts/ending.lua"
+local WORK_MS = 6000 -- exceeds the time limit of deferred functions
+local HOUR_MS = 3600000
+
+-- ---- observation ---------------------------------------------------------------------------------
+
+local function list_payloads(c, name, case)
+  local payloads = {}
+  for _, event in ipairs(c:events { name = name }) do
+    if event.payload.case == case then
+      table.insert(payloads, event.payload)
+    end
+  end
+  return payloads
+end
+
+local function judge_block(c, case)
+  local result = list_payloads(c, "my.result", case)[1]
+  if not result then
+    return "open"
+  end
+  return result.is_ok and "succeeded" or "failed"
+end
+
+local function judge_delivery(c, case)
+  local second = list_payloads(c, "my.delivery", case)[2]
+  if not second then
+    return "open"
+  end
+  return second.key == "in/2" and "succeeded" or "failed"
+end
+
+local function judge_run(c, case)
+  local run = t.ok(c:node(1):eval('return mk.queue("q"):find(..., "first")', case))
+  if run.attempt == 1 and run.state == "running" then
+    return "open"
+  end
+  return run.attempt == 1 and run.state == "done" and "succeeded" or "failed"
+end
+
+local function judge_leftover(c, case)
+  local runs = {}
+  for _, run in ipairs(c:programs "work") do
+    if run.arguments == case then
+      table.insert(runs, run)
+    end
+  end
+  if #runs > 1 then
+    return "repeats"
+  end
+  return runs[1] and runs[1].code == 0 and "finished" or "stopped"
+end
+
+-- ---- the table -----------------------------------------------------------------------------------
+
+-- judge        Returns the outcome of the call. Without it, only the leftover is examined.
+-- timers       "awaited" if the call waits for all of its timers, and "stopped" if it stops the repeating
+--              ones. Otherwise, they belong to the app.
+-- ends_hooks   A hook that the function has registered runs no program after the call.
+-- stops_on     The returned errors that cancel the children: "any", or "failure" for all but a conflict.
+-- is_lasting   The function's task outlives the call, so its programs run on and nothing deferred runs.
+-- limits       The interruptions that apply in addition to a deployment and a shutdown.
+local CALLERS = {
+  ["commit hook"] = { judge = judge_delivery, stops_on = "failure", limits = { "timeout" } },
+  subscription = {
+    judge = judge_delivery,
+    timers = "awaited",
+    ends_hooks = true,
+    stops_on = "failure",
+    limits = { "lost lease" },
+  },
+  scope = { judge = judge_block, timers = "awaited" },
+  map = { judge = judge_block, timers = "awaited" },
+  with_timeout = { judge = judge_block, stops_on = "failure", limits = { "timeout" } },
+  ["lock.with"] = {
+    judge = judge_block,
+    timers = "stopped",
+    ends_hooks = true,
+    stops_on = "failure",
+    limits = { "lost lease" },
+  },
+  queue = {
+    judge = judge_run,
+    timers = "stopped",
+    ends_hooks = true,
+    stops_on = "failure",
+    limits = { "timeout" },
+  },
+  ["exclusive queue"] = {
+    judge = judge_run,
+    timers = "stopped",
+    ends_hooks = true,
+    stops_on = "failure",
+    limits = { "timeout", "lost lease" },
+  },
+  timer = {},
+  route = {},
+  while_leader = {},
+  singleton = { is_lasting = true },
+  follow = { is_lasting = true },
+}
+
+local LEFTOVERS = { "task", "after", "every", "hook", "program" }
+
+-- The class of each way in which a function can end by itself.
+local RESULTS = {
+  nothing = "success",
+  value = "success",
+  ["false"] = "success",
+  ["two values"] = "success",
+  ["nil, err"] = "failure",
+  ["false, err"] = "failure",
+  conflict = "conflict",
+  ["raised error"] = "raised",
+  ["raised conflict"] = "raised",
+}
+
+-- Each of these strikes after the function has returned, while its leftover is still at work.
+local INTERRUPTIONS = {
+  timeout = function() end,
+  ["lost lease"] = function(c)
+    c:pause(1)
+    c:run_for(40000)
+    c:resume(1)
+  end,
+  deployment = function(c)
+    t.ok(c:reload(1, { force = true }))
+  end,
+  shutdown = function(c)
+    c:stop(1)
+    c:restart(1)
+  end,
+}
+
+local function is_child(caller, leftover)
+  local is_timer = leftover == "after" or leftover == "every"
+  return leftover == "task" or is_timer and caller.timers ~= nil
+end
+
+local function is_awaited(caller, leftover)
+  return is_child(caller, leftover) and not (leftover == "every" and caller.timers == "stopped")
+end
+
+local function expect_leftover(caller, leftover, cancels)
+  if leftover == "program" then
+    return caller.is_lasting and "finished" or "stopped"
+  elseif leftover == "hook" then
+    return caller.ends_hooks and "stopped" or "finished"
+  elseif is_child(caller, leftover) and (cancels or not is_awaited(caller, leftover)) then
+    return "stopped"
+  end
+  return leftover == "every" and "repeats" or "finished"
+end
+
+local function expect_after_result(caller, leftover, class)
+  local cancels = class == "raised" or class == caller.stops_on
+  local is_success = class == "success" or class == "conflict" and caller.judge == judge_delivery
+  local call = is_success and "succeeded" or "failed"
+  if leftover == "every" and caller.timers == "awaited" and not cancels then
+    call = "open"
+  end
+  return expect_leftover(caller, leftover, cancels), call
+end
+
+-- ---- the tests -----------------------------------------------------------------------------------
+
+local function list_cases()
+  local cases = {}
+  for _, leftover in ipairs(LEFTOVERS) do
+    cases[leftover] = leftover
+    cases["deferred-" .. leftover] = leftover
+  end
+  return cases
+end
+
+local function start(name, ending, work_ms)
+  local app = { name = "app", script = SCRIPT, config = { caller = name, ending = ending } }
+  local c = t.cluster { n = 1, scripts = { app } }
+  c:allow_errors()
+  c:program("work", { run_ms = work_ms })
+  c:start()
+  local node = c:wait_leader()
+  c:run_for(500)
+  node:call("app", "arm")
+  node:call("app", "emit", "my.start")
+  t.ok(c:propose("kv", "set", { key = "in/1", value = true }))
+  t.ok(c:propose("kv", "set", { key = "in/2", value = true }))
+  for case in pairs(name == "route" and list_cases() or {}) do
+    mk.task.spawn(node.http, node, "POST", "/" .. case)
+  end
+  c:run_for(1500)
+  return c
+end
+
+local function check_result(name, caller, ending)
+  local c <close> = start(name, ending, WORK_MS)
+  c:node(1):call("app", "emit", "my.late")
+  c:run_for(WORK_MS + 2000)
+  local found, expected = {}, {}
+  for case, leftover in pairs(list_cases()) do
+    local fate, call = expect_after_result(caller, leftover, RESULTS[ending])
+    if caller.is_lasting and case ~= leftover then
+      fate = "stopped"
+    end
+    found[case] = judge_leftover(c, case) .. (caller.judge and " " .. caller.judge(c, case) or "")
+    expected[case] = fate .. (caller.judge and " " .. call or "")
+  end
+  t.eq(found, expected)
+end
+
+local function check_interruption(name, caller, interruption)
+  local c <close> = start(name, interruption, HOUR_MS)
+  INTERRUPTIONS[interruption](c)
+  c:run_for(8000)
+  local found, expected = {}, {}
+  for case, leftover in pairs(list_cases()) do
+    found[case] = caller.judge(c, case) == "succeeded"
+    expected[case] = not is_awaited(caller, leftover)
+  end
+  t.eq(found, expected, "the calls that have succeeded")
+  for _, run in ipairs(c:programs "work") do
+    local is_stopped = run.ended_ms ~= nil
+    t.ok(is_stopped or not is_child(caller, list_cases()[run.arguments]), run.arguments)
+  end
+end
+
+for name, caller in pairs(CALLERS) do
+  local is_default = name == "with_timeout"
+  t.describe(name .. (is_default and "" or " [slow]"), function()
+    for ending in pairs(caller.judge and RESULTS or { nothing = true }) do
+      t.it("ends with " .. ending .. (ending == "nothing" and "" or " [slow]"), function()
+        check_result(name, caller, ending)
+      end)
+    end
+    local interruptions = { "deployment", "shutdown", table.unpack(caller.limits or {}) }
+    for _, interruption in ipairs(caller.judge and interruptions or {}) do
+      t.it(("is interrupted by a %s [slow]"):format(interruption), function()
+        check_interruption(name, caller, interruption)
+      end, { timeout_ms = 200000 })
+    end
+  end)
+end
