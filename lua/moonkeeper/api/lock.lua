@@ -20,11 +20,14 @@ local raft = require "moonkeeper.api.raft"
 local submit_event = require "moonkeeper.api.history.submit"
 local task = require "moonkeeper.api.task"
 
+local REVOKED <const> = true -- The cluster has ended the lease.
+
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
 -- TTL. The others use queue_ttl_ms().
 local FRONT_SIZE = 20
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
+local MONITOR_PAUSE_MS = 1000 -- time before a holder first reads its ticket, and after a failed read
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
 local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
 local WARNING_KEY = "abandoned lock"
@@ -153,8 +156,9 @@ local function is_ticket(key, prefix)
   return #key == #prefix + TICKET_DIGITS
 end
 
--- Scans one page of keys. Returns { ticket, cursor }, or nil and an error. `ticket` is the page's
--- last ticket before ours, if any. `cursor` leads to the next page, and is nil once ours is reached.
+-- Scans one page of keys. Returns { ticket, cursor, has_own_ticket }, or nil and an error. `ticket` is the
+-- page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once the place of ours
+-- is reached.
 local function scan_page(contender, prefix, limit, after)
   local page, err = raft.query(
     "kv",
@@ -168,6 +172,7 @@ local function scan_page(contender, prefix, limit, after)
   local scan = {}
   for _, item in ipairs(page.items) do
     if item.key >= contender.key then
+      scan.has_own_ticket = item.key == contender.key
       return scan
     end
     if is_ticket(item.key, prefix) then
@@ -193,8 +198,8 @@ local function find_nearby_ticket(contender, prefix)
   return nil
 end
 
--- Returns our place in the queue as { predecessor, is_far }, or nil and an error. `predecessor` is
--- nil if our ticket is first. Otherwise, it is preferably the immediate one, but any earlier ticket
+-- Returns our place in the queue as { predecessor, is_far, is_deleted }, or nil and an error. `predecessor`
+-- is nil if our ticket is first. Otherwise, it is preferably the immediate one, but any earlier ticket
 -- is sufficient. `is_far` is true if the first page that has an earlier ticket does not reach ours, which
 -- implies that at least FRONT_SIZE keys precede ours. `known_ticket` is an optional predecessor from an
 -- earlier call that still exists.
@@ -207,7 +212,7 @@ local function find_place(contender, prefix, known_ticket)
     end
     local has_reached_own_ticket = not scan.cursor
     if has_reached_own_ticket then
-      return { predecessor = scan.ticket, is_far = false }
+      return { predecessor = scan.ticket, is_far = false, is_deleted = not scan.has_own_ticket }
     end
     if scan.ticket then
       local predecessor = known_ticket or find_nearby_ticket(contender, prefix) or scan.ticket
@@ -218,14 +223,19 @@ local function find_place(contender, prefix, known_ticket)
   end
 end
 
--- Waits for a limited time until a ticket changes. Returns the ticket if it is known to be unchanged.
-local function watch_ticket(contender, ticket, left_ms)
-  local _, err = raft.query("kv", "get", { key = ticket.key }, {
+-- Waits for a limited time until a ticket changes. Returns its new record, or nil and an error.
+local function await_change(contender, ticket, left_ms)
+  return raft.query("kv", "get", { key = ticket.key }, {
     read = "local",
     index = contender.token,
     changed_from = ticket.version,
     timeout_ms = math.max(1, math.min(left_ms or RECHECK_MS, contender:remaining_ms(), RECHECK_MS)),
   })
+end
+
+-- Like await_change(), but returns the ticket if it is known to be unchanged.
+local function watch_ticket(contender, ticket, left_ms)
+  local _, err = await_change(contender, ticket, left_ms)
   if err and err.code == "timeout" then
     return ticket
   end
@@ -246,6 +256,10 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
   local known_ticket
   while contender:is_valid() do
     local place, err = find_place(contender, prefix, known_ticket)
+    if place and place.is_deleted then
+      return nil,
+        core.error("fenced", "the key of the request was deleted while waiting for the lock")
+    end
     if place and not place.predecessor then
       contender.lease:end_standby()
       contender.lease:set_ttl(ttl_ms)
@@ -268,6 +282,21 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
     end
   end
   return nil, core.error("fenced", "lease expired while waiting for the lock")
+end
+
+-- Runs as a daemon task while the lock is held. An operator can delete the ticket, which admits the next
+-- holder although the lease is still valid. A failed read proves nothing.
+local function monitor_ticket(contender)
+  local ticket = { key = contender.key, version = contender.token }
+  local has_ended = contender.lease:wait_end(MONITOR_PAUSE_MS) -- Most locks are released by then.
+  while not has_ended do
+    local record, err = await_change(contender, ticket)
+    if record and not record.version then
+      return contender.lease:finish(REVOKED)
+    end
+    ticket.version = record and record.version or ticket.version
+    has_ended = contender.lease:wait_end(err and err.code ~= "timeout" and MONITOR_PAUSE_MS or 0)
+  end
 end
 
 -- ---- acquiring ------------------------------------------------------------------------------------
@@ -313,6 +342,7 @@ local function acquire(name, opts)
   if not acquired then
     return nil, wait_err
   end
+  core.start_daemon(monitor_ticket, contender)
   attempt.transferred = true
   ticket_lease:set_holder(contender, on_loss)
   return contender

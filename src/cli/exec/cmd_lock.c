@@ -32,6 +32,7 @@ enum {
     WATCH_FAR_US = 60000000,
     RETRY_DELAY_US = 100000,
     RELEASE_US = 2000000,
+    CHECK_US = 2000000, /* longest interval at which the holder reads its ticket */
 };
 
 struct lock {
@@ -47,8 +48,10 @@ struct lock {
     char ticket[KEY_MAX_BYTES];      /* key of our ticket; empty until it is created */
     char predecessor[KEY_MAX_BYTES]; /* preceding ticket; "" if first in the queue */
     uint64_t predecessor_version;
-    bool is_far;     /* at least NEAR tickets are ahead */
-    char holder[64]; /* last known lock holder */
+    uint64_t renewal_us; /* next renewal of the held lock */
+    bool has_ticket;     /* the last search for a predecessor has found our ticket */
+    bool is_far;         /* at least NEAR tickets are ahead */
+    char holder[64];     /* last known lock holder */
 };
 
 /* ---- kv requests ----------------------------------------------------------------------------- */
@@ -266,6 +269,7 @@ static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTE
         struct bytes item = view_at(items, i);
         view_text(item, "key", key, sizeof key);
         if (strcmp(key, l->ticket) >= 0) {
+            l->has_ticket = strcmp(key, l->ticket) == 0;
             after[0] = 0;
             return;
         }
@@ -339,6 +343,7 @@ static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
     enum err e;
     memcpy(known, l->predecessor, sizeof known);
     l->predecessor[0] = 0;
+    l->has_ticket = false;
     do {
         e = list_tickets(l, NEAR, after, errmsg);
     } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
@@ -404,6 +409,10 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
 {
     for (;;) {
         enum err e = find_predecessor(l, errmsg);
+        if (e == ERR_OK && !l->is_far && !l->has_ticket) {
+            return err_format(errmsg, ERR_FENCED,
+                              "the key %s was deleted while waiting for the lock", l->ticket);
+        }
         if (e == ERR_OK) {
             if (check_acquired(l)) {
                 return ERR_OK;
@@ -425,6 +434,48 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
     }
 }
 
+/* ---- holding --------------------------------------------------------------------------------- */
+
+/* An operator can delete the ticket, which admits the next holder although the lease is still valid.
+ * A failed read proves nothing. */
+static void check_ticket(struct lock *l)
+{
+    struct kv_request q = {.method = "query", .name = "get", .index = l->hold.token};
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    write_map(&q.args, 1);
+    write_text(&q.args, "key");
+    write_text(&q.args, l->ticket);
+    const uint64_t limit_us = l->hold.stop_at_us != 0 ? l->hold.stop_at_us : l->hold.until_us;
+    const uint64_t deadline_us = max_u64(l->renewal_us, retry_now_us() + REPLY_GRACE_US);
+    if (call_kv(l, &q, min_u64(deadline_us, limit_us), &result, NULL, &errmsg) == ERR_OK &&
+        view_u64(buffer_bytes(&result), "version") == 0) {
+        l->hold.state = SUPERVISE_LOST;
+    }
+    buffer_close(&result);
+}
+
+static void schedule_maintenance(struct lock *l)
+{
+    l->hold.next_us = min_u64(l->renewal_us, retry_now_us() + CHECK_US);
+}
+
+static void maintain(struct supervision *h)
+{
+    struct lock *l = (struct lock *)h;
+    bool has_failed = false;
+    if (retry_now_us() >= l->renewal_us) {
+        const uint64_t until_us = h->until_us;
+        renew(h);
+        l->renewal_us = h->next_us;
+        has_failed = h->until_us == until_us;
+    }
+    if (!has_failed) { /* Otherwise, the read would delay the next attempt. */
+        check_ticket(l);
+    }
+    schedule_maintenance(l);
+}
+
 static enum err acquire(struct supervision *h, struct errmsg *errmsg)
 {
     struct lock *l = (struct lock *)h;
@@ -439,6 +490,8 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
         e = wait_for_lock(l, errmsg);
     }
     if (e == ERR_OK) {
+        l->renewal_us = h->next_us;
+        schedule_maintenance(l);
         supervise_setenv(h, "MOONKEEPER_LOCK", l->name);
         supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
         supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->ticket);
@@ -508,7 +561,7 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
                                   .wake_fd = -1,
                                   .stop_us = STOP_MS * UINT64_C(1000),
                                   .acquire = acquire,
-                                  .renew = renew,
+                                  .renew = maintain,
                                   .release = release};
     if ((exit_code = supervise_parse_duration(cli, "ttl", ttl, &ttl_us)) != EXIT_OK ||
         (exit_code = supervise_parse_duration(cli, "wait", wait, &wait_us)) != EXIT_OK ||

@@ -7,6 +7,7 @@ a monotonic timestamp to a shared file. The tests check these records for overla
 import contextlib
 import os
 import pty
+import re
 import shlex
 import signal
 import socket
@@ -422,6 +423,23 @@ class LockTest(WorkerTest):
         self.assertIn("lost the lock job", holder.stderr.read())
         self.assertIsNone(waiter.poll())
         self.assert_no_overlap(2)
+
+    def test_deleted_keys_stop_the_holder_and_the_waiter(self):
+        def list_keys():
+            return re.findall(r"lock/job/\w+", self.run_command("kv", "list", "lock/job/")[1])
+
+        lock = ("lock", "job", "--ttl", "1h")
+        holder = self.start_worker(lock)
+        _, pids = self.wait_for_worker()
+        waiter = self.start_worker(lock)
+        wait_until(lambda: len(list_keys()) == 2, TIMEOUT, "the waiter's key")
+        for key in reversed(list_keys()):
+            self.assertEqual(self.run_command("kv", "delete", key)[0], 0)
+        self.assertEqual((holder.wait(TIMEOUT), waiter.wait(TIMEOUT)), (LOST, CONFLICT))
+        self.assertIn("lost the lock job", holder.stderr.read())
+        self.assertIn("was deleted while waiting", waiter.stderr.read())
+        self.assertFalse(any(is_alive(pid) for pid in pids))
+        self.assert_no_overlap(1)
 
     def test_killing_the_holder_kills_the_command(self):
         holder = self.start_worker(("lock", "job", "--ttl", "60s"), IGNORE_SIGTERM)
