@@ -15,6 +15,7 @@ local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.api.lease.defaults"
 local holds = require "moonkeeper.api.lease.holds"
 local lease = require "moonkeeper.api.lease"
+local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
 local submit_event = require "moonkeeper.api.history.submit"
@@ -28,6 +29,7 @@ local FRONT_SIZE = 20
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 local MONITOR_PAUSE_MS = 1000 -- time before a holder first reads its ticket, and after a failed read
+local DEADLOCK_CHECK_MS = 500 -- maximum interval between checks for a request under the same lock
 local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
 local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
 local WARNING_KEY = "abandoned lock"
@@ -40,6 +42,7 @@ local lock = {}
 --- A contender's record. The caller receives it as the lock once its ticket is first.
 ---@class lock.Lock
 ---@field name string
+---@field line string "FILE:LINE" of the request.
 ---@field lease lease.Lease
 ---@field key string Key of the ticket.
 ---@field token integer Log index of the ticket.
@@ -140,6 +143,37 @@ local function check_args(name, opts, option_types, level)
   if tolerance_error then
     error(tolerance_error, level + 1)
   end
+end
+
+-- ---- deadlocks -----------------------------------------------------------------------------------
+
+local held = setmetatable({}, { __mode = "v" }) -- the last lock of each name that this app has acquired
+
+-- Raises an error if the lock cannot be released before the current task has acquired it.
+local function check_deadlock(name, line)
+  local other = held[name]
+  if not other or not other:is_valid() then
+    return
+  end
+  local work = other.lease.work
+  if work and core.is_awaited_by(work) or other.hold and other.hold:awaits_current_task() then
+    local text = "cannot acquire the lock %s at %s: the request at %s holds it, and waits for this one. "
+      .. "Locks are not reentrant; pass the lock to the inner function instead"
+    error(text:format(name, line, other.line), 0)
+  end
+end
+
+-- Returns true if the current task runs under a lock with this name, whose holder may later wait for it.
+local function is_under_lock(name)
+  local other = held[name]
+  if other and other.hold then
+    return other.hold.roles[core.current()] ~= nil
+  end
+  local enclosing = other and core.lookup_inherited(leases_by_task)
+  while enclosing and enclosing ~= other.lease do
+    enclosing = enclosing.outer
+  end
+  return enclosing ~= nil
 end
 
 -- ---- waiting in the queue -------------------------------------------------------------------------
@@ -272,6 +306,10 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
       end
       return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
+    if not until_ms then
+      check_deadlock(contender.name, contender.line)
+      left_ms = is_under_lock(contender.name) and DEADLOCK_CHECK_MS or nil
+    end
     if place then
       local waiting_ttl_ms = place.is_far and math.max(ttl_ms, queue_ttl_ms(contender)) or ttl_ms
       contender.lease:set_ttl(waiting_ttl_ms, place.is_far) -- A far waiter also renews less often.
@@ -311,7 +349,7 @@ local Attempt = {
   end,
 }
 
-local function acquire(name, opts)
+local function acquire(name, opts, line)
   holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
@@ -325,7 +363,7 @@ local function acquire(name, opts)
     "the lock " .. name,
     { has_default_ttl = not opts.ttl_ms, stall_tolerance_ms = opts.stall_tolerance_ms }
   )
-  local contender = setmetatable({ name = name, lease = ticket_lease }, Lock)
+  local contender = setmetatable({ name = name, line = line, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = contender }, Attempt)
   ticket_lease.key = prefix -- A proposal that fails can still create a ticket, whose key is then unknown.
   local ticket, create_err = raft.propose("kv", "create", {
@@ -344,13 +382,14 @@ local function acquire(name, opts)
   end
   core.start_daemon(monitor_ticket, contender)
   attempt.transferred = true
+  held[name] = contender
   ticket_lease:set_holder(contender, on_loss)
   return contender
 end
 
-local function acquire_in_span(name, opts)
+local function acquire_in_span(name, opts, line)
   local span <close> = core.begin_span("acquire", "the lock " .. name)
-  local contender, err = acquire(name, opts)
+  local contender, err = acquire(name, opts, line)
   core.end_span(span, err and err.code or "ok")
   return contender, err
 end
@@ -360,7 +399,7 @@ end
 function lock.acquire(name, opts)
   opts = opts or {}
   check_args(name, opts, acquire_options, 2)
-  local contender, err = acquire_in_span(name, opts)
+  local contender, err = acquire_in_span(name, opts, core.locate())
   if not contender then
     return nil, err
   end
@@ -408,7 +447,9 @@ function lock.with(name, opts, fn)
     error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2)
   end
   local call <close> = setmetatable({}, WithCall)
-  local contender, err = acquire_in_span(name, opts)
+  -- A tail call has removed the caller's line from the stack, and fn is the next best place.
+  local line = core.locate(debug.getinfo(1, "t").istailcall and fn)
+  local contender, err = acquire_in_span(name, opts, line)
   if not contender then
     call.has_timed_out = err.code == "timeout" and opts.timeout_ms ~= nil
     return nil, err

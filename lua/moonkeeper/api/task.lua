@@ -334,6 +334,7 @@ function Channel:send(value)
     error("cannot send nil", 2)
   end
   core.reset_budget()
+  holds.send(value)
   while not core.call_atomic(try_push, self, value) do
     wait_in(self.senders, NO_TIMEOUT, is_full, self)
   end

@@ -365,6 +365,11 @@ function core.http_unroute(...) end
 ---@return any ...
 function core.info(...) end
 
+-- is_awaited_by(task) -> true if the task is the current one, or waits for it without a time limit
+-- (src/script/api/task.c)
+---@return any ...
+function core.is_awaited_by(...) end
+
 -- is_declaring() -> the result of app_is_declaring() (src/script/api/lead.c)
 ---@return any ...
 function core.is_declaring(...) end

@@ -348,6 +348,16 @@ static int task_wait_method(lua_State *L)
     return core_wait_task(L);
 }
 
+/* is_awaited_by(task, joins_only?) -> true if the task is the current one, or waits for it without a time
+ * limit. With joins_only, it does not count if the task is waiting for its children. */
+static int core_is_awaited_by(lua_State *L)
+{
+    const struct task *task = check_task(L, 1);
+    const bool counts = !lua_toboolean(L, 2) || task->ending.awaited == AWAITS_NOTHING;
+    lua_pushboolean(L, counts && task_is_waiting_for(task, task_require_waitable(L)));
+    return 1;
+}
+
 /* failed(task) -> true if the task raised an error, was canceled or was killed */
 static int core_failed(lua_State *L)
 {
@@ -695,6 +705,7 @@ void api_task_add(lua_State *L)
         {"watch_exit", core_watch_exit},
         {"next_exit", core_next_exit},
         {"wait_task", core_wait_task},
+        {"is_awaited_by", core_is_awaited_by},
         {"failed", core_failed},
         {"extend_grace", core_extend_grace},
         {"set_expiry", core_set_expiry},

@@ -248,6 +248,7 @@ struct script_host {
                         const char *message, const char *traceback, uint64_t count);
     uint64_t call_ids; /* last ID from failure_begin_call() */
     uint64_t task_ids;
+    uint64_t search_ids; /* last ID from task_is_waiting_for() */
     uint64_t runs;
     uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */
     _Atomic uint64_t current_run; /* see script_host_current_run() */

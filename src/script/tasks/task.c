@@ -364,6 +364,31 @@ void task_join_wait(struct task *self, struct task *other, bool handles_error)
     task_enqueue_waiter(self, &other->joiners);
 }
 
+static bool search_waiters(const struct task *waiter, struct task *task, uint64_t search_id)
+{
+    if (task == waiter) {
+        return true;
+    }
+    if (task->search_id == search_id) { /* A child can join its parent, which forms a cycle. */
+        return false;
+    }
+    task->search_id = search_id;
+    struct task *joiner;
+    TAILQ_FOREACH (joiner, &task->joiners, join_link) {
+        if (!deadline_is_set(&joiner->alarm) && search_waiters(waiter, joiner, search_id)) {
+            return true;
+        }
+    }
+    struct task *parent = task->parent;
+    return parent != NULL && parent->ending.awaited == AWAITS_WORK && ending_awaits(parent, task) &&
+           search_waiters(waiter, parent, search_id);
+}
+
+bool task_is_waiting_for(const struct task *waiter, struct task *task)
+{
+    return search_waiters(waiter, task, ++task->app->host->search_ids);
+}
+
 void task_enqueue_waiter(struct task *self, struct task_list *list)
 {
     self->wait_queue = list;

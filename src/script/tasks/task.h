@@ -136,6 +136,7 @@ struct task {
     struct task_list *wait_queue; /* current wait queue (via join_link), or NULL */
     /* This task handles the joined task's error, so the error is not logged. */
     bool handles_error;
+    uint64_t search_id; /* the last search of task_is_waiting_for() that has visited it */
     struct task_list joiners;
     TAILQ_ENTRY(task) join_link;
 
@@ -246,6 +247,9 @@ enum task_wake task_wake_reason(lua_State *L);
 void task_wake(struct task *task, enum task_wake wake);
 /* Arranges for self to wake when other finishes. Call before task_wait(). */
 void task_join_wait(struct task *self, struct task *other, bool handles_error);
+/* Returns true if `waiter` is the task, or cannot continue before the task has finished because of a chain
+ * of joins and waits for children that have no time limit. */
+bool task_is_waiting_for(const struct task *waiter, struct task *task);
 /* Adds self to a wait queue until it wakes. Call before task_wait(). */
 void task_enqueue_waiter(struct task *self, struct task_list *list);
 /* Raises an error if the current task was canceled. Stack: [-0, +0]. */

@@ -182,7 +182,7 @@ end)
 
 t.it("tasks name their waits and the whole duration", function()
   local c <close> = start [[
-    mk.task.spawn(mk.lock.with, "l", function() return mk.lock.acquire "l" end)
+    mk.task.spawn(mk.lock.with, "l", function() return mk.lock.acquire("l", { timeout_ms = 60000 }) end)
     mk.task.spawn(mk.exec.run, { "hang" })]]
   c:run_for(40000)
   local targets = {}

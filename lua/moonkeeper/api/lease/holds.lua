@@ -32,6 +32,7 @@ local observer = {} -- see core.observe_task()
 ---@field roles table<mk.Task, "owner"|"heir"> The covered tasks.
 ---@field timer_tasks table<mk.Task, true> Those that are timers or their descendants.
 ---@field blocks_timer boolean? True if one of these has requested the lock again.
+---@field was_sent boolean? True if the lock has been sent through a channel.
 ---@field process_ids integer[] The programs, including those that are still starting.
 local Hold = {}
 Hold.__index = Hold
@@ -172,6 +173,15 @@ function holds.pass(giver, receiver, ...)
   end
 end
 
+--- Notes the locks that a message contains. Their receiver may release them while the sender waits.
+function holds.send(message)
+  if next(open) and type(message) == "table" then
+    for _, hold in pairs(search(message, 1, {})) do
+      hold.was_sent = true
+    end
+  end
+end
+
 --- Gives the current task the locks that a message contains.
 function holds.receive(message)
   if next(open) and type(message) == "table" then
@@ -234,6 +244,17 @@ end
 --- Returns true if nothing runs under the lock, which stops the renewals.
 function Hold:is_done()
   return not has_running_task(self) and not has_running_program(self)
+end
+
+--- Returns true if the task that is to release the lock is the current one, or is waiting for it.
+function Hold:awaits_current_task()
+  local JOINS_ONLY <const> = true -- An owner that has returned may have left the release to a child.
+  for task, role in next, self.roles do
+    if role == "owner" and not self.timer_tasks[task] and core.is_awaited_by(task, JOINS_ONLY) then
+      return not self.was_sent
+    end
+  end
+  return false
 end
 
 function Hold:is_abandoned()
