@@ -130,7 +130,7 @@ end
 -- a leader failure.
 function Backoff:close()
   if self.is_trying then
-    mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0)
+    local _ = mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0)
   end
 end
 

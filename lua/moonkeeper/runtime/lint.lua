@@ -5,8 +5,8 @@
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
--- requests whose outcome is ignored, about unchecked results of mk.task.map, about reserved names, and
--- about containers without a cleanup command.
+-- requests whose outcome is ignored, about unchecked results of mk.task.map, with_timeout and
+-- mk.lock.with, about reserved names, and about containers without a cleanup command.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
@@ -56,6 +56,9 @@ local CALLBACKS = {
   ["mk.task.defer"] = 1,
 }
 
+-- The functions that return an error if their callback has not run to its end.
+local CAN_END_EARLY = { ["mk.lock.with"] = true, ["mk.task.with_timeout"] = true }
+
 -- The functions that create a key or a route: the position of its name, and the prefix that
 -- COMPATIBILITY.md reserves.
 local RESERVED = {
@@ -82,7 +85,8 @@ local IS_EXCLUSIVE = {
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
 --   { map }                a result of mk.task.map, where `map` is { at, can_fail, is_checked }; only
 --                          the first result also has `second`
---   { at, is_join }        the result of task:join(), which also has `is_checked` after a test
+--   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
+--                          has `is_checked` after a test
 -- The literals are { at, string } for a string, { at, keys, words } for a table constructor and { returns }
 -- for a function. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
@@ -93,6 +97,8 @@ local IGNORED_MAP = "the errors that mk.task.map returns are ignored; wrap the c
   .. "or assign its result to _ if this is intended"
 local IGNORED_JOIN = "the error that join returns is ignored; check it, use wait to leave it uncaught, "
   .. "or assign the result to _ if this is intended"
+local IGNORED_ENDING = "the result of %s is ignored; its function may not have finished, so check the "
+  .. "error, or assign the result to _ if this is intended"
 local RESERVED_PREFIX = 'the prefix "%s" is reserved for moonkeeper; choose another name'
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
@@ -199,13 +205,13 @@ function rules.discard(value)
     warnings[value.at] = IGNORED_OUTCOME:format(value.unchecked)
   elseif value.map and value.map.can_fail and not value.map.is_checked then
     warnings[value.map.at] = IGNORED_MAP
-  elseif value.is_join and not value.is_checked then
-    warnings[value.at] = IGNORED_JOIN
+  elseif value.if_ignored and not value.is_checked then
+    warnings[value.at] = value.if_ignored
   end
 end
 
 function rules.test(value)
-  if value.is_join then
+  if value.if_ignored then
     value.is_checked = true
   end
   if value.map then
@@ -345,7 +351,7 @@ function rules.close_call(callee, arguments, at)
     return { map = map, second = { map = map } }
   end
   if callee.path == "mk.Task:join" and not arguments[1] then
-    return { at = at, is_join = true }
+    return { at = at, if_ignored = IGNORED_JOIN }
   end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }
@@ -358,6 +364,9 @@ function rules.close_call(callee, arguments, at)
   local options_position = CHECKABLE[callee.path]
   if is_strict and options_position and lacks_check(arguments[options_position]) then
     return { at = at, unchecked = callee.path }
+  end
+  if is_strict and CAN_END_EARLY[callee.path] then
+    return { at = at, if_ignored = IGNORED_ENDING:format(callee.path) }
   end
   return signature.result
 end

@@ -229,6 +229,20 @@ both: ok
 )
 
 check(
+  "lint warns about an ignored result of lock.with or with_timeout",
+  [=[
+> mk.lock.with("a", f)
+node: ok, strict: a:1: the result of mk.lock.with is ignored
+> mk.task.with_timeout(1, f)
+node: ok, strict: a:1: the result of mk.task.with_timeout is ignored
+> assert(mk.lock.with("a", f)) local _ = mk.task.with_timeout(1, f) local _, err = mk.lock.with("a", f)
+both: ok
+> mk.timer.every(1, function() return mk.lock.with("a", f) end)
+both: ok
+]=]
+)
+
+check(
   "lint warns about a container of exclusive work without a cleanup command",
   [=[
 > mk.singleton("a", function() mk.exec.spawn { "docker", "run", image } end)
