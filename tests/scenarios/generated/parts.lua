@@ -14,12 +14,15 @@
 ---@field needs string? Trait that an enclosing part must give.
 ---@field gives table<string, true>? Traits; see below.
 ---@field interrupts boolean? True if the part may stop a healthy program in a tolerated stall.
----@field ends_at_once boolean? True if the work ends when $next returns, which cancels its timers.
+---@field fails_at_once boolean? True if the work fails when $next returns, which cancels its children.
+---@field is_detached boolean? True if the part returns before it has called $next.
 ---@field poke fun(node: t.Node, key: string)? Causes a call, if a write under "in/" does not.
 
 -- The traits:
---   task        the work is a task, whose deferred functions run when the chain returns;
+--   task        the work is a task, which waits for its children and runs its deferred functions when the
+--               chain returns;
 --   timers      timers belong to the work;
+--   callbacks   the programs of callbacks run under the leases of the work;
 --   holder      holder:release() stops the work;
 --   cleanup     cleanup commands finish before the next holder starts;
 --   lock        the lock "work" is released when it is not needed;
@@ -68,13 +71,42 @@ parts.HELPERS = {
     end)
     done:wait()]],
   },
+  { "$check mk.task.with_timeout(3600000, mk.task.spawn, function() assert($next(arg)) end)" },
   {
-    "mk.task.defer(function() assert($next(arg)) end)",
-    needs = "task",
-    interrupts = true,
-    ends_at_once = true,
+    "$check mk.task.map({ 1 }, 1, function() mk.task.spawn(function() assert($next(arg)) end) end)",
   },
-  { "mk.timer.after(0, function() return $next(arg) end)", needs = "timers", interrupts = true },
+  {
+    [[
+    local function work() assert($next(arg)) end
+    local function defer_work() mk.task.defer(function() mk.task.spawn(work) end) return true end
+    $check $(mk.task.scope(defer_work)|mk.task.with_timeout(3600000, defer_work))]],
+  },
+  { "mk.task.spawn(function() assert($next(arg)) end)", needs = "task", is_detached = true },
+  { "mk.task.defer(function() assert($next(arg)) end)", needs = "task", interrupts = true },
+  {
+    "mk.timer.after(0, function() return $next(arg) end)",
+    needs = "timers",
+    interrupts = true,
+    is_detached = true,
+  },
+}
+
+local function from_callback(template)
+  return { template, needs = "callbacks", gives = { task = true }, interrupts = true }
+end
+
+-- Ways to call the chain from a callback that the work registers, and that may outlive it.
+parts.REGISTRATIONS = {
+  { "$check $next(arg)" },
+  from_callback "mk.health.monitor(function() assert($next()) end, { interval_ms = 1000 })\nmk.task.sleep(9000)",
+  from_callback 'local event = "my." .. mk.time.now_ms()\nmk.on(event, $next)\nmk.emit(event)\nmk.task.sleep(9000)',
+  from_callback 'mk.exec.run({ "server" }, { stdout = "$(log|capture)", on_output = $next })',
+  {
+    "mk.timer.every(500, function() return $next() end)\nmk.task.sleep(9000)",
+    needs = "timers",
+    gives = { task = true },
+    interrupts = true,
+  },
 }
 
 -- Ways to end while a program may be running.
@@ -84,7 +116,7 @@ parts.ENDINGS = {
   { "$check mk.task.spawn($next, arg):join($ms)" },
   { "local task = mk.task.spawn($next, arg)\nmk.task.sleep($ms)\ntask:cancel()$(| task:wait())" },
   { 'mk.task.spawn($next, arg)\nmk.task.sleep($ms)\n$check nil, "planted"' },
-  { '$check $next(arg)\n$check nil, "planted"', ends_at_once = true },
+  { '$check $next(arg)\n$check nil, "planted"', fails_at_once = true },
   { 'mk.task.spawn(function() mk.task.sleep($ms) error "planted" end)\n$check $next(arg)' },
   {
     [[
@@ -140,7 +172,8 @@ parts.CALLBACKS = {
   },
 }
 
-local WITH = { lock = true, task = true, holder = true, cleanup = true }
+local WITH =
+  { lock = true, task = true, timers = true, callbacks = true, holder = true, cleanup = true }
 
 local function hold(call)
   return {
@@ -187,7 +220,7 @@ parts.LOCKS = {
   { 'local lock = assert(mk.lock.acquire "work")\n$check $next(lock)' },
 }
 
-local SINGLETON = { timers = true, holder = true, cleanup = true }
+local SINGLETON = { timers = true, callbacks = true, holder = true, cleanup = true }
 
 -- Top-level code that calls the chain exclusively.
 parts.EXCLUSIVE_CALLBACKS = {
@@ -204,12 +237,12 @@ parts.EXCLUSIVE_CALLBACKS = {
   },
   {
     'mk.while_leader("work", $next, { $(|grace_ms = 100|grace_ms = 9000|on_error = "step_down") })',
-    gives = { task = true, timers = true, holder = true },
+    gives = { task = true, timers = true, callbacks = true, holder = true },
     interrupts = true,
   },
   {
     'mk.kv.subscribe("work", "in/", function(_, lead) return $next(lead) end)',
-    gives = { task = true, timers = true, holder = true },
+    gives = { task = true, timers = true, callbacks = true, holder = true },
     interrupts = true,
   },
   {
@@ -218,7 +251,7 @@ parts.EXCLUSIVE_CALLBACKS = {
       run = function() return $next() end,
       exclusive = true, concurrency = 1, retries = $(0|5),
     })]],
-    gives = { task = true },
+    gives = { task = true, timers = true, callbacks = true },
     poke = submit,
   },
 }
@@ -329,15 +362,38 @@ parts.CONSUMERS = {
     mk.kv.subscribe("out", "in/", function(changes)
       return queue:submit("job", changes[1].key, { idempotency_key = changes[1].id })
     end, { batch = 1 })]],
-    gives = { task = true },
+    gives = { task = true, timers = true },
+  },
+  {
+    [[
+    mk.kv.subscribe("out", "in/", function(changes)
+      for _, change in ipairs(changes) do
+        $check $next(change.key)
+        if math.random(2) == 1 then return nil, { code = "$(conflict|exists)" } end
+      end
+    end)]],
+    gives = SUBSCRIPTION,
+  },
+  {
+    [[
+    mk.on("commit", function(events)
+      for _, ev in ipairs(events) do
+        $check $next(ev.args.key)
+        if math.random(2) == 1 then return nil, { code = "conflict" } end
+      end
+    end, { name = "out", machine = "kv", cmd = "set", batch = 10 })]],
+    gives = EVERY_NODE,
   },
 }
 
 -- Ways to limit a delivery.
 parts.LIMITS = {
-  { "$check mk.task.with_timeout(3000, $next, arg)" },
+  { "$check mk.task.with_timeout(3000, $next, arg)", gives = { task = true } },
   { "$check mk.task.spawn($next, arg):join(3000)" },
-  { '$check mk.lock.with("send", function() return $next(arg) end)' },
+  {
+    '$check mk.lock.with("send", function() return $next(arg) end)',
+    gives = { task = true, timers = true },
+  },
 }
 
 parts.SENDERS = {

@@ -43,9 +43,6 @@ function Chain:accepts(part)
   if part.interrupts and self.is_steady then
     return false
   end
-  if part.needs == "timers" and self.ends_at_once then
-    return false
-  end
   return not part.needs or self.traits[part.needs]
 end
 
@@ -58,7 +55,8 @@ function Chain:add(list, count)
     until self:accepts(part)
     table.insert(self.templates, part[1])
     self.traits = part.gives or self.traits
-    self.ends_at_once = part.ends_at_once or self.ends_at_once
+    self.fails_at_once = part.fails_at_once or self.fails_at_once
+    self.may_never_start = self.fails_at_once and part.is_detached or self.may_never_start
     self.poke = part.poke or self.poke
   end
 end
@@ -85,6 +83,7 @@ local function add_program(chain)
     chain:add(parts.ENDINGS, math.random(0, 1))
   end
   chain:add(parts.HELPERS, math.random(0, 1))
+  chain:add(parts.REGISTRATIONS, pick { 0, 0, 1 })
   chain:add(parts.PROGRAMS)
   return {
     apps = { make_app(chain:render()) },
@@ -92,6 +91,7 @@ local function add_program(chain)
     poke = chain.poke,
     is_steady = chain.is_steady,
     has_lock = chain.traits.lock,
+    may_never_start = chain.may_never_start,
   }
 end
 
@@ -118,6 +118,7 @@ end
 function scripts.delivering()
   local chain = new_chain(false)
   chain:add(parts.CONSUMERS)
+  local delivers = chain.traits.every_node and "every_node" or "once"
   chain:add(parts.LIMITS, pick { 0, 0, 1 })
   chain:add(parts.HELPERS, math.random(0, 2))
   chain:add(parts.SENDERS)
@@ -127,7 +128,7 @@ function scripts.delivering()
   return {
     apps = { make_app(source) },
     update = make_app(mistyped .. '\nmk.timer.after(2500, function() error "planted" end)'),
-    delivers = chain.traits.every_node and "every_node" or "once",
+    delivers = delivers,
   }
 end
 

@@ -17,6 +17,7 @@ local t = require "moonkeeper.test"
 ---@field wall_ms integer? Initial time of the wall clocks.
 ---@field is_steady boolean? True if the work has a default lease, and never stops its program.
 ---@field has_lock boolean? True if the work holds the lock "work" only for its program.
+---@field may_never_start boolean? True if the work may fail before its program can start.
 ---@field has_hosts boolean? True if the work consists of addresses and units instead of "work".
 ---@field delivers "once"|"every_node"|nil Set if the apps deliver changes instead of running "work".
 
@@ -84,6 +85,7 @@ local function define_mocks()
   c:program("work", work)
   c:program("sh", work)
   c:program("clean", { run_ms = 200 })
+  c:program("server", { stdout = "ready\n" })
   c:program("check", { run_ms = 10 })
   c:program("send", { run_ms = 20 })
   c:http_server(oracle.RECEIVER, { latency_ms = { 1, 50 } })
@@ -184,6 +186,11 @@ end
 -- ---- trials --------------------------------------------------------------------------------------
 
 local function try_exclusion()
+  if subject.may_never_start then
+    c:run_for(AFTERMATH_MS)
+    disturb()
+    return oracle.check_exclusion(c)
+  end
   local first = poll(function()
     return oracle.find_last_run(c)
   end, "the program starts")
