@@ -160,6 +160,7 @@ function Task:join(ms) end
 ---@async
 function Task:wait() end
 -- Cancels the task. Its current wait and all later waits raise an error with the code "canceled".
+-- Declaring the task with `<close>` cancels it at the end of the block.
 ---@param reason string?
 function Task:cancel(reason) end
 -- Returns true if the task has finished.
@@ -237,9 +238,9 @@ function mk.task.try(fn, ...) end
 ---@param fn async fun(...)
 ---@return any ...
 function mk.task.scope(fn, ...) end
--- Runs fn and returns its results. If fn is still running after ms milliseconds, cancels it and
--- returns nil and a `timeout` error. In both cases, all tasks and processes started by fn have
--- finished when the call returns.
+-- Runs fn, waits for the tasks that it spawned, and returns its results. If that takes more than ms
+-- milliseconds, cancels them and returns nil and a `timeout` error. In both cases, all tasks and
+-- processes started by fn have finished when the call returns.
 ---@async
 ---@param ms number
 ---@param fn async fun(...)
@@ -251,7 +252,7 @@ function mk.task.with_timeout(ms, fn, ...) end
 ---@async
 ---@generic T, R
 ---@param list T[]
----@param limit integer maximum number of concurrent calls
+---@param limit integer maximum number of concurrent calls, each of which includes the tasks that it spawns
 ---@param fn async fun(item: T, index: integer): R
 ---@return R[]? results, any err, table<integer, any>? errors, table<integer, R>? partial
 function mk.task.map(list, limit, fn) end
@@ -265,7 +266,7 @@ function mk.task.channel(capacity) end
 
 ---@class mk.Timer
 local Timer = {}
--- Stops the timer.
+-- Stops the timer. Declaring the timer with `<close>` does so at the end of the block.
 function Timer:cancel() end
 
 ---@class mk.timer
