@@ -175,7 +175,7 @@ local function start(self)
     self.monitor:notify(name)
   end)
   for _, part in ipairs { self.store, self.kinds, self.executor, self.monitor, Recovery.new(self) } do
-    core.spawn_in_app(part.run, part) -- The caller must neither wait for the queue nor end it.
+    core.spawn_service(part.run, part) -- A call that defines the queue must not wait for it.
   end
 end
 

@@ -113,6 +113,8 @@ end
 ---@field logged table<string, table> Event for each logged stream, which is set when the logging ends.
 ---@field is_quiet boolean? True if the logged streams are read, but kept out of the log.
 ---@field on_output function?
+---@field starter mk.Task? The task that has started it, unless the process belongs to the app.
+---@field stop_error mk.Error? Set if the end of some exclusive work has stopped the program of its callback.
 ---@field work_id integer? The exclusive work under which on_output runs its programs.
 ---@field tail_bytes integer?
 ---@field recent string? Last tail_bytes of both streams.
@@ -129,6 +131,7 @@ Process.__name = "process"
 local running = {}
 local APP = {} -- owner of the processes that belong to the app instead of a task
 local last_number = 0
+local is_end_of_work = setmetatable({}, { __mode = "k" }) -- set of the results of describe_end_of_work()
 
 function Process:__tostring()
   return ("process %d (%s)"):format(self.pid, self.program)
@@ -139,6 +142,13 @@ local function label_wait(p)
   return core.begin_span("wait", ("%s (pid %d)"):format(p.program, p.pid))
 end
 
+local function get_status(p)
+  if not p.status then
+    return nil, core.error("canceled", "the process was abandoned")
+  end
+  return p.status
+end
+
 -- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error on
 -- timeout.
 function Process:wait(ms)
@@ -146,10 +156,10 @@ function Process:wait(ms)
   if not self.exited:wait(ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
-  if not self.status then
-    return nil, core.error("canceled", "the process was abandoned")
+  if self.stop_error then
+    return nil, self.stop_error -- The program may have answered the stop signal with code 0.
   end
-  return self.status
+  return get_status(self)
 end
 
 -- Sends a signal to the processes that stop_scope selects. KILL is sent to all descendants.
@@ -176,7 +186,7 @@ function Process:stop()
     end
   end
   self.exited:wait()
-  return self:wait(0)
+  return get_status(self)
 end
 
 -- Returns when all data has been written to the pipe, possibly before the process reads it.
@@ -217,7 +227,9 @@ local function read(p, stream, ms)
     -- An error in on_output must not end the reading task. The program would then block on a full pipe,
     -- and mk.exec.run would never return.
     local ok, failure, _, trace = callback.try(callback.call, p.on_output, data)
-    if not ok then
+    if not ok and is_end_of_work[failure] then -- The output belongs to work that is stopping.
+      core.log("info", "on_output has ended with its work", { program = p.program })
+    elseif not ok then
       core.report_error("on_output", failure, trace)
     end
   end
@@ -324,9 +336,8 @@ local function start_reader(read_stream, p, ...)
     return core.start_daemon(read_stream, p, ...)
   end
   holds.add_heir(core.start_daemon(function(...)
-    core.set_work_id(p.work_id)
+    core.set_work_id(p.work_id, p.starter)
     read_stream(p, ...)
-    core.join_work() -- for the tasks that on_output has spawned
   end, ...))
 end
 
@@ -502,12 +513,27 @@ end
 
 local keepers = setmetatable({}, { __mode = "k" }) -- by the task whose programs they own
 
+local function describe_end_of_work(action, program)
+  local cause = "the exclusive work that registered this callback has ended. Register the callback "
+    .. "outside of that work, such as in the main chunk, or run the program from a task or timer of the work"
+  core.mark_error_harmless(cause, PARTIAL_TEXT)
+  local err = core.error("fenced", ("cannot %s %s: %s"):format(action, program, cause))
+  is_end_of_work[err] = true
+  return err
+end
+
 -- The function of a keeper. The programs stop when either the caller or the exclusive work ends.
 local function keep_programs(caller)
-  stop_with_current_task(core.current())
+  local keeper = core.current()
+  stop_with_current_task(keeper) -- register() does the same in the caller, which thus waits for the stop.
   local _ <close> = setmetatable({}, {
     __close = function()
       keepers[caller] = nil
+      for _, p in pairs(running[keeper] or {}) do
+        if not p.exited.is_set and not p.is_stopping then
+          p.stop_error = describe_end_of_work("finish", p.program)
+        end
+      end
     end,
   })
   core.wait_task(caller)
@@ -523,10 +549,7 @@ local function find_keeper(program)
     keepers[caller] = core.spawn_keeper(keep_programs, caller)
   end
   if not keepers[caller] then
-    local cause = "the exclusive work that registered this callback has ended. Register the callback "
-      .. "outside of that work, such as in the main chunk, or run the program from a task or timer of the work"
-    core.mark_error_harmless(cause, PARTIAL_TEXT)
-    error(core.error("fenced", ("cannot run %s: %s"):format(program, cause)))
+    error(describe_end_of_work("run", program))
   end
   return keepers[caller]
 end
@@ -616,7 +639,8 @@ local function start(argv, opts, output)
     at_eof = false,
     tail_bytes = opts.tail_bytes,
     on_output = opts.on_output,
-    work_id = opts.on_output and core.work_id(opts.on_output, owner),
+    work_id = opts.on_output and core.work_id(opts.on_output),
+    starter = is_owned_by_task and core.current() or nil,
     is_quiet = opts.quiet,
     user = opts.user,
     last_errors = "",
@@ -715,6 +739,12 @@ local function await_result(p, opts)
   end
   for _, done in ipairs(collected) do
     done:wait()
+  end
+  if opts.on_output then
+    wait_until_logged(p)
+  end
+  if p.stop_error then
+    error(p.stop_error)
   end
   if opts.tail_bytes then
     result.tail = p:tail()

@@ -365,7 +365,8 @@ function core.http_unroute(...) end
 ---@return any ...
 function core.info(...) end
 
--- is_awaited_by(task) -> true if the task is the current one, or waits for it without a time limit
+-- is_awaited_by(task, joins_only?) -> true if the task is the current one, or waits for it without a
+-- time limit. With joins_only, it does not count if the task is waiting for its children.
 -- (src/script/api/task.c)
 ---@return any ...
 function core.is_awaited_by(...) end
@@ -742,7 +743,8 @@ function core.set_expiry(...) end
 ---@return any ...
 function core.set_urgent(...) end
 
--- set_work_id(id): makes the current task one that calls such a callback (src/script/api/spawn.c)
+-- set_work_id(id, producer?): makes the current task one that calls such a callback. For on_output,
+-- `producer` is the task that has started the program. (src/script/api/spawn.c)
 ---@return any ...
 function core.set_work_id(...) end
 
@@ -822,11 +824,6 @@ function core.spawn_daemon(...) end
 ---@return any ...
 function core.spawn_daemon_work(...) end
 
--- spawn_in_app(fn, ...) -> Task. Like spawn_work in a main chunk, whichever task calls it.
--- (src/script/api/spawn.c)
----@return any ...
-function core.spawn_in_app(...) end
-
 -- spawn_in_scope(fn, ...) -> Task. Spawns a child of the task that owns the current task's timers.
 -- (src/script/api/spawn.c)
 ---@return any ...
@@ -840,6 +837,11 @@ function core.spawn_keeper(...) end
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_named(...) end
+
+-- spawn_service(fn, ...) -> Task. Spawns a lasting task of the library, which belongs to the enclosing
+-- exclusive work or else to the app. It keeps no call open. (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_service(...) end
 
 -- spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
 -- permissions. Intended for library tasks that serve several users. (src/script/api/spawn.c)
@@ -956,8 +958,7 @@ function core.watch_prefix(...) end
 ---@return any ...
 function core.while_leader(...) end
 
--- work_id(fn, owner?) -> the ID of the exclusive work for a callback that is being registered, or 0.
--- `owner` is a task within that work, to whose lifetime the callback's programs are limited.
+-- work_id(fn) -> the ID of the exclusive work for a callback that is being registered, or 0
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.work_id(...) end

@@ -507,7 +507,7 @@ function output.start(queue)
   }, Store)
   core.spawn_shared(self.write_loop, self)
   local purged = task.event()
-  core.spawn_in_app(queue.store.loop, queue.store, purged, self.request_sweep, self)
+  core.spawn_service(queue.store.loop, queue.store, purged, self.request_sweep, self)
   queue:watch(function(kind)
     local record = queue.kinds.records[kind]
     local index = record and record.purge_index

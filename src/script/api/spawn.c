@@ -34,6 +34,11 @@ static struct task *spawn(lua_State *L, enum task_role role, struct task *parent
 static int spawn_child(lua_State *L, enum task_role role)
 {
     struct task *parent = api_spawn_parent(L);
+    /* Nothing waits for the task that calls on_output, so its work goes to the program's starter. */
+    if (parent != NULL && parent->producer_id != 0 && role == TASK_WORK) {
+        struct task *producer = task_find(parent->app, parent->producer_id);
+        parent = producer != NULL ? producer : parent;
+    }
     spawn(L, role, parent, inherited_label(parent));
     api_task_observer_on_spawn(L);
     return 1;
@@ -64,10 +69,16 @@ static int core_spawn_as(lua_State *L)
     return spawn_child(L, role);
 }
 
-/* spawn_in_app(fn, ...) -> Task. Like spawn_work in a main chunk, whichever task calls it. */
-static int core_spawn_in_app(lua_State *L)
+/* spawn_service(fn, ...) -> Task. Spawns a lasting task of the library, which belongs to the enclosing
+ * exclusive work or else to the app. It keeps no call open. */
+static int core_spawn_service(lua_State *L)
 {
-    spawn(L, TASK_WORK, NULL, inherited_label(NULL))->work_id = 0;
+    struct task *work = exclusive_find_work(thread_app(L)->host->current);
+    if (work == NULL) {
+        spawn(L, TASK_WORK, NULL, inherited_label(NULL))->work_id = 0;
+    } else {
+        spawn(L, TASK_HELPER, work, inherited_label(work));
+    }
     return 1;
 }
 
@@ -91,20 +102,21 @@ static int core_spawn_keeper(lua_State *L)
     return 1;
 }
 
-/* work_id(fn, owner?) -> the ID of the exclusive work for a callback that is being registered, or 0.
- * `owner` is a task within that work, to whose lifetime the callback's programs are limited. */
+/* work_id(fn) -> the ID of the exclusive work for a callback that is being registered, or 0 */
 static int core_work_id(lua_State *L)
 {
-    const uint64_t id = exclusive_id_for_callback(L, 1);
-    const struct task *owner = luaL_testudata(L, 2, TASK_TYPE);
-    lua_pushinteger(L, (lua_Integer)(id != 0 && owner != NULL ? owner->id : id));
+    lua_pushinteger(L, (lua_Integer)exclusive_id_for_callback(L, 1));
     return 1;
 }
 
-/* set_work_id(id): makes the current task one that calls such a callback */
+/* set_work_id(id, producer?): makes the current task one that calls such a callback. For on_output,
+ * `producer` is the task that has started the program. */
 static int core_set_work_id(lua_State *L)
 {
-    thread_app(L)->host->current->work_id = (uint64_t)luaL_checkinteger(L, 1);
+    struct task *task = thread_app(L)->host->current;
+    const struct task *producer = luaL_testudata(L, 2, TASK_TYPE);
+    task->work_id = (uint64_t)luaL_checkinteger(L, 1);
+    task->producer_id = producer != NULL ? producer->id : 0;
     return 0;
 }
 
@@ -219,7 +231,7 @@ void api_spawn_add(lua_State *L)
         {"spawn_shared", core_spawn_shared},
         {"start_shared", core_start_shared},
         {"spawn_as", core_spawn_as},
-        {"spawn_in_app", core_spawn_in_app},
+        {"spawn_service", core_spawn_service},
         {"needs_keeper", core_needs_keeper},
         {"spawn_keeper", core_spawn_keeper},
         {"work_id", core_work_id},

@@ -22,25 +22,25 @@ bool exclusive_needs_keeper(const struct task *task)
     return task->work_id != 0 && work == NULL;
 }
 
-static bool accepts_keeper(const struct task *work)
+static bool accepts_helper(const struct task *task)
 {
-    if (work->state >= TASK_ENDING || work->kill_requested) {
+    if (task == NULL || task->kill_requested) {
         return false;
     }
     /* Its deferred functions stop its programs, whose last output may still start another one. */
-    if (task_is_in_deferred(work)) {
+    if (task_is_in_deferred(task)) {
         return true;
     }
-    return work->canceled == ERR_OK && work->ending.phase < TASK_STOPPING_CHILDREN;
+    return task->canceled == ERR_OK && task->ending.phase < TASK_STOPPING_CHILDREN;
 }
 
 struct task *exclusive_find_work(const struct task *task)
 {
-    struct task *work;
-    TAILQ_FOREACH (work, &task->app->tasks, app_link) {
-        if (work->id == task->work_id) {
-            return accepts_keeper(work) ? work : NULL;
-        }
+    /* While the work is stopping its children, the producer may be one that still awaits its output. */
+    struct task *producer = task_find(task->app, task->producer_id);
+    if (accepts_helper(producer) && !exclusive_needs_keeper(producer)) {
+        return producer;
     }
-    return NULL;
+    struct task *work = task_find(task->app, task->work_id);
+    return accepts_helper(work) ? work : NULL;
 }

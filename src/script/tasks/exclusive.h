@@ -18,7 +18,8 @@ uint64_t exclusive_id_for_callback(lua_State *L, int index);
 
 /* Returns true if the task stems from exclusive work, but is not within it. */
 bool exclusive_needs_keeper(const struct task *task);
-/* Returns the parent for the keeper of such a task, or NULL if the work is ending or has ended. */
+/* Returns a parent within the work that the task stems from, or NULL if there is no such work, or it is
+ * ending or has ended. */
 struct task *exclusive_find_work(const struct task *task);
 
 #endif

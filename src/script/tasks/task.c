@@ -428,6 +428,15 @@ void task_wake(struct task *task, enum task_wake wake)
     task_make_ready(task);
 }
 
+struct task *task_find(const struct app *app, uint64_t id)
+{
+    struct task *task = id != 0 ? TAILQ_FIRST(&app->tasks) : NULL;
+    while (task != NULL && task->id != id) {
+        task = TAILQ_NEXT(task, app_link);
+    }
+    return task != NULL && task->state < TASK_ENDING ? task : NULL;
+}
+
 struct task *task_find_enclosing(struct task *task, enum task_trait trait)
 {
     while (task != NULL && !task_has(task, trait)) {

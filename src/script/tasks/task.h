@@ -87,8 +87,9 @@ struct task {
     uint64_t call_key; /* hash of what that call is for; also inherited, or 0 */
     bool call_failed;  /* a task with the same call_id has had an uncaught error */
 
-    struct hook *lead; /* owning while_leader hook, or NULL */
-    uint64_t work_id;  /* see exclusive.h; 0 for none */
+    struct hook *lead;    /* owning while_leader hook, or NULL */
+    uint64_t work_id;     /* see exclusive.h; 0 for none */
+    uint64_t producer_id; /* if it calls on_output, the task that has started the program; else 0 */
     struct lead_cleaner cleaner;
     /* Effective user as [name, added_ms, permissions, address]; empty if unrestricted. */
     struct slice principal;
@@ -295,6 +296,8 @@ uint64_t task_extend_for_deferred(struct task *task);
  * not interrupted when the parent is canceled, and is killed with the parent. */
 bool task_is_deferred_block(const struct task *task);
 
+/* Returns the app's task with this ID unless its code has finished, or NULL. */
+struct task *task_find(const struct app *app, uint64_t id);
 /* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
 struct task *task_find_enclosing(struct task *task, enum task_trait trait);
 

@@ -63,11 +63,12 @@ local CALLBACKS = {
 
 local function start(work, registration, n)
   local source = [[
-    local last
+    local is_busy
     local function fn()
-      if last and not last:wait(0) then return end -- Requests must not overlap on one host either.
-      last = assert(mk.exec.spawn { "work" })
-      last:wait()
+      if is_busy then return end -- Requests must not overlap on one host either.
+      is_busy = true
+      mk.task.defer(function() is_busy = false end)
+      mk.exec.run({ "work" }, { check = true })
     end
     local function body() %s idle() end
     %s]]
@@ -154,6 +155,72 @@ t.it(
     t.eq({ run.code, run.env.MOONKEEPER_FENCE }, { 0, app.list_notes(c)[1] })
   end
 )
+
+t.it("a callback fails if the end of the work stops its program [slow]", function()
+  local c <close> = app.start(
+    [[mk.lock.with("l", function()
+      mk.on("my.event", function() note(select(2, pcall(mk.exec.run, { "work" })).message) end)
+      mk.on("my.event", function() note(select(2, mk.exec.spawn({ "work" }):wait()).code) end)
+      mk.emit "my.event"
+      mk.task.sleep(50)
+    end)]],
+    PROGRAMS
+  )
+  t.match(app.list_notes(c)[1], "^cannot finish work: the exclusive work")
+  t.eq(app.list_notes(c)[2], "fenced")
+end)
+
+t.it("a planned handover of on_output's program is no error [slow]", function()
+  local body = "mk.exec.run({ 'server' }, { on_output = function() mk.exec.run { 'work' } end })"
+  local c <close> = start(WORK.while_leader, body, 3)
+  t.ok(c:transfer())
+  c:run_for(3000)
+  t.eq({ #c:programs "work", c:events { name = "error" } }, { 2, {} })
+  c:check_no_overlap { program = "work" }
+end)
+
+for name, on_output in pairs {
+  ["the program"] = "work",
+  ["the task"] = "function() mk.task.spawn(work) end",
+} do
+  t.it(("a call waits for %s of on_output [slow]"):format(name), function()
+    local source = [[
+      local function work() note(mk.exec.run({ "work" }).signal or "finished") end
+      mk.lock.with("l", function() mk.exec.run({ "talk" }, { stdout = "log", on_output = %s }) end)
+      note "released"]]
+    local programs = { talk = { stdout = "text\n", run_ms = 10 }, work = { run_ms = 8000 } }
+    local c <close> = app.start(source:format(on_output), programs)
+    c:run_for(7000)
+    t.eq(app.list_notes(c), {})
+    c:run_for(1000)
+    t.eq(app.list_notes(c), { "finished", "released" })
+  end)
+end
+
+t.it("a timer of on_output has the leases of the work after the output has ended [slow]", function()
+  local c <close> = app.start(
+    [[mk.singleton("s", function()
+      local function on_output() mk.timer.after(100, function() mk.exec.run { "work" } end) end
+      mk.task.spawn(mk.exec.run, { "talk" }, { on_output = on_output })
+    end)]],
+    { talk = { stdout = "text\n", run_ms = 10 }, work = {} }
+  )
+  t.ok(c:programs("work")[1].env.MOONKEEPER_FENCE)
+end)
+
+for _, work_name in ipairs { "singleton", "lock.with" } do
+  t.it(("a queue that %s defines stops with it [slow]"):format(work_name), function()
+    local body = [[
+      local queue = mk.queue "jobs"
+      queue:define("job", fn)
+      mk.task.sleep(100)
+      assert(queue:submit "job")]]
+    local c <close> = start(WORK[work_name], body, 3)
+    c:isolate((c:programs("work")[1] or await_run(c, {})).node)
+    await_run(c, {})
+    c:check_no_overlap { program = "work" }
+  end, { timeout_ms = 300000 })
+end
 
 t.it("on_output runs its programs under an acquired lock [slow]", function()
   local c <close> = app.start(
