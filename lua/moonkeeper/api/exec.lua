@@ -330,7 +330,7 @@ local function set_on_exit(event)
   })
 end
 
--- Starts read_stream(p, ...) in a daemon task. If that task calls on_output, it has the leases of the process.
+-- Starts read_stream(p, ...) in a daemon task, which has the leases of the process if it calls on_output.
 local function start_reader(read_stream, p, ...)
   if not p.on_output then
     return core.start_daemon(read_stream, p, ...)

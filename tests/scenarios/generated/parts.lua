@@ -98,8 +98,14 @@ end
 -- Ways to call the chain from a callback that the work registers, and that may outlive it.
 parts.REGISTRATIONS = {
   { "$check $next(arg)" },
-  from_callback "mk.health.monitor(function() assert($next()) end, { interval_ms = 1000 })\nmk.task.sleep(9000)",
-  from_callback 'local event = "my." .. mk.time.now_ms()\nmk.on(event, $next)\nmk.emit(event)\nmk.task.sleep(9000)',
+  from_callback [[
+mk.health.monitor(function() assert($next()) end, { interval_ms = 1000 })
+mk.task.sleep(9000)]],
+  from_callback [[
+local event = "my." .. mk.time.now_ms()
+mk.on(event, $next)
+mk.emit(event)
+mk.task.sleep(9000)]],
   from_callback 'mk.exec.run({ "server" }, { stdout = "$(log|capture)", on_output = $next })',
   {
     "mk.timer.every(500, function() return $next() end)\nmk.task.sleep(9000)",

@@ -34,7 +34,9 @@ local CALLERS = {
     end,
   },
   ["a commit hook"] = {
-    "mk.on('commit', function(ev) if ev.args.key == 'k' then return fn() end end, { name = 'h', cmd = 'set' })",
+    [[mk.on("commit", function(ev)
+      if ev.args.key == "k" then return fn() end
+    end, { name = "h", cmd = "set" })]],
     check = function(c)
       local source = 'return require("moonkeeper.core").request("hooks", "n1")'
       for _, hook in ipairs(c:node(1):eval(source)) do
@@ -69,7 +71,10 @@ local UNFINISHED = {
   ["returns it"] = "return mk.lock.with('l', send)",
   ["catches its error"] = "pcall(mk.lock.with, 'l', send)",
   ["asserts it in a child"] = "mk.task.spawn(function() assert(mk.lock.with('l', send)) end)",
-  ["waits for the lock"] = "mk.task.spawn_daemon(mk.lock.with, 'l', send) mk.task.sleep(50) pcall(mk.lock.with, 'l', send)",
+  ["waits for the lock"] = [[
+    mk.task.spawn_daemon(mk.lock.with, "l", send)
+    mk.task.sleep(50)
+    pcall(mk.lock.with, "l", send)]],
   ["catches the cancellation within the lock"] = "mk.lock.with('l', function() pcall(send) end)",
   ["returns its cancellation from the lock"] = "mk.lock.with('l', function() return pcall(send) end)",
 }

@@ -171,7 +171,8 @@ function Consumer:read_batch(limit)
   )
 end
 
--- Returns a retry request, SPLIT, or any other value if the batch has been handled. Raises the handler's error.
+-- Returns a retry request, SPLIT, or any other value if the batch has been handled. Raises the error of the
+-- handler.
 function Consumer:call_handler(items)
   if not items[1] then
     return nil
