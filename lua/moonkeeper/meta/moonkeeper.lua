@@ -906,7 +906,7 @@ function Queue:retry(id) end
 ---@class mk.QueueOptions: mk.Options
 ---@field slots integer? Maximum number of concurrent tasks on this node. Default: 4.
 ---@field stop_ms integer? Time that a program has to stop before it is killed.
----@field finish_ms integer? Time for tasks to finish at a shutdown.
+---@field finish_ms integer? Time for tasks to finish at a shutdown. An `mk.lock.with` in a task is stopped at once, unless it sets `stop_on_shutdown` to false.
 ---@field move_after_ms integer? Time after which an unreachable node's tasks are lost.
 ---@field history integer? Number of finished tasks to retain, not counting failed ones.
 ---@field history_bytes integer? Maximum total size of the tasks that `history` retains.
@@ -1488,6 +1488,7 @@ function Monitor:wake() end
 -- the previous problems. Problems that the function no longer returns are cleared. A problem with the
 -- additional field `after_ms` is checked every second and reported only after it has persisted for that long.
 -- If there are more than 255 problems, the rest are summarized in one problem with the key `(more)`.
+--- Create a monitor in the main chunk, because it outlives a singleton or other exclusive work.
 ---@param check fun(): table<string, table>?
 ---@param opts { interval_ms: number?, prefix: string?, [string]: mk.UnknownOption }?
 ---@return mk.Monitor
