@@ -37,6 +37,7 @@ local new_metrics = require "moonkeeper.singleton.metrics"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
+local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local standbys = require "moonkeeper.singleton.standbys"
 local succession = require "moonkeeper.singleton.succession"
@@ -365,6 +366,11 @@ function Singleton:guard_handovers(stop)
   candidate.guard_handovers(self.current, stop)
 end
 
+-- Must be called by the work; see singleton.candidate.tenure.
+function Singleton:keep(find_remains)
+  return candidate.keep(self.current, find_remains)
+end
+
 -- Sets the name and the remedy in the warning about a node that fails the health check.
 function Singleton:describe(description, remedy)
   self.description = description
@@ -375,7 +381,8 @@ end
 Singleton.has_fallback = candidate.has_fallback
 
 -- Returns this node's view: the holder and its key, the monotonic time of the last failure here, and whether
--- the node is pausing, comes last because of a failure, and may fill a vacancy.
+-- the node is pausing, comes last because of a failure, may fill a vacancy, and has yet to resume work for
+-- which it has kept the singleton.
 function Singleton:state()
   return {
     key = keys.path(self.name, "holder"),
@@ -384,6 +391,7 @@ function Singleton:state()
     is_backing_off = self.backoff_reason ~= nil,
     is_avoided = failures.penalty(self, core.info().id) > 0,
     is_eligible = candidate.is_eligible(self),
+    is_kept = self.is_resuming or reservation.is_kept(self.name),
   }
 end
 

@@ -219,6 +219,13 @@ function unstable.singleton.guard_handovers(singleton, stop)
   return singleton:guard_handovers(stop)
 end
 
+--- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node. If
+--- find_remains() returns a value, the other nodes wait for this one for up to `ttl_ms`. Returns that value,
+--- or nil if they do not wait.
+function unstable.singleton.keep(singleton, find_remains)
+  return singleton:keep(find_remains)
+end
+
 --- Sets the name and the remedy in the warning about a node that fails the health check.
 function unstable.singleton.describe(singleton, name, remedy)
   return singleton:describe(name, remedy)

@@ -49,6 +49,7 @@ local RENEW_MS = 500
 -- outage of 2 s, and the reconnection and election that follow it.
 local VIP_RENEW_MS = 250
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
+local KEEP_MS = 3000 -- time to keep the singleton after a failed unmount
 local RETRY_MS = 1000
 local OBSERVE_MS = 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
@@ -98,6 +99,8 @@ local RELEASE_POLL_MS = 100
 ---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field is_adopted boolean? Whether the holder has taken over detached parts, whose check has yet to pass.
 ---@field failed_stop table? From a failed stop until the units have stayed up again: { reason, start_error }.
+---@field may_be_mounted boolean? Whether a stop has failed, in this tenure or before the node kept the group.
+---@field busy_mount string? The unit for which the latest tenure has kept the group.
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
@@ -325,6 +328,9 @@ local function watch_host(group)
       reason = "the nodes or labels setting excludes the node"
       group.stray_unit = nil
       group.observe_error = nil
+      if parts.is_kept(group) then -- A version that restarts the app bypasses rollout.validate_stop().
+        rollout.reject_if_new(group, "it has failed to unmount on a host that is now excluded")
+      end
     end
     group.obstacle = reason
     group.inspected:set()
@@ -366,7 +372,7 @@ local function choose_timing(group)
   if not group.is_exclusive then
     grace_ms = NONEXCLUSIVE_GRACE_MS
   elseif group.has_units then
-    grace_ms = group.stop_ms + systemd.KILL_MS
+    grace_ms = group.stop_ms + systemd.KILL_MS + KEEP_MS
   end
   if group.ttl_ms then
     return group.ttl_ms, grace_ms
@@ -465,7 +471,7 @@ function groups.start(kind, title, group)
   update_idle(group.name)
   monitor.add(group)
   if group.has_units then
-    kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS)
+    kind.quorum_guard:allow(group.singleton.grace_ms)
   end
   return group
 end
@@ -487,6 +493,7 @@ function groups.stop(group, is_removed)
   group.singleton:stop { will_restart = not is_removed }
   monitor.remove(group)
   group.is_stopped = true
+  rollout.validate_stop(group)
   if not is_removed then
     return
   end

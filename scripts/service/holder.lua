@@ -27,6 +27,8 @@
 --
 -- For a move, a drain or a return to a preferred node, the units stop before the tenure ends. If that fails,
 -- the phase returns to "starting", and the holder keeps trying to start them instead of giving up.
+-- For a restart, a deployment or a shutdown, the tenure ends in any case. If a mount remains, the node
+-- *keeps* the singleton, and its next tenure continues in the same way.
 --
 -- The *check* is the user's optional health check of the service. It runs every interval_ms, and `fall`
 -- consecutive failures (2 by default) end the tenure. The *warmup* is the time after a start in which it may
@@ -277,10 +279,28 @@ local function stop_units(group, held)
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(keep_alive, extend, group, held)
   end
-  stop_or_kill(group)
+  group.may_be_mounted = stop_or_kill(group) ~= nil
   for _, keeper in ipairs(keepers) do
     keeper:cancel()
   end
+end
+
+-- Runs at the end of a tenure. Keeps the group on this host if another one would mount a file system that
+-- this one has failed to unmount.
+local function keep_if_mounted(group)
+  group.busy_mount = mk.unstable.singleton.keep(group.singleton, function()
+    return systemd.find_busy_mount(group)
+  end)
+  if not group.busy_mount then
+    return
+  end
+  -- The cleanup command would fail until the lease expires, and delay the next start for that long.
+  systemd.skip_cleanup(group)
+  mk.history.record(
+    "unmount_failed",
+    ("%s stays on this host, because %s has not stopped"):format(group.title, group.busy_mount),
+    { severity = "warning" }
+  )
 end
 
 local function start_units(group)
@@ -501,6 +521,9 @@ end
 
 -- Starts the lease unit and keeps it alive. The units are stopped when the calling task ends.
 local function start_timer(group, held)
+  if group.may_be_mounted then
+    check_step(group, systemd.discard_lease(group))
+  end
   local pid = check_step(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
   group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
   group.is_unresponsive = false
@@ -541,6 +564,7 @@ local function restart_units(group, started)
       give_up(group, reason)
     end
     group.failed_stop.start_error = reason
+    rollout.reject_if_new(group, reason) -- The singleton does not fail, so it cannot end the trial.
     group.phase = "starting"
     group.singleton:set_starting(true, reason)
     mk.task.sleep(RESTART_RETRY_MS)
@@ -549,7 +573,17 @@ end
 
 -- Runs the units, and stops them for a move, a drain or a return to a preferred node.
 local function supervise_units(group, started)
+  if group.may_be_mounted then
+    local have_stopped, reason = systemd.check_stopped(group)
+    if not have_stopped then
+      group.failed_stop = { reason = reason }
+    end
+    group.may_be_mounted = false
+  end
   local runner = mk.task.spawn(function()
+    if group.failed_stop then
+      return restart_units(group, started)
+    end
     give_up(group, run_units(group, started))
   end)
   mk.unstable.singleton.guard_handovers(group.singleton, function()
@@ -658,6 +692,13 @@ function holder.run(group, held)
   group.singleton:set_starting(true)
   group.phase = "starting"
   monitor.track_lease(group, held.lease)
+  group.busy_mount = nil
+  group.may_be_mounted = group.has_units and parts.is_kept(group)
+  mk.task.defer(function()
+    if group.may_be_mounted then
+      mk.task.scope(keep_if_mounted, group)
+    end
+  end)
   if group.kind.has_units then
     orders.loaded:wait()
   end

@@ -6,8 +6,8 @@
 --   * A part can be a *leftover*, which has survived a crash or has run since before the deployment. Each
 --     node stops its leftovers, and the holder of a new group waits until the units among them have stopped.
 --
--- The parts of an unmanaged group are not leftovers. Unless noted, functions return a true value, or nil and
--- a message.
+-- The parts of an unmanaged group are not leftovers, nor are those of a group that this node has kept (see
+-- service.holder). Unless noted, functions return a true value, or nil and a message.
 --
 -- service.group and service.maintenance define the other terms.
 local mk = require "moonkeeper"
@@ -222,9 +222,14 @@ function parts.stop_units(group, states)
   return systemd.stop(group, systemd.KILL_MS)
 end
 
+--- Returns true if the group is waiting to start again on this host after a failed unmount.
+function parts.is_kept(group)
+  return mk.unstable.singleton.state(group.singleton).is_kept
+end
+
 --- Stops the group's units on this host, unless another app on this node is running them.
 function parts.stop_leftover_units(group)
-  if group.may_be_detached then
+  if group.may_be_detached or parts.is_kept(group) then
     return true
   end
   if not orders.is_pinned_here(group) then

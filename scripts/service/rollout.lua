@@ -33,6 +33,7 @@ local VERDICT_TOPIC = "service.verdict/" .. APP
 
 local groups -- this node's groups by name
 local previous_units -- the set of the units in the previous configuration, if this app has run it
+local next_entries = {} -- the entries that the reconciler is applying
 local is_validating = false -- The app already has the next version, but the groups do not.
 
 ---@class service.AdoptedPart A unit or an address that a version on trial has taken over from the host.
@@ -75,6 +76,14 @@ function rollout.reject(group, reason)
   local trial = find_strict_trial()
   if trial then
     trial:fail(("cannot run %s: %s"):format(group.title, reason))
+  end
+end
+
+--- Rejects the version on trial if it has created the group.
+function rollout.reject_if_new(group, reason)
+  local trial = mk.health.trial()
+  if trial and trial.version == group.version then
+    rollout.reject(group, reason)
   end
 end
 
@@ -165,12 +174,31 @@ function rollout.validate(entries)
   if not ok then
     error(err, 0)
   end
+  next_entries = entries
   previous_units = {}
   for _, group in pairs(groups) do
     for _, unit in ipairs(group.units) do
       previous_units[unit] = true
     end
   end
+end
+
+--- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
+--- start it here with that mount. The reconciler then restores the previous entries.
+function rollout.validate_stop(group)
+  if not group.busy_mount or not parts.is_kept(group) then
+    return
+  end
+  for _, entry in ipairs(next_entries) do
+    if
+      entry.name == group.name
+      and mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels }
+      and parts.covers(entry.units or {}, { units = { group.busy_mount } })
+    then
+      return
+    end
+  end
+  error(("cannot stop %s on %s: %s has not stopped"):format(group.title, me, group.busy_mount), 0)
 end
 
 -- ---- stage 2: admitting a new group ----------------------------------------------------------------

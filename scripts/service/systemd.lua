@@ -9,6 +9,7 @@
 -- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
 --
 -- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
+-- After a failed unmount, a second marker can disable only the cleanup command; see skip_cleanup().
 --
 -- service.group and service.maintenance define the other terms.
 --
@@ -62,6 +63,13 @@ local DETACH_SCRIPT = [[
 systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] || exit
 mkdir -p "$@"]]
 
+-- $0 is the lease unit, and $1 is the marker that disables its kill script, which may already be running.
+local DISCARD_SCRIPT = [[
+# Discard the lease unit
+touch "$1" || exit
+systemctl kill --signal=KILL "$0" 2>/dev/null
+systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] ]]
+
 local systemd = {
   USER = USER,
   KILL_MS = 2000, -- time limit of kill()
@@ -94,9 +102,13 @@ local function marker_path(group)
   return "/run/moonkeeper-unmanaged-" .. group.name
 end
 
--- Returns a line that ends a shell script if the marker exists.
-local function skip_if_unmanaged(group)
-  return ("[ ! -e %s ] || exit 0\n"):format(marker_path(group))
+local function kept_marker_path(group)
+  return "/run/moonkeeper-kept-" .. group.name
+end
+
+-- Returns a line that ends a shell script if the file exists.
+local function skip_if_exists(path)
+  return ("[ ! -e %s ] || exit 0\n"):format(path)
 end
 
 -- Backslashes and colons have a special meaning in RuntimeDirectory=.
@@ -217,8 +229,12 @@ end
 -- ---- stopping and killing -------------------------------------------------------------------------
 
 local function stop_command(group, opts)
+  local conditions = ""
+  if opts.is_cleanup then
+    conditions = skip_if_exists(marker_path(group)) .. skip_if_exists(kept_marker_path(group))
+  end
   local script = ("# Stop the units\n%srm -df %s\n%s"):format(
-    opts.spares_unmanaged and skip_if_unmanaged(group) or "",
+    conditions,
     join_units(group, systemd.permit_path),
     STOP_SCRIPT
   )
@@ -233,9 +249,16 @@ end
 --- or the lease unit has killed them. Raises an error on failure.
 function systemd.defer_stop(group)
   mk.exec.defer(
-    stop_command(group, { spares_unmanaged = true }),
+    stop_command(group, { is_cleanup = true }),
     { user = USER, timeout_ms = systemd.CLEANUP_MS }
   )
+end
+
+--- Makes the command of defer_stop() succeed without an effect, until start_lease() is called again. The
+--- lease unit remains, and makes a last attempt to stop the units when it expires.
+function systemd.skip_cleanup(group)
+  local path = kept_marker_path(group)
+  return run("creating " .. path, { "touch", path }, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end
 
 --- Stops the units gracefully, in reverse order, and then the lease unit unless `keeps_lease` is true.
@@ -261,6 +284,21 @@ function systemd.check_stopped(group)
     end
   end
   return true
+end
+
+--- Returns the mount unit at which a stop has failed, or nil. Also returns nil if a unit remains that could
+--- be killed. Oneshot services do not count, because those before the mount are stopped only after it.
+function systemd.find_busy_mount(group)
+  local mount
+  for i, state in ipairs(systemd.observe(group) or {}) do
+    if systemd.is_running(state) and state.Type ~= "oneshot" then
+      mount = group.units[i]:match ".*%.mount$"
+      if not mount then
+        return nil
+      end
+    end
+  end
+  return mount
 end
 
 -- The stop jobs are queued first, so that systemd does not restart the killed processes. Each further signal
@@ -353,7 +391,7 @@ local function list_lease_properties(group, lifetime_ms)
     "WatchdogSignal=SIGKILL",
     "TimeoutStopSec=10s",
     "RuntimeDirectory=" .. join_units(group, permit_name),
-    "ExecStartPre=rm -f " .. marker_path(group),
+    ("ExecStartPre=rm -f %s %s"):format(marker_path(group), kept_marker_path(group)),
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
     "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
     -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
@@ -362,8 +400,9 @@ local function list_lease_properties(group, lifetime_ms)
     -- transient unit when it reloads its configuration.
     "ExecStopPost=-sh",
     "StandardInput=data",
-    "StandardInputData="
-      .. mk.base64.encode(skip_if_unmanaged(group) .. build_kill_script(group, group.states)),
+    "StandardInputData=" .. mk.base64.encode(
+      skip_if_exists(marker_path(group)) .. build_kill_script(group, group.states)
+    ),
   }
   for _, unit in ipairs(list_earlier_units(group)) do
     table.insert(properties, "After=" .. unit)
@@ -394,6 +433,12 @@ function systemd.start_lease(group, lifetime_ms)
     return nil, lease_unit(group) .. " did not start"
   end
   return states.lease.MainPID
+end
+
+--- Ends the lease unit of an earlier tenure, if it remains, without stopping the units.
+function systemd.discard_lease(group)
+  local argv = { "sh", "-c", DISCARD_SCRIPT, lease_unit(group), marker_path(group) }
+  return run("ending " .. lease_unit(group), argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end
 
 --- Creates or removes the marker. start_lease() also removes it.

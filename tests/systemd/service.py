@@ -116,6 +116,18 @@ class Service(HostsTest):
         self.expect_move()
         host.sh(f"moonkeeper undrain {host.name}")
 
+    def test_busy_mount_keeps_the_service_through_restarts(self):
+        host = self.holder
+        host.sh(f"systemd-run --unit=shell -p Type=forking sh -c 'cd {MOUNT_POINT}; sleep 600 &'")
+        self.addCleanup(host.sh, "systemctl stop shell")
+        for command in "moonkeeper services restart web", "systemctl restart moonkeeper":
+            before = host.processes("nginx.service")
+            host.sh(command)
+            self.assertIs(poll(lambda: find_holder(self.hosts), "nginx to start again"), host)
+            self.assertNotEqual(host.processes("nginx.service"), before)
+            self.assertEqual([x for x in self.hosts.nodes if is_mounted(x)], [host])
+        self.assertIn("data.mount has not stopped", host.sh("moonkeeper events"))
+
     def test_commands_stop_start_and_restart_the_service(self):
         host = self.holder
         self.assertEqual(host.sh("moonkeeper services stop web"), "web is stopped")

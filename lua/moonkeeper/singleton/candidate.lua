@@ -43,6 +43,7 @@ local candidate = {
   set_pid = tenure.set_pid,
   set_starting = tenure.set_starting,
   guard_handovers = tenure.guard_handovers,
+  keep = tenure.keep,
   has_fallback = tenure.has_fallback,
 }
 
@@ -124,7 +125,10 @@ local function claim_and_hold(self, lease, predecessor)
   if not claim then
     return
   end
-  reservation.remove(self.name)
+  self.is_resuming = reservation.is_kept(self.name)
+  if not self.is_resuming then -- Otherwise, the reservation is needed until the tenure begins.
+    reservation.remove(self.name)
+  end
   self.moved_by = reserved and reserved.moved_by
   if self.moved_by then
     predecessor = reserved.from
@@ -137,9 +141,13 @@ local function claim_and_hold(self, lease, predecessor)
     return
   end
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
-  if not state.find_reason_to_release(self) then
-    tenure.hold(self, lease, claim.index, predecessor)
+  if state.find_reason_to_release(self) then
+    return
   end
+  if self.is_resuming then
+    reservation.remove(self.name)
+  end
+  tenure.hold(self, lease, claim.index, predecessor)
 end
 
 -- Makes one attempt to acquire the singleton and, if successful, holds it for as long as possible.
@@ -192,6 +200,9 @@ end
 local function must_decline(self)
   local reserved = reservation.get(self.name)
   if not reserved or reserved.node ~= me or not nodes.is_synced() then
+    return false
+  end
+  if reserved.is_kept then
     return false
   end
   -- During a rollout, a node that its old version excludes may be permitted by the new one.
@@ -274,6 +285,7 @@ function candidate.run(self)
       campaign(self)
     end
     self.is_claiming = false
+    self.is_resuming = false
     self.moved_by = nil
     state.update(self)
     state.wait_until(self, state.is_stopped, math.max(0, retry_ms - core.now_ms()))

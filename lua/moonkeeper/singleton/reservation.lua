@@ -4,6 +4,9 @@
 -- restart or a deployment is waiting for other work of the app to stop. A successor that does not appear
 -- therefore delays the other nodes by at most TTL_MS.
 --
+-- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
+-- one lasts for the singleton's TTL, even if the node exits, and the node never declines it.
+--
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.api.lease.holder"
@@ -33,6 +36,11 @@ function reservation.is_own(name)
   return value ~= nil and value.node == me and value.from == me
 end
 
+--- Returns true if this node has kept the singleton.
+function reservation.is_kept(name)
+  return reservation.is_own(name) and reservation.get(name).is_kept == true
+end
+
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
 local function renew_during_restart(lease_id)
   core.sleep(RENEW_MS)
@@ -42,28 +50,36 @@ local function renew_during_restart(lease_id)
   end
 end
 
---- Reserves a singleton for a node. After a failure, any node can become the next holder.
-function reservation.make(name, node, moved_by)
-  -- `proof` makes the lease end as soon as this node process is proved to have exited. The option
-  -- `reserve` lets the write below use the reserve of the storage quota, which is unrelated to
-  -- reservations.
-  local lease = raft.propose(
-    "kv",
-    "lease_grant",
-    { ttl_ms = TTL_MS, proof = core.request "exit_hash" },
-    { timeout_ms = WRITE_MS }
-  )
+-- Writes a reservation under a new lease with the given terms. Returns true on success.
+local function write(name, value, terms)
+  local lease = raft.propose("kv", "lease_grant", terms, { timeout_ms = WRITE_MS })
   if not lease then
-    return
+    return false
   end
-  kv.set(
+  -- The option `reserve` lets the write use the reserve of the storage quota, which is unrelated to
+  -- reservations.
+  local written = kv.set(
     keys.path(name, "next"),
-    { node = node, from = me, moved_by = moved_by },
+    value,
     { lease = lease.id, reserve = true, timeout_ms = WRITE_MS }
   )
-  if node == me then
+  if value.node == me then
     core.start_daemon(renew_during_restart, lease.id)
   end
+  return written ~= nil
+end
+
+--- Reserves a singleton for a node. After a failure, any node can become the next holder.
+function reservation.make(name, node, moved_by)
+  -- `proof` makes the lease end as soon as this node process is proved to have exited.
+  local terms = { ttl_ms = TTL_MS, proof = core.request "exit_hash" }
+  write(name, { node = node, from = me, moved_by = moved_by }, terms)
+end
+
+--- Keeps a singleton for this node. Returns true on success.
+function reservation.keep(name, ttl_ms, moved_by)
+  local value = { node = me, from = me, moved_by = moved_by, is_kept = true }
+  return write(name, value, { ttl_ms = ttl_ms })
 end
 
 --- Removes the current reservation without waiting for the result.

@@ -39,6 +39,8 @@ local starts = require "moonkeeper.singleton.starts"
 ---@field last_lease lease.Lease? Lease of this node's latest tenure.
 ---@field moved_by string? Operator who has moved the singleton to this node.
 ---@field is_claiming boolean? True once this node has decided to fill a vacancy.
+---@field is_resuming boolean? True from the claim of a singleton that this node has kept until the work
+--- guards its handovers or is up. There are no handovers in that time.
 ---@field is_fallback boolean? True if this node is draining, but would take the singleton back.
 ---@field is_idle true? Set if the script or an operator has declared that no holder is needed.
 ---@field failures integer Consecutive failures on this node, which determine the backoff.
@@ -173,7 +175,7 @@ function state.find_reason_to_release(self)
   if obstacle and obstacle ~= "draining" then
     return reason
   end
-  if self.current and self.current.is_guarded then
+  if self.is_resuming or self.current and self.current.is_guarded then
     return nil -- See review_guarded().
   end
   return state.find_reason_to_yield(self)

@@ -8,7 +8,8 @@
 -- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
 --
 -- Step 2 cannot be undone. Work whose stop can fail therefore *guards* the handovers for a move, a drain
--- or `prefer`: it stops during step 1, and the tenure continues if that fails.
+-- or `prefer`: it stops during step 1, and the tenure continues if that fails. For a restart, a deployment
+-- or a shutdown, the tenure must end, so such work *keeps* the singleton for this node's next tenure instead.
 --
 -- holder.stop() begins step 2. work.stability defines when work has stayed up, and when a tenure is futile.
 local backoff = require "moonkeeper.util.backoff"
@@ -66,6 +67,7 @@ local me = core.info().id
 ---@field is_retried boolean? True if the failed work restarts on this node at once.
 ---@field is_recorded boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
+---@field is_kept boolean? True once tenure.keep() has reserved the singleton.
 ---@field is_guarded boolean? True during tenure.guard_handovers().
 ---@field handover singleton.Handover? The handover for which guarded work is stopping.
 ---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
@@ -116,6 +118,7 @@ end
 -- Records whether the work is still starting or is up, as declared by its function.
 function tenure.set_starting(held, is_starting, detail)
   if not is_starting then
+    held.singleton.is_resuming = false
     held.working_since_ms = held.working_since_ms or core.now_ms()
   elseif held.working_since_ms then
     held.starting_since_ms = core.now_ms()
@@ -156,6 +159,10 @@ function tenure.guard_handovers(held, stop)
     end,
   })
   held.is_guarded = true
+  if self.is_resuming then
+    self.is_resuming = false
+    state.update(self)
+  end
   while true do
     state.wait_until(self, function()
       return held.handover
@@ -171,6 +178,21 @@ function tenure.guard_handovers(held, stop)
     held.handover = nil
     state.update(self)
   end
+end
+
+-- Called by work that is stopping. If the stop is for a restart, a deployment or a shutdown, calls
+-- find_remains(), which describes what the work has failed to undo or returns nil. Returns that result if it
+-- has reserved the singleton for this node because of it.
+function tenure.keep(held, find_remains)
+  local self = held.singleton
+  local is_restart = held.successor and held.successor.node == me
+  local is_healthy = held.failure == nil and self.healthy and held:is_valid()
+  if not is_healthy or not (is_restart or state.is_stopped(self)) then
+    return nil
+  end
+  local remains = find_remains()
+  held.is_kept = remains and reservation.keep(self.name, self.ttl_ms, self.moved_by)
+  return held.is_kept and remains or nil
 end
 
 -- Releases the singleton, unless its work is guarded and fails to stop. `successor` is optional.
@@ -250,7 +272,7 @@ local function hand_over(self, held)
   end
   while true do
     state.wait_until(self, function()
-      return is_move_requested() or is_drain_requested(held)
+      return not self.is_resuming and (is_move_requested() or is_drain_requested(held))
     end)
     if held.lease.stop_error then
       return
@@ -353,6 +375,9 @@ local function before_release(self, held)
     return report.loss(self, held.token, lease)
   end
   report.release(self, held.token, lease.stop_error.message)
+  if held.is_kept then
+    return
+  end
   if held.successor then
     reservation.make(self.name, held.successor.node, held.successor.moved_by)
   elseif may_return(self) and not held.pause_ms and self.healthy then
@@ -468,6 +493,7 @@ local function end_tenure(self, held, stop_error)
   self.current = nil
   self.moved_by = nil
   self.is_claiming = false
+  self.is_resuming = false
   outages.mark_active(self)
   record_failure(self, held) -- The error of a child task is known only now.
   local reason

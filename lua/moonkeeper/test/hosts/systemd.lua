@@ -22,6 +22,7 @@ local WATCHDOG_LATE_MS = 250
 local NO_DELAY <const> = 0
 local DEFAULT_STOP_MS = 5
 local STOP_POLL_MS = 500
+local FOREVER_MS = 3600000
 local SLOW_INSPECTION_MS = 1200
 -- Positions in the command `sh -c SCRIPT NAME ARGUMENT...`.
 local ARGV_SCRIPT = 3
@@ -51,6 +52,7 @@ local JOBS = {
 ---@field net hosts.Network
 ---@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name.
 ---@field detached table<string, true> The lease units that have a marker file, by the same key.
+---@field kept table<string, true> Those whose cleanup command is disabled by the second marker file.
 ---@field guards table<integer, table<string, true>> The guarded units of each node.
 ---@field last_pid integer
 ---@field log string[] Lines such as "n1 starts web.service".
@@ -236,6 +238,7 @@ function Systemd:run_systemd_run(node, argv)
   end
   self.last_pid = self.last_pid + 1
   self.detached[node .. name] = nil
+  self.kept[node .. name] = nil
   local lease = { name = name, pid = self.last_pid, units = units }
   self.leases[node .. name] = lease
   local watchdog_ms = command:match "WatchdogSec=(%d+)ms"
@@ -243,7 +246,11 @@ function Systemd:run_systemd_run(node, argv)
 end
 
 function Systemd:set_marker(node, path, is_set)
-  local name = path:gsub("^/run/moonkeeper%-unmanaged%-(.*)", "moonkeeper-lease-%1.service")
+  local name = path:gsub("^/run/moonkeeper%-%l+%-(.*)", "moonkeeper-lease-%1.service")
+  if path:find "^/run/moonkeeper%-kept%-" then
+    self.kept[node .. name] = is_set
+    return
+  end
   local lease = self:find_lease(node, name)
   self.detached[node .. name] = is_set
   if lease then
@@ -270,7 +277,8 @@ end
 -- Like a real stop job, the stop of a unit continues if the script is killed.
 function Systemd:run_stop_script(node, argv)
   local lease_name = argv[ARGV_NAME]
-  if self.detached[node .. lease_name] and argv[ARGV_SCRIPT]:find "unmanaged" then
+  local has_marker = self.detached[node .. lease_name] or self.kept[node .. lease_name]
+  if has_marker and argv[ARGV_SCRIPT]:find "unmanaged" then
     return
   end
   if self.cannot_stop == node then
@@ -322,15 +330,19 @@ function Systemd:run_shell(node, argv)
     return self:run_guard_script(node, argv)
   elseif script:find "^# Detach" then
     return self:run_detach_script(node, argv)
+  elseif script:find "^# Discard" then
+    self:set_marker(node, argv[ARGV_ARGUMENTS], true)
+    return self:end_lease(node, argv[ARGV_NAME])
   elseif script:find "have_stopped" then
     return self:run_stop_script(node, argv)
   end
   local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
   if is_kill_script and self.cannot_stop ~= node then
     for unit in script:gmatch "'(.-)'" do
-      if self.busy[node] ~= unit then
-        self:stop_unit(node, unit, NO_DELAY)
+      if self.busy[node] == unit then
+        return { run_ms = FOREVER_MS } -- The script repeats the unmount until it is killed.
       end
+      self:stop_unit(node, unit, NO_DELAY)
     end
   end
 end
@@ -357,6 +369,7 @@ function Systemd.attach(c, net)
     log = {},
     guards = {},
     detached = {},
+    kept = {},
     properties = {},
     is_broken = {},
     busy = {},

@@ -1,0 +1,180 @@
+-- Tests what bundled:service does if an unmount fails for a restart, a deployment or a shutdown.
+-- script_service.lua covers failed moves.
+local Hosts = require "lib.systemd_hosts"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local MOUNT, UNIT = "srv.mount", "db.service"
+local PARTS = { MOUNT, UNIT }
+local TTL_MS = 10000
+local LONG = { timeout_ms = 300000 }
+
+local function settings(changes)
+  local entry = { name = "db", units = PARTS, prefer = { "n1", "n2" }, ttl_ms = TTL_MS }
+  for name, value in pairs(changes or {}) do
+    entry[name] = value
+  end
+  return { services = { entry } }
+end
+
+local function deploy(c, changes, trial_ms)
+  local opts = { config = settings(changes), trial_ms = trial_ms or 1000 }
+  return c:deploy("service", "bundled:service", opts)
+end
+
+-- Returns hosts on which n1 runs the service, and cannot unmount its file system.
+local function start(changes)
+  local hosts = Hosts.new {}
+  hosts.c:start()
+  t.ok(deploy(hosts.c, changes, 0))
+  hosts:wait_running(1, PARTS, 6000)
+  hosts.busy[1] = MOUNT
+  return hosts, hosts.c, hosts.net
+end
+
+local function give_order(c, order)
+  local key = "mk.control/singleton/service/db/order"
+  t.ok(c:propose("kv", "set", { key = key, value = order }))
+end
+
+local function wait_restarted(hosts)
+  local count = hosts.net:count_periods(UNIT)
+  hosts.c:run_until(function()
+    return hosts.net:count_periods(UNIT) > count
+  end, TTL_MS, "the unit starts again")
+end
+
+-- Checks that the service is still on n1 after every lease and reservation has had the time to expire.
+local function expect_stay(hosts)
+  hosts.c:run_for(TTL_MS + 3000)
+  t.eq(hosts.net:count_periods(MOUNT), 1)
+  t.ok(hosts.net:find(UNIT, 1))
+end
+
+local function reload_app(c)
+  t.ok(c:reload(1, { force = true }))
+end
+
+local function restart_node(c)
+  c:stop(1)
+  t.ok(c:restart(1))
+end
+
+t.it("a service that fails to unmount for a restart starts again on its host", function()
+  local hosts <close>, c, net = start()
+  give_order(c, {})
+  wait_restarted(hosts)
+  t.ok(net:find(UNIT, 1))
+  t.eq(net:count_periods(MOUNT), 1)
+end)
+
+local RESTARTS = {
+  {
+    "a deployment",
+    function(c)
+      t.ok(deploy(c, { stop_ms = 5000 }))
+    end,
+  },
+  { "a restart of the app", reload_app },
+  { "a restart of the node", restart_node },
+}
+
+for _, restart in ipairs(RESTARTS) do
+  t.it("a service that fails to unmount stays on its host [slow]: " .. restart[1], function()
+    local hosts <close>, c, net = start()
+    restart[2](c)
+    expect_stay(hosts)
+    t.eq(net:count_periods(UNIT), 2)
+    hosts:stop_unit(1, UNIT, 0) -- A failure moves the service as usual.
+    c:run_until(function()
+      return net:find(UNIT, 2)
+    end, 2 * TTL_MS)
+  end, LONG)
+end
+
+t.it("a service stays if it also has to be killed after stop_ms [slow]", function()
+  local hosts <close>, c = start { stop_ms = 1000 }
+  hosts.stop_ms[UNIT] = 60000
+  restart_node(c)
+  expect_stay(hosts)
+end, LONG)
+
+t.it("a service stays if it is stopped again before its units have started [slow]", function()
+  local hosts <close>, c = start()
+  hosts.show_ms = 500
+  c:stop(1)
+  t.ok(c:restart(1))
+  c:run_until(function()
+    return c:query("kv", "get", { key = "lock/singleton/unit/" .. MOUNT .. "/owner" }).value
+  end, TTL_MS)
+  restart_node(c)
+  expect_stay(hosts)
+end, LONG)
+
+t.it("a restart does not bypass a drain that has failed [slow]", function()
+  local hosts <close>, c = start()
+  t.ok(not c:drain(1, 5000))
+  restart_node(c)
+  expect_stay(hosts)
+  hosts.busy[1] = nil
+  t.ok(c:drain(1))
+  hosts:wait_running(2, PARTS, 100)
+end, LONG)
+
+t.it("a deployment that prefers another host does not move the service [slow]", function()
+  local hosts <close>, c = start()
+  t.ok(deploy(c, { prefer = { "n2" }, stop_ms = 5000 }))
+  expect_stay(hosts)
+end, LONG)
+
+local REJECTED = {
+  { "excludes the host [slow]", { nodes = { "n2", "n3" } } },
+  { "excludes the host, even without a trial [long]", { nodes = { "n2", "n3" } }, trial_ms = 0 },
+  { "renames the service [slow]", { name = "other", prefer = { "n2" } } },
+  { "omits the mount [long]", { units = { UNIT } } },
+}
+
+for _, case in ipairs(REJECTED) do
+  t.it("a deployment fails if it " .. case[1], function()
+    local hosts <close>, c = start()
+    local _, err = deploy(c, case[2], case.trial_ms)
+    t.match(tostring(err), "cannot stop the service db on n1: srv.mount has not stopped")
+    expect_stay(hosts)
+  end, LONG)
+end
+
+t.it("a deployment that restarts the app fails if it excludes the host [slow]", function()
+  local hosts <close>, c = start()
+  local config = settings { nodes = { "n2", "n3" } }
+  local copy = "../../../scripts/service.lua"
+  local _, err = c:deploy("service", copy, { config = config, trial_ms = 1000 })
+  t.match(tostring(err), "failed to unmount on a host that is now excluded")
+  expect_stay(hosts)
+end, LONG)
+
+t.it("a version that does not start is rolled back on the same host [slow]", function()
+  local hosts <close>, c = start()
+  local _, err = deploy(c, { check = { http = "http://nowhere/" }, start_ms = 2000 })
+  t.match(tostring(err), "the HTTP check failed")
+  expect_stay(hosts)
+end, LONG)
+
+t.it("after a shutdown, the service waits for ttl_ms, and the unmount is retried [slow]", function()
+  local hosts <close>, c, net = start()
+  c:stop(1)
+  hosts.busy[1] = nil
+  c:run_for(TTL_MS - 1000)
+  t.eq(net:count_periods(UNIT), 1)
+  hosts:wait_running(2, PARTS, 2000)
+end, LONG)
+
+t.it("a mount on a standby blocks neither a deployment nor a restart [slow]", function()
+  local hosts <close>, c, net = start()
+  hosts.busy = { [3] = MOUNT }
+  hosts:start_unit(3, MOUNT)
+  t.ok(deploy(c, { nodes = { "n2" } }))
+  t.ok(net:find(UNIT, 2))
+  give_order(c, {})
+  wait_restarted(hosts)
+end, LONG)
