@@ -1,8 +1,10 @@
 #include "daemon/scripts.h"
 
+#include <limits.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
 
 #include "base/alloc.h"
@@ -25,7 +27,8 @@ enum { REQUESTS_QUEUED_MAX = 1 << 16 }; /* exceeds the host's limit on pending r
 
 /* Environment that lets child processes call this node: "$MOONKEEPER_PROGRAM" kv get x. */
 struct child_env {
-    char program[64]; /* path of the running executable; remains valid after an upgrade */
+    char running_binary[sizeof "/proc/-2147483648/exe"];
+    char program[sizeof "MOONKEEPER_PROGRAM=" + PATH_MAX];
     char endpoints[sizeof "MOONKEEPER_ENDPOINTS=" + ADDRESS_TEXT_MAX];
     const char *environment[3];
 };
@@ -178,12 +181,34 @@ static enum err open_processes(struct daemon_scripts *s, const struct daemon_scr
     return processes_open(&options, &s->processes, errmsg);
 }
 
+/* Finds the path at which this binary was installed, and where an upgrade may have replaced it.
+ * Returns false if the node's account cannot execute that path. */
+static bool find_installed_binary(char out[PATH_MAX])
+{
+    static const char deleted[] = " (deleted)";
+    const ssize_t size = readlink("/proc/self/exe", out, PATH_MAX - 1);
+    if (size <= 0) {
+        return false;
+    }
+    out[size] = 0;
+    char *suffix = strrchr(out, ' ');
+    if (suffix != NULL && strcmp(suffix, deleted) == 0) {
+        *suffix = 0;
+    }
+    return access(out, X_OK) == 0;
+}
+
 static void build_child_env(struct child_env *t, const struct config *config)
 {
     char path[ADDRESS_TEXT_MAX];
     struct address local; /* requires no token */
     bool has_local = daemon_local_address(config->data_dir, &local, NULL) == ERR_OK;
-    snprintf(t->program, sizeof t->program, "MOONKEEPER_PROGRAM=/proc/%ld/exe", (long)getpid());
+    /* The path in /proc is only a fallback. It disappears with the node, and the kernel denies it
+     * to a program that has another account or fewer capabilities. */
+    char installed[PATH_MAX];
+    snprintf(t->running_binary, sizeof t->running_binary, "/proc/%d/exe", (int)getpid());
+    snprintf(t->program, sizeof t->program, "MOONKEEPER_PROGRAM=%s",
+             find_installed_binary(installed) ? installed : t->running_binary);
     snprintf(t->endpoints, sizeof t->endpoints, "MOONKEEPER_ENDPOINTS=%s",
              has_local ? address_text(&local, path) : config->client);
     t->environment[0] = t->program;
@@ -273,6 +298,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
                  .stall_tolerance_ms = config->stall_tolerance_ms,
                  .is_root = geteuid() == 0},
         .environment = s->child_env.environment,
+        .running_binary = s->child_env.running_binary,
         .limits = config_script_limits(config),
         .request = on_request,
         .wake = wake_host,

@@ -179,6 +179,7 @@ struct script_options {
     struct script_node node;          /* copied */
     /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */
     const char *const *environment;
+    const char *running_binary;  /* optional path of this process's binary in /proc */
     struct script_limits limits; /* 0: the default */
     /* Takes ownership of the request. Runs inside script_host_run() and must not call any host
      * function except script_host_reply() and script_host_call_site(). */

@@ -710,6 +710,11 @@ function core.reset_budget(...) end
 ---@return any ...
 function core.restart_tenure(...) end
 
+-- running_binary() -> path of the node's own binary, even after an upgrade, or nil in a simulation.
+-- Only a program with the node's account and capabilities can execute it. (src/script/api/node.c)
+---@return any ...
+function core.running_binary(...) end
+
 -- runs_as_user() -> true if the task's requests are checked against a user's permissions
 -- (src/script/api/node.c)
 ---@return any ...

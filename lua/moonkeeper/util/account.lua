@@ -34,14 +34,12 @@ function account.check(user)
   end
 end
 
--- Adds the variables that differ for another account, which cannot access the node's entry in /proc or
--- its data directory.
+-- Adds the variable that differs for another account, which cannot access the node's data directory.
 function account.environment(user, env)
   if not user or user == "root" then
     return env
   end
-  local merged =
-    { MOONKEEPER_PROGRAM = "moonkeeper", MOONKEEPER_ENDPOINTS = "/run/moonkeeper/jobs.sock" }
+  local merged = { MOONKEEPER_ENDPOINTS = "/run/moonkeeper/jobs.sock" }
   for name, value in pairs(env or {}) do
     merged[name] = value
   end

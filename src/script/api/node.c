@@ -275,6 +275,14 @@ static int core_is_root(lua_State *L)
     return 1;
 }
 
+/* running_binary() -> path of the node's own binary, even after an upgrade, or nil in a simulation.
+ * Only a program with the node's account and capabilities can execute it. */
+static int core_running_binary(lua_State *L)
+{
+    lua_pushstring(L, thread_app(L)->host->options.running_binary);
+    return 1;
+}
+
 /* now_ms() -> monotonic time */
 static int core_now_ms(lua_State *L)
 {
@@ -724,6 +732,7 @@ void api_node_add(lua_State *L)
         {"is_node_stopping", core_is_node_stopping},
         {"info", core_info},
         {"is_root", core_is_root},
+        {"running_binary", core_running_binary},
         {"outage_ms", core_outage_ms},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},

@@ -33,6 +33,8 @@ end
 
 local function run_check(request, bundle)
   return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
+    -- After an upgrade of the package, the installed binary is not the one that would load the app.
+    env = { MOONKEEPER_PROGRAM = core.running_binary() },
     stdin = core.msgpack.encode(bundle),
     timeout_ms = request.timeout_ms,
     max_bytes = OUTPUT_BYTES_MAX,
