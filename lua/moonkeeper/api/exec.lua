@@ -829,7 +829,7 @@ function exec.defer(argv, opts)
   opts = opts or {}
   names.check_options(
     opts,
-    { env = "table", cwd = "string", user = "string", timeout_ms = "number" },
+    { env = "table", cwd = "string", user = "string", net_admin = "boolean", timeout_ms = "number" },
     2
   )
   names.check_integers(opts, { timeout_ms = 1 }, 2) -- The minimum is 1.
@@ -853,6 +853,7 @@ function exec.defer(argv, opts)
     cwd = opts.cwd,
     user = opts.user,
     env = account.environment(opts.user, lead and leader_tenure.environment(lead, env) or env),
+    drops_net_admin = opts.net_admin == false,
     timeout_ms = opts.timeout_ms,
   }
   if lease then

@@ -829,7 +829,7 @@ function mk.exec.run(argv, opts) end
 -- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
 ---@param argv string[]
----@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, user: string?, [string]: mk.UnknownOption}?
+---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, user: string?, net_admin: boolean?, [string]: mk.UnknownOption}?
 ---@return true
 function mk.exec.defer(argv, opts) end
 -- Starts a program. The process is stopped when the calling task finishes.

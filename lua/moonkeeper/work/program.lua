@@ -114,6 +114,7 @@ function program.defer_cleanup(spec, opts)
     env = merge_environment(spec, opts),
     cwd = spec.cwd,
     user = spec.user,
+    net_admin = false,
     timeout_ms = spec.cleanup_timeout_ms,
   })
   if not ok then

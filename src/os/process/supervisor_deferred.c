@@ -82,6 +82,7 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
                                          .deadline_us = deadline_us,
                                          .stop_signal = SIGKILL,
                                          .detached = true,
+                                         .drops_net_admin = command->drops_net_admin,
                                          .lock_fd = -1,
                                          .scopes_fd = command->scopes_fd,
                                          .cgroup_fd = command->cgroup_fd};

@@ -540,6 +540,7 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
     const struct supervisor_spec command = {.argv = (const char *const *)s->argv,
                                             .environment = (const char *const *)s->environment,
                                             .cwd = s->cwd,
+                                            .drops_net_admin = s->shared->drops_net_admin,
                                             .deadline_us = s->shared->deadline_us,
                                             .scopes_fd = &scopes_fd,
                                             .cgroup_fd = &s->cgroup_fd,

@@ -64,7 +64,7 @@ class ProgramVariable(unittest.TestCase):
         self.assertEqual(self.wait_capabilities("program"), 0)
         self.assertEqual(self.wait_capabilities("run"), CAPABILITY_MASK)
         self.node.kill()
-        self.wait_capabilities("cleanup")
+        self.assertEqual(self.wait_capabilities("cleanup"), 0)
         self.assertEqual(self.wait_capabilities("deferred"), CAPABILITY_MASK)
 
     def test_dry_run_uses_the_running_binary_after_an_upgrade(self):

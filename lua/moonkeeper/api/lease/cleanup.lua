@@ -14,7 +14,7 @@ local private_output = require "moonkeeper.util.private_output"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
---- A cleanup command. It also has the `argv`, `env`, `cwd` and `user` of its program.
+--- A cleanup command. It also has the `argv`, `env`, `cwd`, `user` and `drops_net_admin` of its program.
 ---@class cleanup.Command
 ---@field timeout_ms integer Time limit of one attempt.
 ---@field position integer Number of commands that were registered before it. They run after it.
@@ -79,6 +79,7 @@ local function start_supervisor(lease, command)
     env = command.env,
     cwd = command.cwd,
     user = command.user,
+    drops_net_admin = command.drops_net_admin,
     stdout = true,
     stop_signal = "KILL",
     stop_ms = 0,

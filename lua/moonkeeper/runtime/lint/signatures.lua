@@ -123,8 +123,8 @@ return {
     job = true, stop_signal = true, stop_ms = true, stop_scope = { "group", "main" },
     tail_bytes = true, on_output = true, quiet = true, stdin_file = true, check = true,
     stdin = true, timeout_ms = true, max_bytes = true } } },
-  ["mk.exec.defer"] = { options = { [2] = { timeout_ms = true, env = true, cwd = true, user = true }
-    } },
+  ["mk.exec.defer"] = { options = { [2] = { timeout_ms = true, env = true, cwd = true, user = true,
+    net_admin = true } } },
   ["mk.exec.spawn"] = { options = { [2] = { env = true, cwd = true, user = true, net_admin = true,
     nice = true, stdout = { "capture", "log", "drop" }, stderr = { "capture", "log", "drop" },
     job = true, stop_signal = true, stop_ms = true, stop_scope = { "group", "main" },
