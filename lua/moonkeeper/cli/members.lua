@@ -268,7 +268,8 @@ print the members once it is committed.
            the nodes and run it with --offline on every host.
   promote  Make the learner ID a voter once it has caught up.
   remove   Remove ID permanently and reject its connections. If ID is reachable,
-           it first hands over the leadership and its singletons.
+           it first hands over the leadership and its singletons, and finishes
+           its runs.
   replace  Replace ID after the loss of its host or disk, keeping its voting
            status. Prints the instructions for the new host.]],
   flags = {

@@ -441,6 +441,7 @@ local function list_drain_reasons(self)
   if executor.results[1] or executor.void then
     reasons[#reasons + 1] = "the results of runs are being recorded"
   end
+  reasons.runs = #reasons -- for `members remove`, which ignores the other reasons
   return table.move(self.dependents.reasons, 1, #self.dependents.reasons, #reasons + 1, reasons)
 end
 

@@ -55,6 +55,30 @@ class Tasks(unittest.TestCase):
     def state(self, task):
         return json.loads(self.tasks("show", task, "-o", "json").stdout)["state"]
 
+    def test_removal_of_a_member_waits_for_its_task(self):
+        self.cluster = Cluster(BINARY)
+        self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
+        gate = pathlib.Path(self.cluster.directory, "gate")
+        os.mkfifo(gate)
+        leaving, *others = self.cluster.nodes
+        self.cluster.set_apps(
+            "{ script = 'bundled:tasks', config = { "
+            f"kinds = {{ read = {{ argv = {{ 'cat', '{gate}' }}, nodes = {{ 'n1' }} }} }} }} }}"
+        )
+        self.cluster.__enter__()
+        self.node = others[0]
+        wait_for_kind(self.node, "read")
+        task = self.submit("read")
+        wait_until(lambda: self.state(task) == "running", 20, "the task to start")
+        argv = [BINARY, "members", "remove", leaving.name, "-e", self.node.address()]
+        with subprocess.Popen(
+            argv, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        ) as remove:
+            self.assertTrue(any("for the active runs on n1" in line for line in remove.stderr))
+            gate.write_text("")
+            self.assertNotIn("although", remove.stderr.read())
+        self.assertEqual((remove.returncode, self.state(task)), (0, "done"))
+
     def test_unknown_kind_or_label_is_rejected(self):
         self.start()
         for args, message in (

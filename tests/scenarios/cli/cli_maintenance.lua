@@ -637,6 +637,36 @@ for state, limit_ms in pairs { running = 15000, stopping = 180000 } do
   end)
 end
 
+-- Removes n2, whose only app gives these drain reports in turn.
+local function remove_executor(reports)
+  return remove_holder({}, function(cli)
+    local statuses = {}
+    for i, report in ipairs(reports) do
+      statuses[i] = status("n2", { apps = { { app = "tasks", singletons = {}, drain = report } } })
+    end
+    cli.replies.status = sequence(table.unpack(statuses))
+  end)
+end
+
+t.it("members remove waits until the apps have seen its drain and finished their runs", function()
+  local unaware = { version = 0, runs = 0 }
+  local text, elapsed_ms = remove_executor {
+    unaware,
+    unaware,
+    { version = 11, runs = 1 },
+    { version = 11, runs = 0, count = 1 },
+  }
+  t.match(text, "for the active runs on n2.*members_remove")
+  t.ok(not text:find "although")
+  t.eq(elapsed_ms, 500)
+end)
+
+t.it("members remove limits its wait for runs, and recommends a drain", function()
+  local text, elapsed_ms = remove_executor { { version = 11, runs = 1 } }
+  t.match(text, "although it has active runs.*moonkeeper drain.* > members_remove")
+  t.eq(elapsed_ms, 180000)
+end)
+
 t.it("members remove keeps a member whose service fails to stop", function()
   local text = remove_holder({ "running", "running", "starting" }, function(_, statuses)
     statuses[2].apps[1].singletons[1].stop_failure = { version = 10, reason = "it was busy" }

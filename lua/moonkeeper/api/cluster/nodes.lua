@@ -221,18 +221,22 @@ end
 
 local reporters = {}
 
+-- Returns the reasons, and the number of active runs. A queue adds that number to its list as `runs`.
 local function collect_reasons()
   local reasons = {}
+  local runs = 0
   for _, fn in ipairs(reporters) do
     local ok, list = task.try(callback.call, fn)
     if not ok then
       list = { "its drain function failed: " .. core.public_error("on_drain", list) }
     end
-    for _, reason in ipairs(list or {}) do
+    list = list or {}
+    for _, reason in ipairs(list) do
       reasons[#reasons + 1] = tostring(reason)
     end
+    runs = runs + (list.runs or 0)
   end
-  return reasons
+  return reasons, runs
 end
 
 -- The report names the drain record that it answers. `moonkeeper drain` can therefore tell an app that has
@@ -241,10 +245,14 @@ local function report_loop(changed)
   while true do
     changed:clear()
     local version = drains[me]
-    local reasons = version and collect_reasons() or {}
+    local reasons, runs = {}, 0
+    if version then
+      reasons, runs = collect_reasons()
+    end
     core.publish_status("drain", {
       version = version or 0,
       count = #reasons,
+      runs = runs,
       reasons = table.move(reasons, 1, math.min(#reasons, REASONS_MAX), 1, core.array {}),
     })
     changed:wait(version and REPORT_MS) -- There is no timeout unless the node is draining.

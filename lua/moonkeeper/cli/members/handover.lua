@@ -1,5 +1,6 @@
 -- Moves the leadership and the singletons off a member before `moonkeeper members remove` removes it. A
--- removed node cannot revoke its leases, so its singletons would otherwise be down until they expire.
+-- removed node cannot revoke its leases, so its singletons would otherwise be down until they expire. It
+-- cannot record the results of its runs either, so the command also waits for those.
 --
 -- The member gets a drain record, which also keeps the work from returning before the removal. The record
 -- names a lease that this command renews. If the command is interrupted or has removed the node that it was
@@ -15,7 +16,7 @@ local keys = require "moonkeeper.util.control_keys"
 local POLL_MS = 250
 local LEASE_MS = 10000
 local ACCEPT_MS = 15000 -- time for the member to find successors
-local WAIT_MAX_MS = 180000 -- limit while singletons are stopping; exceeds the default stop_ms of a service
+local WAIT_MAX_MS = 180000 -- limit while work is ending; exceeds the default stop_ms of a service
 local CLEAR_MS = 2000 -- time limit for deleting the record
 -- The states in which the member holds a singleton or could take it.
 local IS_INVOLVED =
@@ -27,6 +28,7 @@ local IS_INVOLVED =
 ---@field lease integer? Nil if the member was already draining because of `moonkeeper drain`.
 ---@field version integer? Version of the record, once this command has written it.
 ---@field is_draining boolean
+---@field has_runs boolean? Whether the member had active runs when it was last asked.
 local Handover = {}
 Handover.__index = Handover
 
@@ -78,6 +80,20 @@ local function list_work(status)
   return work, is_stopping
 end
 
+-- Returns whether the member has active runs, and whether all apps have answered the drain record of this
+-- version. An app that has not may still start a run.
+local function find_runs(status, version)
+  local has_runs = false
+  local is_known = true
+  for _, app in ipairs(status.apps) do
+    if app.drain and app.state ~= "failed" then
+      has_runs = has_runs or (app.drain.runs or 0) > 0 -- Release 0.8 does not report them.
+      is_known = is_known and app.drain.version >= version
+    end
+  end
+  return has_runs, is_known
+end
+
 -- Returns the version of the new drain record, or nil and an error.
 local function write_record(self)
   local item, err = cli.request_machine("query", "kv", "get", { key = self.key })
@@ -120,7 +136,14 @@ local function exit_if_stop_has_failed(self, status)
   end
 end
 
--- Waits until the member has handed over `work`, and returns what remains of it at the time limit.
+local function note_runs(self)
+  local note = "waiting up to %d minutes for the active runs on %s; "
+    .. "to wait longer, interrupt this command and run moonkeeper drain %s"
+  cli.note(note:format(WAIT_MAX_MS // 60000, self.id, self.id))
+end
+
+-- Waits until the member has handed over `work` and finished its runs. Returns what remains of `work` at the
+-- time limit.
 local function wait_for_work(self, work)
   local until_ms = cli.now_ms() + WAIT_MAX_MS
   control.wait(ACCEPT_MS, POLL_MS, function()
@@ -128,15 +151,24 @@ local function wait_for_work(self, work)
     if self.lease then
       propose("lease_keep", { id = self.lease })
     end
-    local is_stopping = false
+    local is_ending = false
     if status then
       exit_if_stop_has_failed(self, status)
-      work, is_stopping = list_work(status)
+      work, is_ending = list_work(status)
+      local has_runs, is_known = find_runs(status, self.version)
+      if has_runs and not self.has_runs then
+        note_runs(self)
+      end
+      self.has_runs = has_runs
+      if #work == 0 and is_known and not has_runs then
+        return true
+      end
+      is_ending = is_ending or has_runs
     end
-    if #work == 0 or cli.now_ms() >= until_ms then
+    if cli.now_ms() >= until_ms then
       return true
     end
-    return nil, is_stopping
+    return nil, is_ending
   end)
   return work
 end
@@ -160,7 +192,9 @@ function Handover:run()
     return
   end
   local work = list_work(status)
-  if #work == 0 and not self.is_draining then
+  -- An app reports its runs only in answer to a drain record, and none has answered the next one.
+  local _, is_known = find_runs(status, math.maxinteger)
+  if #work == 0 and is_known and not self.is_draining then
     return
   end
   local version, err = write_record(self)
@@ -174,6 +208,11 @@ function Handover:run()
     cli.note(
       ("removing %s, although it has not handed over %s"):format(self.id, table.concat(work, ", "))
     )
+  end
+  if self.has_runs then
+    local note = "removing %s, although it has active runs, which will count as failed; "
+      .. "run moonkeeper drain before you remove a member with long runs"
+    cli.note(note:format(self.id))
   end
 end
 
