@@ -45,7 +45,7 @@ check_host() {
     # A package that was only removed still counts, because purging it would delete the node's data.
     if [ -e /var/lib/dpkg/info/moonkeeper.list ]; then
         fail "this host has the Debian package; keep using apt, or first run apt purge moonkeeper," \
-            "which deletes the node's data"
+            "which deletes the node's data and the apps' files"
     fi
     for program in systemd-sysusers systemd-tmpfiles; do
         command -v $program >/dev/null ||

@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import itertools
+import json
 import os
 import pathlib
 import re
@@ -18,10 +19,12 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import node_log  # noqa: E402
 from cluster import TIMEOUT  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
+from growing_file import complete_lines  # noqa: E402
 from hosts import HTTP, Hosts, in_namespaces, wait_until  # noqa: E402
 from joined_cluster import find_token  # noqa: E402
 
 PAGE = pathlib.Path(__file__).parent / "../../../conf/guide/rotation.md"
+REACTING = PAGE.parents[2] / "lua/guide/reacting.md"
 CURL = "curl -fsS --max-time 10 --noproxy '*'"
 WARNING = "the token lists a former member"
 
@@ -122,6 +125,38 @@ class Guide(HostsTest):
 
         wait_until(try_nodes, TIMEOUT, "a write over HTTPS")
 
+    def deploy_audit(self, host):
+        script = re.search(r"(?s)```lua\n(-- audit\.lua\n.*?)```", REACTING.read_text())[1]
+        (self.directory / "audit.lua").write_text(script)
+        self.shell("moonkeeper apps deploy audit audit.lua --trial 0", host)
+
+    def list_unaudited(self, host, indexes):
+        """Returns the indexes for which a host's audit file has neither a line nor a gap."""
+        path = pathlib.Path(host.data, "files/audit.log")
+        missing = set(indexes)
+        for line in complete_lines(path):
+            index, command, text = line.split(" ", 2)
+            first = json.loads(text)["from"] if command == "gap" else int(index)
+            missing -= set(range(first, int(index) + 1))
+        return missing
+
+    def rotate_node_key(self, host):
+        """Follows the procedure, and checks that the host keeps its files and takes work again."""
+        own_file = pathlib.Path(host.data, "bank.db")
+        own_file.touch()
+        key = pathlib.Path(host.data, "key.pem").read_text()
+        self.assertIn("Users: deploy\n", self.follow("Rotating the node keys", host))
+        self.assertNotEqual(pathlib.Path(host.data, "key.pem").read_text(), key)
+        self.assertTrue(own_file.exists())
+        self.repeat(f"moonkeeper singletons move worker/idle {host.name}", host)
+        self.shell(f"moonkeeper kv set rotated-{host.name} 1", host)
+        audited = pathlib.Path(self.hosts.others(host)[0].data, "files/audit.log")
+        wait_until(lambda: f"rotated-{host.name}" in audited.read_text(), TIMEOUT, "the last write")
+        indexes = [int(line.split()[0]) for line in complete_lines(audited) if " set " in line]
+        wait_until(
+            lambda: not self.list_unaudited(host, indexes), TIMEOUT, "the audit file to continue"
+        )
+
     def test_clients_keep_writing_while_all_credentials_are_rotated(self):
         first, second, third = self.create_hosts(3)
         invitation = find_token(self.shell(f"moonkeeper init --address {first.host}", first))
@@ -132,13 +167,18 @@ class Guide(HostsTest):
         self.hosts.wait_settled(voters=3)
         self.shell("moonkeeper users add deploy --write app/ > token", first)
         self.shell("moonkeeper certificates > ca.pem", first)
+        self.deploy_audit(first)
+        (self.directory / "worker.lua").write_text(
+            'return { workers = { { name = "idle", argv = { "sleep", "3600" } } } }'
+        )
+        self.shell("moonkeeper apps deploy worker bundled:worker -c worker.lua --trial 0", first)
         self.hosts.wait_applied(first)
 
         with self.writing(self.write_with_cli), self.writing(self.write_with_https):
             self.follow("Rotating a user's token", third)
             self.shell("cp token outdated")
             for host in third, second, first:
-                self.assertIn("Users: deploy\n", self.follow("Rotating the node keys", host))
+                self.rotate_node_key(host)
                 self.assertEqual(self.write_with_cli().count(WARNING), 1)
                 self.assertNotIn("warning", self.follow("Updating the clients", host))
                 self.assertNotIn(WARNING, self.write_with_cli())
