@@ -2,6 +2,7 @@
 
 #include <ctype.h>
 #include <errno.h>
+#include <pwd.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -111,6 +112,19 @@ static enum err make_parent_dir(const char *path, struct errmsg *errmsg)
     return e;
 }
 
+/* Reports a failure to write a file or directory. In a container, the account is that of the image,
+ * which the owner of a mounted directory does not know, so the message names it. */
+static enum err report_unwritable(enum err e, const char *reason, struct errmsg *errmsg)
+{
+    if (e != ERR_IO) {
+        return err_format(errmsg, e, "%s", reason);
+    }
+    const struct passwd *user = getpwuid(geteuid());
+    return err_format(errmsg, e, "%s. The account %s%s(UID %u, GID %u) needs write access", reason,
+                      user != NULL ? user->pw_name : "", user != NULL ? " " : "",
+                      (unsigned)geteuid(), (unsigned)getegid());
+}
+
 static enum err save_config(const struct initial_config *f, struct bytes text,
                             struct errmsg *errmsg)
 {
@@ -126,7 +140,17 @@ static enum err save_config(const struct initial_config *f, struct bytes text,
                           "add -c %s/node.lua",
                           reason.text, f->data_dir);
     }
-    return err_format(errmsg, e, "%s", reason.text);
+    return report_unwritable(e, reason.text, errmsg);
+}
+
+static enum err prepare_data_dir(const struct config *c, struct errmsg *errmsg)
+{
+    struct errmsg reason = {""};
+    enum err e = node_config_prepare_data_dir(c, &reason);
+    if (e == ERR_OK && access(c->data_dir, W_OK | X_OK) != 0) {
+        e = err_format(&reason, ERR_IO, "cannot write to %s: %s", c->data_dir, strerror(errno));
+    }
+    return e == ERR_OK ? ERR_OK : report_unwritable(e, reason.text, errmsg);
 }
 
 static bool is_host(const char *text)
@@ -233,7 +257,7 @@ enum err initial_config_write(struct initial_config *f, struct config *out, stru
     e = e != ERR_OK ? e : save_config(f, buffer_bytes(&text), errmsg);
     e = e == ERR_EXISTS && reuse_existing_config(f->path, out) ? ERR_OK : e;
     buffer_close(&text);
-    return e != ERR_OK ? e : node_config_prepare_data_dir(out, errmsg);
+    return e != ERR_OK ? e : prepare_data_dir(out, errmsg);
 }
 
 void initial_config_print_json(const struct cli *cli, const struct initial_config *f,

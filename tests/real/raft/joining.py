@@ -3,6 +3,7 @@
 generate."""
 import json
 import os
+import pwd
 import re
 import shutil
 import signal
@@ -145,6 +146,24 @@ class Joining(unittest.TestCase):
             done = host.set_up("init", *wrong)
             self.assertIn("a name must consist of 1 to 63 letters", done.stderr)
             self.assertEqual(sorted(os.listdir(host.directory)), before)
+
+    def test_init_names_the_account_that_cannot_write_a_directory(self):
+        host = self.host()
+        user = pwd.getpwnam("nobody") if os.geteuid() == 0 else pwd.getpwuid(os.geteuid())
+        ids = {"user": user.pw_uid, "group": user.pw_gid} if os.geteuid() == 0 else {}
+        os.chmod(os.path.dirname(host.directory), 0o755)
+        os.chmod(host.directory, 0o777)
+        os.mkdir(host.data(), 0o555)
+        binary = shutil.copy(BINARY, host.directory)
+        for config, data in (
+            (f"{host.data()}/a.lua", host.data()),
+            (f"{host.directory}/b.lua", host.data()),
+            (f"{host.directory}/c.lua", f"{host.data()}/new"),
+        ):
+            argv = [binary, "init", "--address", "127.0.0.1", "-c", config, "--data-dir", data]
+            done = subprocess.run(argv, capture_output=True, text=True, timeout=60, **ids)
+            self.assertEqual(done.returncode, ERROR)
+            self.assertIn(f"denied. The account {user.pw_name} (UID {user.pw_uid},", done.stderr)
 
     def test_init_with_an_invalid_address_creates_no_files(self):
         host = self.host()
