@@ -29,6 +29,7 @@ return {
             },
             -- units = { "srv.mount", "nginx.service" },
             -- check = { http = "http://127.0.0.1/" },
+            -- stop_ms = 10000, -- longest time for a clean stop, after which the units are killed
           },
         },
       },

@@ -123,6 +123,18 @@ t.it("the units are killed after stop_ms [slow]", function()
   hosts:wait_running(2, PARTS, 1500)
 end)
 
+t.it("a service that hangs moves within 6 s plus stop_ms [slow]", function()
+  local hosts <close>, c = start { check = { http = "http://service/" }, stop_ms = 10000 }
+  hosts.stop_ms[UNIT] = 90000
+  c:http_server("http://service/", function(node)
+    if node.id == 1 then
+      c:run_for(90000)
+    end
+    return { status = 200 }
+  end)
+  hosts:wait_running(2, PARTS, 16000)
+end, LONG)
+
 t.it(
   "a service stays during an election, a 2.5 s loss of quorum and a slow systemd [slow]",
   function()
