@@ -14,6 +14,11 @@ x-node: &node
   environment:
     MOONKEEPER_JOIN_TOKEN: ${JOIN_TOKEN:-} # only for replacing a node
   stop_grace_period: 45s
+  # The status 9 means that only redundancy is lost, as when another node is down.
+  healthcheck:
+    test: [CMD-SHELL, "moonkeeper status || [ $$? = 9 ]"]
+    interval: 10s
+    start_period: 30s
 
 services:
   # Writes the configuration once, with a random secret. A cluster forms only before the deadline,

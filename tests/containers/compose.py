@@ -59,6 +59,14 @@ class Compose(EngineTest):
         sh("docker compose start n1")
         eventually(on("n1", "status"))
 
+    def test_health_check_fails_only_without_a_quorum(self):
+        check = "podman healthcheck run $(docker compose ps -q n3)"
+        sh("docker compose kill n1")
+        poll(lambda: run(on("n3", "status")).returncode == 9, "the loss of redundancy", TIMEOUT)
+        sh(check)
+        sh("docker compose kill n2")
+        poll(lambda: run(check).returncode == 1, "a failed health check", TIMEOUT)
+
     def test_lost_volume_does_not_create_a_second_cluster(self):
         def read_secret():
             return sh("docker compose exec -T n2 grep secret /etc/moonkeeper/node.lua")
