@@ -23,7 +23,7 @@ from apps import VIP  # noqa: E402
 from command import failure  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from hosts import CLIENT, HTTP, skip  # noqa: E402
-from recorded_work import DROP_IN, Work, argv, is_running  # noqa: E402
+from recorded_work import DIRECTORY, DROP_IN, Work, argv, is_running  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_package  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
 
@@ -59,6 +59,7 @@ APPS = {
     "vip": 'addresses = { { address = "%s/24", interface = "eth0", prefer = { "n1", "n2", "n3" } } }'
     % VIP,
     "etcd": "",
+    "backup": f'directory = "{DIRECTORY}", schedule = "* * * * *", keep = 1000',
 }
 # Counts the orders.
 SHOP = """local mk = require "moonkeeper"
@@ -177,10 +178,7 @@ class Upgrade(HostsTest):
             ):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
-            host.sh(
-                f"""dpkg --install /opt/old/moonkeeper_*.deb
-                install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf"""
-            )
+            host.sh("dpkg --install /opt/old/moonkeeper_*.deb")
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
             manual_apps.install(host)
@@ -330,6 +328,19 @@ class Upgrade(HostsTest):
         self.assertEqual(record["state"], state)
         self.assertGreater(record["attempt"], attempt.number)
 
+    def expect_backup(self, host):
+        """Makes a host the leader, and checks that it takes a scheduled backup."""
+
+        def find_file():
+            last = self.work.call("query", "kv", "get", {"key": "backup/last"}).get("value", {})
+            return last.get("node") == host.name and last["file"]
+
+        self.lead(self.hosts.others(host)[0])
+        host.sh("moonkeeper kv delete backup/last --force")  # The next leader then starts at once.
+        self.lead(host)
+        file = self.wait(find_file, f"a backup by {host.name}")
+        self.hosts.each(f"moonkeeper backup --verify {file}")
+
     def lead(self, host):
         self.wait(lambda: host.succeeds(f"moonkeeper transfer {host.name}"), f"{host.name} to lead")
         self.assertIs(self.hosts.wait_settled(SECONDS), host)
@@ -375,6 +386,8 @@ class Upgrade(HostsTest):
         """Upgrades a host without draining it, while it runs a task and two cron jobs."""
         self.announce(f"upgrade {host.name}")
         work, config = self.work, host.sh("cat /etc/moonkeeper/node.lua")
+        # Release 0.8 cannot take scheduled backups with this drop-in, so its nodes add addresses as root.
+        host.sh(f"cp /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}")
         with work.hold("once", "retried", "long"):
             self.lead(host)  # A run starts on the leader.
             once, retried = (
@@ -405,6 +418,7 @@ class Upgrade(HostsTest):
     def downgrade(self, host):
         self.announce(f"downgrade {host.name}")
         self.lead(host)
+        host.sh(f"rm {DROP_INS}/vip.conf")
         host.sh(
             "cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS
         )
@@ -418,7 +432,7 @@ class Upgrade(HostsTest):
         be able to start programs although its executable has been replaced."""
         self.announce(f"work on {host.name} between unpacking and configuration")
         host.sh("dpkg --unpack /opt/new/moonkeeper_*.deb; systemctl daemon-reload")
-        self.lead(host)
+        self.expect_backup(host)
         self.wait_for_progress()
         self.assertTrue(runs_package(host, "old"))
 
@@ -479,7 +493,7 @@ class Upgrade(HostsTest):
     def work_under_each_leader(self):
         self.announce("work under each leader")
         for host in self.hosts.nodes:
-            self.lead(host)
+            self.expect_backup(host)
             self.wait_for_progress()
             self.assertEqual(host.status()["cluster_version"], self.old_cluster_version)
 
