@@ -14,6 +14,7 @@ VIP = "10.0.0.101"
 ADDRESSES = {"virtual IP": VIP, "service address": web_service.ADDRESS}
 RECEIVER = "10.0.0.254", 8080
 RECORDS = "/srv/records"  # the directory of record.sh, which all hosts share
+BACKUPS = "backups"  # a subdirectory of RECORDS
 ACCOUNT = "batch"
 RUNNERS = [f"moonkeeper-runner@{account}.service" for account in ("root", ACCOUNT)]
 UNITS = ["moonkeeper.service", *RUNNERS]
@@ -34,6 +35,7 @@ SOURCES = {
     "cron": "bundled:cron",
     "vip": "bundled:vip",
     "service": "bundled:service",
+    "backup": "bundled:backup",
     "subscriber": str(HERE / "subscriber.lua"),
 }
 DEFECTS = ["task_error", "leader_error", "endless_loop"]  # implemented in subscriber.lua
@@ -41,7 +43,8 @@ DEFECTS = ["task_error", "leader_error", "endless_loop"]  # implemented in subsc
 
 def mount_directories(hosts, directory):
     """Gives the hosts their shared directory, and puts the nodes' data on a real disk. Call it before they boot."""
-    (directory / "records").mkdir()
+    (directory / "records" / BACKUPS).mkdir(parents=True)
+    (directory / "records" / BACKUPS).chmod(0o777)
     for host in hosts.nodes:
         (directory / host.name).mkdir()
         host.mount(directory / host.name, "/var/lib/moonkeeper")
@@ -108,6 +111,8 @@ class Administrator:
                 "etcd": f"progress_interval_ms = {5000 + generation}",
                 "cron": f"jobs = {{ {jobs} }}",
                 "vip": f'addresses = {{ {{ address = "{VIP}/24", interface = "eth0", {prefer} }} }}',
+                # BackupObserver reads the files, so `keep` must not delete them.
+                "backup": f'directory = "{RECORDS}/{BACKUPS}", schedule = "* * * * *", keep = {10000 + generation}',
                 "subscriber": f'url = "http://{RECEIVER[0]}:{RECEIVER[1]}/", generation = {generation}, defect = "{defect}"',
             }[name]
         )

@@ -53,6 +53,7 @@ class Endurance:
         self.address, self.group = workloads.AddressObserver(hosts), workloads.ServiceObserver(
             hosts, directory
         )
+        self.backups = workloads.BackupObserver(administrator, directory)
         self.services = [
             *self.writers,
             self.reader,
@@ -71,6 +72,7 @@ class Endurance:
         self.activities = {
             *self.services,
             *self.jobs.values(),
+            self.backups,
             self.outages,
             self.resources,
             self.faults.drain_monitor,
@@ -145,7 +147,7 @@ class Endurance:
 
     def check_delivery(self):
         """Stops the writers, and checks that every acknowledged write has reached every consumer."""
-        writers = [*self.writers, self.journal]
+        writers, backups = [*self.writers, self.journal], self.backups.count
         for activity in self.outages, *writers:
             activity.stopping.set()
         self.await_none(lambda: [writer.name for writer in writers if writer.is_alive()], "reply")
@@ -166,6 +168,7 @@ class Endurance:
             lambda: [job.name for job in self.jobs.values() if not job.count], "scheduled run"
         )
         self.await_none(lambda: [] if self.leases.expired else [self.leases.name], "expiration")
+        self.await_none(lambda: [self.backups.name] * (self.backups.count == backups), "new file")
 
     def print_summary(self, resources):
         counts = ", ".join(
@@ -186,6 +189,7 @@ changes: {self.watcher.count} watched and {self.subscriber.count} delivered by t
 leases: {self.leases.renewals} renewals of {leases.COUNT} leases; {self.leases.expired} expired after being abandoned \
 and {self.leases.lapsed} during outages; none early
 cron runs: {runs}; none overlapped, repeated or had the wrong account
+backups: {self.backups.count}; all verified
 service group: {self.group.starts} starts and {self.group.count} answered requests; never on two hosts
 drains: {self.faults.drain_monitor.count} inspections of drained hosts; no work found
 virtual IP: {self.address.moves} moves and {self.address.count} answered probes; never two holders

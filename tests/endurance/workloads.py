@@ -10,12 +10,12 @@ import time
 
 import journal
 import web_service
-from apps import ADDRESSES, JOBS, RECEIVER, VIP
+from apps import ADDRESSES, BACKUPS, JOBS, RECEIVER, VIP
 from etcd_grpc import EtcdClient
 from growing_file import complete_lines
 from grpc_client import GrpcError
 from hosts import HTTP
-from virtual_ip import SENDERS, ArpProber
+from virtual_ip import SENDERS, ArpProber, checked
 
 PREFIX = b"counters/"
 ALL_COUNTERS = {"key": PREFIX, "range_end": b"counters0"}
@@ -291,6 +291,23 @@ class CronObserver(Activity):
             ), f"the run of {slot} has fencing token {fence} after {self.fence}"
             self.slots.add(slot)
             self.fence = int(fence)
+            self.record_progress()
+
+
+class BackupObserver(Activity):
+    """Verifies each scheduled backup."""
+
+    interval_s = 1
+
+    def __init__(self, administrator, directory):
+        super().__init__("backups")
+        self.administrator, self.directory = administrator, directory / "records" / BACKUPS
+        self.verified = set()
+
+    def step(self):
+        for path in set(self.directory.glob("*.backup")) - self.verified:
+            checked(self.administrator.run("backup", "--verify", str(path)))
+            self.verified.add(path)
             self.record_progress()
 
 
