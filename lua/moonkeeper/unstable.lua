@@ -19,7 +19,7 @@ local unstable = {
   sorted_keys = names.sorted_keys,
   callback = { retrier = callback.retrier },
   checked_file = checked_file,
-  cluster = { median_wall_ms = core.median_wall_ms },
+  cluster = { median_wall_ms = core.median_wall_ms, clock_dispute = core.clock_dispute },
   config = {
     has_secrets = core.has_secrets,
     has_reference = config.has_reference,
@@ -75,9 +75,10 @@ function unstable.cluster.status(id)
 end
 
 --- Returns true if a reading of the wall clock differs from the time of a majority of the voters by more
---- than a minute. Nothing may be scheduled by such a reading.
+--- than a minute, or if this leader's clock is disputed. Nothing may be scheduled by such a reading.
 function unstable.cluster.is_time_wrong(wall_ms)
-  return core.clock_error_ms(wall_ms) ~= 0
+  local _, disputed_until_ms = core.clock_dispute()
+  return core.now_ms() < disputed_until_ms or core.clock_error_ms(wall_ms) ~= 0
 end
 
 --- Returns the user name for a token, or nil and a `denied` error if the token is invalid.

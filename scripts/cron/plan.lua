@@ -6,7 +6,8 @@
 --   miss    The slot is late, and the job's `missed` setting drops it.
 --   skip    The job was paused.
 --
--- A slot is *due* once its time has come, and *late* once it is older than the job's window_ms.
+-- A slot is *due* once its time has come, and *late* once it is older than the job's window_ms. The
+-- time for which the leader has delayed a slot does not count.
 local mk = require "moonkeeper"
 local spans = require "cron.spans"
 
@@ -25,6 +26,10 @@ local SLOTS_PER_CHECKPOINT = 1000
 ---@field action "start"|"queue"|"miss"|"skip"
 ---@field reason string? Why the slot is skipped.
 ---@field expires_ms integer? Time by which the run must have started.
+
+---@class cron.Delay A period in which the leader has deliberately decided no slot.
+---@field ms integer Its duration.
+---@field until_ms integer Its end.
 
 local plan = {}
 
@@ -77,7 +82,8 @@ end
 -- Returns a decision for each due slot that has not been processed before, oldest first.
 ---@param options table Settings of the job.
 ---@param due cron.Due
----@param now { ms: integer, pause: table?, processed: table[] } `processed` has the decided intervals.
+---@param now { ms: integer, pause: table?, processed: table[], delay: cron.Delay? } `processed` has the
+--- decided intervals.
 ---@return cron.Decision[]
 function plan.decide(options, due, now)
   local decided = {}
@@ -89,17 +95,19 @@ function plan.decide(options, due, now)
         slot_ms = slot_ms,
         after_ms = due.slots[i - 1] or due.after_ms,
       }
+      local is_delayed = now.delay ~= nil and slot_ms <= now.delay.until_ms
+      local window_ms = options.window_ms + (is_delayed and now.delay.ms or 0)
       if plan.is_paused(now.pause, slot_ms) then
         slot.action = "skip"
         slot.reason = "the job was paused by " .. now.pause.user
-      elseif now.ms - slot_ms > options.window_ms then
+      elseif now.ms - slot_ms > window_ms then
         slot.action = choose_late_action(options, i == #due.slots)
       elseif previous_action == "queue" then
         slot.action = "queue" -- Once a late slot is queued, later slots queue behind it.
       else
         slot.action = "start"
         if options.missed == "skip" then
-          slot.expires_ms = slot_ms + options.window_ms
+          slot.expires_ms = slot_ms + window_ms
         end
       end
       previous_action = slot.action

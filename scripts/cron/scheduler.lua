@@ -141,6 +141,16 @@ local function is_current_run_expired(record, now_ms)
   return current ~= nil and current.expires_ms ~= nil and now_ms > current.expires_ms
 end
 
+-- Returns the cron.Delay that a dispute about this leader's clock has caused, or nil.
+local function find_delay(now_ms)
+  local from_ms, until_ms = mk.unstable.cluster.clock_dispute()
+  if until_ms == 0 then
+    return nil
+  end
+  until_ms = until_ms + RETRY_MS -- The job may have been asleep when the dispute ended.
+  return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
+end
+
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
   local cursor = load_cursor(record, options)
@@ -161,7 +171,8 @@ function Job:advance(options, record, stranded, now_ms)
     local outcome = plan.is_paused(pause, due.after_ms) and "skipped" or "missed"
     change.omitted = { [outcome] = due.omitted }
   end
-  local now = { ms = now_ms, pause = pause, processed = cursor.processed }
+  local now =
+    { ms = now_ms, pause = pause, processed = cursor.processed, delay = find_delay(now_ms) }
   for _, slot in ipairs(plan.decide(options, due, now)) do
     if #change.slots == SLOTS_MAX then
       record = self:commit(change, record)
@@ -202,7 +213,7 @@ function Job:step()
     self.options = options
   end
   local now_ms = mk.time.wall_ms()
-  -- Nothing is scheduled while the majority of the nodes contradicts this clock.
+  -- Nothing is scheduled while the other voters contradict this clock.
   if mk.unstable.cluster.is_time_wrong(now_ms) then
     return RETRY_MS
   end

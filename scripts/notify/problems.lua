@@ -52,7 +52,8 @@ local IS_TRANSITION = to_set { "app_starting", "catching_up", "no_leader", "shut
 
 -- A problem without a subject normally concerns the reporting host, and one with a subject is the same
 -- wherever it is reported. These are the exceptions.
-local CONCERNS_CLUSTER = to_set { "diverged", "leader_clock_wrong", "quota_low", "witness_leads" }
+local CONCERNS_CLUSTER =
+  to_set { "diverged", "leader_clock_disputed", "leader_clock_wrong", "quota_low", "witness_leads" }
 local CONCERNS_HOST = to_set { "cleanup_failed", "connections_low", "disk_low" }
 
 local function concerns_host(problem)

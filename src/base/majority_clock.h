@@ -18,6 +18,13 @@ struct majority_clock {
     int64_t median_ms;              /* Median of the voters' origins and the local one. */
 };
 
+/* The period, in local monotonic time, in which a new leader delays scheduled work because its
+ * connected voters contradict its clock and no majority agrees on a time. While the dispute lasts,
+ * until_us is its latest end. Both fields are 0 if the leader has had no dispute. */
+struct clock_dispute {
+    uint64_t from_us, until_us;
+};
+
 /* Returns how far a clock is ahead of the majority, which is negative if it is behind. Returns 0 if
  * it agrees with any member of the majority, or if no majority is known. */
 static inline int64_t majority_clock_error_ms(const struct majority_clock *m, int64_t origin_ms)

@@ -452,7 +452,7 @@ bool machines_wake(struct machines *m, size_t i, const struct machine_position *
                    "wake exceeded its instruction limit, which is lower than the command limit");
     }
     st_end_command(m->L, w.machine->st, false);
-    *in_ms = w.in_ms > 0 ? w.in_ms : 0;
+    *in_ms = w.in_ms;
     return e == ERR_OK && w.wanted;
 }
 

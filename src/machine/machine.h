@@ -181,9 +181,9 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
                         struct buffer *result, struct errmsg *errmsg);
 
 /* Calls wake(st, meta) on the i-th state machine to get the delay in ms until its "wake" command
- * should be proposed. now describes an entry proposed at this moment. Returns false if no wakeup is
- * needed or the call fails; errmsg is non-empty only on failure. st is read-only. The leader polls
- * frequently, so the limit is only 100,000 instructions. */
+ * should be proposed, which can be negative. now describes an entry proposed at this moment. Returns
+ * false if no wakeup is needed or the call fails; errmsg is non-empty only on failure. st is
+ * read-only. The leader polls frequently, so the limit is only 100,000 instructions. */
 bool machines_wake(struct machines *m, size_t i, const struct machine_position *now, int64_t *in_ms,
                    struct errmsg *errmsg);
 

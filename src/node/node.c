@@ -495,6 +495,7 @@ static void submit_requests(struct node *n)
  * work is ready. */
 static bool advance_state(struct node *n)
 {
+    health_round(n); /* Scheduled work can begin once a new leader has applied an entry. */
     /* No entry is applied during an installation, so the snapshot comes first. */
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);

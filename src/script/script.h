@@ -486,6 +486,7 @@ struct script_view {
     uint64_t cluster_time_us;    /* last known cluster time; see raft/README.md */
     uint64_t cluster_time_at_us; /* local time of that sample; extrapolated during the lease */
     struct majority_clock majority_clock;
+    struct clock_dispute clock_dispute;
     uint32_t peers_count;
     struct script_peer peers[SCRIPT_PEERS_MAX];
 };

@@ -113,6 +113,11 @@ function core.checkpoint(...) end
 ---@return any ...
 function core.claim_heap(...) end
 
+-- clock_dispute() -> the monotonic times in ms from and until which this leader delays scheduled work
+-- (src/script/api/node.c)
+---@return any ...
+function core.clock_dispute(...) end
+
 -- clock_error_ms(wall_ms) -> its lead over the majority's time, or 0 if within a minute
 -- (src/script/api/node.c)
 ---@return any ...

@@ -125,6 +125,16 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
     throttle->until_us = now_us + THROTTLE_US + machines_last_cost(n->machines);
 }
 
+/* Returns true if the state machine would not ask for the same delay at another wall-clock time. */
+static bool depends_on_wall_clock(struct node *n, size_t i, struct machine_position now,
+                                  int64_t in_ms)
+{
+    struct errmsg ignored;
+    int64_t other_ms;
+    now.wall_ms = 0;
+    return !machines_wake(n->machines, i, &now, &other_ms, &ignored) || other_ms != in_ms;
+}
+
 static void poll_machine(struct node *n, size_t i, const struct machine_info *info)
 {
     struct machine_timers *w = &n->machine_timers;
@@ -142,7 +152,8 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
         failed->failed = true;
         set_due_time(w, failed, node_now(n) + FAILED_US);
     }
-    if (!wanted) {
+    /* The end of a dispute causes another poll. Leases expire by cluster time, and do not wait. */
+    if (!wanted || (w->was_clock_disputed && depends_on_wall_clock(n, i, now, in_ms))) {
         return;
     }
     in_ms = in_ms < WAIT_MAX_MS ? in_ms : WAIT_MAX_MS;
@@ -163,9 +174,12 @@ void machine_timers_round(struct node *n)
         w->throttles_count = 0;
         return;
     }
-    if (w->term == term && w->polled_index == n->apply.last_applied) {
+    const bool is_clock_disputed = node_is_clock_disputed(n);
+    if (w->term == term && w->polled_index == n->apply.last_applied &&
+        w->was_clock_disputed == is_clock_disputed) {
         return;
     }
+    w->was_clock_disputed = is_clock_disputed;
     if (w->term == term) {
         invalidate_timers(w, node_now(n));
     } else {

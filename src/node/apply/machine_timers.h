@@ -29,6 +29,7 @@ struct machine_timers {
     size_t count, capacity;
     raft_term term;          /* Term of the last poll. */
     raft_index polled_index; /* last_applied at the last poll. */
+    bool was_clock_disputed; /* At the last poll. */
     uint64_t earliest_us;    /* UINT64_MAX: none */
     uint64_t record_us;      /* Next time to persist cluster time, or UINT64_MAX. */
     /* One per state machine woken since this node became leader. */

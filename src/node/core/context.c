@@ -74,6 +74,11 @@ int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us)
     return clamp_wall_ms(wall_ms - majority_clock_error_ms(&n->health.majority_clock, origin_ms));
 }
 
+bool node_is_clock_disputed(const struct node *n)
+{
+    return node_is_leader(n) && node_now(n) < n->health.clock_dispute.until_us;
+}
+
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
 {
     e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);

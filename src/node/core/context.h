@@ -16,6 +16,8 @@ int64_t node_wall_ms(const struct node *n);
 /* Like node_wall_ms(), but returns the majority's time if the local clock disagrees with it. State
  * machines get this time, so that a wrong clock does not release their scheduled work. */
 int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us);
+/* Returns true while this node leads and must delay scheduled work; see struct clock_dispute. */
+bool node_is_clock_disputed(const struct node *n);
 /* Sets the timestamps of an entry. */
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
 /* Returns the last entry that is both committed and durable on this node. */

@@ -563,6 +563,7 @@ void hook_events_publish_view(struct node *n)
     view->cluster_time_at_us = node_now(n);
     view->cluster_time_us = raft_cluster_time_us(n->raft, view->cluster_time_at_us);
     view->majority_clock = n->health.majority_clock;
+    view->clock_dispute = n->health.clock_dispute;
     fill_view_peers(n, view, status);
     script_host_set_view(n->scripts, view);
 }

@@ -43,7 +43,10 @@ struct health {
     uint64_t samples;
     struct stall write, probe, commit, apply, scripts, election;
     struct majority_clock majority_clock;
-    struct problems problems; /* Result of the last sample. */
+    struct clock_dispute clock_dispute;
+    raft_term led_term;        /* Latest term in which this node has led. */
+    uint64_t dispute_limit_us; /* End of the period after an election that can have a dispute. */
+    struct problems problems;  /* Result of the last sample. */
 };
 
 /* ---- health.c ---- */
@@ -82,8 +85,10 @@ uint64_t health_majority_silence_us(struct node *n);
 void health_check_links(struct node *n, struct problems *out);
 void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);
-/* Derives majority_clock from the last reports of the other voters. */
+/* Derives majority_clock and clock_dispute from the last reports of the other voters. */
 void health_compare_clocks(struct node *n);
+/* Compares the clocks at once if this node has just been elected. */
+void health_round(struct node *n);
 void health_check_clock(struct node *n, struct problems *out);
 void health_check_machines(struct node *n, struct problems *out);
 

@@ -17,6 +17,8 @@
 #include "wire/writer.h"
 
 enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
+/* Scripts check the clock once a second, so their work is delayed by at most 30 s. */
+enum { DISPUTE_US_MAX = 29000000 };
 
 uint64_t health_link_timeout_us(const struct node *n)
 {
@@ -312,36 +314,10 @@ static int compare_origins(const void *left, const void *right)
     return (*a > *b) - (*a < *b);
 }
 
-/* Returns the median of the local origin and the `count` origins of the other voters, whose array
- * must have room for one more. If two are in the middle, the leader's clock decides between them. */
-static int64_t find_median_origin_ms(struct node *n, int64_t *origins_ms, size_t count)
+/* Returns the range of the sorted origins that belong to a majority of the voters. Several
+ * overlapping majorities may agree. The result covers all of them. */
+static struct majority_clock find_majority(struct node *n, const int64_t *origins_ms, size_t count)
 {
-    const int64_t own_ms = node_wall_ms(n) - (int64_t)(node_now(n) / 1000);
-    origins_ms[count++] = own_ms;
-    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
-    const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
-    const int64_t leader_ms =
-        leader != NULL && leader->health.has_report ? leader->health.clock_origin_ms : own_ms;
-    const int64_t lower_ms = origins_ms[(count - 1) / 2];
-    return leader_ms <= lower_ms ? lower_ms : origins_ms[count / 2];
-}
-
-/* The last report of an unreachable voter still counts, so that a wrong clock does not become
- * acceptable when another node fails. */
-void health_compare_clocks(struct node *n)
-{
-    int64_t origins_ms[RAFT_MEMBERS_MAX + 1];
-    size_t count = 0;
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        const struct peer_link *link = peers_find(n, members->at[i].id);
-        if (members->at[i].voter && link != NULL && link->health.has_report) {
-            origins_ms[count++] = link->health.clock_origin_ms;
-        }
-    }
-    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
-
-    /* Several overlapping majorities may agree. The result covers all of them. */
     struct majority_clock majority = {0};
     for (size_t first = 0, last = count_voters(n).total / 2; last < count; first++, last++) {
         if (origins_ms[last] - origins_ms[first] > MAJORITY_CLOCK_TOLERANCE_MS) {
@@ -353,15 +329,94 @@ void health_compare_clocks(struct node *n)
         }
         majority.latest_ms = origins_ms[last];
     }
-    if (count > 0) {
+    return majority;
+}
+
+/* Returns the median of the sorted origins, which include the local one. If two are in the middle,
+ * the leader's clock decides between them. */
+static int64_t find_median_origin_ms(struct node *n, const int64_t *origins_ms, size_t count,
+                                     int64_t own_ms)
+{
+    const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
+    const int64_t leader_ms =
+        leader != NULL && leader->health.has_report ? leader->health.clock_origin_ms : own_ms;
+    const int64_t lower_ms = origins_ms[(count - 1) / 2];
+    return leader_ms <= lower_ms ? lower_ms : origins_ms[count / 2];
+}
+
+/* After a power cut, a node can be elected before enough voters have returned to tell whose clock
+ * is wrong. A dispute, once begun, ends only when a majority agrees or its time is up. */
+static void update_dispute(struct node *n, bool is_contradicted, bool has_majority)
+{
+    struct clock_dispute *dispute = &n->health.clock_dispute;
+    const uint64_t now_us = node_now(n);
+    if (!node_is_leader(n) || now_us >= n->health.dispute_limit_us) {
+        return;
+    }
+    if (node_is_clock_disputed(n) && has_majority) {
+        dispute->until_us = now_us;
+    } else if (!node_is_clock_disputed(n) && is_contradicted && !has_majority) {
+        dispute->from_us = dispute->until_us != 0 ? dispute->from_us : now_us;
+        dispute->until_us = n->health.dispute_limit_us;
+    } else {
+        return;
+    }
+    n->view_stale = true;
+    node_request_round(n);
+}
+
+void health_round(struct node *n)
+{
+    if (!node_is_leader(n) || n->health.led_term == raft_current_term(n->raft)) {
+        return;
+    }
+    n->health.led_term = raft_current_term(n->raft);
+    n->health.clock_dispute = (struct clock_dispute){0};
+    n->health.dispute_limit_us = node_now(n) + DISPUTE_US_MAX;
+    health_compare_clocks(n);
+}
+
+/* The last report of an unreachable voter still counts, so that a wrong clock does not become
+ * acceptable when another node fails. */
+void health_compare_clocks(struct node *n)
+{
+    int64_t origins_ms[RAFT_MEMBERS_MAX + 1];
+    size_t count = 0, connected = 0, contradicting = 0;
+    const int64_t own_ms = node_wall_ms(n) - (int64_t)(node_now(n) / 1000);
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct peer_link *link = peers_find(n, members->at[i].id);
+        if (!members->at[i].voter || link == NULL || !link->health.has_report) {
+            continue;
+        }
+        const int64_t origin_ms = link->health.clock_origin_ms;
+        origins_ms[count++] = origin_ms;
+        if (!has_failed(n, link)) {
+            connected++;
+            contradicting += llabs(origin_ms - own_ms) > MAJORITY_CLOCK_TOLERANCE_MS;
+        }
+    }
+    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
+    struct majority_clock majority = find_majority(n, origins_ms, count);
+
+    origins_ms[count++] = own_ms;
+    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
+    if (count > 1) {
         majority.has_median = true;
-        majority.median_ms = find_median_origin_ms(n, origins_ms, count);
+        majority.median_ms = find_median_origin_ms(n, origins_ms, count, own_ms);
     }
     n->health.majority_clock = majority;
+    update_dispute(n, connected > 0 && contradicting == connected,
+                   find_majority(n, origins_ms, count).is_known);
 }
 
 void health_check_clock(struct node *n, struct problems *out)
 {
+    if (node_is_clock_disputed(n)) {
+        problems_add(out, PROBLEM_LEADER_CLOCK_DISPUTED, "",
+                     "scheduled work is delayed: the connected voters contradict the leader's "
+                     "clock, and no majority agrees on the time");
+    }
     unsigned peers = 0, skewed = 0;
     double offset_ms = 0;
     for (uint32_t i = 0; i < n->peers.links_count; i++) {

@@ -301,6 +301,15 @@ static int core_clock_error_ms(lua_State *L)
     return 1;
 }
 
+/* clock_dispute() -> the monotonic times in ms from and until which this leader delays scheduled work */
+static int core_clock_dispute(lua_State *L)
+{
+    const struct clock_dispute *dispute = &thread_app(L)->host->view.clock_dispute;
+    lua_pushinteger(L, (lua_Integer)(dispute->from_us / 1000));
+    lua_pushinteger(L, (lua_Integer)(dispute->until_us / 1000));
+    return 2;
+}
+
 /* wall_ms() -> Unix time */
 static int core_wall_ms(lua_State *L)
 {
@@ -737,6 +746,7 @@ void api_node_add(lua_State *L)
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
         {"clock_error_ms", core_clock_error_ms},
+        {"clock_dispute", core_clock_dispute},
         {"median_wall_ms", core_median_wall_ms},
         {"cluster_time_ms", core_cluster_time_ms},
         {"config", core_config},

@@ -1,4 +1,5 @@
 -- A leader whose wall clock differs from that of the majority by more than a minute starts no scheduled run.
+-- While no majority is known, a new leader that its peers contradict waits for up to 30 s.
 local cron = require "lib.cron"
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
@@ -41,9 +42,9 @@ local function schedule_work(c)
   end
 end
 
-local function find_problem(c)
+local function find_problem(c, code)
   for _, problem in ipairs(c:node(1):status().problems) do
-    if problem.code == "leader_clock_wrong" then
+    if problem.code == code then
       return problem
     end
   end
@@ -76,7 +77,6 @@ t.describe("a leader with a wrong clock", function()
     c:stop(1)
     set_error(c, 1, 8 * HOUR)
     c:start(1)
-    c:run_for(300) -- Until both peers have reconnected, n1 knows of no majority against its clock.
     c:run_until(function()
       return c:transfer(1)
     end, 10000, "n1 leads")
@@ -94,11 +94,73 @@ t.describe("a leader with a wrong clock", function()
     set_error(c, 1, 8 * HOUR)
     c:run_for(70000)
     t.eq(count_starts(), { 0, 0, 0 })
-    t.eq(find_problem(c).severity, "error")
+    t.eq(find_problem(c, "leader_clock_wrong").severity, "error")
 
     c:set_wall(nil, MIDNIGHT_MS)
     c:run_for(70000)
     t.eq(count_starts(), { 1, 1, 1 })
-    t.eq(find_problem(c), nil)
+    t.eq(find_problem(c, "leader_clock_wrong"), nil)
   end, LONG)
+end)
+
+t.describe("a leader whose only peer contradicts its clock [slow]", function()
+  -- Boots n1 and n2 with these clocks after a power cut, and makes n1 the leader.
+  local function cut_power(c, n1_ms, others_ms)
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
+    c:set_wall(nil, others_ms)
+    c:set_wall(1, n1_ms)
+    c:restart(1)
+    c:restart(2)
+    c:wait_leader()
+    c:run_until(function()
+      return c:transfer(1)
+    end, 10000, "n1 leads")
+  end
+
+  t.it("leaves the work to its scheduled time if the majority proves it wrong", function()
+    local c <close> = start()
+    local count_starts = schedule_work(c)
+    -- This timer is due during the dispute, and must not release the task for midnight with it.
+    tasks.submit(c, { kind = "a", delay_ms = 3000 })
+    cut_power(c, MIDNIGHT_MS + 4 * HOUR, MIDNIGHT_MS - 4 * HOUR)
+    c:run_for(9000)
+    t.eq(find_problem(c, "leader_clock_disputed").severity, "warning")
+    t.eq(c:wait_leader().id, 1)
+    c:restart(3)
+    c:run_for(8000)
+    t.ok(c:wait_leader().id ~= 1)
+    t.eq(count_starts(), { 0, 1, 0 })
+    c:set_wall(nil, MIDNIGHT_MS)
+    c:run_for(62000)
+    t.eq(count_starts(), { 1, 2, 1 })
+  end, LONG)
+
+  t.it("starts the work as soon as the majority proves it right", function()
+    local c <close> = start()
+    local count_starts = schedule_work(c)
+    cut_power(c, MIDNIGHT_MS - 6000, MIDNIGHT_MS - 8 * HOUR)
+    c:run_for(9000)
+    t.eq(count_starts(), { 0, 0, 0 })
+    c:set_wall(3, c:node(1):eval "mk.time.wall_ms()")
+    c:restart(3)
+    c:run_for(3000)
+    t.eq(count_starts(), { 1, 1, 1 })
+    t.eq(find_problem(c, "leader_clock_disputed"), nil)
+  end)
+
+  t.it("waits at most 30 s, keeps the leadership and misses no slot", function()
+    local c <close> = start()
+    c:program("job", { run_ms = 10 })
+    local job = { name = "a", schedule = "@daily", argv = { "job" }, window_ms = 1000 }
+    t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = { job } }, trial_ms = 0 }))
+    cut_power(c, MIDNIGHT_MS - 6000, MIDNIGHT_MS - 8 * HOUR)
+    local term = c:node(1):status().term
+    c:run_for(28000)
+    t.eq(#c:programs "job", 0)
+    c:run_for(2200)
+    t.eq(#c:programs "job", 1)
+    t.eq(c:node(1):status().term, term)
+  end)
 end)

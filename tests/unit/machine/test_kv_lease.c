@@ -21,7 +21,8 @@ static void advance_time(struct host *h, int64_t ms)
     h->passed_ms += ms;
 }
 
-/* Returns the milliseconds until the state machine's next wakeup, or -1 if none is scheduled. */
+/* Returns the milliseconds until the state machine's next wakeup, 0 if it is due, or -1 if none is
+ * scheduled. */
 static int64_t wake_in_ms(struct host *h)
 {
     const struct machine_position now = {
@@ -31,7 +32,10 @@ static int64_t wake_in_ms(struct host *h)
     bool wanted = machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
     assert_string_equal(h->errmsg.text, "");
     assert_true(state_hash_equal(before, state_hash(h->state)));
-    return wanted ? in_ms : -1;
+    if (!wanted) {
+        return -1;
+    }
+    return in_ms > 0 ? in_ms : 0;
 }
 
 static void lease_expiry_deletes_attached_keys(void **ctx)
