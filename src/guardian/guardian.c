@@ -69,8 +69,9 @@ struct guardian {
     bool ready_notified; /* READY=1 was sent for this node process. */
     bool ever_ready;
     unsigned stop_requests;
-    uint64_t stop_until_us; /* Shutdown deadline that was last passed to systemd. */
-    bool killed_for_hang;   /* See kill_if_hung(). */
+    uint64_t stop_until_us;   /* Shutdown deadline that was last passed to systemd. */
+    uint64_t zombie_since_us; /* See abandon_if_blocked(). */
+    bool killed_for_hang;     /* See kill_if_hung(). */
     bool killed_by_watchdog;
 
     bool done;
@@ -358,13 +359,18 @@ static void schedule_restart(struct guardian *g, int status)
     }
 }
 
-static void on_node_exit(struct guardian *g, int status)
+static void forget_node(struct guardian *g)
 {
-    poll_page(g); /* The node may have become ready just before exiting. */
     g->node = 0;
     if (g->page->memory_holder != 0) {
         kill(g->page->memory_holder, SIGKILL);
     }
+}
+
+static void on_node_exit(struct guardian *g, int status)
+{
+    poll_page(g); /* The node may have become ready just before exiting. */
+    forget_node(g);
     send_exit_proof(g); /* The failover does not wait for the report. */
     crashes_report_exit(g->page, status, g->killed_for_hang || g->killed_by_watchdog,
                         g->options->log);
@@ -460,6 +466,24 @@ static void extend_stop_timeout(struct guardian *g, uint64_t now)
     notify_systemd(state);
 }
 
+/* A thread that waits for a hung mount can survive the exit of its process, which then cannot be
+ * reaped. It will run no more code, but its system call may yet take effect, so no proof is sent. */
+static void abandon_if_blocked(struct guardian *g, uint64_t now)
+{
+    if (g->stop_requests == 0 || g->node == 0 || !process_has_main_thread_exited(g->node)) {
+        return;
+    }
+    if (g->zombie_since_us == 0) {
+        g->zombie_since_us = now;
+    } else if (now - g->zombie_since_us > REAP_TIMEOUT_US) {
+        log_warn(g->options->log,
+                 "node has exited, but one of its threads is blocked in the kernel",
+                 log_i64("pid", g->node));
+        forget_node(g);
+        request_exit(g, EXIT_SUCCESS);
+    }
+}
+
 /* The guardian waits for cleanup commands, which a service manager would otherwise kill. */
 static bool should_exit(const struct guardian *g)
 {
@@ -536,6 +560,7 @@ static void run_once(struct guardian *g)
     kill_if_hung(g);
     service_watchdog(g, now);
     extend_stop_timeout(g, now);
+    abandon_if_blocked(g, now);
     exit_notices_step(g->notices, fds + FDS_FIXED, notices_count, now);
     send_cleanup_proofs(g);
     publish_orphan(g);

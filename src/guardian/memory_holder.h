@@ -9,11 +9,11 @@
 
 #include <sys/types.h>
 
+#include "os/thread.h"
+
 /* ThreadSanitizer would confuse the holder with the node's main thread. */
-#if defined(__has_feature)
-#if __has_feature(thread_sanitizer)
+#ifdef THREAD_SANITIZER
 #define MEMORY_HOLDER_DISABLED
-#endif
 #endif
 
 /* Starts the holder as a child of the guardian. The node must call this function before creating

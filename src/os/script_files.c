@@ -7,16 +7,15 @@
 #include <inttypes.h>
 #include <limits.h>
 #include <pthread.h>
-#include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/queue.h>
 #include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "base/alloc.h"
-#include "base/queue.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
 #include "os/systemd_sandbox.h"
@@ -24,7 +23,14 @@
 #include "wire/file_reply.h"
 #include "wire/writer.h"
 
-enum { QUEUED_MAX = 1 << 16, FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
+enum { FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
+/* The script host limits each generation of an app. A blocked lane also keeps the calls of earlier
+ * generations. */
+enum { LANE_JOBS_MAX = 4096, LANE_BYTES_MAX = 512 << 20 };
+enum {
+    IDLE_S = 60, /* time without a call after which a lane ends */
+    STOP_S = 3,  /* time without progress after which a stop abandons the lanes */
+};
 
 /* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
 static const char temp_prefix[] = ".mk-new-";
@@ -32,7 +38,6 @@ static const char copy_prefix[] = SCRIPT_FILES_COPY_PREFIX;
 
 struct job {
     TAILQ_ENTRY(job) link;
-    char *app;
     uint64_t call;
     enum files_operation operation;
     char path[FILES_PATH_MAX + 1];
@@ -41,21 +46,40 @@ struct job {
     bool no_follow;
     int mode;
     struct files_ownership ownership;
+    /* The outcome, once a lane has run the job. */
+    enum err err;
+    struct errmsg errmsg;
+    struct buffer result;
 };
 TAILQ_HEAD(job_list, job);
+
+/* The pending calls of one app, and the thread that runs them. The thread frees the lane. */
+struct lane {
+    LIST_ENTRY(lane) link;
+    struct script_files *files;
+    char *app;
+    struct job_list jobs; /* The first one is running, or about to. */
+    uint32_t jobs_count;
+    size_t size_bytes; /* data in the jobs */
+    pthread_cond_t has_work;
+};
 
 struct script_files {
     struct files_port port;
     struct script_files_options options;
     char *dir;
-    struct queue jobs;
-    pthread_t thread;
-    pthread_mutex_t lock; /* protects started and stopped */
-    bool started, stopped;
-    atomic_bool silent; /* suppresses replies */
+    pthread_t reply_thread;
+
+    pthread_mutex_t lock; /* Protects the rest, and all lanes. */
+    LIST_HEAD(, lane) lanes;
+    uint32_t lanes_count;
+    struct job_list finished;   /* jobs that await their reply */
+    pthread_cond_t has_changed; /* A job or a lane has ended, or the port has stopped. */
+    bool is_started, is_swept, is_stopped;
+    bool is_released; /* The last lane must free this object. */
 };
 
-/* ---- on the thread --------------------------------------------------------------------------- */
+/* ---- operations ------------------------------------------------------------------------------ */
 
 /* Builds the full path. For a durable write, follows symlinks, because it is the target's directory
  * that changes. Returns false if the path is too long. */
@@ -397,32 +421,6 @@ static void remove_temp_files(const struct script_files *f)
     nftw(f->dir, remove_if_temp, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
 }
 
-static void send_reply(const struct script_files *f, const struct job *job, enum err e,
-                       const struct errmsg *errmsg, struct bytes result)
-{
-    struct buffer text = {0};
-    if (e != ERR_OK) {
-        buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir, errmsg->text);
-        /* The sandbox does not restrict the node's own directory. */
-        const char *hint = job->path[0] == '/' ? systemd_sandbox_hint(buffer_text(&text)) : NULL;
-        if (hint != NULL) {
-            buffer_add_format(&text, "; %s", hint);
-        }
-    }
-    if (!atomic_load(&f->silent)) {
-        f->options.reply(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,
-                         slice_copy(result));
-    }
-    buffer_close(&text);
-}
-
-static void job_free(struct job *job)
-{
-    slice_close(&job->data);
-    free(job->app);
-    free(job);
-}
-
 static enum err run_operation(const char *dir, const struct job *job, struct buffer *result,
                               struct errmsg *errmsg)
 {
@@ -466,67 +464,9 @@ static enum err run_job(const char *dir, const struct job *job, struct buffer *r
     return e;
 }
 
-static void execute_job(const struct script_files *f, const struct job *job)
-{
-    struct errmsg errmsg = {""};
-    struct buffer result = {0};
-    enum err e = run_job(f->dir, job, &result, &errmsg);
-    send_reply(f, job, e, &errmsg, buffer_bytes(&result));
-    buffer_close(&result);
-}
-
-/* Ends the turn of an app: moves its jobs behind all others, including those that have just arrived.
- * Removes and returns the first job, or NULL. */
-static struct job *take_next(struct script_files *f, struct job_list *waiting, const char *app)
-{
-    struct job_list moved = TAILQ_HEAD_INITIALIZER(moved);
-    struct job *job, *next;
-    while ((job = queue_pop(&f->jobs)) != NULL) {
-        TAILQ_INSERT_TAIL(waiting, job, link);
-    }
-    for (job = TAILQ_FIRST(waiting); job != NULL; job = next) {
-        next = TAILQ_NEXT(job, link);
-        if (strcmp(job->app, app) == 0) {
-            TAILQ_REMOVE(waiting, job, link);
-            TAILQ_INSERT_TAIL(&moved, job, link);
-        }
-    }
-    TAILQ_CONCAT(waiting, &moved, link);
-    if ((job = TAILQ_FIRST(waiting)) != NULL) {
-        TAILQ_REMOVE(waiting, job, link);
-    }
-    return job;
-}
-
-static void *thread_main(void *ctx)
-{
-    struct script_files *f = ctx;
-    struct job_list waiting = TAILQ_HEAD_INITIALIZER(waiting);
-    struct job *job, *next = NULL;
-    remove_temp_files(f);
-    while ((job = next != NULL ? next : queue_wait(&f->jobs)) != NULL) {
-        execute_job(f, job);
-        next = take_next(f, &waiting, job->app);
-        job_free(job);
-    }
-    return NULL;
-}
-
-/* ---- port operations ------------------------------------------------------------------------- */
-
-/* Starts the thread unless it is running. The caller holds the lock. */
-static bool start(struct script_files *f)
-{
-    if (!f->started) {
-        f->started = thread_start(thread_main, f, &f->thread) == 0;
-    }
-    return f->started;
-}
-
 static struct job *job_new(const struct files_request *request)
 {
     struct job *job = NEW(struct job);
-    job->app = alloc_string(request->app != NULL ? request->app : "");
     job->operation = request->operation;
     job->mode = request->mode;
     job->ownership = request->ownership;
@@ -535,6 +475,13 @@ static struct job *job_new(const struct files_request *request)
     snprintf(job->path, sizeof job->path, "%s", request->path);
     job->data = slice_copy(request->data);
     return job;
+}
+
+static void job_free(struct job *job)
+{
+    slice_close(&job->data);
+    buffer_close(&job->result);
+    free(job);
 }
 
 enum err script_files_run(const char *dir, const struct files_request *request,
@@ -547,14 +494,195 @@ enum err script_files_run(const char *dir, const struct files_request *request,
     return e;
 }
 
+/* ---- lanes ----------------------------------------------------------------------------------- */
+
+/* Returns false if the condition was not signaled in time. The caller holds the lock. */
+static bool wait_for(struct script_files *f, pthread_cond_t *condition, int seconds)
+{
+    struct timespec until;
+    clock_gettime(CLOCK_MONOTONIC, &until);
+    until.tv_sec += seconds;
+    return pthread_cond_timedwait(condition, &f->lock, &until) == 0;
+}
+
+static void init_condition(pthread_cond_t *condition)
+{
+    pthread_condattr_t attributes;
+    pthread_condattr_init(&attributes);
+    pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
+    pthread_cond_init(condition, &attributes);
+    pthread_condattr_destroy(&attributes);
+}
+
+static void destroy(struct script_files *f)
+{
+    pthread_cond_destroy(&f->has_changed);
+    pthread_mutex_destroy(&f->lock);
+    free(f->dir);
+    free(f);
+}
+
+/* Returns the next job, or NULL if the lane should end. The caller holds the lock. */
+static struct job *wait_for_job(struct lane *lane)
+{
+    struct script_files *f = lane->files;
+    while (!f->is_swept) { /* The sweep would remove the temporary file of a write. */
+        pthread_cond_wait(&f->has_changed, &f->lock);
+    }
+    while (TAILQ_EMPTY(&lane->jobs) && !f->is_stopped && wait_for(f, &lane->has_work, IDLE_S)) {
+    }
+    return TAILQ_FIRST(&lane->jobs);
+}
+
+/* The caller holds the lock. */
+static void finish_job(struct lane *lane, struct job *job)
+{
+    struct script_files *f = lane->files;
+    TAILQ_REMOVE(&lane->jobs, job, link);
+    lane->jobs_count--;
+    lane->size_bytes -= job->data.size;
+    if (f->is_stopped) {
+        job_free(job);
+    } else {
+        TAILQ_INSERT_TAIL(&f->finished, job, link);
+    }
+    pthread_cond_broadcast(&f->has_changed);
+}
+
+/* Gives the calling thread its own table of descriptors. Otherwise, each child process would inherit
+ * a file that is open on a hung mount, and block when it closes that file. */
+static void unshare_descriptors(void)
+{
+#ifndef THREAD_SANITIZER /* It assumes that a number is the same descriptor in all threads. */
+    close_range(STDERR_FILENO + 1, ~0u, CLOSE_RANGE_UNSHARE);
+#endif
+}
+
+static void *run_lane(void *ctx)
+{
+    struct lane *lane = ctx;
+    struct script_files *f = lane->files;
+    unshare_descriptors();
+    pthread_mutex_lock(&f->lock);
+    for (struct job *job; (job = wait_for_job(lane)) != NULL;) {
+        const bool is_wanted = !f->is_released;
+        pthread_mutex_unlock(&f->lock);
+        if (is_wanted) {
+            job->err = run_job(f->dir, job, &job->result, &job->errmsg);
+        }
+        pthread_mutex_lock(&f->lock);
+        finish_job(lane, job);
+    }
+    LIST_REMOVE(lane, link);
+    pthread_cond_destroy(&lane->has_work);
+    free(lane->app);
+    free(lane);
+    const bool is_last = --f->lanes_count == 0 && f->is_released;
+    pthread_cond_broadcast(&f->has_changed);
+    pthread_mutex_unlock(&f->lock);
+    if (is_last) {
+        destroy(f);
+    }
+    return NULL;
+}
+
+/* Returns NULL if no further thread can be started. The caller holds the lock. */
+static struct lane *find_or_add_lane(struct script_files *f, const char *app)
+{
+    struct lane *lane;
+    LIST_FOREACH (lane, &f->lanes, link) {
+        if (strcmp(lane->app, app) == 0) {
+            return lane;
+        }
+    }
+    pthread_t thread;
+    lane = NEW(struct lane);
+    lane->files = f;
+    if (f->lanes_count == SCRIPT_FILES_THREADS_MAX || thread_start(run_lane, lane, &thread) != 0) {
+        free(lane);
+        return NULL;
+    }
+    pthread_detach(thread);
+    lane->app = alloc_string(app);
+    TAILQ_INIT(&lane->jobs);
+    init_condition(&lane->has_work);
+    LIST_INSERT_HEAD(&f->lanes, lane, link);
+    f->lanes_count++;
+    return lane;
+}
+
+/* ---- replies --------------------------------------------------------------------------------- */
+
+static void send_reply(const struct script_files *f, const struct job *job)
+{
+    struct buffer text = {0};
+    if (job->err != ERR_OK) {
+        buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir,
+                          job->errmsg.text);
+        /* The sandbox does not restrict the node's own directory. */
+        const char *hint = job->path[0] == '/' ? systemd_sandbox_hint(buffer_text(&text)) : NULL;
+        if (hint != NULL) {
+            buffer_add_format(&text, "; %s", hint);
+        }
+    }
+    f->options.reply(f->options.ctx, job->call, job->err,
+                     job->err != ERR_OK ? buffer_text(&text) : NULL,
+                     slice_copy(buffer_bytes(&job->result)));
+    buffer_close(&text);
+}
+
+/* The lanes cannot reply themselves, because the callback needs the descriptors of the process. */
+static void *run_replies(void *ctx)
+{
+    struct script_files *f = ctx;
+    remove_temp_files(f);
+    pthread_mutex_lock(&f->lock);
+    f->is_swept = true;
+    pthread_cond_broadcast(&f->has_changed);
+    while (!f->is_stopped || !TAILQ_EMPTY(&f->finished)) {
+        struct job *job = TAILQ_FIRST(&f->finished);
+        if (job == NULL) {
+            pthread_cond_wait(&f->has_changed, &f->lock);
+            continue;
+        }
+        TAILQ_REMOVE(&f->finished, job, link);
+        pthread_mutex_unlock(&f->lock);
+        send_reply(f, job);
+        job_free(job);
+        pthread_mutex_lock(&f->lock);
+    }
+    pthread_mutex_unlock(&f->lock);
+    return NULL;
+}
+
+/* ---- port operations ------------------------------------------------------------------------- */
+
+/* Returns false, and leaves the job to the caller, if there is no room. The caller holds the lock. */
+static bool enqueue(struct script_files *f, const char *app, struct job *job)
+{
+    if (!f->is_started) {
+        f->is_started = thread_start(run_replies, f, &f->reply_thread) == 0;
+    }
+    struct lane *lane = f->is_started ? find_or_add_lane(f, app) : NULL;
+    if (lane == NULL || lane->jobs_count == LANE_JOBS_MAX ||
+        lane->size_bytes + job->data.size > LANE_BYTES_MAX) {
+        return false;
+    }
+    TAILQ_INSERT_TAIL(&lane->jobs, job, link);
+    lane->jobs_count++;
+    lane->size_bytes += job->data.size;
+    pthread_cond_signal(&lane->has_work);
+    return true;
+}
+
 static void submit(void *ctx, uint64_t call, const struct files_request *request)
 {
     struct script_files *f = ctx;
     struct job *job = job_new(request);
     job->call = call;
     pthread_mutex_lock(&f->lock);
-    bool is_stopped = f->stopped;
-    bool is_queued = !is_stopped && start(f) && queue_push(&f->jobs, job);
+    bool is_stopped = f->is_stopped;
+    bool is_queued = !is_stopped && enqueue(f, request->app != NULL ? request->app : "", job);
     pthread_mutex_unlock(&f->lock);
     if (is_queued) {
         return;
@@ -574,8 +702,10 @@ struct script_files *script_files_new(const struct script_files_options *options
     f->options = *options;
     f->dir = alloc_string(options->dir);
     f->port = (struct files_port){.ctx = f, .submit = submit};
-    queue_init(&f->jobs, QUEUED_MAX, NULL, NULL);
     pthread_mutex_init(&f->lock, NULL);
+    init_condition(&f->has_changed);
+    LIST_INIT(&f->lanes);
+    TAILQ_INIT(&f->finished);
     return f;
 }
 
@@ -585,13 +715,18 @@ void script_files_stop(struct script_files *f)
         return;
     }
     pthread_mutex_lock(&f->lock);
-    bool is_running = f->started && !f->stopped;
-    f->stopped = true;
+    bool is_running = f->is_started && !f->is_stopped;
+    f->is_stopped = true;
+    pthread_cond_broadcast(&f->has_changed);
+    struct lane *lane;
+    LIST_FOREACH (lane, &f->lanes, link) {
+        pthread_cond_signal(&lane->has_work);
+    }
+    while (is_running && f->lanes_count > 0 && wait_for(f, &f->has_changed, STOP_S)) {
+    }
     pthread_mutex_unlock(&f->lock);
-    atomic_store(&f->silent, true);
     if (is_running) {
-        queue_shutdown(&f->jobs);
-        pthread_join(f->thread, NULL);
+        pthread_join(f->reply_thread, NULL);
     }
 }
 
@@ -601,10 +736,13 @@ void script_files_free(struct script_files *f)
         return;
     }
     script_files_stop(f);
-    pthread_mutex_destroy(&f->lock);
-    queue_close(&f->jobs);
-    free(f->dir);
-    free(f);
+    pthread_mutex_lock(&f->lock);
+    f->is_released = true;
+    const bool is_unused = f->lanes_count == 0;
+    pthread_mutex_unlock(&f->lock);
+    if (is_unused) {
+        destroy(f);
+    }
 }
 
 const struct files_port *script_files_port(const struct script_files *f)

@@ -1,5 +1,6 @@
-/* Implements port/files.h on a lazily started thread, so that a slow file system blocks neither the
- * consensus loop nor scripts. Apps take turns, one operation at a time. */
+/* Implements port/files.h with one thread for each app that uses files, so that a hung file system
+ * blocks neither the consensus loop, nor scripts, nor the calls of other apps. An app is identified
+ * by its name, so its calls stay in order across its generations. */
 #ifndef MK_OS_SCRIPT_FILES_H
 #define MK_OS_SCRIPT_FILES_H
 
@@ -11,11 +12,15 @@
  * temporary file, although it has the prefix of one. */
 #define SCRIPT_FILES_COPY_PREFIX ".mk-new-copy-"
 
+/* Exceeds what the apps of a node need. Only removed apps whose calls are still blocked can use up
+ * the rest, and further apps then get BUSY. */
+enum { SCRIPT_FILES_THREADS_MAX = 512 };
+
 struct script_files;
 
 struct script_files_options {
     const char *dir; /* base for relative paths, created on first write; copied */
-    /* Completes a port call, on the file thread or the calling thread. Takes ownership of the
+    /* Completes a port call, on another thread or the calling one. Takes ownership of the
      * result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);
@@ -23,10 +28,11 @@ struct script_files_options {
 };
 
 struct script_files *script_files_new(const struct script_files_options *options);
-/* Finishes queued jobs without replying and joins the thread. Later calls are ignored. Another
- * thread may use the port concurrently. Accepts NULL. */
+/* Waits for the pending calls, but gives up when none has finished for a few seconds. No reply follows
+ * its return, and later calls are ignored. Another thread may use the port concurrently. Accepts
+ * NULL. */
 void script_files_stop(struct script_files *f);
-/* Stops the thread if it is running and frees the object. Accepts NULL. */
+/* Stops the port and frees the object. Calls that have not begun are dropped. Accepts NULL. */
 void script_files_free(struct script_files *f);
 const struct files_port *script_files_port(const struct script_files *f);
 

@@ -4,6 +4,12 @@
 
 #include <pthread.h>
 
+#if defined(__has_feature)
+#if __has_feature(thread_sanitizer)
+#define THREAD_SANITIZER
+#endif
+#endif
+
 /* Starts a joinable thread that runs run(ctx). The thread leaves all signals to the main thread,
  * except for those of a crash (backtrace.h). Returns 0 or an errno value. */
 int thread_start(void *(*run)(void *ctx), void *ctx, pthread_t *out);

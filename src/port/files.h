@@ -4,9 +4,9 @@
  * demand. Absolute paths refer to the host file system. The caller must reject empty, "." and ".."
  * components, but may list "/" and "", the per-node directory.
  *
- * The caller assigns call IDs. The calls of one app run in order. Each completes exactly once, on
- * any thread, through the implementation's completion callback. The port neither blocks nor invokes
- * the callback directly. */
+ * The caller assigns call IDs. The calls of one app run in order, and a blocked call delays no other
+ * app. Each completes exactly once, on any thread, through the implementation's completion callback.
+ * The port neither blocks nor invokes the callback directly. */
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 

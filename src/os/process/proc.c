@@ -61,6 +61,17 @@ uint64_t process_main_thread_cpu_us(pid_t pid)
     return (user + system) * 1000000 / (uint64_t)sysconf(_SC_CLK_TCK);
 }
 
+bool process_has_main_thread_exited(pid_t pid)
+{
+    char path[64];
+    struct buffer text = {0};
+    snprintf(path, sizeof path, "/proc/%d/task/%d/stat", (int)pid, (int)pid);
+    const char *rest = strrchr(read_file(path, &text), ')');
+    const bool is_zombie = rest != NULL && strncmp(rest, ") Z", 3) == 0;
+    buffer_close(&text);
+    return is_zombie;
+}
+
 /* ---- children ------------------------------------------------------------------------------- */
 
 bool process_is_child(pid_t pid)

@@ -33,6 +33,8 @@ bool process_is_child(pid_t pid);
 /* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for
  * zombies. */
 uint64_t process_main_thread_cpu_us(pid_t pid);
+/* Returns true for a zombie, even if it cannot be reaped because another thread is still blocked. */
+bool process_has_main_thread_exited(pid_t pid);
 
 enum { PROCESS_NAME_MAX = 16 };
 /* Copies the process name, or "" if the process does not exist. */

@@ -244,25 +244,16 @@ static void calls_run_asynchronously_in_order(void **state)
     }
 }
 
-static void apps_take_turns(void **state)
+static void threads_are_bounded(void **state)
 {
-    static const char *const apps[] = {"a", "a", "a", "a", "b", "b", "c"};
-    static const uint64_t order[] = {0, 4, 6, 1, 5, 2, 3};
     struct fixture *f = *state;
     const struct files_port *port = script_files_port(f->files);
-    pthread_mutex_lock(&f->replies.lock); /* The first call cannot end before all are queued. */
-    for (size_t i = 0; i < sizeof apps / sizeof *apps; i++) {
-        port->submit(
-            port->ctx, i,
-            &(struct files_request){.operation = FILES_READ, .app = apps[i], .path = "missing"});
-    }
-    pthread_mutex_unlock(&f->replies.lock);
-    for (size_t i = 0; i < sizeof order / sizeof *order; i++) {
-        struct reply *a = queue_wait(&f->replies);
-        assert_int_equal(a->call, order[i]);
-        slice_close(&a->result);
-        free(a->message);
-        free(a);
+    for (int i = 0; i <= SCRIPT_FILES_THREADS_MAX; i++) {
+        char app[16];
+        snprintf(app, sizeof app, "%d", i);
+        port->submit(port->ctx, ++f->calls,
+                     &(struct files_request){.operation = FILES_READ, .app = app, .path = "a"});
+        expect(f, i < SCRIPT_FILES_THREADS_MAX ? ERR_NOT_FOUND : ERR_BUSY, "");
     }
 }
 
@@ -375,7 +366,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(removing_a_symlink_preserves_its_target, set_up, tear_down),
         cmocka_unit_test_setup_teardown(oversized_directory_is_not_truncated, set_up, tear_down),
         cmocka_unit_test_setup_teardown(calls_run_asynchronously_in_order, set_up, tear_down),
-        cmocka_unit_test_setup_teardown(apps_take_turns, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(threads_are_bounded, set_up, tear_down),
         cmocka_unit_test_setup_teardown(no_replies_are_sent_after_stop, set_up, tear_down),
         cmocka_unit_test_setup_teardown(stop_can_race_with_the_first_call, set_up, tear_down),
     };
