@@ -405,6 +405,7 @@ static void check_connections(size_t count, const char *setting, size_t limit, s
 static void check_health(void *ctx, struct problems *out)
 {
     const struct daemon *d = ctx;
+    daemon_scripts_check_health(d->scripts, out);
     if (d->keys.defects.cause.text[0] != 0) {
         problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", d->keys.defects.cause.text);
     }

@@ -15,6 +15,7 @@
 #include "net/http/calls.h"
 #include "net/script_sockets.h"
 #include "node/options.h"
+#include "os/blocked_calls.h"
 #include "os/process/processes.h"
 #include "os/script_files.h"
 #include "os/script_timer.h"
@@ -42,6 +43,7 @@ struct daemon_scripts {
     struct script_timer *timer; /* preempts long-running scripts */
     struct script_host *host;
     const char *data_dir;
+    struct blocked_calls *blocked_calls;
     struct processes *processes;
     struct http_calls *http;
     struct script_sockets *sockets;
@@ -175,6 +177,7 @@ static enum err open_processes(struct daemon_scripts *s, const struct daemon_scr
     const struct processes_options options = {
         .log = o->log,
         .page = o->page,
+        .blocked_calls = s->blocked_calls,
         .reply = on_reply,
         .ctx = s,
     };
@@ -220,8 +223,8 @@ static void open_files(struct daemon_scripts *s)
 {
     struct buffer dir = {0};
     buffer_add_format(&dir, "%s/files", s->data_dir);
-    s->files = script_files_new(
-        &(struct script_files_options){.dir = buffer_text(&dir), .reply = on_reply, .ctx = s});
+    s->files = script_files_new(&(struct script_files_options){
+        .dir = buffer_text(&dir), .blocked_calls = s->blocked_calls, .reply = on_reply, .ctx = s});
     buffer_close(&dir);
 }
 
@@ -262,6 +265,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     queue_init(&s->events, REQUESTS_QUEUED_MAX, wake_loop, s);
     s->on_event = o->on_event;
     s->ctx = o->ctx;
+    s->blocked_calls = blocked_calls_new(o->clock);
     enum err e = script_timer_new(&s->timer, errmsg);
     e = e != ERR_OK ? e : open_processes(s, o, errmsg);
     if (e != ERR_OK) {
@@ -271,11 +275,15 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->http = http_calls_new(&(struct http_calls_options){
         .agent = "moonkeeper/" MK_VERSION,
         .override = o->http_override,
+        .blocked_calls = s->blocked_calls,
         .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
         .reply = on_reply,
         .ctx = s});
-    s->sockets = script_sockets_new(&(struct script_sockets_options){
-        .sockets_max = o->sockets_max, .reply = on_reply, .ctx = s});
+    s->sockets =
+        script_sockets_new(&(struct script_sockets_options){.sockets_max = o->sockets_max,
+                                                            .blocked_calls = s->blocked_calls,
+                                                            .reply = on_reply,
+                                                            .ctx = s});
     open_files(s);
     build_child_env(&s->child_env, config);
     daemon_http_list(add_builtin_path, &s->no_route_message);
@@ -351,6 +359,13 @@ void daemon_scripts_drain(struct daemon_scripts *s)
     }
 }
 
+void daemon_scripts_check_health(struct daemon_scripts *s, struct problems *out)
+{
+    if (s != NULL) {
+        blocked_calls_check_health(s->blocked_calls, out);
+    }
+}
+
 void daemon_scripts_stop(struct daemon_scripts *s)
 {
     if (s != NULL) {
@@ -376,6 +391,7 @@ void daemon_scripts_close(struct daemon_scripts *s)
     http_calls_free(s->http);
     script_sockets_free(s->sockets);
     script_files_free(s->files);
+    blocked_calls_free(s->blocked_calls);
     script_timer_free(s->timer);
     struct script_event *event;
     while ((event = queue_pop(&s->events)) != NULL) {

@@ -42,6 +42,8 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
                            void *ctx);
 /* Passes queued script requests to the node. Call on the loop after a wakeup. */
 void daemon_scripts_drain(struct daemon_scripts *s);
+/* Adds the problems of blocked calls. Accepts NULL. */
+void daemon_scripts_check_health(struct daemon_scripts *s, struct problems *out);
 /* Stops all scripts. Accepts NULL. */
 void daemon_scripts_stop(struct daemon_scripts *s);
 /* Call after freeing the node. Accepts NULL. */

@@ -19,6 +19,7 @@
 #include "net/resolver.h"
 #include "net/socket.h"
 #include "net/stream.h"
+#include "os/blocked_calls.h"
 #include "os/systemd_sandbox.h"
 #include "os/thread.h"
 
@@ -54,6 +55,7 @@ struct connection {
 
     /* Used only by the socket thread. */
     struct resolver *resolver;
+    struct watched_call lookup;
     struct address_list candidates;
     struct event *event;
     struct tls *own_tls; /* NULL unless the socket has custom TLS options. */
@@ -290,8 +292,9 @@ static bool is_abandoned(struct connection *c)
     return result;
 }
 
-static void end_lookup(struct connection *c)
+static void end_lookup(struct connection *c, bool is_answered)
 {
+    blocked_calls_end(c->all->options.blocked_calls, &c->lookup, is_answered);
     c->resolver = NULL;
     LIST_REMOVE(c, lookup_link);
     c->all->lookups_count--;
@@ -300,7 +303,7 @@ static void end_lookup(struct connection *c)
 static void on_resolved(void *ctx, const struct address_list *found, const struct errmsg *errmsg)
 {
     struct connection *c = ctx;
-    end_lookup(c);
+    end_lookup(c, found != NULL);
     if (is_abandoned(c)) {
         free_socket(c);
     } else if (found == NULL) {
@@ -332,6 +335,7 @@ static void begin_connect(struct connection *c)
         finish_call(c, ERR_BUSY,
                     "earlier host name lookups have not finished; check the DNS server");
     } else {
+        blocked_calls_begin(all->options.blocked_calls, &c->lookup);
         c->resolver = resolver_start(all->loop, &c->address, on_resolved, c);
         LIST_INSERT_HEAD(&all->lookups, c, lookup_link);
         all->lookups_count++;
@@ -414,6 +418,7 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
                              .address.port = spec->port,
                              .is_datagram = spec->is_datagram,
                              .stream.fd = -1,
+                             .lookup.label = spec->lookup_label,
                              .call = call};
     text_copy(c->address.host, sizeof c->address.host, spec->host);
     struct errmsg errmsg = {""};
@@ -645,7 +650,7 @@ void script_sockets_free(struct script_sockets *all)
     struct connection *c;
     while ((c = LIST_FIRST(&all->lookups)) != NULL) {
         resolver_cancel(c->resolver);
-        end_lookup(c);
+        end_lookup(c, false);
         enqueue(c);
     }
     bool is_closed;

@@ -7,10 +7,12 @@
 
 #include "port/sockets.h"
 
+struct blocked_calls;
 struct script_sockets;
 
 struct script_sockets_options {
-    uint32_t sockets_max; /* One app may open a quarter of them. */
+    uint32_t sockets_max;                /* One app may open a quarter of them. */
+    struct blocked_calls *blocked_calls; /* borrowed; may be NULL */
     /* Completes a port call, on either thread. It must not call the port. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);

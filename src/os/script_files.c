@@ -16,6 +16,7 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
+#include "os/blocked_calls.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
 #include "os/systemd_sandbox.h"
@@ -46,6 +47,7 @@ struct job {
     bool no_follow;
     int mode;
     struct files_ownership ownership;
+    struct watched_call watched;
     /* The outcome, once a lane has run the job. */
     enum err err;
     struct errmsg errmsg;
@@ -467,6 +469,7 @@ static enum err run_job(const char *dir, const struct job *job, struct buffer *r
 static struct job *job_new(const struct files_request *request)
 {
     struct job *job = NEW(struct job);
+    job->watched.label = request->label;
     job->operation = request->operation;
     job->mode = request->mode;
     job->ownership = request->ownership;
@@ -538,6 +541,7 @@ static struct job *wait_for_job(struct lane *lane)
 static void finish_job(struct lane *lane, struct job *job)
 {
     struct script_files *f = lane->files;
+    blocked_calls_end(f->options.blocked_calls, &job->watched, true);
     TAILQ_REMOVE(&lane->jobs, job, link);
     lane->jobs_count--;
     lane->size_bytes -= job->data.size;
@@ -566,6 +570,9 @@ static void *run_lane(void *ctx)
     pthread_mutex_lock(&f->lock);
     for (struct job *job; (job = wait_for_job(lane)) != NULL;) {
         const bool is_wanted = !f->is_released;
+        if (is_wanted) {
+            blocked_calls_begin(f->options.blocked_calls, &job->watched);
+        }
         pthread_mutex_unlock(&f->lock);
         if (is_wanted) {
             job->err = run_job(f->dir, job, &job->result, &job->errmsg);
@@ -738,6 +745,12 @@ void script_files_free(struct script_files *f)
     script_files_stop(f);
     pthread_mutex_lock(&f->lock);
     f->is_released = true;
+    struct lane *lane;
+    LIST_FOREACH (lane, &f->lanes, link) { /* A blocked lane outlives the registry. */
+        if (!TAILQ_EMPTY(&lane->jobs)) {
+            blocked_calls_end(f->options.blocked_calls, &TAILQ_FIRST(&lane->jobs)->watched, false);
+        }
+    }
     const bool is_unused = f->lanes_count == 0;
     pthread_mutex_unlock(&f->lock);
     if (is_unused) {

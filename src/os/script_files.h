@@ -16,10 +16,12 @@
  * the rest, and further apps then get BUSY. */
 enum { SCRIPT_FILES_THREADS_MAX = 512 };
 
+struct blocked_calls;
 struct script_files;
 
 struct script_files_options {
     const char *dir; /* base for relative paths, created on first write; copied */
+    struct blocked_calls *blocked_calls; /* borrowed; may be NULL */
     /* Completes a port call, on another thread or the calling one. Takes ownership of the
      * result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,

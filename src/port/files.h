@@ -15,6 +15,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "port/call_label.h"
 
 enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024, FILES_MODE_DEFAULT = -1 };
 
@@ -54,6 +55,7 @@ struct files_ownership {
 struct files_request {
     enum files_operation operation;
     const char *app; /* name of the caller; may be NULL */
+    struct call_label label;
     const char *path;
     struct bytes data; /* for writing and appending */
     bool starts_line;  /* FILES_APPEND: first end the file's last line if it has no newline. */

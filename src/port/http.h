@@ -22,6 +22,7 @@
 
 #include "base/bytes.h"
 #include "base/url.h"
+#include "port/call_label.h"
 
 struct http_field {
     const char *name;  /* a token (RFC 9110 §5.1) */
@@ -47,6 +48,7 @@ struct http_spec {
     uint64_t owner;     /* Identifies the app, whose abandoned DNS lookups are limited. */
     const char *method; /* GET, HEAD, POST, PUT, DELETE, OPTIONS or PATCH */
     const struct url *url;
+    struct call_label lookup_label;
     const struct http_field *fields;
     size_t fields_count;
     struct bytes body;

@@ -21,6 +21,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "port/call_label.h"
 
 enum process_stream { PROCESS_STDOUT, PROCESS_STDERR, PROCESS_STREAMS };
 
@@ -94,6 +95,7 @@ struct process_spec {
     /* Regular file to use as stdin, or NULL. It is opened as the node's user, and must not be a
      * symbolic link. The simulator ignores it. */
     const char *input_path;
+    struct call_label start_label;
     bool input;                 /* Connect stdin to a pipe; otherwise stdin is empty. */
     bool read[PROCESS_STREAMS]; /* Capture the stream instead of discarding it. */
     uint64_t token;             /* Fencing token of the associated leadership, or 0. */

@@ -17,6 +17,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "port/call_label.h"
 
 enum {
     SOCKET_HOST_MAX = 255,
@@ -29,6 +30,7 @@ struct socket_spec {
     const char *host; /* A name, an IP address without brackets, or the path of a Unix socket. */
     uint16_t port;    /* 0 if host is a path, which must be absolute. */
     bool is_datagram;
+    struct call_label lookup_label;
     uint64_t timeout_us; /* The caller enforces it. The simulator reports it to tests. */
 };
 

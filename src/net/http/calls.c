@@ -228,10 +228,12 @@ struct http_calls *http_calls_new(const struct http_calls_options *options)
     all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
     /* The loop needs descriptors, which may be exhausted by the time of the first request. */
     all->loop = loop_new();
-    all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
-                                                                .agent = all->agent,
-                                                                .connect_to = all->options.override,
-                                                                .proxies = all->options.proxies});
+    all->client =
+        http_client_new(&(struct http_client_options){.loop = all->loop,
+                                                      .agent = all->agent,
+                                                      .blocked_calls = options->blocked_calls,
+                                                      .connect_to = all->options.override,
+                                                      .proxies = all->options.proxies});
     loop_on_wake(all->loop, process_commands, all);
     pthread_mutex_init(&all->lock, NULL);
     queue_init(&all->commands, COMMANDS_MAX, wake_loop, all);

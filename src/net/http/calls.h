@@ -8,12 +8,14 @@
 #include "net/http/proxy.h"
 #include "port/http.h"
 
+struct blocked_calls;
 struct http_calls;
 
 struct http_calls_options {
-    const char *agent;                  /* copied */
-    const struct address *override;     /* destination override for tests, or NULL; copied */
-    struct http_proxy_settings proxies; /* borrowed */
+    const char *agent;                   /* copied */
+    const struct address *override;      /* destination override for tests, or NULL; copied */
+    struct http_proxy_settings proxies;  /* borrowed */
+    struct blocked_calls *blocked_calls; /* borrowed; may be NULL */
     /* Completes a port call, on the HTTP thread or the calling thread. Takes ownership of the
      * result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,

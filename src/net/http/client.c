@@ -15,6 +15,7 @@
 #include "base/assert.h"
 #include "net/http/libcurl.h"
 #include "net/http/pool.h"
+#include "os/blocked_calls.h"
 #include "wire/http_reply.h"
 
 enum { HEADER_BYTES_MAX = 64 << 10, CA_CACHE_SECONDS = 270 };
@@ -34,6 +35,7 @@ struct http_exchange {
     struct loop_timer *timer; /* Fires at the timeout, or at once if the transfer cannot start. */
     enum lookup lookup;       /* The DNS lookup that precedes the connection. */
     bool canceled;            /* The exchange only waits for the end of that lookup. */
+    struct watched_call watched_lookup;
 
     size_t header_bytes;
     struct buffer header_lines; /* Latest response headers, unfolded and separated by LF. */
@@ -54,6 +56,7 @@ struct http_client {
     char *agent;
     struct buffer connect_to; /* Rule for CURLOPT_CONNECT_TO, or empty. */
     struct http_proxy_settings proxies;
+    struct blocked_calls *blocked_calls;
     CURLM *multi;             /* NULL before the first request. */
     struct loop_timer *timer; /* Drives libcurl's internal timeouts. */
     struct http_pools pools;
@@ -175,6 +178,7 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
 static void free_exchange(struct http_exchange *x)
 {
     LIST_REMOVE(x, link);
+    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, false);
     if (x->easy != NULL) {
         libcurl.multi_remove_handle(x->client->multi, x->easy);
         libcurl.easy_cleanup(x->easy);
@@ -369,6 +373,7 @@ static int on_lookup_start(void *resolver, void *reserved, void *ctx)
     /* A SOCKS proxy can cause a second lookup, which open_socket() does not follow. */
     if (x->lookup == LOOKUP_NOT_STARTED) {
         x->lookup = LOOKUP_RUNNING;
+        blocked_calls_begin(x->client->blocked_calls, &x->watched_lookup);
     }
     return 0;
 }
@@ -378,6 +383,7 @@ static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_so
     (void)purpose;
     struct http_exchange *x = ctx;
     x->lookup = LOOKUP_FINISHED;
+    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, true);
     if (x->canceled) {
         return CURL_SOCKET_BAD;
     }
@@ -491,6 +497,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
     x->owner = spec->owner;
+    x->watched_lookup.label = spec->lookup_label;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
     x->host = alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
     x->body_bytes_max = spec->reply_bytes_max;
@@ -539,6 +546,7 @@ struct http_client *http_client_new(const struct http_client_options *options)
     c->loop = options->loop;
     c->agent = alloc_string(options->agent);
     c->proxies = options->proxies;
+    c->blocked_calls = options->blocked_calls;
     c->timer = loop_timer_new(c->loop, on_multi_timer, c);
     if (options->connect_to != NULL) {
         char text[ADDRESS_TEXT_MAX];

@@ -11,6 +11,7 @@
 #include "os/loop.h"
 #include "port/http.h"
 
+struct blocked_calls;
 struct http_client;
 struct http_exchange;
 
@@ -19,7 +20,8 @@ struct http_client_options {
     const char *agent; /* Default User-Agent header. Copied. */
     /* Address that replaces the host and port of every URL in tests, or NULL. Copied. */
     const struct address *connect_to;
-    struct http_proxy_settings proxies; /* Borrowed for the lifetime of the client. */
+    struct http_proxy_settings proxies;  /* Borrowed for the lifetime of the client. */
+    struct blocked_calls *blocked_calls; /* Likewise. May be NULL. */
 };
 
 struct http_client *http_client_new(const struct http_client_options *options);

@@ -10,6 +10,7 @@
 #include "base/err.h"
 #include "port/process.h"
 
+struct blocked_calls;
 struct guardian_page;
 struct log;
 
@@ -19,6 +20,7 @@ struct processes_options {
     struct guardian_page *page;
     /* Directory of the runners' sockets; borrowed. NULL selects the one that systemd uses. */
     const char *runner_dir;
+    struct blocked_calls *blocked_calls; /* borrowed; may be NULL */
     /* Completes a port call on the process thread. Takes ownership of the result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);

@@ -7,6 +7,7 @@
 #include <pthread.h>
 #include <sys/queue.h>
 
+#include "os/blocked_calls.h"
 #include "os/loop.h"
 #include "os/process/proc.h"
 #include "os/process/processes.h"
@@ -39,6 +40,7 @@ struct subprocess {
     struct event *supervisor_readable;
     uint64_t start_call;        /* 0 once completed */
     char *program, *cwd, *user; /* for messages */
+    struct watched_call start;
     struct stream streams[PROCESS_STREAMS];
     int input; /* -1: closed */
     struct event *writable;

@@ -254,6 +254,7 @@ static void close_supervisor(struct subprocess *r)
 void subprocess_free(struct subprocess *r)
 {
     processes_remove(r->all, r);
+    blocked_calls_end(r->all->options.blocked_calls, &r->start, false);
     if (r->survivors_timer != NULL) {
         event_free(r->survivors_timer);
     }
@@ -465,6 +466,8 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
     struct subprocess *r = ctx;
     struct supervisor_event event;
     while (!r->exited && supervisor_read(r->supervisor, &event)) {
+        /* After a release, the first event can result from killing a blocked start. */
+        blocked_calls_end(r->all->options.blocked_calls, &r->start, !r->released);
         switch (event.kind) {
         case SUPERVISOR_STARTED:
             report_if_unlocked(r->all, &event);
@@ -569,6 +572,7 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
                              .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
                              .supervisor = spawned->supervisor,
                              .start_call = call,
+                             .start.label = spec->start_label,
                              .input = spawned->input,
                              .token = spec->token,
                              .lease_until_us = spec->lease_until_us,
@@ -576,6 +580,7 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
     if (spec->cleanup.timeout_us != 0) {
         register_cleanup(r, &spec->cleanup);
     }
+    blocked_calls_begin(all->options.blocked_calls, &r->start);
     STAILQ_INIT(&r->writes);
     STAILQ_INIT(&r->waits);
     if (r->input >= 0) {

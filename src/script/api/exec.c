@@ -400,6 +400,18 @@ static int core_process_is_running(lua_State *L)
     return 1;
 }
 
+/* Names every path on which the start can block. */
+static void label_start(const struct app *app, struct process_spec *spec)
+{
+    request_add_to_label(app, "the start of ", spec->argv[0], &spec->start_label);
+    if (spec->cwd != NULL) {
+        request_add_to_label(app, " in ", spec->cwd, &spec->start_label);
+    }
+    if (spec->input_path != NULL) {
+        request_add_to_label(app, " with input from ", spec->input_path, &spec->start_label);
+    }
+}
+
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
  *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path, keeper})
  *   -> process, pid, owned_by_task | nil, err
@@ -454,6 +466,7 @@ static int core_process_start(lua_State *L)
     read_scopes(L, task->lead, &spec.scopes);
     read_cleanup(L, &spec);
     set_lease(host, &spec);
+    label_start(task->app, &spec);
     const bool has_id = lua_getfield(L, 2, "id") != LUA_TNIL;
     const uint64_t new_id = has_id ? (uint64_t)luaL_checkinteger(L, -1) : ++host->process_ids;
     if (process_count_running(task->app) >= PROCESS_PER_APP_MAX) {

@@ -84,6 +84,8 @@ static int submit(lua_State *L, struct files_request *request, lua_KFunction on_
     task->request =
         span_begin(task->app, ACTION_FILE, action_file_call(request->operation), request->path);
     request->app = task->app->name;
+    request_add_to_label(task->app, action_file_call(request->operation), "", &request->label);
+    request_add_to_label(task->app, " ", request->path, &request->label);
     port->submit(port->ctx, call, request);
     return request_await(L, UINT64_MAX, on_reply);
 }

@@ -76,6 +76,7 @@ static int core_http_request(lua_State *L)
     }
     spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;
+    request_add_to_label(task->app, "the DNS lookup of ", url.host, &spec.lookup_label);
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;

@@ -105,10 +105,10 @@ static int core_socket_connect(lua_State *L)
     struct task *owner = luaL_checkudata(L, 2, TASK_TYPE);
     uint64_t until_us = check_deadline_us(L, 6), lease_us = check_deadline_us(L, 7);
     uint64_t now_us = host_now_us(app->host) / US_PER_MS * US_PER_MS;
-    const struct socket_spec spec = {.host = luaL_checkstring(L, 3),
-                                     .port = (uint16_t)luaL_checkinteger(L, 4),
-                                     .is_datagram = lua_toboolean(L, 5),
-                                     .timeout_us = until_us > now_us ? until_us - now_us : 1};
+    struct socket_spec spec = {.host = luaL_checkstring(L, 3),
+                               .port = (uint16_t)luaL_checkinteger(L, 4),
+                               .is_datagram = lua_toboolean(L, 5),
+                               .timeout_us = until_us > now_us ? until_us - now_us : 1};
     task_require_waitable(L);
     if (task_has(owner, TRAIT_ACTS_AS_APP)) {
         owner = NULL;
@@ -134,6 +134,7 @@ static int core_socket_connect(lua_State *L)
         lua_setfield(L, 1, "id");
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
+    request_add_to_label(app, "the DNS lookup of ", spec.host, &spec.lookup_label);
     struct script_socket *s = script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
     s->is_datagram = spec.is_datagram;
     snprintf(s->address, sizeof s->address, strchr(spec.host, ':') != NULL ? "[%s]:%u" : "%s:%u",

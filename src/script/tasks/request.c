@@ -10,6 +10,7 @@
 #include "script/core/app.h"
 #include "script/core/bundled.h"
 #include "script/core/report.h"
+#include "script/core/secrets.h"
 #include "script/core/thread.h"
 #include "script/tasks/app_state.h"
 #include "script/tasks/lead_tasks.h"
@@ -155,6 +156,14 @@ static bool admit(const struct task *task, struct request_cost cost)
         return false;
     }
     return true;
+}
+
+void request_add_to_label(const struct app *app, const char *words, const char *subject,
+                          struct call_label *label)
+{
+    text_copy(label->app, sizeof label->app, app->name);
+    secrets_append_line(bytes_of_string(words), NULL, label->text, sizeof label->text);
+    secrets_append_line(bytes_of_string(subject), app->secrets, label->text, sizeof label->text);
 }
 
 uint64_t request_begin(lua_State *L, struct request_cost cost)

@@ -19,6 +19,10 @@ int request_wait_records(lua_State *L, const char *method, struct buffer *params
 /* Like request_wait(), but continues in k, which finds the undecoded reply in the task. */
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);
 
+/* Appends `words` and then the subject, with the app's secrets masked, to the label of a call. */
+void request_add_to_label(const struct app *app, const char *words, const char *subject,
+                          struct call_label *label);
+
 /* The individual steps of request_wait(), for requests to ports. request_begin() returns an ID for
  * script_host_reply(), or 0 if the app has reached a limit on its pending requests. request_await() blocks until the
  * reply or until_us, then continues in k. Nothing may raise between the two calls. */

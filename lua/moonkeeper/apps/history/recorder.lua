@@ -34,6 +34,7 @@ local APP_PROBLEMS = {
   cleanup_interrupted = true,
   app_limit = true,
   app_busy = true,
+  call_blocked = true,
   machine_error = true,
   hook_failing = true,
   hook_gap = true,
