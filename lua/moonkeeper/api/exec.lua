@@ -31,6 +31,7 @@ local exec = {}
 
 local STOP_SIGNAL = "TERM"
 local STOP_MS = 5000
+local START_MIN_MS = 1000 -- A shorter timeout_ms is not meant to fail a start on a busy host.
 local OUTPUT_MAX = 1 << 20
 local LINE_MAX = 8192 -- A longer line is logged in pieces.
 local UTF8_CONTINUATION_MIN = 0x80
@@ -572,6 +573,7 @@ local function build_spec(opts, output, lease)
     stop_signal = opts.stop_signal or STOP_SIGNAL,
     stop_ms = opts.stop_ms or STOP_MS,
     signals_main_only = opts.stop_scope == "main",
+    start_ms = opts.timeout_ms and math.max(opts.timeout_ms, START_MIN_MS),
   }
   if lease then
     -- The process is killed at until_ms, unless that deadline is extended. The scopes are IDs that
@@ -811,6 +813,8 @@ function exec.run(argv, opts)
     local failure = "the program did not start"
     core.mark_error_harmless(failure, PARTIAL_TEXT)
     error(core.error(err.code, ("%s failed: %s: %s"):format(argv[1], failure, err.message)))
+  elseif not p and err.code == "timeout" then
+    return { timed_out = true, truncated = false, stdout = "", stderr = "" }
   elseif not p then
     return nil, err
   end

@@ -767,7 +767,7 @@ function mk.singleton(name, fn, opts) end
 ---@class mk.RunOptions: mk.ExecOptions
 ---@field check boolean? If true, raises an error unless the program exits with 0 in time, and `stderr` defaults to "log". False tells `lint` that the outcome is ignored on purpose.
 ---@field stdin string? Data for standard input.
----@field timeout_ms number? Time after which the process is stopped. Default: no limit.
+---@field timeout_ms number? Time after which the process is stopped. A start that blocks, as on a hung mount, is given up after the same time, but at least a second. Default: no limit.
 ---@field max_bytes integer? Maximum bytes captured per stream. Default: 1 MiB.
 
 ---@class mk.SpawnOptions: mk.ExecOptions

@@ -104,6 +104,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .has_cwd = spec->cwd != NULL,
                                      .has_runner = spec->runner != NULL,
                                      .has_input_path = spec->input_path != NULL,
+                                     .is_opening_input = spec->input_path != NULL,
                                      .deferral = spec->deferral,
                                      .owner = getpid()};
     struct buffer strings = {0};
@@ -507,6 +508,13 @@ void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us)
 void supervisor_kill(struct supervisor *s)
 {
     shutdown(s->fd, SHUT_WR);
+    if (s->pid > 0) {
+        s->shared->is_canceled = true;
+        /* At that stage, the supervisor has neither a monitor nor any other child. */
+        if (atomic_exchange(&s->shared->is_opening_input, false)) {
+            kill(s->pid, SIGKILL);
+        }
+    }
     wake(s);
 }
 

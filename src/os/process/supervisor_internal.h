@@ -58,6 +58,10 @@ struct supervisor_shared {
     _Atomic int memory_lock_failed; /* the monitor's result of memory_lock() */
     atomic_bool has_processes;      /* the program has started, and its tree has not been reaped */
     atomic_bool is_expired;         /* the monitor has begun to kill the tree */
+    /* A start can block on a hung mount, and the supervisor then cannot read its socket. */
+    atomic_bool is_canceled;      /* the owner has called supervisor_kill() */
+    atomic_bool is_opening_input; /* whoever clears this decides whether the start continues */
+    atomic_bool has_started;      /* the program's first exec has returned */
     /* Process waiting to run cleanup_argv if the owner dies, or 0. */
     _Atomic pid_t standby_pid;
     atomic_bool cleanup_done; /* the owner has finished its own cleanup */

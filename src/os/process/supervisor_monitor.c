@@ -41,6 +41,11 @@ static uint64_t enforce_deadline(struct monitor *m)
 {
     uint64_t now = now_us();
     uint64_t deadline_us = supervisor_shared_deadline_us(m->shared);
+    if (now < deadline_us && m->shared->is_canceled && !m->shared->has_started) {
+        /* The supervisor may be waiting for a child that is blocked in chdir(2) or execve(2). */
+        process_each_listed_child(m->children_fd, kill_with_group, NULL);
+        return now + SUPERVISOR_KILL_INTERVAL_US;
+    }
     if (now < deadline_us) {
         return deadline_us;
     }

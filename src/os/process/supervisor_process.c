@@ -228,6 +228,7 @@ static bool start_program(struct supervisor_state *s)
     wait_for_monitor(s);
     save_tty_signal(s);
     s->program = spawn_child(s);
+    s->shared->has_started = true;
     struct supervisor_event event = {
         .kind = SUPERVISOR_STARTED, .pid = s->program, .errnum = s->shared->memory_lock_failed};
     int failed = s->program < 0 ? errno : s->shared->failed;
@@ -567,7 +568,8 @@ static int run_proxy(const struct supervisor_state *s, int scopes_fd)
     return supervisor_run_proxy(&spec, &s->shared->deadline_us, s->owner_fd);
 }
 
-/* Replaces stdin with the input file. On failure, sends the final event and returns false. */
+/* Replaces stdin with the input file. On failure, sends the final event and returns false. Also
+ * returns false if the owner is about to kill this process. */
 static bool redirect_input(const struct supervisor_state *s)
 {
     struct supervisor_event failure = {.kind = SUPERVISOR_FAILED, .input = true};
@@ -579,7 +581,7 @@ static bool redirect_input(const struct supervisor_state *s)
         failure.errnum = errno == ELOOP ? 0 : errno;
     } else if (S_ISREG(info.st_mode)) {
         close(fd);
-        return true;
+        return atomic_exchange(&s->shared->is_opening_input, false);
     }
     send_event(s, &failure);
     return false;

@@ -237,10 +237,11 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     struct task *task = thread_app(L)->host->current;
+    const bool has_timed_out = task_wake_reason(L) == WAKE_TIME;
     int results = request_result(L);
     if (results == 2) {
         uint64_t *id = lua_touserdata(L, 3);
-        process_fail(task->app->host, *id, task->reply_err);
+        process_fail(task->app->host, *id, has_timed_out ? ERR_TIMEOUT : task->reply_err);
         return 2;
     }
     lua_pushvalue(L, 3);
@@ -413,11 +414,13 @@ static void label_start(const struct app *app, struct process_spec *spec)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path, keeper})
+ *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path,
+ *                      start_ms, keeper})
  *   -> process, pid, owned_by_task | nil, err
  * A keeper owns the process in place of the current task.
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
- * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
+ * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes.
+ * A start that takes longer than start_ms fails with `timeout`. */
 static int core_process_start(lua_State *L)
 {
     luaL_checktype(L, 2, LUA_TTABLE);
@@ -467,6 +470,8 @@ static int core_process_start(lua_State *L)
     read_cleanup(L, &spec);
     set_lease(host, &spec);
     label_start(task->app, &spec);
+    lua_getfield(L, 2, "start_ms");
+    const uint64_t start_until_us = api_opt_deadline_us(L, lua_gettop(L));
     const bool has_id = lua_getfield(L, 2, "id") != LUA_TNIL;
     const uint64_t new_id = has_id ? (uint64_t)luaL_checkinteger(L, -1) : ++host->process_ids;
     if (process_count_running(task->app) >= PROCESS_PER_APP_MAX) {
@@ -482,7 +487,7 @@ static int core_process_start(lua_State *L)
     *id = new_id;
     process_add(task->app, get_process_owner(task), new_id, &spec);
     port->start(port->ctx, call, *id, &spec);
-    return request_await(L, UINT64_MAX, on_started);
+    return request_await(L, start_until_us, on_started);
 }
 
 /* ---- I/O and process control ----------------------------------------------------------------- */
