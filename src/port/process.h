@@ -95,7 +95,7 @@ struct process_spec {
     /* Regular file to use as stdin, or NULL. It is opened as the node's user, and must not be a
      * symbolic link. The simulator ignores it. */
     const char *input_path;
-    struct call_label start_label;
+    struct call_label label;    /* The program, and the paths on which its start can block. */
     bool input;                 /* Connect stdin to a pipe; otherwise stdin is empty. */
     bool read[PROCESS_STREAMS]; /* Capture the stream instead of discarding it. */
     uint64_t token;             /* Fencing token of the associated leadership, or 0. */

@@ -40,7 +40,9 @@ struct subprocess {
     struct event *supervisor_readable;
     uint64_t start_call;        /* 0 once completed */
     char *program, *cwd, *user; /* for messages */
-    struct watched_call start;
+    struct call_label label;
+    struct watched_call watched; /* the start, or the exit after SIGKILL */
+    bool is_leased;              /* runs under a lease, or is a cleanup command */
     struct stream streams[PROCESS_STREAMS];
     int input; /* -1: closed */
     struct event *writable;

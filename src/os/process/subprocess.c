@@ -11,6 +11,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/log.h"
+#include "base/text.h"
 #include "os/process/processes_internal.h"
 #include "os/systemd_sandbox.h"
 #include "wire/writer.h"
@@ -26,6 +27,16 @@ static void reply_result(struct subprocess *r, uint64_t call, struct buffer *res
 static void reply_error(struct subprocess *r, uint64_t call, enum err err, const char *message)
 {
     processes_reply(r->all, call, err, message, (struct slice){0});
+}
+
+static void watch(struct subprocess *r, const char *phase)
+{
+    struct buffer text = {0};
+    buffer_add_format(&text, "%s %s", phase, r->label.text);
+    r->watched.label = r->label;
+    text_copy(r->watched.label.text, sizeof r->watched.label.text, buffer_text(&text));
+    buffer_close(&text);
+    blocked_calls_begin(r->all->options.blocked_calls, &r->watched);
 }
 
 static void call_add(struct waiting_calls *calls, uint64_t call, uint64_t at)
@@ -254,7 +265,7 @@ static void close_supervisor(struct subprocess *r)
 void subprocess_free(struct subprocess *r)
 {
     processes_remove(r->all, r);
-    blocked_calls_end(r->all->options.blocked_calls, &r->start, false);
+    blocked_calls_end(r->all->options.blocked_calls, &r->watched, false);
     if (r->survivors_timer != NULL) {
         event_free(r->survivors_timer);
     }
@@ -319,6 +330,7 @@ static void handle_exit(struct subprocess *r, int status)
     r->status = status;
     r->exited = true;
     confirm_exit(r);
+    blocked_calls_end(r->all->options.blocked_calls, &r->watched, true);
     if (r->cleanup != NULL) {
         r->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
     }
@@ -343,7 +355,13 @@ static void handle_exit(struct subprocess *r, int status)
 
 static void report_unkillable(struct subprocess *r, const struct supervisor_event *event)
 {
-    set_unkillable(r, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
+    /* Without a lease, a process that only waits for storage has no successor to overlap with. It
+     * must not make the node unready for the other apps. */
+    if (r->is_leased || event->errnum == EPERM || event->pid == 0) {
+        set_unkillable(r, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
+    } else if (!r->watched.is_running) {
+        watch(r, "the exit of");
+    }
     log_warn(r->all->options.log,
              event->errnum == EPERM ? "no permission to kill a descendant of an exited child "
                                       "process; waiting for it to exit"
@@ -466,8 +484,11 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
     struct subprocess *r = ctx;
     struct supervisor_event event;
     while (!r->exited && supervisor_read(r->supervisor, &event)) {
-        /* After a release, the first event can result from killing a blocked start. */
-        blocked_calls_end(r->all->options.blocked_calls, &r->start, !r->released);
+        if (event.kind != SUPERVISOR_STUCK) {
+            /* After a release, the first event can result from killing a blocked start. */
+            const bool is_answered = !r->released || r->start_call == 0;
+            blocked_calls_end(r->all->options.blocked_calls, &r->watched, is_answered);
+        }
         switch (event.kind) {
         case SUPERVISOR_STARTED:
             report_if_unlocked(r->all, &event);
@@ -572,7 +593,9 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
                              .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
                              .supervisor = spawned->supervisor,
                              .start_call = call,
-                             .start.label = spec->start_label,
+                             .label = spec->label,
+                             .is_leased = spec->token != 0 || spec->hold_until_us != 0 ||
+                                          spec->scopes.count > 0,
                              .input = spawned->input,
                              .token = spec->token,
                              .lease_until_us = spec->lease_until_us,
@@ -580,7 +603,7 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
     if (spec->cleanup.timeout_us != 0) {
         register_cleanup(r, &spec->cleanup);
     }
-    blocked_calls_begin(all->options.blocked_calls, &r->start);
+    watch(r, "the start of");
     STAILQ_INIT(&r->writes);
     STAILQ_INIT(&r->waits);
     if (r->input >= 0) {

@@ -401,15 +401,14 @@ static int core_process_is_running(lua_State *L)
     return 1;
 }
 
-/* Names every path on which the start can block. */
-static void label_start(const struct app *app, struct process_spec *spec)
+static void set_label(const struct app *app, struct process_spec *spec)
 {
-    request_add_to_label(app, "the start of ", spec->argv[0], &spec->start_label);
+    request_add_to_label(app, "", spec->argv[0], &spec->label);
     if (spec->cwd != NULL) {
-        request_add_to_label(app, " in ", spec->cwd, &spec->start_label);
+        request_add_to_label(app, " in ", spec->cwd, &spec->label);
     }
     if (spec->input_path != NULL) {
-        request_add_to_label(app, " with input from ", spec->input_path, &spec->start_label);
+        request_add_to_label(app, " with input from ", spec->input_path, &spec->label);
     }
 }
 
@@ -469,7 +468,7 @@ static int core_process_start(lua_State *L)
     read_scopes(L, task->lead, &spec.scopes);
     read_cleanup(L, &spec);
     set_lease(host, &spec);
-    label_start(task->app, &spec);
+    set_label(task->app, &spec);
     lua_getfield(L, 2, "start_ms");
     const uint64_t start_until_us = api_opt_deadline_us(L, lua_gettop(L));
     const bool has_id = lua_getfield(L, 2, "id") != LUA_TNIL;
