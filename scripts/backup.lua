@@ -9,6 +9,7 @@ local monitor = require "backup.monitor"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local CLOCK_POLL_MS = 1000 -- polling interval while the wall clock is wrong
+local PROBE_MS = 1000 -- interval for checking the directory during a backup
 local RETRY_MS = 60000 -- first delay of the exponential backoff
 local RETRY_MAX_MS = 3600000
 local OUTPUT_BYTES = 512 -- output of a failed command that is reported
@@ -66,10 +67,26 @@ local function run(label, argv, user, stdin_file)
   return nil, mk.unstable.private_output.describe(failure, output)
 end
 
+-- The command has timeout_ms, by default an hour, and cannot tell that its directory hangs. A file call of
+-- this app that blocks there is reported in `status`.
+local function probe_directory()
+  local path = settings.directory:gsub("/+", "/"):gsub("(.)/$", "%1")
+  if path:find "^/" and not (path .. "/"):find "/%.%.?/" then
+    mk.fs.list(path)
+  end
+  return true
+end
+
 -- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
 local function run_backup(...)
   local argv = { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... }
+  -- A process that waits for a hung mount can be unkillable, and would then delay a transfer.
+  if not mk.task.with_timeout(settings.timeout_ms, probe_directory) then
+    return nil, "the directory does not respond"
+  end
+  local probe = mk.timer.every(PROBE_MS, probe_directory)
   local file, reason = run("moonkeeper backup", argv)
+  probe:cancel()
   if not file then
     return nil, reason
   end
