@@ -24,9 +24,10 @@
 #include "os/thread.h"
 
 enum {
-    /* Each lookup occupies a thread, which cannot be interrupted. The limit for one name keeps a script
-     * that retries a dead name from using up the lookups of the others. */
+    /* Each lookup occupies a thread, which cannot be interrupted. The limits for one name and one app
+     * keep a script that retries dead names from using up the lookups of the others. */
     LOOKUPS_MAX = 512,
+    ABANDONED_PER_APP_MAX = 64,
     ABANDONED_PER_NAME_MAX = 4,
     /* OpenSSL processes handshake messages for as long as they arrive, all in one call. */
     READ_BYTES_MAX = 256 << 10,
@@ -314,14 +315,18 @@ static void on_resolved(void *ctx, const struct address_list *found, const struc
     }
 }
 
-static bool may_look_up(struct script_sockets *all, const char *host)
+static bool may_look_up(const struct connection *c)
 {
-    uint32_t abandoned = 0;
+    uint32_t name_count = 0, app_count = 0;
     struct connection *other;
-    LIST_FOREACH (other, &all->lookups, lookup_link) {
-        abandoned += strcmp(other->address.host, host) == 0 && is_abandoned(other);
+    LIST_FOREACH (other, &c->all->lookups, lookup_link) {
+        if (is_abandoned(other)) {
+            name_count += strcmp(other->address.host, c->address.host) == 0;
+            app_count += strcmp(other->lookup.label.app, c->lookup.label.app) == 0;
+        }
     }
-    return all->lookups_count < LOOKUPS_MAX && abandoned < ABANDONED_PER_NAME_MAX;
+    return c->all->lookups_count < LOOKUPS_MAX && name_count < ABANDONED_PER_NAME_MAX &&
+           app_count < ABANDONED_PER_APP_MAX;
 }
 
 static void begin_connect(struct connection *c)
@@ -331,7 +336,7 @@ static void begin_connect(struct connection *c)
     if (address_resolve_numeric(&c->address, &c->candidates.at[0]) == ERR_OK) {
         c->candidates.count = 1;
         connect_next(c, 0);
-    } else if (!may_look_up(all, c->address.host)) {
+    } else if (!may_look_up(c)) {
         finish_call(c, ERR_BUSY,
                     "earlier host name lookups have not finished; check the DNS server");
     } else {
