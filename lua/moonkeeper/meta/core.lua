@@ -675,6 +675,12 @@ function core.raw_next(...) end
 ---@return any ...
 function core.read_relative_file(...) end
 
+-- read_setting(app, path, ms) -> data | nil, err. Like fs.read, for the app manager. The call delays
+-- neither the manager's other calls nor those of the app, and does not wait for them.
+-- (src/script/api/fs.c)
+---@return any ...
+function core.read_setting(...) end
+
 -- record_cleanup_failure(description, cause): reports that a cleanup command has failed
 -- (src/script/api/exec.c)
 ---@return any ...

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/json_text.h"
+#include "base/text.h"
 #include "port/files.h"
 #include "script/api/api.h"
 #include "script/core/report.h"
@@ -69,8 +70,10 @@ static int on_result(lua_State *L, int status, lua_KContext ctx)
     return request_result(L);
 }
 
-/* Starts an operation and waits for its reply. */
-static int submit(lua_State *L, struct files_request *request, lua_KFunction on_reply)
+/* Starts an operation and waits for its reply. The caller has set request->app. `owner` is the app
+ * that is reported if the operation blocks. */
+static int submit_for(lua_State *L, const char *owner, struct files_request *request,
+                      uint64_t until_us, lua_KFunction on_reply)
 {
     const struct files_port *port = get_files_port(L);
     struct task *task = task_require_waitable(L);
@@ -83,11 +86,17 @@ static int submit(lua_State *L, struct files_request *request, lua_KFunction on_
     }
     task->request =
         span_begin(task->app, ACTION_FILE, action_file_call(request->operation), request->path);
-    request->app = task->app->name;
     request_add_to_label(task->app, action_file_call(request->operation), "", &request->label);
     request_add_to_label(task->app, " ", request->path, &request->label);
+    text_copy(request->label.app, sizeof request->label.app, owner);
     port->submit(port->ctx, call, request);
-    return request_await(L, UINT64_MAX, on_reply);
+    return request_await(L, until_us, on_reply);
+}
+
+static int submit(lua_State *L, struct files_request *request, lua_KFunction on_reply)
+{
+    request->app = thread_app(L)->name;
+    return submit_for(L, request->app, request, UINT64_MAX, on_reply);
 }
 
 /* Submits an operation whose only argument is the path. */
@@ -179,13 +188,27 @@ static int core_discard_file(lua_State *L)
     return submit_path(L, FILES_DISCARD, check_path(L, 1), request_on_done);
 }
 
+/* read_setting(app, path, ms) -> data | nil, err. Like fs.read, for the app manager. The call delays
+ * neither the manager's other calls nor those of the app, and does not wait for them. */
+static int core_read_setting(lua_State *L)
+{
+    const char *app = luaL_checkstring(L, 1);
+    luaL_argcheck(L, thread_app(L)->kind == SCRIPT_APP_MANAGER, 1, "only for the app manager");
+    struct files_request request = {.operation = FILES_READ, .path = check_path(L, 2)};
+    const uint64_t until_us = api_opt_deadline_us(L, 3);
+    request.app = lua_pushfstring(L, "(settings of %s)", app);
+    return submit_for(L, app, &request, until_us, on_result);
+}
+
 void api_fs_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"read", fs_read},     {"write", fs_write},   {"stat", fs_stat}, {"list", fs_list},
         {"remove", fs_remove}, {"append", fs_append}, {NULL, NULL}};
-    static const luaL_Reg internal[] = {
-        {"append_file", core_append_file}, {"discard_file", core_discard_file}, {NULL, NULL}};
+    static const luaL_Reg internal[] = {{"append_file", core_append_file},
+                                        {"discard_file", core_discard_file},
+                                        {"read_setting", core_read_setting},
+                                        {NULL, NULL}};
     luaL_setfuncs(L, internal, 0);
     luaL_newlib(L, functions);
     lua_setfield(L, -2, "fs");

@@ -118,9 +118,10 @@ end
 -- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
 local function check_bundle(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
+  local read_file = instance.new_file_reader(request.app)
   -- This replaces the references in place. `err` is an error only if not `ok`. `secrets` is nil without any.
   local ok, err, secrets =
-    pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
+    pcall(references.resolve, bundle.config, read_file, instance.describe_node, SECRETS_OWNER)
   if not ok then
     return tostring(err)
   end

@@ -22,6 +22,8 @@ local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.deploy.outdated"
 local references = require "moonkeeper.deploy.references"
 
+local READ_TIMEOUT_MS = 10000 -- A file on a hung mount must not block a rollback or a removal.
+
 ---@alias apps.LoadRole The part that the outgoing version has played in a failed load.
 ---| "none"
 ---| "cause" # Its mk.on_reload callback has failed.
@@ -74,6 +76,17 @@ function Instance.describe_node()
   return { id = id, labels = record.labels }
 end
 
+--- Returns the function that reads the files in an app's settings, for references.resolve().
+function Instance.new_file_reader(name)
+  return function(path)
+    local text, err = core.read_setting(name, path, READ_TIMEOUT_MS)
+    if err and err.code == "timeout" then
+      return nil, core.error("timeout", path .. ": timed out")
+    end
+    return text, err
+  end
+end
+
 -- Returns the argument of host.load(). Raises an error if a reference cannot be resolved.
 local function build_spec(name, version, bundle, is_running)
   -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
@@ -83,7 +96,7 @@ local function build_spec(name, version, bundle, is_running)
   -- Given describe_node, this raises an error if a job that may run on this node lacks a secret.
   local config, secrets = references.resolve(
     bundle.config,
-    core.fs.read,
+    Instance.new_file_reader(name),
     is_strict and Instance.describe_node or nil,
     name
   )
