@@ -8,6 +8,7 @@
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
+local probe_tls_files = require "moonkeeper.util.probe_tls_files"
 local encode_query = require("moonkeeper.api.url").encode_query
 
 -- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
@@ -251,18 +252,22 @@ local function request(opts, method)
     require("moonkeeper.api.http.aws").sign(signed, opts.aws, core.wall_ms())
     url = signed.url
   end
-  local res, err = core.http_request(
-    method,
-    url,
-    fields,
-    body,
-    math.ceil(opts.timeout_ms or TIMEOUT_MS),
-    opts.max_bytes or BODY_MAX,
-    opts.unix_socket,
-    opts.ca_file,
-    opts.cert_file,
-    opts.key_file
-  )
+  local res
+  local timeout_ms, err = probe_tls_files(opts, math.ceil(opts.timeout_ms or TIMEOUT_MS))
+  if timeout_ms then
+    res, err = core.http_request(
+      method,
+      url,
+      fields,
+      body,
+      timeout_ms,
+      opts.max_bytes or BODY_MAX,
+      opts.unix_socket,
+      opts.ca_file,
+      opts.cert_file,
+      opts.key_file
+    )
+  end
   if not res then
     if opts.check then
       raise_no_response(method, url, err)

@@ -11,6 +11,7 @@ local core = require "moonkeeper.core"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local new_reader = require "moonkeeper.api.net.reader"
+local probe_tls_files = require "moonkeeper.util.probe_tls_files"
 
 local ABORT <const> = true
 local END_OF_STREAM <const> = true
@@ -273,6 +274,10 @@ end
 -- The caller holds both mutexes.
 local function start_tls(connection, opts, until_ms)
   connection.uses_tls = true
+  local _, probe_err = probe_tls_files(opts, math.max(1, until_ms - core.now_ms()))
+  if probe_err then
+    return nil, probe_err
+  end
   local started, err = core.socket_start_tls(
     connection.id,
     opts.server_name or connection.host,

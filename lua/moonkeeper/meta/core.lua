@@ -588,6 +588,11 @@ function core.permits(...) end
 ---@return any ...
 function core.position(...) end
 
+-- probe_file(path, ms) -> nil | nil, err. Fails only if an attempt to read the file does not end in
+-- time. Ignores a relative path, and any path in a simulation. (src/script/api/fs.c)
+---@return any ...
+function core.probe_file(...) end
+
 -- process_check_user(name) -> "allowed" | "not_running" | "not_allowed" | "unsupported", or nil
 -- without a process port (src/script/api/exec.c)
 ---@return any ...
