@@ -167,8 +167,7 @@ static void poll_page(struct guardian *g)
     }
     g->ever_ready = true;
     if (!g->ready_notified && atomic_load(&g->page->loaded)) {
-        g->ready_notified = true;
-        notify_systemd("READY=1");
+        g->ready_notified = notify_systemd_try("READY=1");
     }
     sync_peers(g);
 }
@@ -441,7 +440,7 @@ static void on_stop_signal(struct guardian *g)
 {
     g->stop_requests++;
     if (g->stop_requests == 1) {
-        notify_systemd("STOPPING=1");
+        (void)notify_systemd_try("STOPPING=1");
     } else if (g->stop_requests == 2) {
         log_warn(g->options->log, "second stop signal received; stopping immediately");
     }
@@ -460,10 +459,11 @@ static void extend_stop_timeout(struct guardian *g, uint64_t now)
     if (g->stop_requests == 0 || until_us <= max_u64(g->stop_until_us, now)) {
         return;
     }
-    g->stop_until_us = until_us;
     char state[64];
     snprintf(state, sizeof state, "EXTEND_TIMEOUT_USEC=%" PRIu64, until_us - now + STOP_MARGIN_US);
-    notify_systemd(state);
+    if (notify_systemd_try(state)) {
+        g->stop_until_us = until_us;
+    }
 }
 
 /* A thread that waits for a hung mount can survive the exit of its process, which then cannot be

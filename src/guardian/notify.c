@@ -1,5 +1,6 @@
 #include "guardian/notify.h"
 
+#include <errno.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
@@ -8,7 +9,7 @@
 #include <unistd.h>
 
 /* Sends a state with an optional control message, which is at most as large as struct ucred. */
-static bool send_state(const char *state, int type, const void *data, size_t data_size)
+static bool send_state(const char *state, int flags, int type, const void *data, size_t data_size)
 {
     const char *path = getenv("NOTIFY_SOCKET");
     struct sockaddr_un address = {.sun_family = AF_UNIX};
@@ -39,25 +40,33 @@ static bool send_state(const char *state, int type, const void *data, size_t dat
         message.msg_control = control;
         message.msg_controllen = CMSG_SPACE(data_size);
     }
-    bool is_sent = sendmsg(fd, &message, MSG_NOSIGNAL) >= 0;
+    bool is_sent = sendmsg(fd, &message, MSG_NOSIGNAL | flags) >= 0;
+    const int saved_errno = errno;
     close(fd);
+    errno = saved_errno;
     return is_sent;
 }
 
 void notify_systemd(const char *state)
 {
-    (void)send_state(state, 0, NULL, 0);
+    (void)send_state(state, 0, 0, NULL, 0);
+}
+
+bool notify_systemd_try(const char *state)
+{
+    errno = 0;
+    return send_state(state, MSG_DONTWAIT, 0, NULL, 0) || errno != EAGAIN;
 }
 
 bool notify_systemd_as(pid_t pid, const char *state)
 {
     const struct ucred sender = {.pid = pid, .uid = getuid(), .gid = getgid()};
     int ends[2];
-    if (!send_state(state, SCM_CREDENTIALS, &sender, sizeof sender) || pipe(ends) != 0) {
+    if (!send_state(state, 0, SCM_CREDENTIALS, &sender, sizeof sender) || pipe(ends) != 0) {
         return false;
     }
     /* systemd handles messages in order, and closes the descriptor when it reaches this one. */
-    bool is_sent = send_state("BARRIER=1", SCM_RIGHTS, &ends[1], sizeof ends[1]);
+    bool is_sent = send_state("BARRIER=1", 0, SCM_RIGHTS, &ends[1], sizeof ends[1]);
     close(ends[1]);
     bool is_processed = is_sent && read(ends[0], &(char){0}, 1) == 0;
     close(ends[0]);

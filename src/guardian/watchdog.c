@@ -25,7 +25,7 @@ bool watchdog_step(struct watchdog *w, uint64_t now_us, uint64_t rounds)
         return false;
     }
     w->due_us = now_us + w->interval_us;
-    notify_systemd("WATCHDOG=1");
+    (void)notify_systemd_try("WATCHDOG=1"); /* The next interval repeats it. */
     /* Intervals are counted instead of time, so that a pause of the whole host counts only once. */
     w->stall_count = rounds != 0 && rounds == w->rounds ? w->stall_count + 1 : 0;
     w->rounds = rounds;
