@@ -15,7 +15,7 @@ from cluster import SHORT_ELECTION_MS, TIMEOUT, Cluster, wait_until  # noqa: E40
 from command import BINARY, main, moonkeeper  # noqa: E402
 from hosts import in_namespaces, ip  # noqa: E402
 from hung_mount import HungMount  # noqa: E402
-from scheduling import slow  # noqa: E402
+from scheduling import suite  # noqa: E402
 
 SECRET = "s3cr3t-t0ken"
 
@@ -254,7 +254,7 @@ HANGS = {
     ),
     "template": (
         "bundled:template",
-        '{ templates = { { destination = "MOUNT/a.conf", template = "", timeout_ms = 1000 } } }',
+        '{ templates = { { destination = "MOUNT/a.conf", template = "" } } }',
         "MOUNT/a.conf",
     ),
     "backup": ("bundled:backup", '{ directory = "MOUNT/backups/" }', "MOUNT/backups"),
@@ -264,7 +264,7 @@ HANGS = {
 
 
 class Everything(HangTest):
-    @slow
+    @suite("long")
     def test_other_app_fails_over_and_status_names_each_hang(self):
         self.start(n=3)
         self.hang_dns()
