@@ -43,7 +43,7 @@ struct connection {
     struct address address;
     bool is_datagram;
     struct stream stream;
-    struct socket_tls tls_options; /* Owns its strings. */
+    struct socket_tls tls_options; /* Owns its data. */
 
     /* Protected by the lock. */
     enum state state;
@@ -127,9 +127,9 @@ static void free_socket(struct connection *c)
     close_stream(c);
     tls_free(c->own_tls);
     free((void *)(uintptr_t)c->tls_options.server_name);
-    free((void *)(uintptr_t)c->tls_options.ca_file);
-    free((void *)(uintptr_t)c->tls_options.cert_file);
-    free((void *)(uintptr_t)c->tls_options.key_file);
+    free((void *)(uintptr_t)c->tls_options.ca_pem.data);
+    free((void *)(uintptr_t)c->tls_options.cert_pem.data);
+    free((void *)(uintptr_t)c->tls_options.key_pem.data);
     free(c);
 }
 
@@ -184,12 +184,12 @@ static enum err prepare_tls(struct connection *c, struct tls **out, struct errms
 {
     const struct socket_tls *o = &c->tls_options;
     struct tls **system = &c->all->system_tls;
-    bool trusts_system = o->ca_file == NULL && !o->skips_verification;
+    bool trusts_system = o->ca_pem.size == 0 && !o->skips_verification;
     enum err e = ERR_OK;
     if (trusts_system && *system == NULL) {
         e = tls_new_web_client(&(struct socket_tls){0}, NULL, system, errmsg);
     }
-    if (e == ERR_OK && (!trusts_system || o->cert_file != NULL)) {
+    if (e == ERR_OK && (!trusts_system || o->cert_pem.size > 0)) {
         e = tls_new_web_client(o, trusts_system ? *system : NULL, &c->own_tls, errmsg);
     }
     *out = c->own_tls != NULL ? c->own_tls : *system;
@@ -445,9 +445,12 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
     return c;
 }
 
-static char *copy_optional(const char *text)
+static struct bytes copy_pem(struct bytes pem)
 {
-    return text != NULL ? alloc_string(text) : NULL;
+    if (pem.size == 0) {
+        return (struct bytes){0};
+    }
+    return bytes_of(memcpy(alloc_zeroed(pem.size, 1), pem.data, pem.size), pem.size);
 }
 
 static void port_start_tls(void *socket, uint64_t call, const struct socket_tls *tls)
@@ -455,9 +458,9 @@ static void port_start_tls(void *socket, uint64_t call, const struct socket_tls 
     struct connection *c = socket;
     ASSERT(c->stream.tls == NULL);
     c->tls_options = (struct socket_tls){.server_name = alloc_string(tls->server_name),
-                                         .ca_file = copy_optional(tls->ca_file),
-                                         .cert_file = copy_optional(tls->cert_file),
-                                         .key_file = copy_optional(tls->key_file),
+                                         .ca_pem = copy_pem(tls->ca_pem),
+                                         .cert_pem = copy_pem(tls->cert_pem),
+                                         .key_pem = copy_pem(tls->key_pem),
                                          .skips_verification = tls->skips_verification};
     pthread_mutex_lock(&c->all->lock);
     ASSERT(c->state == STATE_OPEN);

@@ -55,6 +55,7 @@ struct http_spec {
     uint64_t timeout_us;           /* Timeout for the entire request. */
     size_t reply_bytes_max;        /* Maximum response body size. */
     const char *paths[HTTP_PATHS]; /* NULL if unset. The files are in PEM format. */
+    struct bytes pems[HTTP_PATHS]; /* Contents of the TLS files, which the caller has read. */
 };
 
 struct http_port {

@@ -34,11 +34,11 @@ struct socket_spec {
     uint64_t timeout_us; /* The caller enforces it. The simulator reports it to tests. */
 };
 
-/* All pointers are borrowed for the duration of the call. The files are in PEM format. */
+/* All pointers are borrowed for the duration of the call. The caller has read the PEM files. */
 struct socket_tls {
     const char *server_name; /* The host name or IP address that the certificate must contain. */
-    const char *ca_file;     /* NULL selects the system's certificate authorities. */
-    const char *cert_file, *key_file; /* The client's identity. Both or neither may be NULL. */
+    struct bytes ca_pem;     /* Empty selects the system's certificate authorities. */
+    struct bytes cert_pem, key_pem; /* The client's identity. Both or neither may be empty. */
     bool skips_verification;
 };
 

@@ -8,7 +8,7 @@ import subprocess
 import threading
 import unittest
 
-LOOKUP, GETATTR, OPEN, INIT = 1, 3, 14, 26  # operations of fuse(4)
+LOOKUP, GETATTR, OPEN, READ, FLUSH, INIT = 1, 3, 14, 15, 25, 26  # operations of fuse(4)
 REQUEST_BYTES_MAX = 1 << 21
 
 
@@ -32,12 +32,24 @@ class HungMount(contextlib.AbstractContextManager):
     def hang_after_open(self):
         """Lets one file be opened, and blocks until the first request for its contents has arrived. That
         request is never answered, so not even SIGKILL interrupts the caller."""
+        server = self.start_server({})
+        server.join(60)
+        assert not server.is_alive(), "no process has read from the mount"
+
+    def hang_after_close(self):
+        """Lets one file be opened, read and closed. Returns at once."""
+        self.start_server({READ: b"x", FLUSH: b""})
+
+    def start_server(self, further_replies):
+        """Returns a thread that serves a file of one byte, until the file is closed or a request has
+        no reply."""
         attributes = struct.pack("6Q10I", 2, 1, 0, 0, 0, 0, 0, 0, 0, stat.S_IFREG, 1, *[0] * 5)
         replies = {
             INIT: struct.pack("2I56x", 7, 31),
             LOOKUP: struct.pack("4Q8x", 2, 0, 3600, 3600) + attributes,
             GETATTR: struct.pack("Q8x", 3600) + attributes,
             OPEN: bytes(16),
+            **further_replies,
         }
 
         def serve():
@@ -48,11 +60,12 @@ class HungMount(contextlib.AbstractContextManager):
                     return
                 reply = replies[operation]
                 os.write(self.device, struct.pack("IiQ", 16 + len(reply), 0, number) + reply)
+                if operation == FLUSH:
+                    return
 
         server = threading.Thread(target=serve, daemon=True)
         server.start()
-        server.join(60)
-        assert not server.is_alive(), "no process has read from the mount"
+        return server
 
     def release(self):
         """Fails the blocked calls, and uncovers the directory."""

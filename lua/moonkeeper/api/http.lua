@@ -5,10 +5,10 @@
 -- has the option `check`.
 --
 -- Such a list is called `fields`. An argument `level` selects the caller that an error blames, as in error().
+local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.api.json"
 local names = require "moonkeeper.util.names"
-local probe_tls_files = require "moonkeeper.util.probe_tls_files"
 local encode_query = require("moonkeeper.api.url").encode_query
 
 -- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
@@ -16,6 +16,7 @@ local PARTIAL_TEXT <const> = true
 
 local http = {}
 
+local NO_FILES = {}
 local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
@@ -234,6 +235,39 @@ local function raise_no_response(method, url, err)
   error(core.error(err.code, ("%s: %s"):format(message, err.message)))
 end
 
+-- Returns the reply of core.http_request(). Access to the files counts toward the timeout.
+local function send(method, url, fields, body, opts)
+  local timeout_ms = math.ceil(opts.timeout_ms or TIMEOUT_MS)
+  local pems = NO_FILES
+  if opts.ca_file or opts.cert_file or opts.unix_socket then
+    local until_ms = core.now_ms() + timeout_ms
+    local err
+    pems, err = connection_files.read_tls(opts, until_ms)
+    if pems and opts.unix_socket then
+      err = connection_files.probe_socket(opts.unix_socket, until_ms)
+    end
+    if err then
+      return nil, err
+    end
+    timeout_ms = math.min(timeout_ms, math.max(1, until_ms - core.now_ms()))
+  end
+  return core.http_request(
+    method,
+    url,
+    fields,
+    body,
+    timeout_ms,
+    opts.max_bytes or BODY_MAX,
+    opts.unix_socket,
+    opts.ca_file,
+    opts.cert_file,
+    opts.key_file,
+    pems.ca_file,
+    pems.cert_file,
+    pems.key_file
+  )
+end
+
 -- The public functions reach this one through a tail call, so the script is at stack level 2.
 local function request(opts, method)
   check_options(opts, 2)
@@ -252,22 +286,7 @@ local function request(opts, method)
     require("moonkeeper.api.http.aws").sign(signed, opts.aws, core.wall_ms())
     url = signed.url
   end
-  local res
-  local timeout_ms, err = probe_tls_files(opts, math.ceil(opts.timeout_ms or TIMEOUT_MS))
-  if timeout_ms then
-    res, err = core.http_request(
-      method,
-      url,
-      fields,
-      body,
-      timeout_ms,
-      opts.max_bytes or BODY_MAX,
-      opts.unix_socket,
-      opts.ca_file,
-      opts.cert_file,
-      opts.key_file
-    )
-  end
+  local res, err = send(method, url, fields, body, opts)
   if not res then
     if opts.check then
       raise_no_response(method, url, err)

@@ -7,11 +7,11 @@
 -- Work under a lease must not communicate after the lease has ended, when another node may have taken over.
 -- Connecting, sending and receiving therefore have two deadlines: `until_ms`, from the socket's timeout, and
 -- the end of the lease, which causes the error `fenced`.
+local connection_files = require "moonkeeper.util.connection_files"
 local core = require "moonkeeper.core"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local new_reader = require "moonkeeper.api.net.reader"
-local probe_tls_files = require "moonkeeper.util.probe_tls_files"
 
 local ABORT <const> = true
 local END_OF_STREAM <const> = true
@@ -274,16 +274,16 @@ end
 -- The caller holds both mutexes.
 local function start_tls(connection, opts, until_ms)
   connection.uses_tls = true
-  local _, probe_err = probe_tls_files(opts, math.max(1, until_ms - core.now_ms()))
-  if probe_err then
-    return nil, probe_err
+  local pems, read_err = connection_files.read_tls(opts, until_ms)
+  if not pems then
+    return nil, read_err
   end
   local started, err = core.socket_start_tls(
     connection.id,
     opts.server_name or connection.host,
-    opts.ca_file,
-    opts.cert_file,
-    opts.key_file or opts.cert_file,
+    pems.ca_file,
+    pems.cert_file,
+    pems.key_file or pems.cert_file,
     opts.verify ~= false,
     until_ms
   )
@@ -332,6 +332,14 @@ local function connect(socket, host, port, tls)
   local _ <close> = take_mutex(connection.receiving)
   connection.sending.verb = "connecting"
   connection.receiving.verb = "connecting"
+  if port == UNIX_PORT then
+    local err = connection_files.probe_socket(host, until_ms)
+    if err then
+      return nil, err
+    elseif socket.connection ~= connection then -- Another task has closed the socket meanwhile.
+      return nil, closed_error ""
+    end
+  end
   watch_leases(socket.lease)
   local connected, err = core.socket_connect(
     connection,

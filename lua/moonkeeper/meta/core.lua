@@ -339,7 +339,8 @@ function core.http_offer(...) end
 function core.http_receive(...) end
 
 -- http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?, ca_file?,
--- cert_file?, key_file?) -> {status, {name, value, ...}, body} | nil, err (src/script/api/http.c)
+-- cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?) -> {status, {name, value, ...}, body} | nil,
+-- err (src/script/api/http.c)
 ---@return any ...
 function core.http_request(...) end
 
@@ -588,11 +589,6 @@ function core.permits(...) end
 ---@return any ...
 function core.position(...) end
 
--- probe_file(path, ms) -> nil | nil, err. Fails only if an attempt to read the file does not end in
--- time. Ignores a relative path, and any path in a simulation. (src/script/api/fs.c)
----@return any ...
-function core.probe_file(...) end
-
 -- process_check_user(name) -> "allowed" | "not_running" | "not_allowed" | "unsupported", or nil
 -- without a process port (src/script/api/exec.c)
 ---@return any ...
@@ -674,6 +670,11 @@ function core.publish_status(...) end
 -- (src/script/api/task_observer.c)
 ---@return any ...
 function core.raw_next(...) end
+
+-- read_for_connection(path, ms) -> data | nil, err. Like fs.read for an absolute path, but does not
+-- wait for the app's other calls. Returns nothing in a simulation. (src/script/api/fs.c)
+---@return any ...
+function core.read_for_connection(...) end
 
 -- read_relative_file(path) -> contents | nil, err. Relative paths are resolved against the script's
 -- directory. Blocks the script thread, like require. (src/script/sandbox/modules.c)
@@ -821,8 +822,8 @@ function core.socket_send(...) end
 ---@return any ...
 function core.socket_shutdown(...) end
 
--- socket_start_tls(id, server_name, ca_file?, cert_file?, key_file?, verifies, until_ms) -> true |
--- nil, err (src/script/api/net.c)
+-- socket_start_tls(id, server_name, ca_pem?, cert_pem?, key_pem?, verifies, until_ms) -> true | nil,
+-- err (src/script/api/net.c)
 ---@return any ...
 function core.socket_start_tls(...) end
 

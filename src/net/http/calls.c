@@ -25,6 +25,7 @@ struct command {
     struct url url;
     struct http_field *fields;
     struct slice body;
+    struct slice pems[HTTP_PATHS];
 };
 
 struct call {
@@ -61,6 +62,7 @@ static void command_free(struct command *o)
     }
     for (int i = 0; i < HTTP_PATHS; i++) {
         free((void *)(uintptr_t)o->spec.paths[i]);
+        slice_close(&o->pems[i]);
     }
     free(o->fields);
     slice_close(&o->body);
@@ -82,6 +84,8 @@ static struct command *command_new(uint64_t call, const struct http_spec *spec)
     o->spec.fields = o->fields;
     for (int i = 0; i < HTTP_PATHS; i++) {
         o->spec.paths[i] = spec->paths[i] != NULL ? alloc_string(spec->paths[i]) : NULL;
+        o->pems[i] = slice_copy(spec->pems[i]);
+        o->spec.pems[i] = slice_bytes(o->pems[i]);
     }
     o->body = slice_copy(spec->body);
     o->spec.body = slice_bytes(o->body);

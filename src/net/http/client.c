@@ -1,12 +1,10 @@
 #include "net/http/client.h"
 
 #include <ctype.h>
-#include <errno.h>
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
 #include <sys/queue.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include <event2/event.h>
@@ -410,44 +408,33 @@ static void set_connection_options(CURL *easy)
     libcurl.easy_setopt(easy, CURLOPT_CAPATH, getenv("SSL_CERT_DIR"));
 }
 
-/* Reads the status of the request's files, and checks those for TLS. libcurl opens them on the event
- * loop, where a pipe or device could block all requests. */
-static enum err inspect_files(const char *const paths[HTTP_PATHS], struct stat files[HTTP_PATHS],
-                              struct errmsg *errmsg)
+static void set_pem(CURL *easy, CURLoption option, struct bytes pem)
 {
-    for (int i = 0; i < HTTP_PATHS; i++) {
-        const char *path = paths[i];
-        const bool exists = path != NULL && stat(path, &files[i]) == 0;
-        if (path == NULL || i == HTTP_UNIX_SOCKET) {
-            continue;
-        }
-        if (!exists || access(path, R_OK) != 0) {
-            return err_format(errmsg, ERR_INVALID, "cannot read %s: %s", path, strerror(errno));
-        }
-        if (!S_ISREG(files[i].st_mode)) {
-            return err_format(errmsg, ERR_INVALID, "cannot read %s: not a regular file", path);
-        }
-    }
-    return ERR_OK;
+    struct curl_blob blob = {(void *)(uintptr_t)pem.data, pem.size, CURL_BLOB_COPY};
+    libcurl.easy_setopt(easy, option, pem.size > 0 ? &blob : NULL);
 }
 
-static void set_tls_files(CURL *easy, const char *const paths[HTTP_PATHS])
+/* The contents take precedence over the paths, so libcurl opens no file on the event loop. A library
+ * that does not support the contents uses the path, and never the system's authorities. */
+static void set_tls_files(CURL *easy, const struct http_spec *spec)
 {
-    if (paths[HTTP_CA_FILE] != NULL) {
-        libcurl.easy_setopt(easy, CURLOPT_CAINFO, paths[HTTP_CA_FILE]);
+    if (spec->paths[HTTP_CA_FILE] != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAINFO, spec->paths[HTTP_CA_FILE]);
+        set_pem(easy, CURLOPT_CAINFO_BLOB, spec->pems[HTTP_CA_FILE]);
         libcurl.easy_setopt(easy, CURLOPT_CAPATH, (const char *)NULL);
         libcurl.easy_setopt(easy, CURLOPT_CA_CACHE_TIMEOUT, 0L); /* The file may be replaced. */
     }
-    if (paths[HTTP_CERT_FILE] != NULL) {
-        libcurl.easy_setopt(easy, CURLOPT_SSLCERT, paths[HTTP_CERT_FILE]);
-        libcurl.easy_setopt(easy, CURLOPT_SSLKEY, paths[HTTP_KEY_FILE]);
+    if (spec->paths[HTTP_CERT_FILE] != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_SSLCERT, spec->paths[HTTP_CERT_FILE]);
+        set_pem(easy, CURLOPT_SSLCERT_BLOB, spec->pems[HTTP_CERT_FILE]);
+        libcurl.easy_setopt(easy, CURLOPT_SSLKEY, spec->paths[HTTP_KEY_FILE]);
+        set_pem(easy, CURLOPT_SSLKEY_BLOB, spec->pems[HTTP_KEY_FILE]);
         /* Without a password, OpenSSL would prompt for that of an encrypted key. */
         libcurl.easy_setopt(easy, CURLOPT_KEYPASSWD, "");
     }
 }
 
-static void start_transfer(struct http_exchange *x, const struct http_spec *spec,
-                           const struct stat files[HTTP_PATHS])
+static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
 {
     x->easy = libcurl.easy_init();
     ASSERT(x->easy != NULL);
@@ -461,9 +448,9 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_DATA, x);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETDATA, x);
-    x->pool = http_pool_join(&x->client->pools, spec, files, x->easy);
+    x->pool = http_pool_join(&x->client->pools, spec, x->easy);
     set_connection_options(x->easy);
-    set_tls_files(x->easy, spec->paths);
+    set_tls_files(x->easy, spec);
     set_destination(x, spec);
     set_headers(x, spec);
     set_method_and_body(x->easy, spec);
@@ -506,13 +493,11 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     x->ctx = ctx;
     x->timer = loop_timer_new(c->loop, finish_exchange, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
-    struct stat files[HTTP_PATHS] = {0};
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
     e = e != ERR_OK ? e : check_lookups(x);
-    e = e != ERR_OK ? e : inspect_files(spec->paths, files, &x->errmsg);
     if (e == ERR_OK) {
         loop_timer_set(x->timer, spec->timeout_us);
-        start_transfer(x, spec, files);
+        start_transfer(x, spec);
     } else {
         x->err = e;
         loop_timer_set(x->timer, 0);

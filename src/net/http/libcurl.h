@@ -8,6 +8,9 @@
 #include "base/err.h"
 
 /* The loaded library may be newer than the headers. An older library rejects these options. */
+#if !CURL_AT_LEAST_VERSION(7, 77, 0)
+#define CURLOPT_CAINFO_BLOB ((CURLoption)40309)
+#endif
 #if !CURL_AT_LEAST_VERSION(7, 87, 0)
 #define CURLOPT_CA_CACHE_TIMEOUT ((CURLoption)321)
 #define CURLOPT_QUICK_EXIT       ((CURLoption)322)

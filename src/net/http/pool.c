@@ -3,6 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
+#include <sys/stat.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
@@ -41,15 +43,19 @@ static bool may_reuse(const struct http_spec *spec)
 
 /* Encodes what the requests of one pool have in common. libcurl itself distinguishes the destinations
  * and the names of files, but does not notice that a file has been replaced. */
-static void write_identity(const struct http_spec *spec, const struct stat files[HTTP_PATHS],
-                           struct buffer *out)
+static void write_identity(const struct http_spec *spec, struct buffer *out)
 {
     write_u64(out, spec->owner);
     write_text(out, find_field(spec, "authorization"));
-    for (int i = 0; i < HTTP_PATHS; i++) {
-        write_u64(out, files[i].st_ino);
-        write_i64(out, files[i].st_ctim.tv_sec);
-        write_i64(out, files[i].st_ctim.tv_nsec);
+    for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
+        write_u64(out, XXH3_64bits(spec->pems[i].data, spec->pems[i].size));
+    }
+    struct stat socket;
+    if (spec->paths[HTTP_UNIX_SOCKET] != NULL &&
+        stat(spec->paths[HTTP_UNIX_SOCKET], &socket) == 0) {
+        write_u64(out, socket.st_ino);
+        write_i64(out, socket.st_ctim.tv_sec);
+        write_i64(out, socket.st_ctim.tv_nsec);
     }
 }
 
@@ -108,13 +114,12 @@ static struct http_pool *find_or_add_pool(struct http_pools *all, struct bytes i
     return all->count < HTTP_POOLS_MAX ? add_pool(all, identity) : NULL;
 }
 
-struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec *spec,
-                                 const struct stat files[HTTP_PATHS], CURL *easy)
+struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec *spec, CURL *easy)
 {
     struct http_pool *pool = NULL;
     if (may_reuse(spec)) {
         struct buffer identity = {0};
-        write_identity(spec, files, &identity);
+        write_identity(spec, &identity);
         pool = find_or_add_pool(all, buffer_bytes(&identity));
         buffer_close(&identity);
     }

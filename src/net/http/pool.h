@@ -8,7 +8,6 @@
 #define MK_NET_HTTP_POOL_H
 
 #include <sys/queue.h>
-#include <sys/stat.h>
 
 #include "net/http/libcurl.h"
 #include "os/loop.h"
@@ -28,10 +27,8 @@ void http_pools_init(struct http_pools *all, struct loop *loop);
 void http_pools_close(struct http_pools *all);
 
 /* Makes a transfer use the connections of a pool, and returns that pool. If the request must not be
- * repeated, or all pools are busy, gives the transfer a connection of its own and returns NULL.
- * files has the status of each of spec->paths, or zeros. */
-struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec *spec,
-                                 const struct stat files[HTTP_PATHS], CURL *easy);
+ * repeated, or all pools are busy, gives the transfer a connection of its own and returns NULL. */
+struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec *spec, CURL *easy);
 /* Ends the use of a pool, after the transfer's handle has been freed. Accepts NULL. */
 void http_pool_leave(struct http_pool *pool);
 

@@ -200,30 +200,21 @@ static int core_read_setting(lua_State *L)
     return submit_for(L, app, &request, until_us, on_result);
 }
 
-static int on_probed(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    if (task_wake_reason(L) == WAKE_TIME || thread_app(L)->host->current->reply_err == ERR_BUSY) {
-        return request_result(L);
-    }
-    slice_close(&thread_app(L)->host->current->reply);
-    return 0;
-}
-
-/* probe_file(path, ms) -> nil | nil, err. Fails only if an attempt to read the file does not end in
- * time. Ignores a relative path, and any path in a simulation. */
-static int core_probe_file(lua_State *L)
+/* read_for_connection(path, ms) -> data | nil, err. Like fs.read for an absolute path, but does not
+ * wait for the app's other calls. Returns nothing in a simulation. */
+static int core_read_for_connection(lua_State *L)
 {
     const struct app *app = thread_app(L);
-    struct files_request request = {
-        .operation = FILES_READ, .app = app->name, .path = luaL_checkstring(L, 1)};
+    struct files_request request = {.operation = FILES_READ, .path = luaL_checkstring(L, 1)};
     const uint64_t until_us = api_opt_deadline_us(L, 2);
-    if (request.path[0] != '/' || app->host->options.simulated ||
-        app->host->options.files == NULL) {
+    if (app->host->options.simulated) {
         return 0;
     }
-    return submit_for(L, app->name, &request, until_us, on_probed);
+    if (strlen(request.path) > FILES_PATH_MAX) {
+        return report_fail(L, ERR_INVALID, "with a path of more than 1024 bytes");
+    }
+    request.app = lua_pushfstring(L, "(connections of %s)", app->name);
+    return submit_for(L, app->name, &request, until_us, on_result);
 }
 
 void api_fs_add(lua_State *L)
@@ -234,7 +225,7 @@ void api_fs_add(lua_State *L)
     static const luaL_Reg internal[] = {{"append_file", core_append_file},
                                         {"discard_file", core_discard_file},
                                         {"read_setting", core_read_setting},
-                                        {"probe_file", core_probe_file},
+                                        {"read_for_connection", core_read_for_connection},
                                         {NULL, NULL}};
     luaL_setfuncs(L, internal, 0);
     luaL_newlib(L, functions);

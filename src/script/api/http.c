@@ -42,7 +42,7 @@ static const struct http_port *get_http_port(lua_State *L)
 }
 
 /* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
- *              ca_file?, cert_file?, key_file?)
+ *              ca_file?, cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?)
  *   -> {status, {name, value, ...}, body} | nil, err */
 static int core_http_request(lua_State *L)
 {
@@ -56,6 +56,13 @@ static int core_http_request(lua_State *L)
     for (int i = 0; i < HTTP_PATHS;
          i++) { /* Before a pushed value can occupy an absent argument. */
         spec.paths[i] = luaL_optstring(L, 7 + i, NULL);
+    }
+    size_t pems_size = 0;
+    for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
+        size_t size;
+        const char *pem = luaL_optlstring(L, 7 + HTTP_PATHS + i - HTTP_CA_FILE, "", &size);
+        spec.pems[i] = bytes_of(pem, size);
+        pems_size += size;
     }
     spec.fields = fields_push(L, 3, &spec.fields_count);
     const char *body = luaL_checklstring(L, 4, &body_size);
@@ -80,8 +87,8 @@ static int core_http_request(lua_State *L)
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;
-    uint64_t call =
-        request_begin(L, (struct request_cost){REQUEST_HTTP, body_size + spec.reply_bytes_max});
+    const size_t size_bytes = body_size + pems_size + spec.reply_bytes_max;
+    uint64_t call = request_begin(L, (struct request_cost){REQUEST_HTTP, size_bytes});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }

@@ -143,15 +143,22 @@ static int core_socket_connect(lua_State *L)
     return request_await(L, until_us, request_on_done);
 }
 
-/* socket_start_tls(id, server_name, ca_file?, cert_file?, key_file?, verifies, until_ms)
+static struct bytes opt_pem(lua_State *L, int index)
+{
+    size_t size;
+    const char *pem = luaL_optlstring(L, index, "", &size);
+    return bytes_of(pem, size);
+}
+
+/* socket_start_tls(id, server_name, ca_pem?, cert_pem?, key_pem?, verifies, until_ms)
  *   -> true | nil, err */
 static int core_socket_start_tls(lua_State *L)
 {
     struct script_socket *s = find_socket(L);
     const struct socket_tls tls = {.server_name = luaL_checkstring(L, 2),
-                                   .ca_file = luaL_optstring(L, 3, NULL),
-                                   .cert_file = luaL_optstring(L, 4, NULL),
-                                   .key_file = luaL_optstring(L, 5, NULL),
+                                   .ca_pem = opt_pem(L, 3),
+                                   .cert_pem = opt_pem(L, 4),
+                                   .key_pem = opt_pem(L, 5),
                                    .skips_verification = !lua_toboolean(L, 6)};
     uint64_t until_us = check_deadline_us(L, 7);
     task_require_waitable(L);

@@ -178,7 +178,10 @@ class Https(unittest.TestCase):
             "default_ca": ({"cert_file": cert, "key_file": key}, "cannot verify"),
             "other_ca": ({**good, "ca_file": cert}, "cannot verify"),
             "not_a_ca": ({**good, "ca_file": key}, "invalid: cannot set up TLS"),
-            "missing": ({**good, "key_file": key + "x"}, "invalid: cannot read .*No such file"),
+            "missing": (
+                {**good, "key_file": key + "x"},
+                "invalid: cannot read key_file .*no such file",
+            ),
             "pipe": ({**good, "ca_file": pipe}, "invalid: cannot read .*not a regular file"),
             "locked": (
                 {**good, "cert_file": locked_cert, "key_file": locked_key},

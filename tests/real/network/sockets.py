@@ -302,7 +302,7 @@ class Sockets(unittest.TestCase):
             "IP address mismatch",
         )
         self.assertRegex(
-            ask(f'{{ ca_file = "{pipe}" }}'), "^invalid: ca_file .* not a regular file"
+            ask(f'{{ ca_file = "{pipe}" }}'), "^invalid: cannot read ca_file .* not a regular file"
         )
         self.assertRegex(
             ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{self.key}" }}'),

@@ -145,14 +145,32 @@ class Files(HangTest):
             str(len(SECRET)), self.evaluate("other", "return #mk.config.get 'token'", settings)
         )
 
-    def test_certificate_delays_no_other_request(self):
+    def test_certificate_or_socket_delays_no_other_request(self):
         self.start()
-        for call in (
-            'mk.http.get("https://localhost:HTTP_PORT/", { timeout_ms = 200, ca_file = "MOUNT/ca.pem" })',
-            'mk.net.connect("localhost", HTTP_PORT, { timeout_ms = 200, tls = { ca_file = "MOUNT/ca.pem" } })',
-        ):
-            self.assertIn("timeout", self.evaluate("app", f"return select(2, {call}).code"))
-            self.check_bystander()
+        code = """
+          local ca = { ca_file = "MOUNT/ca.pem" }
+          local calls = {
+            { mk.http.get, "https://localhost:HTTP_PORT/", { timeout_ms = 200, ca_file = ca.ca_file } },
+            { mk.net.connect, "localhost:HTTP_PORT", { timeout_ms = 200, tls = ca } },
+            { mk.http.get, "http://localhost/", { timeout_ms = 200, unix_socket = "MOUNT/socket" } },
+            { mk.net.connect, "unix:MOUNT/socket", { timeout_ms = 200 } },
+          }
+          return table.concat(mk.task.map(calls, #calls, function(call)
+            return select(2, call[1](call[2], call[3])).code
+          end), " ")"""
+        self.assertIn("timeout timeout timeout timeout", self.evaluate("app", code))
+        self.check_bystander()
+
+    def test_certificate_is_opened_only_once(self):
+        """A second access would happen on a thread that all apps share."""
+        self.start()
+        self.mount.hang_after_close()
+        self.enterContext(HungMount(self.directory / "second")).hang_after_close()
+        code = """
+          local _, http = mk.http.get("https://localhost:HTTP_PORT/", { ca_file = "MOUNT/ca.pem" })
+          local _, net = mk.net.connect("localhost:HTTP_PORT", { tls = { ca_file = "DIRECTORY/second/ca.pem" } })
+          return http.message .. net.message"""
+        self.assertRegex(self.evaluate("app", code), "cannot set up TLS.*cannot load ca_file")
 
 
 class Programs(HangTest):
