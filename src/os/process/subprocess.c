@@ -355,8 +355,7 @@ static void handle_exit(struct subprocess *r, int status)
 
 static void report_unkillable(struct subprocess *r, const struct supervisor_event *event)
 {
-    /* Without a lease, a process that only waits for storage has no successor to overlap with. It
-     * must not make the node unready for the other apps. */
+    /* Without a lease, a process that only waits for storage has no successor to overlap with. */
     if (r->is_leased || event->errnum == EPERM || event->pid == 0) {
         set_unkillable(r, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
     } else if (!r->watched.is_running) {

@@ -205,6 +205,24 @@ class Programs(HangTest):
         self.mount.release()
         wait_until(lambda: not list_causes(self.node), TIMEOUT, "the end of the report")
 
+    @suite("long")
+    def test_unkillable_program_under_a_lease_leaves_the_node_ready(self):
+        self.start()
+        self.deploy(
+            "app",
+            """local process
+               mk.singleton("reader", function()
+                 process = mk.exec.spawn { "cat", "MOUNT/a" }
+                 process:wait()
+               end)
+               mk.command("kill", function() process:kill() end, { help = "Kill" })""",
+        )
+        self.mount.hang_after_open()
+        self.cli("apps", "call", "app", "kill")
+        wait_until(lambda: "cannot be killed" in list_causes(self.node), TIMEOUT, "the report")
+        self.assertTrue(self.node.status()["ready"])
+        self.check_bystander()
+
 
 def count_supervisors():
     return subprocess.run(["pgrep", "-c", "mk-supervisor"], capture_output=True).stdout
