@@ -495,7 +495,6 @@ static void submit_requests(struct node *n)
  * work is ready. */
 static bool advance_state(struct node *n)
 {
-    health_round(n); /* Scheduled work can begin once a new leader has applied an entry. */
     /* No entry is applied during an installation, so the snapshot comes first. */
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
@@ -537,6 +536,7 @@ void node_round_end(struct node *n)
     }
     /* Requests are routed to n->leader, so it must be current before they are submitted. */
     check_leader_change(n);
+    health_round(n); /* A dispute must begin before a new leader stamps the waiting commands. */
     submit_requests(n);
     bool more = advance_state(n);
     more |= reads_serve(n); /* Includes the reads that waited for the entries just applied. */

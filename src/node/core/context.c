@@ -71,6 +71,9 @@ int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us)
 {
     int64_t wall_ms = node_wall_ms(n);
     int64_t origin_ms = wall_ms - (int64_t)(now_us / 1000);
+    if (node_is_clock_disputed(n) && n->health.earliest_origin_ms < origin_ms) {
+        return clamp_wall_ms(wall_ms - (origin_ms - n->health.earliest_origin_ms));
+    }
     return clamp_wall_ms(wall_ms - majority_clock_error_ms(&n->health.majority_clock, origin_ms));
 }
 

@@ -13,8 +13,9 @@ uint64_t node_now(const struct node *n);
 /* These return the cluster time and wall-clock time, within the range allowed in an entry. */
 int64_t node_cluster_time_ms(const struct node *n);
 int64_t node_wall_ms(const struct node *n);
-/* Like node_wall_ms(), but returns the majority's time if the local clock disagrees with it. State
- * machines get this time, so that a wrong clock does not release their scheduled work. */
+/* Like node_wall_ms(), but returns the majority's time if the local clock disagrees with it, and
+ * the earliest time of any voter during a dispute. State machines get this time, so that a wrong
+ * clock does not release their scheduled work. */
 int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us);
 /* Returns true while this node leads and must delay scheduled work; see struct clock_dispute. */
 bool node_is_clock_disputed(const struct node *n);

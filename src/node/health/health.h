@@ -44,9 +44,10 @@ struct health {
     struct stall write, probe, commit, apply, scripts, election;
     struct majority_clock majority_clock;
     struct clock_dispute clock_dispute;
-    raft_term led_term;        /* Latest term in which this node has led. */
-    uint64_t dispute_limit_us; /* End of the period after an election that can have a dispute. */
-    struct problems problems;  /* Result of the last sample. */
+    int64_t earliest_origin_ms; /* Of the voters' clocks; see majority_clock.h. */
+    raft_term led_term;         /* Latest term in which this node has led. */
+    uint64_t dispute_limit_us;  /* End of the period after an election that can have a dispute. */
+    struct problems problems;   /* Result of the last sample. */
 };
 
 /* ---- health.c ---- */

@@ -406,6 +406,7 @@ void health_compare_clocks(struct node *n)
         majority.median_ms = find_median_origin_ms(n, origins_ms, count, own_ms);
     }
     n->health.majority_clock = majority;
+    n->health.earliest_origin_ms = origins_ms[0];
     update_dispute(n, connected > 0 && contradicting == connected,
                    find_majority(n, origins_ms, count).is_known);
 }

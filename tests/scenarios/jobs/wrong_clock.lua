@@ -137,6 +137,20 @@ t.describe("a leader whose only peer contradicts its clock [slow]", function()
     t.eq(count_starts(), { 1, 2, 1 })
   end, LONG)
 
+  t.it("does not start a task early that is submitted meanwhile", function()
+    local c <close> = start()
+    c:program("task", { run_ms = 10 })
+    local config = { kinds = { a = { argv = { "task" } } } }
+    t.ok(c:deploy("tasks", "bundled:tasks", { config = config, trial_ms = 0 }))
+    cut_power(c, MIDNIGHT_MS + 4 * HOUR, MIDNIGHT_MS - 4 * HOUR)
+    tasks.submit(c, { kind = "a", at_ms = MIDNIGHT_MS })
+    -- The wake-up for this task starts only this task.
+    tasks.submit(c, { kind = "a", delay_ms = 1000 })
+    c:run_for(15000)
+    t.eq(#c:programs "task", 1)
+    t.ok(find_problem(c, "leader_clock_disputed"))
+  end)
+
   t.it("starts the work as soon as the majority proves it right", function()
     local c <close> = start()
     local count_starts = schedule_work(c)
