@@ -32,6 +32,7 @@
 #include "os/process/runner_status.h"
 #include "os/process/supervisor.h"
 #include "os/rlimits.h"
+#include "os/script_files.h"
 
 enum {
     POLL_US = 1000000,         /* Page polling interval, in case a wake-up is lost. */
@@ -112,7 +113,9 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
     memory_holder_start(guardian, &g->page->memory_holder);
     backtrace_install(g->page->frames, GUARDIAN_FRAMES_MAX);
     sigprocmask(SIG_SETMASK, &g->saved_sigmask, NULL);
-    exit(g->options->node(g->options->ctx, &host));
+    const int exit_status = g->options->node(g->options->ctx, &host);
+    g->page->wait_status = W_EXITCODE(exit_status, 0);
+    exit(exit_status);
 }
 
 static void start_node(struct guardian *g)
@@ -121,6 +124,8 @@ static void start_node(struct guardian *g)
         abort(); /* Cannot happen: getrandom() blocks until it is seeded. */
     }
     page_prepare(g->page, g->secret);
+    g->page->wait_status = W_EXITCODE(0, SIGKILL); /* Stands for any crash. */
+    g->zombie_since_us = 0;
     g->peers_seen = 0;
     g->ready_notified = false;
     g->killed_for_hang = false;
@@ -360,17 +365,15 @@ static void schedule_restart(struct guardian *g, int status)
 
 static void forget_node(struct guardian *g)
 {
+    poll_page(g); /* The node may have become ready just before exiting. */
     g->node = 0;
     if (g->page->memory_holder != 0) {
         kill(g->page->memory_holder, SIGKILL);
     }
 }
 
-static void on_node_exit(struct guardian *g, int status)
+static void restart_or_exit(struct guardian *g, int status)
 {
-    poll_page(g); /* The node may have become ready just before exiting. */
-    forget_node(g);
-    send_exit_proof(g); /* The failover does not wait for the report. */
     crashes_report_exit(g->page, status, g->killed_for_hang || g->killed_by_watchdog,
                         g->options->log);
     bool exited = WIFEXITED(status);
@@ -385,6 +388,13 @@ static void on_node_exit(struct guardian *g, int status)
     } else {
         schedule_restart(g, status);
     }
+}
+
+static void on_node_exit(struct guardian *g, int status)
+{
+    forget_node(g);
+    send_exit_proof(g); /* The failover does not wait for the report. */
+    restart_or_exit(g, status);
 }
 
 /* Reaping can take seconds on a busy host, so kill the descendants first, while the node is still a
@@ -470,7 +480,12 @@ static void extend_stop_timeout(struct guardian *g, uint64_t now)
  * reaped. It will run no more code, but its system call may yet take effect, so no proof is sent. */
 static void abandon_if_blocked(struct guardian *g, uint64_t now)
 {
-    if (g->stop_requests == 0 || g->node == 0 || !process_has_main_thread_exited(g->node)) {
+    if (g->node == 0 || !process_has_main_thread_exited(g->node)) {
+        return;
+    }
+    /* Any other thread still holds the node's descriptors, so a successor could not start. */
+    if (g->stop_requests == 0 &&
+        !process_all_threads_are_named(g->node, SCRIPT_FILES_THREAD_NAME)) {
         return;
     }
     if (g->zombie_since_us == 0) {
@@ -480,7 +495,12 @@ static void abandon_if_blocked(struct guardian *g, uint64_t now)
                  "node has exited, but one of its threads is blocked in the kernel",
                  log_i64("pid", g->node));
         forget_node(g);
-        request_exit(g, EXIT_SUCCESS);
+        /* The supervisors remain children of the blocked thread. They have seen their sockets close,
+         * and run the cleanup commands, but their outcome is unknown here. */
+        g->has_orphans = true;
+        cleanups_adopt(&g->cleanups, g->page, now);
+        (void)proxies_settle(g->page);
+        restart_or_exit(g, g->page->wait_status);
     }
 }
 

@@ -567,6 +567,7 @@ static void *run_lane(void *ctx)
     struct lane *lane = ctx;
     struct script_files *f = lane->files;
     unshare_descriptors();
+    pthread_setname_np(pthread_self(), SCRIPT_FILES_THREAD_NAME);
     pthread_mutex_lock(&f->lock);
     for (struct job *job; (job = wait_for_job(lane)) != NULL;) {
         const bool is_wanted = !f->is_released;

@@ -12,6 +12,8 @@
  * temporary file, although it has the prefix of one. */
 #define SCRIPT_FILES_COPY_PREFIX ".mk-new-copy-"
 
+#define SCRIPT_FILES_THREAD_NAME "files"
+
 /* Exceeds what the apps of a node need. Only removed apps whose calls are still blocked can use up
  * the rest, and further apps then get BUSY. */
 enum { SCRIPT_FILES_THREADS_MAX = 512 };

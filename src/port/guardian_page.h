@@ -130,6 +130,8 @@ struct guardian_page {
     uint64_t node_id;
     int32_t memory_holder; /* PID of the memory holder (guardian/memory_holder.h), or 0. */
     _Atomic uint32_t next; /* enum guardian_next */
+    /* Status in the format of waitpid(), for a node that has exited but cannot be reaped. */
+    _Atomic int32_t wait_status;
     _Atomic uint64_t work; /* see enum guardian_work */
     /* CPU time of the event loop thread at the start of the current activity or batch of
      * entries. */

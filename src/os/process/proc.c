@@ -72,6 +72,29 @@ bool process_has_main_thread_exited(pid_t pid)
     return is_zombie;
 }
 
+struct thread_search {
+    pid_t main_thread;
+    const char *name;
+    bool has_other;
+};
+
+static void note_thread(void *ctx, pid_t thread)
+{
+    struct thread_search *search = ctx;
+    char name[PROCESS_NAME_MAX];
+    process_name(thread, name);
+    search->has_other |= thread != search->main_thread && strcmp(name, search->name) != 0;
+}
+
+bool process_all_threads_are_named(pid_t pid, const char *name)
+{
+    char path[64];
+    struct thread_search search = {.main_thread = pid, .name = name};
+    snprintf(path, sizeof path, "/proc/%d/task", (int)pid);
+    each_pid_entry(path, note_thread, &search);
+    return !search.has_other;
+}
+
 /* ---- children ------------------------------------------------------------------------------- */
 
 bool process_is_child(pid_t pid)

@@ -35,6 +35,8 @@ bool process_is_child(pid_t pid);
 uint64_t process_main_thread_cpu_us(pid_t pid);
 /* Returns true for a zombie, even if it cannot be reaped because another thread is still blocked. */
 bool process_has_main_thread_exited(pid_t pid);
+/* Returns true if every thread except the main one has this name. */
+bool process_all_threads_are_named(pid_t pid, const char *name);
 
 enum { PROCESS_NAME_MAX = 16 };
 /* Copies the process name, or "" if the process does not exist. */

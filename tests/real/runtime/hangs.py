@@ -131,6 +131,26 @@ class Files(HangTest):
         self.node.start()
         self.cluster.wait_settled()
 
+    @suite("long")
+    def test_node_restarts_although_a_thread_is_unkillable(self):
+        self.start(election_ms=SHORT_ELECTION_MS, auto_restart=True)
+        code = """
+          mk.timer.after(0, function()
+            mk.lock.with("lock", function()
+              mk.exec.defer { "touch", "DIRECTORY/cleaned" }
+              mk.fs.read "MOUNT/a"
+            end)
+          end)"""
+        self.evaluate("app", code)
+        self.mount.hang_after_open()
+        self.node.kill()
+        wait_until((self.directory / "cleaned").exists, TIMEOUT, "the cleanup command")
+        wait_until(
+            lambda: self.node.status() and "cannot be killed" in list_causes(self.node),
+            TIMEOUT,
+            "the restart",
+        )
+
     def test_secret_delays_no_other_deployment(self):
         self.start()
         (self.directory / "token").write_text(SECRET)
