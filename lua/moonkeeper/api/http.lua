@@ -236,7 +236,7 @@ local function raise_no_response(method, url, err)
 end
 
 -- Returns the reply of core.http_request(). Access to the files counts toward the timeout.
-local function send(method, url, fields, body, opts)
+local function send_request(method, url, fields, body, opts)
   local timeout_ms = math.ceil(opts.timeout_ms or TIMEOUT_MS)
   local pems = NO_FILES
   if opts.ca_file or opts.cert_file or opts.unix_socket then
@@ -286,7 +286,7 @@ local function request(opts, method)
     require("moonkeeper.api.http.aws").sign(signed, opts.aws, core.wall_ms())
     url = signed.url
   end
-  local res, err = send(method, url, fields, body, opts)
+  local res, err = send_request(method, url, fields, body, opts)
   if not res then
     if opts.check then
       raise_no_response(method, url, err)
