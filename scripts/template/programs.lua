@@ -94,10 +94,8 @@ local function observe(definition)
     properties[name] = value
   end
   if result.code ~= 0 or not properties.ActiveState then
-    error(
-      refer_to_log(("cannot inspect %s: systemctl %s"):format(unit, job.describe_exit(result))),
-      0
-    )
+    local reason = job.describe_exit(result) or "did not start in time"
+    error(refer_to_log(("cannot inspect %s: systemctl %s"):format(unit, reason)), 0)
   elseif properties.LoadState == "not-found" then
     error(("the unit %s does not exist"):format(unit), 0)
   end
