@@ -16,6 +16,7 @@
 ---@field interrupts boolean? True if the part may stop a healthy program in a tolerated stall.
 ---@field fails_at_once boolean? True if the work fails when $next returns, which cancels its children.
 ---@field is_detached boolean? True if the part returns before it has called $next.
+---@field is_late boolean? True if the part calls $next so late that one of ENDINGS can come first.
 ---@field poke fun(node: t.Node, key: string)? Causes a call, if a write under "in/" does not.
 
 -- The traits:
@@ -56,8 +57,9 @@ parts.HELPERS = {
   { "mk.task.scope(mk.timer.after, 0, function() return $next(arg) end)" },
   {
     [[
-    local results = mk.task.channel()
+    local results = mk.task.channel(2)
     mk.task.spawn(function()
+      mk.task.defer(function() results:send { false, "canceled" } end) -- read only if it comes first
       results:send { mk.task.try(function() assert($next(arg)) end) }
     end)
     $check table.unpack((results:recv()))]],
@@ -112,6 +114,7 @@ mk.task.sleep(9000)]],
     needs = "timers",
     gives = { task = true },
     interrupts = true,
+    is_late = true,
   },
 }
 

@@ -56,7 +56,10 @@ function Chain:add(list, count)
     table.insert(self.templates, part[1])
     self.traits = part.gives or self.traits
     self.fails_at_once = part.fails_at_once or self.fails_at_once
-    self.may_never_start = self.fails_at_once and part.is_detached or self.may_never_start
+    self.has_ending = list == parts.ENDINGS or self.has_ending
+    self.may_never_start = (self.fails_at_once and part.is_detached)
+      or (self.has_ending and part.is_late)
+      or self.may_never_start
     self.poke = part.poke or self.poke
   end
 end
