@@ -1,5 +1,6 @@
 -- mk.raft: proposals, queries and leadership control.
 local core = require "moonkeeper.core"
+local feedback = require "moonkeeper.util.feedback"
 local fence = require "moonkeeper.util.fence"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
@@ -30,7 +31,8 @@ function raft.propose(machine, cmd, args, opts)
     error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  return core.request("propose", machine, cmd, args, fence.resolve(request_timeout.apply(opts)))
+  local send = machine == "kv" and feedback.propose or core.request
+  return send("propose", machine, cmd, args, fence.resolve(request_timeout.apply(opts)))
 end
 
 -- Runs a read-only query of a state machine. Returns its result, or nil and an error.

@@ -299,6 +299,11 @@ function core.health.describe_error(...) end
 ---@return any ...
 function core.health.report(...) end
 
+-- health.report_loop(fn, for_ms): reports app_busy for a function that triggers itself
+-- (src/script/api/health.c)
+---@return any ...
+function core.health.report_loop(...) end
+
 -- health.retry_times(failures) -> delay in ms before a hook is called again, and the time in ms after
 -- which its failures are an error (src/script/api/health.c)
 ---@return any ...

@@ -12,6 +12,7 @@
 #include "script/hooks/failures.h"
 #include "script/sandbox/display.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/overuse.h"
 #include "wire/problem.h"
 
 enum { KEY_BYTES_MAX = 255, REPORTS_MAX = 256 };
@@ -130,6 +131,16 @@ static int health_set_failing(lua_State *L)
     return 0;
 }
 
+/* health.report_loop(fn, for_ms): reports app_busy for a function that triggers itself */
+static int health_report_loop(lua_State *L)
+{
+    struct task_location origin;
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    task_info_locate_function(L, 1, &origin);
+    overuse_on_loop(thread_app(L)->host->current, api_opt_deadline_us(L, 2), &origin);
+    return 0;
+}
+
 /* health.describe_error(err, task?) -> the public text of an error, with the line at which the task
  * has failed. Without a task, it has the current line, which suits a message handler. */
 static int health_describe_error(lua_State *L)
@@ -158,7 +169,8 @@ int api_health_open(lua_State *L)
     static const luaL_Reg functions[] = {
         {"report", health_report},           {"clear", health_clear},
         {"set_failing", health_set_failing}, {"describe_error", health_describe_error},
-        {"retry_times", health_retry_times}, {NULL, NULL}};
+        {"retry_times", health_retry_times}, {"report_loop", health_report_loop},
+        {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

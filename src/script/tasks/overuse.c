@@ -125,6 +125,17 @@ void overuse_on_hook_write(struct app *app, uint64_t since_us, const struct task
     }
 }
 
+void overuse_on_loop(const struct task *task, uint64_t until_us, const struct task_location *origin)
+{
+    if (is_measured(task)) {
+        struct overuse *o = &task->app->overuse;
+        o->busy_warning = (struct overuse_warning){.until_us = until_us, .at = *origin};
+        o->excess =
+            "a function that has kept rewriting a key for 10 s in response to its own writes";
+        task->app->host->unpublished = true;
+    }
+}
+
 void overuse_on_request(const struct task *task, const char *method)
 {
     /* Urgent tasks maintain leases. */

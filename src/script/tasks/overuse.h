@@ -2,8 +2,9 @@
  * limit. The limits themselves are enforced where the resources are acquired.
  *
  * An app is busy if, in a period of 10 s, it occupies the script thread for 5 s or makes 25,000 reads
- * and writes, or one of its commit hooks writes and is never idle. Any other loop
- * cannot be distinguished from useful work, and is not reported. */
+ * and writes, or one of its commit hooks writes and is never idle, or a subscription or `follow`
+ * triggers itself (lua/moonkeeper/util/feedback.lua). Any other loop cannot be distinguished from
+ * useful work, and is not reported. */
 #ifndef MK_SCRIPT_TASKS_OVERUSE_H
 #define MK_SCRIPT_TASKS_OVERUSE_H
 
@@ -54,6 +55,9 @@ void overuse_on_kill(const struct task *task);
 void overuse_on_request(const struct task *task, const char *method);
 /* Notes a write of a commit hook that has been writing without a rest since the given time. */
 void overuse_on_hook_write(struct app *app, uint64_t since_us, const struct task_location *origin);
+/* Reports, until the given time, that the function at origin triggers itself. */
+void overuse_on_loop(const struct task *task, uint64_t until_us,
+                     const struct task_location *origin);
 /* Charges the time slice that has just ended, and the host's work to prepare it. */
 void overuse_on_slice(const struct task *task);
 

@@ -122,3 +122,69 @@ t.describe("a commit hook that writes [slow]", function()
     end)
   end
 end)
+
+for _, via in ipairs { "subscribe", "follow" } do
+  t.describe(("a function of %s [slow]"):format(via), function()
+    local function start_rewriter(rule, work_ms)
+      local c = t.cluster { n = 1 }
+      local config = { via = via, rule = rule, work_ms = work_ms }
+      c:start()
+      t.ok(
+        c:deploy(
+          "rewriter",
+          "tests/scenarios/scripts/rewriter.lua",
+          { config = config, trial_ms = 0 }
+        )
+      )
+      c:run_for(500)
+      t.ok(c:propose("kv", "set", { key = "in/a", value = 1 }))
+      return c
+    end
+
+    -- Returns the number of the next seconds at whose end the app is busy.
+    local function count_busy(c, seconds)
+      local count = 0
+      for _ = 1, seconds do
+        c:run_for(1000)
+        count = count + (find_cause(c, "app_busy") and 1 or 0)
+      end
+      return count
+    end
+
+    for _, rule in ipairs { "same_key", "toggle" } do
+      t.it("is busy if it keeps rewriting its key: " .. rule, function()
+        local c <close> = start_rewriter(rule, 100)
+        t.eq(count_busy(c, 9), 0)
+        c:run_for(2000)
+        t.match(
+          find_cause(c, "app_busy"),
+          '"rewriter" has a function that has kept rewriting .*rewriter.lua:%d+'
+        )
+      end)
+    end
+
+    t.it("stays busy between the turns of a slow loop", function()
+      local c <close> = start_rewriter("same_key", 15000)
+      c:run_for(46000)
+      t.eq(count_busy(c, 40), 40)
+    end, { timeout_ms = 120000 })
+
+    t.it("is not busy if it works through a series of keys", function()
+      local c <close> = start_rewriter("other_key", 100)
+      t.eq(count_busy(c, 15), 0)
+    end)
+
+    t.it("is not busy if its rewrites come to an end", function()
+      local c <close> = start_rewriter("until_three", 200)
+      for _ = 1, 15 do
+        t.eq(count_busy(c, 1), 0)
+        t.ok(c:propose("kv", "set", { key = "in/a", value = 1 }))
+      end
+    end)
+
+    t.it("is not busy if each of two rewrites is slow", function()
+      local c <close> = start_rewriter("until_three", 12000)
+      t.eq(count_busy(c, 40), 0)
+    end, { timeout_ms = 120000 })
+  end)
+end

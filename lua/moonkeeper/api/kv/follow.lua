@@ -5,6 +5,7 @@
 -- succeeds or its key changes again.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+local feedback = require "moonkeeper.util.feedback"
 local open_watch = require "moonkeeper.api.watch"
 
 local RETRY_MS = 500
@@ -23,7 +24,8 @@ end
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 ---@param retrier callback.Retrier
-local function deliver(prefix, retrier, versions)
+---@param detector feedback.Detector
+local function deliver(prefix, retrier, detector, versions)
   local watch <close>, err = open_watch(prefix, { initial = true })
   if not watch then
     error(err, 0)
@@ -61,6 +63,8 @@ local function deliver(prefix, retrier, versions)
       if listed then
         listed[name] = true
       end
+      detector:begin_call()
+      detector:receive(name, event.index)
       update(name, event.value, event.version)
     end
   end
@@ -74,8 +78,9 @@ return function(prefix, fn)
   end
   local versions = {}
   local retrier <close> = callback.retrier("watch of " .. prefix, fn)
+  local detector <close> = feedback.new(fn)
   while true do
-    deliver(prefix, retrier, versions)
+    deliver(prefix, retrier, detector, versions)
     core.sleep(RETRY_MS)
   end
 end

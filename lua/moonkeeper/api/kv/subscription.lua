@@ -6,6 +6,7 @@
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
+local feedback = require "moonkeeper.util.feedback"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
 local Retry = require "moonkeeper.util.retry_request"
@@ -117,6 +118,7 @@ end
 ---@field name string
 ---@field prefix string
 ---@field handler function
+---@field detector feedback.Detector
 ---@field settings table Options of subscribe(), with their defaults.
 ---@field app string
 ---@field lead table Holder of the leader-only work, which fences the commands.
@@ -178,6 +180,12 @@ function Consumer:call_handler(items)
     return nil
   end
   local changes = decode_batch(self.name, items)
+  self.detector:begin_call()
+  for _, item in ipairs(items) do
+    if item.key then -- A gap has none.
+      self.detector:receive(item.key, item.index)
+    end
+  end
   local result, err = self.handler(changes, self.lead)
   if getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
     return err
@@ -349,7 +357,9 @@ function subscription.subscribe(name, prefix, handler, opts)
     on_full = settings.on_full,
   }, {})
   return core.while_leader("subscription:" .. name, function(lead)
+    local detector <close> = feedback.new(handler)
     local consumer <close> = setmetatable({
+      detector = detector,
       name = name,
       prefix = prefix,
       handler = handler,
