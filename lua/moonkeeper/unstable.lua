@@ -11,6 +11,7 @@ local job = require "moonkeeper.work.job"
 local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local program = require "moonkeeper.work.program"
+local successors = require "moonkeeper.util.successors"
 local trial = require "moonkeeper.api.health.trial"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
@@ -28,7 +29,11 @@ local unstable = {
     replace_with_source = config.replace_with_source,
     redact = core.public_error,
   },
-  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.api.health").publish },
+  health = {
+    is_rejected = trial.is_rejected,
+    is_successor = successors.is_successor,
+    publish = require("moonkeeper.api.health").publish,
+  },
   http = {},
   job = {
     fields = job.fields,

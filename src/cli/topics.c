@@ -108,19 +108,37 @@ static void list_http(struct topic_rows *rows)
     daemon_http_list(list_path, rows);
 }
 
+static void describe_successors(enum problem_code code, struct buffer *out)
+{
+    bool is_first = true;
+    for (enum problem_code later = 0; later < PROBLEM_COUNT; later++) {
+        if (problem_is_successor(later, code)) {
+            buffer_add_format(out, "%s`%s`", is_first ? "Succeeded by " : ", ",
+                              problem_kinds[later].code);
+            is_first = false;
+        }
+    }
+    if (!is_first) {
+        buffer_add_format(out, ". ");
+    }
+}
+
 static void list_problems(struct topic_rows *rows)
 {
-    for (size_t i = 0; i < PROBLEM_COUNT; i++) {
+    for (enum problem_code i = 0; i < PROBLEM_COUNT; i++) {
         const struct problem_kind *kind = &problem_kinds[i];
-        char help[1024];
         const char *impact = "";
         if ((kind->flags & PROBLEM_FLAG_REDUNDANCY) != 0) {
             impact = " Only redundancy is lost.";
         } else if ((kind->flags & PROBLEM_FLAG_LOCAL) != 0) {
             impact = " On a follower, only redundancy is lost.";
         }
-        snprintf(help, sizeof help, "%s.%s %s", kind->description, impact, kind->remedy);
-        topic_row(rows, kind->code, severity_name(kind->severity), help);
+        struct buffer help = {0};
+        buffer_add_format(&help, "%s.%s ", kind->description, impact);
+        describe_successors(i, &help);
+        buffer_add_format(&help, "%s", kind->remedy);
+        topic_row(rows, kind->code, severity_name(kind->severity), buffer_text(&help));
+        buffer_close(&help);
     }
 }
 

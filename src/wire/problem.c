@@ -12,9 +12,32 @@
 const struct problem_kind problem_kinds[PROBLEM_COUNT] = {
 #define PROBLEM(name, code, severity, flags, description, remedy) \
     {code, SEVERITY_##severity, flags, description, remedy},
+#define SUCCESSOR(earlier, later)
 #include "wire/problem_codes.def"
+#undef SUCCESSOR
 #undef PROBLEM
 };
+
+bool problem_is_successor(enum problem_code later, enum problem_code earlier)
+{
+    static const bool is_successor[PROBLEM_COUNT][PROBLEM_COUNT] = {
+#define PROBLEM(name, code, severity, flags, description, remedy)
+#define SUCCESSOR(earlier, later) [PROBLEM_##later][PROBLEM_##earlier] = true,
+#include "wire/problem_codes.def"
+#undef SUCCESSOR
+#undef PROBLEM
+    };
+    return is_successor[later][earlier];
+}
+
+enum problem_code problem_find_code(const char *name)
+{
+    enum problem_code code = 0;
+    while (code < PROBLEM_COUNT && strcmp(problem_kinds[code].code, name) != 0) {
+        code++;
+    }
+    return code;
+}
 
 const char *severity_name(enum severity severity)
 {

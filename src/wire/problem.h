@@ -14,7 +14,9 @@ const char *severity_name(enum severity severity);
 
 enum problem_code {
 #define PROBLEM(name, code, severity, flags, description, remedy) PROBLEM_##name,
+#define SUCCESSOR(earlier, later)
 #include "wire/problem_codes.def"
+#undef SUCCESSOR
 #undef PROBLEM
     PROBLEM_COUNT
 };
@@ -46,6 +48,11 @@ struct problem_kind {
     const char *remedy;
 };
 extern const struct problem_kind problem_kinds[PROBLEM_COUNT];
+
+/* Returns PROBLEM_COUNT if the name is unknown. */
+enum problem_code problem_find_code(const char *name);
+/* Returns true if the table of problems declares `later` as a direct successor of `earlier`. */
+bool problem_is_successor(enum problem_code later, enum problem_code earlier);
 
 /* A longer cause or remedy is shortened and ends with an ellipsis. */
 enum { PROBLEM_TEXT_BYTES_MAX = 1024 };

@@ -315,6 +315,11 @@ function core.health.retry_times(...) end
 ---@return any ...
 function core.health.set_failing(...) end
 
+-- health.successors(code) -> the codes of its direct successors. An unknown code has none.
+-- (src/script/api/health.c)
+---@return any ...
+function core.health.successors(...) end
+
 -- heap_limit() -> the app's memory limit in bytes (src/script/api/task.c)
 ---@return any ...
 function core.heap_limit(...) end

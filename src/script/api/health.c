@@ -164,13 +164,27 @@ static int health_retry_times(lua_State *L)
     return 2;
 }
 
+/* health.successors(code) -> the codes of its direct successors. An unknown code has none. */
+static int health_successors(lua_State *L)
+{
+    const enum problem_code earlier = problem_find_code(luaL_checkstring(L, 1));
+    lua_newtable(L);
+    for (enum problem_code later = 0; later < PROBLEM_COUNT && earlier != PROBLEM_COUNT; later++) {
+        if (problem_is_successor(later, earlier)) {
+            lua_pushstring(L, problem_kinds[later].code);
+            lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
+        }
+    }
+    return 1;
+}
+
 int api_health_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"report", health_report},           {"clear", health_clear},
         {"set_failing", health_set_failing}, {"describe_error", health_describe_error},
-        {"retry_times", health_retry_times}, {"report_loop", health_report_loop},
-        {NULL, NULL}};
+        {"retry_times", health_retry_times}, {"successors", health_successors},
+        {"report_loop", health_report_loop}, {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

@@ -396,19 +396,16 @@ static int host_set_problem(lua_State *L)
     const char *name = luaL_checkstring(L, 1), *subject = luaL_checkstring(L, 2);
     const char *cause = luaL_optstring(L, 3, NULL), *remedy = luaL_optstring(L, 4, NULL);
     struct problems *reports = &thread_app(L)->reports;
-    for (enum problem_code code = 0; code < PROBLEM_COUNT; code++) {
-        if (strcmp(problem_kinds[code].code, name) == 0) {
-            problems_remove(reports, code, subject);
-            if (cause != NULL) {
-                struct problem *problem = problems_add(reports, code, subject, "%s", cause);
-                if (remedy != NULL) {
-                    problem_set_remedy(problem, "%s", remedy);
-                }
-            }
-            return 0;
+    const enum problem_code code = problem_find_code(name);
+    luaL_argcheck(L, code != PROBLEM_COUNT, 1, "unknown problem code");
+    problems_remove(reports, code, subject);
+    if (cause != NULL) {
+        struct problem *problem = problems_add(reports, code, subject, "%s", cause);
+        if (remedy != NULL) {
+            problem_set_remedy(problem, "%s", remedy);
         }
     }
-    return luaL_argerror(L, 1, "unknown problem code");
+    return 0;
 }
 
 /* wait_trace(): waits until the trace has changed since the last call of read_trace() */

@@ -9,40 +9,13 @@ local exits = require "moonkeeper.apps.history.exits"
 local follow = require "moonkeeper.api.kv.follow"
 local host = require "moonkeeper.apps.host"
 local lapse = require "moonkeeper.apps.history.lapse"
+local problems = require "moonkeeper.apps.history.problems"
 local store = require "moonkeeper.apps.history.store"
 local timeline = require "moonkeeper.apps.history.timeline"
 local transfer = require "moonkeeper.apps.leadership.transfer"
 
 local NODE = core.info().id
 
--- Codes of the health problems whose subject is APP or starts with "APP/".
-local APP_PROBLEMS = {
-  app_starting = true,
-  app_failed = true,
-  reload_failed = true,
-  app_fallback = true,
-  app_not_deployed = true,
-  script_error = true,
-  task_died = true,
-  call_open = true,
-  app_report = true,
-  no_standby = true,
-  work_at_risk = true,
-  app_memory_low = true,
-  leader_work_failed = true,
-  restart_loop = true,
-  cleanup_interrupted = true,
-  app_limit = true,
-  app_busy = true,
-  call_blocked = true,
-  machine_error = true,
-  hook_failing = true,
-  hook_gap = true,
-  hook_unmatched = true,
-  app_outdated = true,
-  cleanup_failed = true,
-  hook_lag = true,
-}
 local MEMBER_CHANGES = {
   member_added = "%s was added to the cluster",
   member_promoted = "%s was promoted to voter",
@@ -202,27 +175,6 @@ local function on_snapshot(ev)
   if ev.kind == "installed" then
     store.share()
   end
-end
-
-local function on_health_change(ev)
-  local record = {
-    source = "health",
-    kind = "problem",
-    time_ms = ev.time_ms,
-    code = ev.code,
-    subject = ev.subject,
-    severity = ev.severity,
-    message = ev.cause,
-  }
-  if APP_PROBLEMS[ev.code] then
-    record.app = ev.subject:match "^[^/]*"
-  end
-  if ev.resolved then
-    record.kind = "problem_resolved"
-    record.severity = "info"
-    record.message = "resolved: " .. ev.cause
-  end
-  store.record(record)
 end
 
 local function record_local_change(ev, kind, format)
@@ -421,7 +373,7 @@ for event, fn in pairs {
   member_added = on_member_change,
   member_promoted = on_member_change,
   member_removed = on_member_change,
-  health_change = on_health_change,
+  health_change = problems.on_change,
   reload = on_reload,
   config_change = on_config_change,
   snapshot = on_snapshot,
