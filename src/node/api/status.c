@@ -193,7 +193,7 @@ static void put_disk(struct node *n, struct buffer *out)
     write_u64_field(out, "writes", disk.writes);
     write_u64_field(out, "bytes", disk.bytes);
     write_u64_field(out, "queued", disk.queued_writes);
-    if (disk.capacity_bytes > 0) {
+    if (disk.capacity_bytes > 0 && disk.free_bytes != UINT64_MAX) {
         write_u64_field(out, "capacity_bytes", disk.capacity_bytes);
         write_u64_field(out, "free_bytes", disk.free_bytes);
     }
