@@ -11,8 +11,9 @@
 --
 --   notify.events         event IDs and descriptions
 --   notify.collector      recording of local events
+--   notify.direct         messages that cannot wait for the log
 --   notify.problems       selection and grouping of health problems
---   notify.incidents      one message and one resolution per group
+--   notify.incidents      messages and resolutions for each group
 --   notify.cron_runs      failed runs of cron jobs, and their output
 --   notify.outbox         replicated event queue
 --   notify.backoff        replicated retry state
@@ -25,6 +26,7 @@ local events = require "notify.events"
 local collector = require "notify.collector"
 local backoff = require "notify.backoff"
 local dead_letters = require "notify.dead_letters"
+local direct = require "notify.direct"
 local forward = require "notify.forward"
 local incidents = require "notify.incidents"
 local receiver = require "notify.receiver"
@@ -32,6 +34,7 @@ local receiver = require "notify.receiver"
 -- An event that is delayed for this long causes a health problem of that severity.
 local WARNING_MS = 30000
 local ERROR_MS = 600000
+local RECHECK_MS = 1000 -- for a recovery that is not true at present
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "notify" },
@@ -98,7 +101,7 @@ local keys = {
 }
 local rejected_events = dead_letters.new(settings)
 forward.start(settings, rejected_events)
-collector.start(settings, keys)
+collector.start(settings, keys, is_wanted)
 if is_wanted.health_change then
   incidents.start(keys)
 end
@@ -205,6 +208,18 @@ function Sender:deliver(item)
   return wait_ms
 end
 
+local function select_due(pending, must_wait)
+  local due = {}
+  for _, item in ipairs(pending) do
+    if must_wait(item.value) then
+      item.since_ms = mk.time.now_ms() -- The receiver is not to blame for this delay.
+    else
+      table.insert(due, item)
+    end
+  end
+  return due
+end
+
 -- Processes the oldest pending event. Returns the delay before the next step, or nil if idle.
 function Sender:step()
   local pending, finished = self.outbox:sorted()
@@ -217,6 +232,11 @@ function Sender:step()
   self.outbox:trim(finished)
   if #pending == 0 then
     return nil
+  end
+  local must_wait = direct.new_recovery_check()
+  pending = select_due(pending, must_wait)
+  if #pending == 0 then
+    return RECHECK_MS
   end
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
   if pause_ms > 0 then
@@ -235,6 +255,9 @@ function Sender:step()
   -- The events that have accumulated behind the rate limit are sent as one.
   if was_throttled and #pending > 1 then
     self.outbox:summarize(pending)
+    return 0
+  end
+  if self.outbox:extract(pending[1], must_wait) then
     return 0
   end
   return self:deliver(pending[1])

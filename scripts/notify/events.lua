@@ -5,6 +5,7 @@ local mk = require "moonkeeper"
 local HOUR_MS = 3600000
 
 local me = mk.info().id
+local app = mk.info().app
 
 ---@class notify.Event
 ---@field id string
@@ -17,6 +18,7 @@ local me = mk.info().id
 ---@field state "pending"|"accepted"|"summarized"|"rejected"|"given_up"
 ---@field finished_ms integer? Unix time at which it ceased to be pending.
 ---@field token integer? Fencing token of the leader that finished it.
+---@field position integer? For a summary, its place in the queue: the log index of its first event.
 ---@field count integer? For a summary, the number of events that it replaces.
 ---@field events table[]? For a summary, the first of those events.
 
@@ -43,10 +45,24 @@ for _, kind in ipairs(events.kinds) do
 end
 
 events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
-events.DELIVERY_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
+
+-- Returns true for a problem of this app itself, about which a message could arrive only when it is no longer
+-- true. A blocked call can also be the symptom of a stalled disk, which has its own message.
+function events.concerns_delivery(problem)
+  if problem.code == "call_blocked" then
+    return problem.subject == app
+  end
+  return problem.subject == app .. "/" .. events.DELIVERY_PROBLEM
+end
 
 -- Only one node observes these, and only once, so a lagging node cannot record them again.
-events.is_unique = { health_change = true, singleton_failover = true, summary = true }
+events.is_unique = {
+  health_change = true,
+  quorum_lost = true,
+  quorum_regained = true,
+  singleton_failover = true,
+  summary = true,
+}
 
 local function term_id(ev)
   return ev.term

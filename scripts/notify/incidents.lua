@@ -1,4 +1,4 @@
--- Turns the health problems of all members into one message and one resolution per incident. An *incident*
+-- Turns the health problems of all members into messages about incidents. An *incident*
 -- is a set of problems that have a common cause; notify.problems decides which belong together.
 --
 -- The leader regularly compares the members' status with the open incidents, which are replicated.
@@ -7,9 +7,9 @@
 --
 --   (none) -> open    a problem that needs a person has been confirmed; sends the message
 --   open   -> open    a warning has become an error, or a cron job has failed again; sends a message
---   open   -> quiet   no node reports the problem anymore
+--   open   -> quiet   no node reports the problem or a successor of it, such as disk_full for disk_low
 --   quiet  -> open    the problem has returned
---   quiet  -> (none)  resolve_ms has passed; sends the resolution
+--   quiet  -> (none)  resolve_ms has passed; sends a resolution for each code that was sent
 --
 -- notify.problems also decides whether a problem needs a person. A problem is *confirmed* once it has lasted
 -- long enough, usually 1 s. To send a message is to add it to notify.outbox.
@@ -35,26 +35,58 @@ local NO_INCIDENT <const> = nil
 ---@field problem table The problem in the latest message.
 ---@field node string The member in that message.
 ---@field nodes string[] The members that reported the incident most recently.
+---@field earlier { problem: table, node: string }[]? The messages before that one with other codes.
 ---@field sent_ms integer Unix time of the latest message.
 ---@field run string? ID of the failed cron run in that message.
 ---@field quiet_ms integer? Cluster time since which no member has reported the incident.
 
 local incidents = {}
 
-local function new_incident(report)
+-- Returns the latest message about each code of an incident, which may be nil.
+local function list_messages(incident)
+  if not incident then
+    return {}
+  end
+  local messages = { table.unpack(incident.earlier or {}) }
+  table.insert(messages, { problem = incident.problem, node = incident.node })
+  return messages
+end
+
+-- Returns the record of an incident after a message about a report. `previous` may be nil.
+local function new_incident(report, previous)
+  local earlier = {}
+  for _, message in ipairs(list_messages(previous)) do
+    if message.problem.code ~= report.problem.code then
+      table.insert(earlier, message)
+    end
+  end
   return {
     problem = report.problem,
     node = report.node,
     nodes = report.nodes,
+    earlier = earlier[1] and earlier,
     sent_ms = mk.time.wall_ms(),
   }
 end
 
--- Records can be edited by hand.
-local function is_incident(value)
+local function is_message(value)
   return type(value) == "table"
     and type(value.problem) == "table"
-    and type(value.nodes) == "table"
+    and type(value.problem.code) == "string"
+    and type(value.problem.subject) == "string"
+end
+
+-- Records can be edited by hand.
+local function is_incident(value)
+  if not is_message(value) or type(value.earlier or {}) ~= "table" then
+    return false
+  end
+  for _, message in ipairs(value.earlier or {}) do
+    if not is_message(message) then
+      return false
+    end
+  end
+  return type(value.nodes) == "table"
     and math.type(value.sent_ms) == "integer"
     and math.type(value.quiet_ms or 0) == "integer"
 end
@@ -96,8 +128,7 @@ local function add_status(survey, node, status, settings)
     if problems.is_transition(problem) then -- The node is starting or stopping.
       survey.is_unknown[node] = true
     end
-    -- A message about the receiver could arrive only when it is no longer true.
-    if problem.subject ~= events.DELIVERY_SUBJECT then
+    if not events.concerns_delivery(problem) then
       add_problem(survey.reports, problem, node, settings)
     end
   end
@@ -133,6 +164,23 @@ local function has_ended(incident, survey)
   return false
 end
 
+local function has_successor(incident, survey)
+  local is_reporter = {}
+  for _, node in ipairs(incident.nodes) do
+    is_reporter[node] = true
+  end
+  for node, status in pairs(survey.statuses) do
+    for _, problem in ipairs(status.problems or {}) do
+      if mk.unstable.health.is_successor(problem, incident.problem) then
+        if is_reporter[node] or not problems.concerns_host(problem) then
+          return true
+        end
+      end
+    end
+  end
+  return false
+end
+
 -- ---- transitions ---------------------------------------------------------------------------------
 
 ---@class notify.Tracker
@@ -144,23 +192,27 @@ end
 local Tracker = {}
 Tracker.__index = Tracker
 
--- Stores an incident, or deletes it if it is nil, and adds the optional event to the outbox in the same
--- command. If that fails, the next survey comes to the same conclusion.
-function Tracker:commit(name, incident, event)
-  local key = self.keys.incidents .. name
+-- Returns the operations that store an incident, or delete it if it is nil, and add events to the outbox.
+local function build_ops(keys, name, version, incident, ...)
   local op = incident and "set" or "delete"
-  local ops = { { op = op, key = key, value = incident, if_version = self.versions[name] or 0 } }
-  if event then
-    ops[2] = { op = "set", key = self.keys.events .. event.id, value = event }
+  local ops = { { op = op, key = keys.incidents .. name, value = incident, if_version = version } }
+  for _, event in ipairs { ... } do
+    table.insert(ops, { op = "set", key = keys.events .. event.id, value = event })
   end
+  return ops
+end
+
+-- If the command fails, the next survey comes to the same conclusion.
+function Tracker:commit(name, incident, ...)
+  local ops = build_ops(self.keys, name, self.versions[name] or 0, incident, ...)
   local _, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
   if err then
     mk.log.warn("notify: cannot record an incident", { incident = name, err = tostring(err) })
   end
 end
 
-function Tracker:announce(name, report, run)
-  local incident = new_incident(report)
+function Tracker:announce(name, previous, report, run)
+  local incident = new_incident(report, previous)
   local event = events.describe_problem(report.problem, report.node, UNRESOLVED)
   if run then
     incident.run = run.id
@@ -197,19 +249,19 @@ function Tracker:on_reported(name, incident, report, survey)
   end
   if not incident then
     if self:is_confirmed(name, report) then
-      self:announce(name, report, find_run())
+      self:announce(name, NO_INCIDENT, report, find_run())
     end
     return
   end
   if incident.problem.severity == "warning" and report.problem.severity ~= "warning" then
-    self:announce(name, report, find_run())
+    self:announce(name, incident, report, find_run())
     return
   end
   -- The absolute value keeps a clock that was ahead from suppressing later messages.
   if math.abs(mk.time.wall_ms() - incident.sent_ms) >= REPEAT_MS then
     local run = find_run()
     if run and run.id ~= incident.run then
-      self:announce(name, report, run)
+      self:announce(name, incident, report, run)
       return
     end
   end
@@ -221,17 +273,28 @@ function Tracker:on_reported(name, incident, report, survey)
   end
 end
 
+function Tracker:resolve(name, incident)
+  local resolutions = {}
+  for i, message in ipairs(list_messages(incident)) do
+    resolutions[i] = events.describe_problem(message.problem, message.node, RESOLVED)
+  end
+  self:commit(name, NO_INCIDENT, table.unpack(resolutions))
+end
+
 function Tracker:on_unreported(name, incident, survey)
+  if has_successor(incident, survey) then
+    if incident.quiet_ms then
+      incident.quiet_ms = nil
+      self:commit(name, incident)
+    end
+    return
+  end
   if not has_ended(incident, survey) then
     return
   end
   local now_ms = mk.time.cluster_time_ms()
   if now_ms - (incident.quiet_ms or now_ms) >= self.settings.resolve_ms then
-    self:commit(
-      name,
-      NO_INCIDENT,
-      events.describe_problem(incident.problem, incident.node, RESOLVED)
-    )
+    self:resolve(name, incident)
   elseif not incident.quiet_ms then
     incident.quiet_ms = now_ms
     self:commit(name, incident)
@@ -269,6 +332,7 @@ function Tracker:step()
   for _, name in ipairs(mk.unstable.sorted_keys(open)) do
     if not survey.reports[name] then
       self:on_unreported(name, open[name], survey)
+      mk.task.checkpoint()
     end
   end
 end
@@ -290,25 +354,45 @@ end
 
 -- ---- problems that a node has sent itself --------------------------------------------------------
 
+-- Adds a report to its incident, unless that has its code already. Returns true on success.
+local function take_over(keys, report)
+  local name = problems.name_incident(report.problem, report.node)
+  local incident, err, record = mk.kv.get(keys.incidents .. name)
+  if err then
+    return false
+  end
+  if not is_incident(incident) then
+    incident = nil
+  end
+  for _, message in ipairs(list_messages(incident)) do
+    if message.problem.code == report.problem.code then
+      return true
+    end
+  end
+  local version = record and record.version or 0
+  local ops = build_ops(keys, name, version, new_incident(report, incident), report.unsent)
+  return mk.kv.txn(ops, { reserve = true }) ~= nil
+end
+
 --- Prepares this node for tracking, and for the calls of incidents.hand_over().
 function incidents.start(keys)
   mk.unstable.job.watch_nodes(function() end) -- keeps job.is_draining() up to date
   mk.cluster.handle(TOPIC, function(report)
-    local key = keys.incidents .. problems.name_incident(report.problem, report.node)
-    local _, err = mk.kv.set(key, new_incident(report), { if_version = 0, reserve = true })
-    return err == nil or err.code == "conflict"
+    return take_over(keys, report)
   end)
 end
 
---- Asks the leader to open the incident of a problem that this node has already sent, so that the leader
---- sends only the resolution. This node may be unable to write. Returns true on success.
-function incidents.hand_over(problem)
+--- Asks the leader to open the incident of one of this node's problems, because this node may be unable to
+--- write. The leader sends the resolution, and first the event `unsent` if there is one. Returns true on
+--- success.
+---@param unsent notify.Event?
+function incidents.hand_over(problem, unsent)
   local leader = mk.raft.status().leader_id
   if not leader then
     return false
   end
   local node = mk.info().id
-  local report = { problem = problem, node = node, nodes = { node } }
+  local report = { problem = problem, node = node, nodes = { node }, unsent = unsent }
   return mk.cluster.call(leader, TOPIC, report, CALL_MS) == true
 end
 

@@ -8,6 +8,7 @@ local is_unique = require("notify.events").is_unique
 
 local BATCH = 100 -- events modified per command
 local RETRY_MS = 100
+local SUMMARY_TEXT = "%d events, most recent: %s"
 
 ---@class notify.Item A cached event.
 ---@field key string
@@ -62,6 +63,7 @@ local function is_event(value, id)
     and math.type(value.term) == "integer"
     and type(value.details) == "table"
     and math.type(value.observed_ms) == "integer"
+    and math.type(value.position or 0) == "integer"
 end
 
 function Outbox:apply_write(ev)
@@ -103,6 +105,21 @@ function Outbox:is_pending(id)
   return item and item.value.state == "pending"
 end
 
+local function get_position(item)
+  if item.value.state == "pending" and item.value.position then
+    return item.value.position
+  end
+  return item.version
+end
+
+-- One command can add several events.
+local function is_earlier(a, b)
+  if get_position(a) ~= get_position(b) then
+    return get_position(a) < get_position(b)
+  end
+  return a.key < b.key
+end
+
 -- Returns the pending events and the finished events, each in log order.
 function Outbox:sorted()
   local pending = {}
@@ -114,11 +131,8 @@ function Outbox:sorted()
       table.insert(finished, item)
     end
   end
-  local function earlier(a, b)
-    return a.version < b.version
-  end
-  table.sort(pending, earlier)
-  table.sort(finished, earlier)
+  table.sort(pending, is_earlier)
+  table.sort(finished, is_earlier)
   return pending, finished
 end
 
@@ -167,16 +181,23 @@ function Outbox:barrier()
   self:commit { { op = "get", key = self.keys.trimmed } }
 end
 
+-- Returns the operation that replaces some fields of an event.
+local function build_update_op(item, changes)
+  local value = {}
+  for _, fields in ipairs { item.value, changes } do
+    for name, field in pairs(fields) do
+      value[name] = field
+    end
+  end
+  return { op = "set", key = item.key, value = value, if_version = item.version }
+end
+
 -- Returns the operation that gives an event its final state.
 local function build_finish_op(item, state, lead)
-  local value = {}
-  for name, field in pairs(item.value) do
-    value[name] = field
-  end
-  value.state = state
-  value.finished_ms = mk.time.wall_ms()
-  value.token = lead.token
-  return { op = "set", key = item.key, value = value, if_version = item.version }
+  return build_update_op(
+    item,
+    { state = state, finished_ms = mk.time.wall_ms(), token = lead.token }
+  )
 end
 
 -- Marks an event as finished and clears the retry state. Returns false on a conflict.
@@ -197,6 +218,7 @@ function Outbox:summarize(pending)
     details = {},
     events = {},
     count = 0,
+    position = get_position(pending[1]),
     observed_by = mk.info().id,
     observed_ms = mk.time.wall_ms(),
     state = "pending",
@@ -212,10 +234,37 @@ function Outbox:summarize(pending)
     table.move(parts, 1, listed_count, #summary.events + 1, summary.events)
     ops[i] = build_finish_op(pending[i], "summarized", self.lead)
   end
-  summary.text = ("%d events, most recent: %s"):format(summary.count, pending[last].value.text)
+  summary.text = SUMMARY_TEXT:format(summary.count, pending[last].value.text)
   ops[#ops + 1] =
     { op = "set", key = self.keys.events .. summary.id, value = summary, if_version = 0 }
   self:commit(ops)
+end
+
+-- Takes the events that must wait out of a pending summary, and makes them pending again. Returns false if
+-- there are none.
+function Outbox:extract(summary, must_wait)
+  local ops = {}
+  local kept = {}
+  for _, part in ipairs(summary.value.events or {}) do
+    local item = self.items[self.keys.events .. part.id]
+    if item and must_wait(item.value) then
+      table.insert(ops, build_update_op(item, { state = "pending" }))
+    else
+      table.insert(kept, part)
+    end
+  end
+  if #ops == 0 then
+    return false
+  end
+  local count = summary.value.count - #ops
+  if #kept == 0 then
+    table.insert(ops, { op = "delete", key = summary.key, if_version = summary.version })
+  else
+    local text = SUMMARY_TEXT:format(count, kept[#kept].text)
+    table.insert(ops, build_update_op(summary, { events = kept, count = count, text = text }))
+  end
+  self:commit(ops)
+  return true
 end
 
 -- Deletes the oldest finished events in batches. A watermark, which consists of a term and a log index,

@@ -56,7 +56,8 @@ local CONCERNS_CLUSTER =
   to_set { "diverged", "leader_clock_disputed", "leader_clock_wrong", "quota_low", "witness_leads" }
 local CONCERNS_HOST = to_set { "cleanup_failed", "connections_low", "disk_low" }
 
-local function concerns_host(problem)
+--- Returns true if the same problem on another host is another incident.
+function problems.concerns_host(problem)
   if problem.subject == "" then
     return not CONCERNS_CLUSTER[problem.code]
   end
@@ -86,7 +87,7 @@ function problems.name_incident(problem, node)
     return "app_report/" .. problem.subject
   end
   local name = problem.code .. "/" .. problem.subject
-  if concerns_host(problem) then
+  if problems.concerns_host(problem) then
     return name .. "@" .. node
   end
   return name
@@ -105,6 +106,11 @@ end
 --- Returns true if the affected node must send the problem itself.
 function problems.is_urgent(problem)
   return problem.severity == "critical" and BLOCKS_LOG[problem.code] == true
+end
+
+--- Returns true if the node that has this problem may have sent quorum_lost.
+function problems.lacks_quorum(problem)
+  return problem.code == "no_quorum" or problem.code == "no_leader"
 end
 
 --- Returns true if the node that has this problem may not be listing all of its other problems.

@@ -43,6 +43,20 @@ t.it("a cron job that matches no member is at risk", function()
   t.eq(sent_after(c, 15000), { "work_at_risk" })
 end)
 
+t.it("a prediction that has come true is resolved together with its error [slow]", function()
+  local c <close> = new_cluster("bundled:cron", new_jobs { labels = { "gone" } }, 1)
+  c:program("job", { run_ms = 10 })
+  c:start()
+  c:run_for(15000)
+  t.ok(c:propose("mk.jobs", "submit", { queue = "cron", kind = "job", slot = "now" }))
+  t.eq(sent_after(c, 45000), { "work_at_risk", "app_report" })
+  c:set_labels(1, { "gone" })
+  t.eq(
+    sent_after(c, 45000),
+    { "work_at_risk", "app_report", "work_at_risk resolved", "app_report resolved" }
+  )
+end, LONG)
+
 t.it("a cron job whose node is drained is not at risk [slow]", function()
   local c <close> = new_cluster("bundled:cron", new_jobs { nodes = { "n1" } })
   c:start()

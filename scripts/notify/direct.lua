@@ -1,0 +1,217 @@
+-- Sends the messages that cannot wait for the log: this node's loss of the quorum, and its *urgent* problems,
+-- which are critical and can stop the log, as a full disk can.
+--
+-- The node tries to deliver such a message for as long as it is true. Then the leader takes over: it sends
+-- the message if the node could not, and later the recovery. Until the leader has taken over, a *note* on the
+-- local disk tells the next process of this node that the receiver may be waiting for a recovery.
+local mk = require "moonkeeper"
+local events = require "notify.events"
+local incidents = require "notify.incidents"
+local problems = require "notify.problems"
+local receiver = require "notify.receiver"
+
+local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
+local NOTE_MS = 1000 -- time for which a message waits for its note
+local CHANGES_MAX = 100
+local NOTES = ("notify-%s.unresolved"):format(mk.info().app)
+local QUORUM_NOTE = NOTES .. "/quorum"
+local HOOK = { name = "notify" }
+local UNRESOLVED <const> = false
+
+local direct = {}
+
+-- The disk may be the problem, so the message is sent even without a note. The file calls of an app run in
+-- order, so a write that has timed out still precedes a later removal.
+local function write_note(path, value)
+  local _ = mk.task.with_timeout(NOTE_MS, mk.fs.write, path, mk.msgpack.encode(value))
+end
+
+local function remove_note(path)
+  local _ = mk.task.with_timeout(NOTE_MS, mk.fs.remove, path)
+end
+
+-- Returns send(event, ended), which delivers at most one event per window. It returns true once the receiver
+-- has accepted the event, and false after a permanent rejection or when the task event `ended` is set.
+local function new_sender(settings)
+  local next_ms = 0
+  return function(event, ended)
+    local wait_ms = math.max(0, next_ms - mk.time.now_ms())
+    local pause_ms = settings.retry_ms
+    while not ended:wait(wait_ms) do
+      local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, NO_TOKEN)
+      if accepted then
+        next_ms = mk.time.now_ms() + settings.window_ms
+      end
+      if accepted or is_permanent then
+        return accepted
+      end
+      wait_ms = math.max(pause_ms, after_ms or 0)
+      pause_ms = math.min(pause_ms * 2, settings.retry_max_ms)
+      mk.log.warn(
+        "notify: delivery failed",
+        { id = event.id, reason = reason, retry_in_ms = wait_ms }
+      )
+    end
+    return false
+  end
+end
+
+--- Reports quorum_lost and, if wanted, quorum_regained. One task handles both, which keeps them in order.
+---@param enqueue fun(event: notify.Event, on_recorded: function?) Adds an event to the outbox.
+function direct.report_quorum(settings, enqueue, wants_recovery)
+  local send = new_sender(settings)
+  local changes = mk.task.channel(CHANGES_MAX)
+  local loss -- the latest loss, as { event, ended }
+
+  local function report_loss(change)
+    if wants_recovery then
+      write_note(QUORUM_NOTE, change.event.id)
+    end
+    if send(change.event, change.ended) then
+      change.event.state = "accepted"
+      change.event.finished_ms = mk.time.wall_ms()
+    end
+    enqueue(change.event)
+  end
+
+  local function report_recovery(change)
+    enqueue(change.event, function()
+      if loss == change.loss then -- Otherwise, the note belongs to a later loss.
+        remove_note(QUORUM_NOTE)
+      end
+    end)
+  end
+
+  mk.on("quorum_lost", function(ev)
+    if not ev.replayed then
+      loss = { event = events.describe(ev), ended = mk.task.event() }
+      changes:send(loss)
+    end
+  end, HOOK)
+  mk.on("quorum_regained", function(ev)
+    if loss then
+      loss.ended:set()
+    end
+    if not wants_recovery then
+      return
+    end
+    local recovery = { event = events.describe(ev), loss = loss }
+    if not ev.replayed then
+      changes:send(recovery)
+      return
+    end
+    -- The app has just started. A slow disk must not delay the hook for the next loss.
+    mk.task.spawn_daemon(function()
+      if mk.fs.stat(QUORUM_NOTE) and loss == recovery.loss then
+        changes:send(recovery)
+      end
+    end)
+  end, HOOK)
+  mk.task.spawn(function()
+    while true do
+      local change = changes:recv()
+      if change.ended then
+        report_loss(change)
+      else
+        report_recovery(change)
+      end
+    end
+  end)
+end
+
+--- Reports this node's urgent problems. They are one incident, so only the first of them is sent.
+function direct.report_problems(settings)
+  local send = new_sender(settings)
+  local active = {} -- set of the codes of the urgent problems
+  local ended -- set when the last of them has ended
+  local reports = {} -- by code, the task that owns its note
+
+  local function hand_over(problem, unsent)
+    while not incidents.hand_over(problem, unsent) do
+      mk.task.sleep(settings.retry_ms)
+    end
+    remove_note(NOTES .. "/" .. problem.code)
+  end
+
+  local function report(event, has_ended)
+    write_note(NOTES .. "/" .. event.details.code, event)
+    local is_sent = send(event, has_ended)
+    hand_over(event.details, not is_sent and event or nil)
+  end
+
+  mk.on("health_change", function(ev)
+    if not problems.is_urgent(ev) then
+      return
+    end
+    local is_first = next(active) == nil
+    active[ev.code] = not ev.resolved or nil
+    if is_first and not ev.resolved then
+      if reports[ev.code] then
+        reports[ev.code]:cancel()
+      end
+      ended = mk.task.event()
+      local event = events.describe_problem(ev, mk.info().id, UNRESOLVED)
+      reports[ev.code] = mk.task.spawn_daemon(report, event, ended)
+    elseif ended and next(active) == nil then
+      ended:set()
+    end
+  end, HOOK)
+
+  -- The previous process may or may not have delivered these events. A repetition has the same ID.
+  mk.task.spawn(function()
+    for _, code in ipairs(mk.fs.list(NOTES) or {}) do
+      local event = mk.msgpack.decode(mk.fs.read(NOTES .. "/" .. code) or "")
+      if type(event) == "table" and event.event == "health_change" and not reports[code] then
+        reports[code] = mk.task.spawn_daemon(hand_over, event.details, event)
+      end
+    end
+  end)
+end
+
+-- Returns true if the event says that a condition has ended of which its node could send a direct message.
+local function is_recovery(event)
+  if event.event == "health_change" then
+    return event.details.resolved and problems.is_urgent(event.details)
+  end
+  return event.event == "quorum_regained"
+end
+
+-- Returns the problems of a node, or false if they are unknown. A former member has none.
+local function fetch_problems(id)
+  for _, member in ipairs(mk.cluster.members()) do
+    if member.id == id then
+      local status = mk.unstable.cluster.status(id)
+      return status and status.problems or false
+    end
+  end
+  return {}
+end
+
+--- Returns a function that tells whether an event in the outbox must wait. A direct message can overtake the
+--- outbox, so a recovery is delivered only while it is still true. The function asks each node at most once.
+---@return fun(event: notify.Event): boolean
+function direct.new_recovery_check()
+  local problems_of = {}
+  return function(event)
+    if not is_recovery(event) then
+      return false
+    end
+    local id = event.observed_by
+    if problems_of[id] == nil then
+      problems_of[id] = fetch_problems(id)
+    end
+    if not problems_of[id] then
+      return true
+    end
+    local is_relapse = event.event == "health_change" and problems.is_urgent
+      or problems.lacks_quorum
+    for _, problem in ipairs(problems_of[id]) do
+      if is_relapse(problem) then
+        return true
+      end
+    end
+    return false
+  end
+end
+
+return direct
