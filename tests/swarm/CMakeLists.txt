@@ -3,7 +3,7 @@ file(GLOB sources CONFIGURE_DEPENDS *.c)
 list(FILTER sources EXCLUDE REGEX "/main\\.c$")
 add_library(mk_swarm STATIC ${sources})
 target_include_directories(mk_swarm PUBLIC ${CMAKE_SOURCE_DIR}/tests)
-target_link_libraries(mk_swarm PUBLIC mk_scenario)
+target_link_libraries(mk_swarm PUBLIC mk_scenario PRIVATE PkgConfig::JANSSON)
 
 add_executable(swarm main.c)
 target_link_libraries(swarm PRIVATE mk_swarm mk_cli)

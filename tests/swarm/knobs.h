@@ -69,6 +69,7 @@
     X(ORDERS_CONFIRMED, "worker orders carried out")                                               \
     X(RUNS_REQUESTED, "cron runs requested")                                                       \
     X(APPS_DRAINED, "drains completed by cron or tasks")                                           \
+    X(ALERTS, "notifications received")                                                            \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -6,7 +6,9 @@
 #include <string.h>
 
 #include "node/options.h"
+#include "sim/fs/disk.h"
 #include "sim/sim_programs.h"
+#include "swarm/alerts.h"
 #include "swarm/config.h"
 #include "swarm/job_model.h"
 #include "swarm/reports.h"
@@ -22,7 +24,8 @@ enum {
     POLL_US = 100 * MS,
     SETTLED_US = 2 * SECOND, /* time for which the final state must last */
     RECOVERY_US_MAX = 120 * SECOND,
-    APPS = 3,
+    RELAPSE_US = 8 * SECOND,
+    APPS = 4,
 };
 
 /* The time limits are short, so that leases expire and work moves within a fault. */
@@ -47,10 +50,17 @@ static const char apps_config[] =
     "  { name = 'cron', script = 'bundled:cron', config = { stop_ms = 500, finish_ms = 500,\n"
     "    jobs = { job('" JOB_FLAKY_CRON "', retries), job('" JOB_HUNG_CRON "', 1000, true) } } },\n"
     "  { name = 'worker', script = 'bundled:worker', config = { workers = {\n"
-    "    worker('" JOB_FIRST_WORKER "'), worker('" JOB_SECOND_WORKER "') } } } } }\n";
+    "    worker('" JOB_FIRST_WORKER "'), worker('" JOB_SECOND_WORKER "') } } },\n"
+    "  " ALERTS_APP " } }\n";
 
 /* Consecutive seeds take turns, so that even the shortest test has both special variants. */
-enum { VARIANT_OUTAGE = 1, VARIANT_NO_FAULTS = 2, VARIANT_FIRST_WITH_LOSSES = 3, VARIANTS = 6 };
+enum {
+    VARIANT_OUTAGE = 1,
+    VARIANT_NO_FAULTS = 2,
+    VARIANT_FIRST_WITH_LOSSES = 3,
+    VARIANT_FIRST_WITH_LASTING_FAULT = 4,
+    VARIANTS = 6,
+};
 
 struct run {
     uint64_t variant;
@@ -61,7 +71,9 @@ struct run {
     struct faults faults;
     struct job_model model;
     struct reports reports;
-    bool is_operating; /* commands are being issued */
+    struct alerts alerts;
+    uint32_t lost_host; /* stays down until the end, or CLUSTER_NO_HOST */
+    bool is_operating;  /* commands are being issued */
     bool awaits_slot; /* after the last resume, wait for the schedule instead of requesting a run */
 };
 
@@ -354,23 +366,33 @@ static bool advance(struct run *r)
     if (cluster_run(r->cluster, POLL_US)) {
         job_model_poll(&r->model);
         reports_poll(&r->reports, &r->model);
+        alerts_poll(&r->alerts);
     }
     return safety_violation(cluster_safety(r->cluster)) == NULL;
 }
 
+/* A node can exit because of a fault that has ended. */
+static void boot_hosts(struct run *r)
+{
+    for (uint32_t host = 0; host < cluster_nodes(r->cluster); host++) {
+        if (host != r->lost_host && sim_process_down(cluster_host(r->cluster, host))) {
+            sim_process_boot(cluster_host(r->cluster, host));
+        }
+    }
+}
+
 /* Runs until the goal of a stage has held for hold_us. Returns false on a violation. */
-static bool run_stage(struct run *r, stage_fn stage, uint64_t hold_us)
+static bool run_stage(struct run *r, const char *invariant, stage_fn stage, uint64_t hold_us)
 {
     for (uint64_t waited_us = 0, held_us = 0; held_us < hold_us; waited_us += POLL_US) {
-        cluster_boot_all(r->cluster); /* A node can exit because of a fault that has ended. */
+        boot_hosts(r);
         if (!advance(r)) {
             return false;
         }
         struct buffer obstacle = {0};
         held_us = stage(r, &obstacle) ? held_us + POLL_US : 0;
         if (held_us == 0 && waited_us >= RECOVERY_US_MAX) {
-            safety_fail(cluster_safety(r->cluster), 0, "commands take effect and work ends", "%s",
-                        buffer_text(&obstacle));
+            safety_fail(cluster_safety(r->cluster), 0, invariant, "%s", buffer_text(&obstacle));
         }
         buffer_close(&obstacle);
     }
@@ -380,9 +402,11 @@ static bool run_stage(struct run *r, stage_fn stage, uint64_t hold_us)
 /* Returns false on a violation. */
 static bool await_recovery(struct run *r)
 {
+    const char *invariant = "commands take effect and work ends";
     swarm_clear_faults(r->cluster);
-    return run_stage(r, finish_drains, POLL_US) && run_stage(r, finish_work, SETTLED_US) &&
-           run_stage(r, resume_job, POLL_US);
+    return run_stage(r, invariant, finish_drains, POLL_US) &&
+           run_stage(r, invariant, finish_work, SETTLED_US) &&
+           run_stage(r, invariant, resume_job, POLL_US);
 }
 
 /* Returns false on a violation. */
@@ -413,6 +437,55 @@ static void run_outage(struct run *r)
     run_for(r, REPORTS_OUTAGE_US);
 }
 
+/* Returns false on a violation. */
+static bool run_faults(struct run *r, uint64_t duration_us)
+{
+    r->reports.is_disturbed = r->alerts.is_faulty = true;
+    faults_start(&r->faults);
+    const bool is_safe = run_for(r, duration_us);
+    faults_stop(&r->faults);
+    r->alerts.is_faulty = false;
+    return is_safe;
+}
+
+/* ---- notifications --------------------------------------------------------------------------- */
+
+static void inject_lasting_fault(struct run *r, uint32_t host)
+{
+    struct sim_process *process = cluster_host(r->cluster, host);
+    const uint32_t choice = pick(r, 5);
+    if (choice == 0) {
+        r->lost_host = host;
+        sim_process_terminate(process, SIM_END_HOST);
+    } else if (choice <= 2) {
+        const struct sim_disk_fault fault = {.kind = choice == 1 ? SIM_DISK_FULL : SIM_DISK_STALL,
+                                             .slower_us = 2 * RECOVERY_US_MAX};
+        cluster_note(r->cluster, host, "lasting fault of the disk");
+        sim_disk_fault(process, &fault, NULL);
+    } else {
+        cluster_isolate(r->cluster, host);
+    }
+}
+
+/* Brings the faults back, and leaves one in place. That fault begins while the messages about the
+ * others are on their way, and may end with an outage of the receiver. */
+static void relapse(struct run *r)
+{
+    run_faults(r, RELAPSE_US);
+    swarm_clear_faults(r->cluster);
+    r->alerts.is_faulty = true;
+    run_for(r, pick(r, RELAPSE_US));
+    boot_hosts(r);
+    inject_lasting_fault(r, pick(r, cluster_nodes(r->cluster)));
+    run_for(r, pick(r, RELAPSE_US));
+    r->alerts.is_faulty = false;
+}
+
+static bool compare_alerts(struct run *r, struct buffer *obstacle)
+{
+    return alerts_are_true(&r->alerts, obstacle);
+}
+
 /* ---- entry point ----------------------------------------------------------------------------- */
 
 static void run_phases(struct run *r)
@@ -420,24 +493,26 @@ static void run_phases(struct run *r)
     swarm_vary_first_slot(r->cluster, &r->rng);
     cluster_boot_all(r->cluster);
     sim_clients_start(cluster_clients(r->cluster));
-    if (r->variant != VARIANT_NO_FAULTS) {
-        r->reports.is_disturbed = true;
-        faults_start(&r->faults);
-    }
     r->is_operating = true;
     on_command(r, 0);
-    const bool is_safe = run_for(r, FAULTS_US);
+    const bool is_safe =
+        r->variant == VARIANT_NO_FAULTS ? run_for(r, FAULTS_US) : run_faults(r, FAULTS_US);
     r->is_operating = false;
-    faults_stop(&r->faults);
-    if (is_safe && await_recovery(r) && r->variant == VARIANT_OUTAGE) {
-        run_outage(r);
+    if (!is_safe || !await_recovery(r)) {
+        return;
     }
+    if (r->variant == VARIANT_OUTAGE) {
+        run_outage(r);
+    } else if (r->variant >= VARIANT_FIRST_WITH_LASTING_FAULT) {
+        relapse(r);
+    }
+    run_stage(r, "the last message is true", compare_alerts, ALERTS_DELAY_US);
 }
 
 void swarm_run_operations(const struct swarm_options *options, struct swarm_result *result,
                           struct buffer *out)
 {
-    struct run r = {.variant = options->seed % VARIANTS};
+    struct run r = {.variant = options->seed % VARIANTS, .lost_host = CLUSTER_NO_HOST};
     rng_seed(&r.rng, options->seed ^ UINT64_C(0x4f505321));
     swarm_config_load_apps(apps_config, NULL, APPS, &r.config, r.apps);
     const struct cluster_options cluster_options = make_options(&r, options);
@@ -447,6 +522,7 @@ void swarm_run_operations(const struct swarm_options *options, struct swarm_resu
     faults_init(&r.faults, r.cluster, &plan, rng_next(&r.rng));
     r.faults.stopping = job_model_on_stopping;
     r.faults.stopping_ctx = &r.model;
+    alerts_init(&r.alerts, r.cluster, rng_next(&r.rng));
     define_programs(&r);
     run_phases(&r);
     result->knobs[SWARM_TASKS_FINISHED] = r.model.tasks_finished;
@@ -455,6 +531,7 @@ void swarm_run_operations(const struct swarm_options *options, struct swarm_resu
     result->knobs[SWARM_ORDERS_CONFIRMED] = r.model.orders_confirmed;
     result->knobs[SWARM_RUNS_REQUESTED] = r.model.requests_count;
     result->knobs[SWARM_APPS_DRAINED] = r.model.apps_drained;
+    result->knobs[SWARM_ALERTS] = r.alerts.messages;
     swarm_finish(options, r.cluster, &cluster_options, r.faults.count, result, out);
     config_close(&r.config);
 }

@@ -5,7 +5,7 @@
  *
  * job_model.h checks the scripts' guarantees throughout. After the faults are cleared, all work
  * must reach the state that the committed commands require, and no error may remain in the health
- * of a node. The invariants of the safety checker also apply. */
+ * of a node. alerts.h then checks the notifications. The invariants of the safety checker also apply. */
 #ifndef MK_SWARM_OPERATIONS_H
 #define MK_SWARM_OPERATIONS_H
 
