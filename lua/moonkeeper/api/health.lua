@@ -3,6 +3,9 @@
 -- A monitor calls a check function, which returns problems by key. Each result replaces the previous one. A
 -- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled
 -- scripts can set `unstable_code` to "no_standby" or "work_at_risk", which replaces the code app_report.
+--
+-- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. A node that does
+-- not apply the log would see that state stand still, so it raises no such problem, and keeps those that it has.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -13,6 +16,7 @@ local watch = require "moonkeeper.api.watch"
 local INTERVAL_MS = 5000
 local HANG_MS = 30000 -- Without a quorum, a correct check can wait for several timeouts.
 local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
+local BARRIER_MS = 1000
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
 local SUMMARY_KEY = "(more)"
@@ -83,6 +87,7 @@ end
 ---@field changed table Event that causes an early check.
 ---@field since_ms table<string, integer> Time at which each problem of the last check first appeared.
 ---@field reported table<string, table> Problems that are being reported, by key.
+---@field was_behind boolean? Whether the last attempt to confirm a problem has failed.
 local Monitor = {}
 Monitor.__index = Monitor
 Monitor.__name = "monitor"
@@ -159,9 +164,40 @@ local function summarize_rest(keys, problems)
   }
 end
 
--- Replaces the reported problems. Returns true if any problem has after_ms set.
+-- If the node has only just caught up, the check has still seen the old state.
+---@param self health.Monitor
+local function is_state_current(self)
+  local was_behind = self.was_behind
+  self.was_behind = not core.request("barrier", BARRIER_MS)
+  return not self.was_behind and not was_behind
+end
+
+-- Unless the state is current, replaces each due problem that is inferred and new with its previous report, if
+-- any. Returns true if it has done so.
+---@param self health.Monitor
+local function revert_unconfirmed(self, problems)
+  local new = {}
+  for _, key in ipairs((find_due(self, problems))) do
+    local reported = self.reported[key]
+    if
+      problems[key].is_inferred and (not reported or reported.severity ~= problems[key].severity)
+    then
+      new[#new + 1] = key
+    end
+  end
+  if not new[1] or is_state_current(self) then
+    return false
+  end
+  for _, key in ipairs(new) do
+    problems[key] = self.reported[key]
+  end
+  return true
+end
+
+-- Replaces the reported problems. Returns true if the check must be repeated soon.
 ---@param self health.Monitor
 local function replace_problems(self, problems)
+  local is_unconfirmed = revert_unconfirmed(self, problems)
   local keys, has_delay = find_due(self, problems)
   local selected = {}
   if #keys > REPORTED_MAX then
@@ -184,7 +220,7 @@ local function replace_problems(self, problems)
       problem.unstable_code
     )
   end
-  return has_delay
+  return has_delay or is_unconfirmed
 end
 
 ---@param self health.Monitor

@@ -330,8 +330,11 @@ local function examine_changed(self, quota)
     if not problems then
       problems = { [name] = check_published(queue, name) }
     end
-    problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
+    for _, problem in pairs(problems) do
+      problem.is_inferred = true
+    end
+    problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
   end

@@ -333,6 +333,9 @@ local function describe_nonmember(self, outage, node)
   if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
+  if is_lagging() then
+    return nil
+  end
   return {
     cause = ("singleton %s is held by %s, which is not a member"):format(self.name, node),
     remedy = "If the work is not running, delete the key " .. keys.path(self.name, "holder"),

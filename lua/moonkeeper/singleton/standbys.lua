@@ -32,6 +32,7 @@ function standbys.check(singletons)
     if self.lacks_standby then
       problems["singleton_standby/" .. self.name] = {
         unstable_code = "no_standby",
+        is_inferred = true,
         severity = "warning",
         after_ms = SETTLE_MS,
         cause = (self.description or self.title) .. " has no healthy standby",

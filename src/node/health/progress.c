@@ -94,7 +94,7 @@ const char *health_stale_reason(struct node *n)
     if (raft_leader(n->raft) == 0 ? is_overdue : !health_has_leader(n)) {
         return "cannot wait for changes: this node has no leader; use another node";
     }
-    return is_apply_stalled(n)
+    return is_apply_stalled(n) || n->stuck.at != 0
                ? "cannot wait for changes: this node has fallen behind the leader; use another node"
                : NULL;
 }
