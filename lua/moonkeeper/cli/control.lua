@@ -3,6 +3,7 @@
 -- waits; the nodes carry it out.
 local cli = require "moonkeeper.cli"
 local keys = require "moonkeeper.util.control_keys"
+local survey = require "moonkeeper.cli.survey"
 
 local control = {}
 
@@ -107,6 +108,7 @@ function control.wait(timeout_ms, poll_ms, check)
     if is_changing then
       until_ms = cli.now_ms() + timeout_ms
     end
+    survey.note_lagging_nodes()
     if cli.now_ms() >= until_ms then
       return nil
     end

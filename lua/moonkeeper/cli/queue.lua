@@ -3,6 +3,7 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
+local survey = require "moonkeeper.cli.survey"
 
 local MACHINE = "mk.jobs"
 local RETRY_MS = 250
@@ -259,6 +260,7 @@ function Queue:wait(id)
       cli.note(("waiting for %s: %s"):format(id, reason))
     end
     reported = reason
+    survey.note_lagging_nodes()
     if code ~= "timeout" then
       cli.sleep(RETRY_MS)
     end

@@ -1,7 +1,9 @@
 -- Collects the status of every member. This needs no quorum, and an unreachable member is not an error.
 local cli = require "moonkeeper.cli"
+local lagging = require "moonkeeper.util.lagging"
 
 local MEMBER_TIMEOUT_MS = 1000
+local LAGGING_MS = 3000 -- interval between the searches for nodes that do not apply the log
 
 ---@class survey.Node
 ---@field id string
@@ -99,6 +101,27 @@ end
 -- Like try_collect(), but exits on failure.
 function survey.collect()
   return cli.check(survey.try_collect())
+end
+
+local next_search_ms
+local has_noted = {} -- by node ID
+
+--- To be called repeatedly while a command waits for the nodes. If the wait lasts, names each node that
+--- cannot follow commands, once.
+function survey.note_lagging_nodes()
+  next_search_ms = next_search_ms or cli.now_ms() + LAGGING_MS
+  if cli.now_ms() < next_search_ms then
+    return
+  end
+  local cluster = survey.try_collect()
+  next_search_ms = cli.now_ms() + LAGGING_MS
+  for _, status in ipairs(cluster and cluster.statuses or {}) do
+    local text = lagging.describe(status)
+    if text and not has_noted[status.id] then
+      has_noted[status.id] = true
+      cli.note(text)
+    end
+  end
 end
 
 return survey

@@ -11,6 +11,8 @@
 -- The caller writes first_record(), creates a check with that record's version, and repeats
 -- find_obstacles() until it returns no reason. It then writes completion(), calls advance(), and
 -- repeats the check.
+local lagging = require "moonkeeper.util.lagging"
+
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
 -- The apps' part of a status can be this much older than the rest, such as the node's role.
@@ -171,7 +173,7 @@ end
 -- any. In the states "standby" and "failing", the node has not noticed the drain and could still take
 -- the singleton. In "draining", it has noticed and is not the holder, but would take the singleton back
 -- while `is_fallback` is set. `is_futile` means that its last attempt failed without getting anywhere.
-local function check_singleton(reasons, singleton, successor)
+local function check_singleton(reasons, node, singleton, successor)
   local name = singleton.name
   local state = singleton.state
   if singleton.is_idle and state ~= "stopping" then
@@ -180,7 +182,10 @@ local function check_singleton(reasons, singleton, successor)
   if singleton.is_futile and state == "draining" then
     return
   end
-  if state == "running" or state == "starting" then
+  local is_holding = state == "running" or state == "starting"
+  if is_holding and lagging.describe(node.status) then
+    add(reasons, "singleton %s is still running on %s", name, node.id)
+  elseif is_holding then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
   elseif state == "stopping" then
     add(reasons, "singleton %s is stopping", name)
@@ -257,7 +262,7 @@ local function check_apps(reasons, cluster, node, version)
       if failure then
         return failure
       end
-      check_singleton(reasons, singleton, successors[singleton.name])
+      check_singleton(reasons, node, singleton, successors[singleton.name])
     end
     if cluster.apps[app.app] and cluster.apps[app.app].rollout then
       add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
@@ -267,6 +272,16 @@ local function check_apps(reasons, cluster, node, version)
     end
   end
   return nil
+end
+
+-- The other reasons can be mere consequences, so these come first.
+local function prepend_lagging_nodes(reasons, cluster)
+  for _, member in ipairs(cluster.nodes) do
+    local text = lagging.describe(member.status)
+    if text then
+      table.insert(reasons, 1, text)
+    end
+  end
 end
 
 ---@class drain.Check
@@ -327,6 +342,7 @@ function Check:find_obstacles(cluster, node, now_ms)
     return { failure }, true
   end
   if #reasons > 0 then
+    prepend_lagging_nodes(reasons, cluster)
     self:reset()
     return reasons
   end

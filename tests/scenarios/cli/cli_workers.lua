@@ -139,3 +139,18 @@ t.it("no command undoes another operator's stop or maintenance", function()
   t.gt(model.entries["worker/b"].token, 5)
   t.match(model.run "workers stop a --all", "either the name of a worker or %-%-all")
 end)
+
+t.it("an order that waits for a node with a full disk says so once", function()
+  local model, cli = new_session "worker/a"
+  local fetch_status = cli.replies.status
+  function model.obey() end
+  function cli.replies.status()
+    local status = fetch_status()
+    status.role = "follower"
+    status.problems = { { code = "disk_full", cause = "disk is full", remedy = "Free space" } }
+    return status
+  end
+  local _, count =
+    model.run("workers stop a"):gsub("n1 cannot follow commands.-disk is full. Free space", "")
+  t.eq(count, 1)
+end)

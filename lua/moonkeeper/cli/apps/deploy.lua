@@ -169,6 +169,7 @@ local function follow(name, id)
       due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS)
     end
     print_progress(history.rollout, printed, cli.now_ms() >= due_ms)
+    survey.note_lagging_nodes()
     cli.sleep(POLL_MS)
     history = fetch_history(name)
   end
