@@ -157,6 +157,21 @@ class Dashboard(unittest.TestCase):
         )
         self.browser.emulate(1280, 900)
 
+    def test_the_timeline_marks_an_unreachable_holder(self):
+        self.start(3)
+        self.cli("transfer", "n1")
+        self.cli("singletons", "move", "vip", "n2")
+        self.assertEqual(self.browser.evaluate("document.querySelectorAll('.gap').length"), 0)
+        holder = self.cluster.nodes[1]
+        holder.kill(guardian=True)
+        self.expect("Timeline", r"Singleton vip .*n2 unreachable")
+        holder.start()
+        self.visit("events")
+        self.expect("History", "resolved: n2 is unreachable")
+        self.visit("overview")
+        self.expect("Timeline", r"Singleton vip .*n2 unreachable")
+        self.assertNotRegex(self.browser.text('[aria-label="Timeline"]'), "n[13] unreachable")
+
     def test_leader_crash_lost_quorum_and_total_outage(self):
         self.start(3)
         self.expect(

@@ -1,6 +1,6 @@
 // The timeline of leaders and singleton holders. A span is { node, from, to, reason } in Unix ms.
 import { h, svg } from "./dom.js";
-import { formatTime, note } from "./widgets.js";
+import { formatDuration, formatTime, note } from "./widgets.js";
 
 const COLORS = 7;
 const TICKS = 4;
@@ -19,6 +19,41 @@ function collectRows(events, nowMs) {
     if (isStart) spans.push({ node, from: event.time_ms, to: nowMs, isOpen: true, reason: event.message });
   }
   return rows;
+}
+
+// Returns the periods in which most of the other members could not reach a node, as { node, from, to }. The
+// reports of fewer members can mean that those were cut off themselves.
+function collectOutages(events, membersCount, nowMs) {
+  const outages = [];
+  const states = new Map(); // By node, { reporters, outage }.
+  for (const event of events) {
+    const node = event.subject;
+    const hasStarted = event.kind === "node_started";
+    if (event.code !== "peer_unreachable" && !hasStarted) continue;
+    const state = states.get(node) ?? states.set(node, { reporters: new Set() }).get(node);
+    if (hasStarted) state.reporters.clear();
+    for (const reporter of event.nodes) {
+      if (event.kind === "problem") state.reporters.add(reporter);
+      else state.reporters.delete(reporter);
+    }
+    const isUnreachable = state.reporters.size > (membersCount - 1) / 2;
+    if (isUnreachable && !state.outage) {
+      state.outage = { node, from: event.time_ms, to: nowMs };
+      outages.push(state.outage);
+    } else if (!isUnreachable && state.outage) {
+      state.outage.to = event.time_ms;
+      state.outage = null;
+    }
+  }
+  return outages;
+}
+
+// Returns the parts of the spans in which their holders were unreachable.
+function findGaps(spans, outages) {
+  return spans
+    .flatMap((span) => outages.filter(({ node }) => node === span.node).map(({ node, from, to }) =>
+      ({ node, from: Math.max(from, span.from), to: Math.min(to, span.to) })))
+    .filter(({ from, to }) => from < to);
 }
 
 // A holder that fails cannot record its own loss. Its span is drawn as uncertain until a successor appears.
@@ -40,11 +75,21 @@ export function timelineChart(events, cluster, rangeMs) {
   const percent = (ms) => 100 * Math.min(1, Math.max(0, (ms - startMs) / (nowMs - startMs)));
   const names = [...new Set([...cluster.nodes.map((node) => node.id), ...all.map((span) => span.node)])];
 
+  const outages = collectOutages(events, cluster.nodes.length, nowMs);
+  const isShown = (span) => span.to >= startMs;
+  const place = ({ from, to }) => ({ x: `${percent(from)}%`, width: `${Math.max(0.2, percent(to) - percent(from))}%` });
+
+  function drawGap(gap) {
+    return svg("svg", { ...place(gap), class: "gap" },
+      svg("title", {}, `${formatTime(gap.from)}: ${gap.node} was unreachable for ${formatDuration(gap.to - gap.from)}`),
+      svg("rect", { width: "100%", height: "100%" }),
+      svg("text", { x: 8, y: "50%" }, `${gap.node} unreachable`));
+  }
+
   function drawSpan(title, span) {
-    const width = Math.max(0.2, percent(span.to) - percent(span.from));
     const isKnown = isConfirmed(title, span, cluster);
     const color = isKnown ? `node-${names.indexOf(span.node) % COLORS}` : "uncertain";
-    return svg("svg", { x: `${percent(span.from)}%`, width: `${width}%`, class: color },
+    return svg("svg", { ...place(span), class: color },
       svg("title", {}, `${formatTime(span.from)}: ${span.reason}`),
       svg("rect", { width: "100%", height: "100%", rx: 4 }),
       svg("text", { x: 8, y: "50%" }, span.node, !isKnown && " (last known)"));
@@ -54,7 +99,8 @@ export function timelineChart(events, cluster, rangeMs) {
     rows.map(([title, spans]) => [
       h("span", { title }, title),
       svg("svg", { role: "img", "aria-label": `${title}: ${spans.map((span) => span.node).join(", then ")}` },
-        spans.filter((span) => span.to >= startMs).map((span) => drawSpan(title, span))),
+        spans.filter(isShown).map((span) => drawSpan(title, span)),
+        findGaps(spans, outages).filter(isShown).map(drawGap)),
     ]),
     h("div", { class: "axis" }, Array.from({ length: TICKS + 1 }, (_, i) =>
       h("span", {}, formatTime(startMs + (i * (nowMs - startMs)) / TICKS)))));
