@@ -51,6 +51,7 @@ class Aging:
         )  # This node is measured, and never restarted.
         self.pid, self.client = self.node.node_pid(), Client(self.node.address())
         self.counts = collections.Counter()
+        self.elections = []  # the time of each transfer
         self.series = {title: [] for title in TOLERANCES}
 
     def command(self, *args):
@@ -111,6 +112,7 @@ class Aging:
         for node in *self.cluster.nodes[1:], self.node:
             self.command("transfer", node.name)
             self.counts["elections"] += 1
+            self.elections.append(time.monotonic())
             if node is self.cluster.nodes[1] and number % ROUNDS_PER_CRASH == 0:
                 node.kill()
                 node.start()
@@ -227,13 +229,18 @@ class Aging:
                 yield f"{title} does not level off"
 
     def check_status(self):
+        expected = {"repeated_exits"}  # The test has killed these nodes.
+        # The warning needs three ended leaderships besides the first of each member.
+        now = time.monotonic()
+        if sum(now - at < 600 for at in self.elections) >= len(self.cluster.nodes) + 3:
+            expected.add("frequent_elections")
+
         def list_problems():
             return [
                 f"{node.name} reports: {problem['cause']}"
                 for node in self.cluster.nodes
                 for problem in node.status()["problems"]
-                # The test has killed these nodes.
-                if problem["code"] not in ("repeated_exits", "frequent_elections")
+                if problem["code"] not in expected
             ]
 
         for queue in QUEUES:  # This is the remedy that `status` gives.

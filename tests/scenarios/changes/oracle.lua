@@ -1,5 +1,6 @@
 -- Judges a cluster by what its user can see: the programs and files on each host, and `status`.
 local core = require "moonkeeper.core"
+local elections = require "lib.elections"
 local t = require "moonkeeper.test"
 
 local POLL_MS = 1000
@@ -8,14 +9,14 @@ local SETTLE_MAX_MS = 90000
 local IS_WORK = { serve = true, ["serve-slowly"] = true, fail = true }
 local IS_CLEANUP = { ["clean-singleton"] = true, ["clean-leader"] = true }
 -- Simulated wall clocks differ, and the other problems are displayed for a fixed time.
-local IS_IGNORED =
-  { clock_skew = true, script_error = true, hook_unmatched = true, frequent_elections = true }
+local IS_IGNORED = { clock_skew = true, script_error = true, hook_unmatched = true }
 
 -- Fields:
 --   programs  the result of c:programs() at the last sample
 --   units     the periods in which systemd units have run
 --   files     by node and name, the content of the files that hooks have written
 --   busy_ms   the time of the last write by a hook for the presence of members
+--   elections the number of elections that the test can have caused
 --   probe     the latest value of the key that commit hooks copy
 --   written   the number of writes in the ledger when the last sample began
 --   bans      { program, from_ms, until_ms } for each period in which removed work must not start elsewhere
@@ -33,6 +34,7 @@ function Oracle.new(hosts, ledger)
     bans = {},
     programs = {},
     busy_ms = 0,
+    elections = 0,
     ledger = ledger,
   }, Oracle)
   for id = 1, c.hosts do
@@ -292,7 +294,7 @@ function Oracle:find_problem()
       if problem.severity ~= "warning" then
         return text, true
       end
-      if not IS_IGNORED[problem.code] then
+      if not IS_IGNORED[problem.code] and not elections.explain(problem, self.elections) then
         warning = text
       end
     end

@@ -105,6 +105,7 @@ local function begin_rollout(app, version, trial_ms)
   app.has_rollout = true
   if version.defect then
     reports:allow_errors()
+    oracle.elections = oracle.elections + c.hosts -- Failing work is tried on each node.
   end
   local source, config = versions.render(version)
   local number =
@@ -209,6 +210,7 @@ end
 
 local function remove_member(node)
   note("remove %s", node)
+  oracle.elections = oracle.elections + 1
   retry("the member is removed", function()
     return c:remove(node.id)
   end)
@@ -314,6 +316,7 @@ local function with_faults(fn)
     end
     if not targets[fault.target] then
       targets[fault.target] = true
+      oracle.elections = oracle.elections + 1
       injections[#injections + 1] = c:inject(fault)
     end
   end
@@ -367,6 +370,7 @@ local function change_app_beside_failing_app()
   is_undisturbed = false
   reports:allow_errors()
   note("deployed a failing app: %s", bad_neighbor.deploy(c))
+  oracle.elections = oracle.elections + c.hosts
   if math.random(2) == 1 then
     suffer_faults()
   end
