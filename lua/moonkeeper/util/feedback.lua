@@ -2,7 +2,8 @@
 --
 -- An *echo* is a change of a key that the function has written while it handled that same key. One echo is
 -- normal, as when a function stores its result in the key. A *loop* is a series of echoes of which each has
--- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down.
+-- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down. A call whose batch
+-- also has other changes may be writing because of those, so it neither proves nor ends a loop.
 local core = require "moonkeeper.core"
 
 local LOOP_MS = 10000
@@ -14,8 +15,9 @@ local WRITES_MAX = 10000 -- Further writes are not traced until the function has
 
 ---@class feedback.Detector
 ---@field fn function The function whose line is reported.
----@field causes table<string, feedback.Cause> By key, for the latest call.
----@field writes { index: integer, causes: table }[] Queue of the writes that the function has yet to pass.
+---@field call { causes: table<string, feedback.Cause>, has_news: boolean? } The latest call, with the cause
+--- of each key. `has_news` is true if it has any other change.
+---@field writes { index: integer, call: table }[] Queue of the writes that the function has yet to pass.
 ---@field first integer Position of the oldest write.
 ---@field last integer Position of the newest write.
 local Detector = {}
@@ -28,7 +30,8 @@ local detectors = setmetatable({}, { __mode = "k" }) -- by the task that makes t
 
 --- Returns a detector for the calls that the current task makes of fn. Declare it with <close>.
 function feedback.new(fn)
-  local self = setmetatable({ fn = fn, causes = {}, writes = {}, first = 1, last = 0 }, Detector)
+  local self =
+    setmetatable({ fn = fn, call = { causes = {} }, writes = {}, first = 1, last = 0 }, Detector)
   detectors[core.current()] = self
   return self
 end
@@ -38,7 +41,7 @@ function Detector:__close()
 end
 
 function Detector:begin_call()
-  self.causes = {}
+  self.call = { causes = {} }
 end
 
 --- Notes a change that the next call handles. `index` is its log index, or nil.
@@ -49,25 +52,30 @@ function Detector:receive(key, index)
     self.first = self.first + 1
     write = self.writes[self.first]
   end
-  local previous = write and write.index == index and write.causes[key]
+  local previous = write and write.index == index and write.call.causes[key]
   if not previous then
-    self.causes[key] = self.causes[key] or NO_ECHO
+    self.call.causes[key] = self.call.causes[key] or NO_ECHO
+    self.call.has_news = true
     return
   end
   local now_ms = core.now_ms()
-  local since_ms = previous.since_ms or previous.echo_ms and now_ms
-  self.causes[key] = { echo_ms = now_ms, since_ms = since_ms }
-  if since_ms and now_ms - since_ms >= LOOP_MS then
+  local cause = { echo_ms = now_ms, since_ms = previous.since_ms }
+  self.call.causes[key] = cause
+  if write.call.has_news then
+    return
+  end
+  cause.since_ms = cause.since_ms or now_ms
+  if now_ms - cause.since_ms >= LOOP_MS then
     -- The warning must not end between two turns of a slow loop.
     core.health.report_loop(self.fn, math.max(LOOP_MS, 2 * (now_ms - previous.echo_ms)))
   end
 end
 
-local function note_write(self, causes, result, ...)
+local function note_write(self, call, result, ...)
   local index = type(result) == "table" and result.index
   if index and self.last - self.first < WRITES_MAX then
     self.last = self.last + 1
-    self.writes[self.last] = { index = index, causes = causes }
+    self.writes[self.last] = { index = index, call = call }
   end
   return result, ...
 end
@@ -79,7 +87,7 @@ function feedback.propose(...)
   if not detector then
     return core.request(...)
   end
-  return note_write(detector, detector.causes, core.request(...))
+  return note_write(detector, detector.call, core.request(...))
 end
 
 return feedback

@@ -182,6 +182,15 @@ for _, via in ipairs { "subscribe", "follow" } do
       end
     end)
 
+    t.it("is not busy if a client keeps causing its writes", function()
+      local c <close> = start_rewriter("total", 100)
+      for i = 1, 100 do
+        c:run_for(150)
+        t.ok(c:propose("kv", "set", { key = "in/a", value = i }))
+      end
+      t.eq(count_busy(c, 1), 0)
+    end)
+
     t.it("is not busy if each of two rewrites is slow", function()
       local c <close> = start_rewriter("until_three", 12000)
       t.eq(count_busy(c, 40), 0)

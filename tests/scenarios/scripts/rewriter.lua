@@ -16,6 +16,10 @@ function RULES.other_key(_, value)
   return mk.kv.set("in/" .. value + 1, value + 1)
 end
 
+function RULES.total(key, value)
+  return key == "in/total" or mk.kv.set("in/total", value)
+end
+
 function RULES.until_three(key, value)
   return value >= 3 or mk.kv.set(key, value + 1)
 end
