@@ -27,22 +27,24 @@ function collectOutages(events, membersCount, nowMs) {
   const outages = [];
   const states = new Map(); // By node, { reporters, outage }.
   for (const event of events) {
-    const node = event.subject;
-    const hasStarted = event.kind === "node_started";
-    if (event.code !== "peer_unreachable" && !hasStarted) continue;
-    const state = states.get(node) ?? states.set(node, { reporters: new Set() }).get(node);
-    if (hasStarted) state.reporters.clear();
-    for (const reporter of event.nodes) {
-      if (event.kind === "problem") state.reporters.add(reporter);
-      else state.reporters.delete(reporter);
+    if (event.kind === "node_started") {
+      // A process neither resolves the problems of its predecessor, nor is it unreachable for them.
+      states.get(event.subject)?.reporters.clear();
+      for (const { reporters } of states.values()) reporters.delete(event.subject);
+    } else if (event.code === "peer_unreachable") {
+      if (!states.has(event.subject)) states.set(event.subject, { reporters: new Set() });
+      const { reporters } = states.get(event.subject);
+      for (const reporter of event.nodes) reporters[event.kind === "problem" ? "add" : "delete"](reporter);
     }
-    const isUnreachable = state.reporters.size > (membersCount - 1) / 2;
-    if (isUnreachable && !state.outage) {
-      state.outage = { node, from: event.time_ms, to: nowMs };
-      outages.push(state.outage);
-    } else if (!isUnreachable && state.outage) {
-      state.outage.to = event.time_ms;
-      state.outage = null;
+    for (const [node, state] of states) {
+      const isUnreachable = state.reporters.size > (membersCount - 1) / 2;
+      if (isUnreachable && !state.outage) {
+        state.outage = { node, from: event.time_ms, to: nowMs };
+        outages.push(state.outage);
+      } else if (!isUnreachable && state.outage) {
+        state.outage.to = event.time_ms;
+        state.outage = null;
+      }
     }
   }
   return outages;
