@@ -43,6 +43,7 @@ local task = require "moonkeeper.api.task"
 ---@field held_ms integer When the singleton last had a holder, or was vacant as planned.
 ---@field cause string? Why the outage is not a planned one.
 ---@field is_delayed boolean? True while singleton.starts keeps the work from starting.
+---@field has_nonmember boolean? True once a holder that is not a member has been reported.
 ---@field is_error boolean? True while an error is reported.
 
 --- The fields of a singleton that this module maintains.
@@ -333,9 +334,10 @@ local function describe_nonmember(self, outage, node)
   if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
-  if is_lagging() then
+  if not outage.has_nonmember and is_lagging() then
     return nil
   end
+  outage.has_nonmember = true
   return {
     cause = ("singleton %s is held by %s, which is not a member"):format(self.name, node),
     remedy = "If the work is not running, delete the key " .. keys.path(self.name, "holder"),

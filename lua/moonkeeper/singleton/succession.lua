@@ -27,6 +27,7 @@ local POLL_MIN_MS = 8
 local POLL_MAX_MS = 256
 local ASK_MS = 250
 local WARNING_MS = 2000 -- duration after which a wait is a warning
+local BARRIER_MS = 1000
 local ERROR_MS = 90000 -- duration after which it is an error
 
 ---@class succession.Declaration
@@ -294,20 +295,32 @@ function succession.find_obstacle(title)
 end
 
 local reported_title -- title of the work whose wait is reported; one problem stands for all waits of the app
+local reported_severity
 
 local function report_wait(title, obstacle, waited_ms)
   if reported_title and reported_title ~= title then
     return
   end
   if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
+    local severity = waited_ms < ERROR_MS and "warning" or "error"
     reported_title = title
+    -- A node that does not apply the log cannot tell whether the other node's work has ended.
+    if
+      severity ~= reported_severity
+      and obstacle.node
+      and not core.request("barrier", BARRIER_MS)
+    then
+      return
+    end
+    reported_severity = severity
     core.health.report("succession", {
       cause = obstacle.reason,
-      severity = waited_ms < ERROR_MS and "warning" or nil,
+      severity = severity,
       remedy = "Wait, or see the problems and the log of that node",
     })
   elseif reported_title then
     reported_title = nil
+    reported_severity = nil
     core.health.clear "succession"
   end
 end

@@ -11,21 +11,28 @@ local STOPS_APPLYING = {
 
 local lagging = {}
 
---- Returns a text that names the node, its problem and the way out, or nil if the node applies the log.
+--- Returns the node's problem and the way out, as a sentence without its subject, or nil if the node applies
+--- the log.
 ---@param status table? The node's reply to the method "status".
-function lagging.describe(status)
+function lagging.explain(status)
   -- A leader applies what the other voters have stored, even while its own disk fails.
   if not status or status.role == "leader" then
     return nil
   end
   for _, problem in ipairs(status.problems) do -- A cause is listed before its symptoms.
     if STOPS_APPLYING[problem.code] then
-      local text = "%s cannot follow commands, because it does not apply the log: %s. %s. "
-        .. "To move its work without that, stop the node"
-      return text:format(status.id, problem.cause, problem.remedy)
+      local text = "cannot follow commands, because it does not apply the log: %s. %s. "
+        .. "Alternatively, stop the node, which moves its work"
+      return text:format(problem.cause, problem.remedy)
     end
   end
   return nil
+end
+
+--- Like explain(), but begins with the name of the node.
+function lagging.describe(status)
+  local text = lagging.explain(status)
+  return text and status.id .. " " .. text
 end
 
 return lagging

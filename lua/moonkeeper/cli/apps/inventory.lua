@@ -5,6 +5,7 @@
 -- shows it as "unreachable", "outdated" (the version was written for release 0.4 and cannot run),
 -- "disabled" (the node runs no deployed apps) or "missing".
 local cli = require "moonkeeper.cli"
+local lagging = require "moonkeeper.util.lagging"
 local load_problem = require "moonkeeper.deploy.load_problem"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
@@ -322,7 +323,7 @@ local function assess_switch(cluster, name, version)
       local reason = find_failure_reason(node.status, name, version)
       if not reason then
         progress.is_pending = true
-        reason = "has not switched yet; see its log"
+        reason = lagging.explain(node.status) or "has not switched yet; see its log"
       end
       table.insert(progress.notes, ("%s: %s"):format(node.id, reason))
     end
