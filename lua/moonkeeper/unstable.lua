@@ -29,11 +29,7 @@ local unstable = {
     replace_with_source = config.replace_with_source,
     redact = core.public_error,
   },
-  health = {
-    is_rejected = trial.is_rejected,
-    is_successor = successors.is_successor,
-    publish = require("moonkeeper.api.health").publish,
-  },
+  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.api.health").publish },
   http = {},
   job = {
     fields = job.fields,
@@ -62,6 +58,7 @@ local unstable = {
   private_output = require "moonkeeper.util.private_output",
   queue = {},
   singleton = {},
+  successors = successors,
   task = { cancel_children = core.cancel_children },
   watch = {},
 }

@@ -22,8 +22,14 @@ local direct = {}
 
 -- The disk may be the problem, so the message is sent even without a note. The file calls of an app run in
 -- order, so a write that has timed out still precedes a later removal.
-local function write_note(path, value)
-  local _ = mk.task.with_timeout(NOTE_MS, mk.fs.write, path, mk.msgpack.encode(value))
+local function write_note(path, event)
+  local _ = mk.task.with_timeout(NOTE_MS, mk.fs.write, path, mk.msgpack.encode(event))
+end
+
+-- Returns the event in a note, or nil.
+local function read_note(path)
+  local event = mk.msgpack.decode(mk.fs.read(path) or "")
+  return type(event) == "table" and type(event.details) == "table" and event or nil
 end
 
 local function remove_note(path)
@@ -63,13 +69,19 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
   local changes = mk.task.channel(CHANGES_MAX)
   local loss -- the latest loss, as { event, ended }
 
-  local function report_loss(change)
+  -- Only the record of a recovery removes the note.
+  local function note_loss(event)
     if wants_recovery then
-      write_note(QUORUM_NOTE, change.event.id)
+      write_note(QUORUM_NOTE, event)
     end
+  end
+
+  local function report_loss(change)
+    note_loss(change.event)
     if send(change.event, change.ended) then
       change.event.state = "accepted"
       change.event.finished_ms = mk.time.wall_ms()
+      note_loss(change.event)
     end
     enqueue(change.event)
   end
@@ -82,9 +94,19 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
     end)
   end
 
+  -- The app has started without a quorum. That is news only if its predecessor has failed to deliver a loss.
+  local function resume_loss(change)
+    change.event = read_note(QUORUM_NOTE)
+    if change.event and change.event.state == "pending" and not change.ended.is_set then
+      changes:send(change)
+    end
+  end
+
   mk.on("quorum_lost", function(ev)
-    if not ev.replayed then
-      loss = { event = events.describe(ev), ended = mk.task.event() }
+    loss = { event = events.describe(ev), ended = mk.task.event() }
+    if ev.replayed then
+      mk.task.spawn_daemon(resume_loss, loss)
+    else
       changes:send(loss)
     end
   end, HOOK)
@@ -160,8 +182,8 @@ function direct.report_problems(settings)
   -- The previous process may or may not have delivered these events. A repetition has the same ID.
   mk.task.spawn(function()
     for _, code in ipairs(mk.fs.list(NOTES) or {}) do
-      local event = mk.msgpack.decode(mk.fs.read(NOTES .. "/" .. code) or "")
-      if type(event) == "table" and event.event == "health_change" and not reports[code] then
+      local event = read_note(NOTES .. "/" .. code)
+      if event and event.event == "health_change" and not reports[code] then
         reports[code] = mk.task.spawn_daemon(hand_over, event.details, event)
       end
     end

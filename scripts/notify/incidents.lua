@@ -22,6 +22,8 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
+-- A leader of release 0.8 would drop an unsent event, so it must not answer such a call.
+local UNSENT_TOPIC = mk.info().app .. ".unsent_incident"
 local RESOLVED <const> = true
 local UNRESOLVED <const> = false
 local NO_INCIDENT <const> = nil
@@ -121,9 +123,11 @@ end
 ---@class notify.Survey
 ---@field reports table<string, notify.Report> By the name of the incident.
 ---@field statuses table<string, table> The status of each member that has replied.
+---@field indexes table<string, table> The problems of each such member, indexed for a search of successors.
 ---@field is_unknown table<string, boolean> Members that may have problems that the survey lacks.
 
 local function add_status(survey, node, status, settings)
+  survey.indexes[node] = mk.unstable.successors.index(status.problems or {})
   for _, problem in ipairs(status.problems or {}) do
     if problems.is_transition(problem) then -- The node is starting or stopping.
       survey.is_unknown[node] = true
@@ -141,7 +145,7 @@ local function take_survey(settings)
     local status = mk.unstable.cluster.status(member.id)
     return status -- An unreachable node does not fail the survey.
   end))
-  local survey = { reports = {}, statuses = {}, is_unknown = {} }
+  local survey = { reports = {}, statuses = {}, indexes = {}, is_unknown = {} }
   for i, member in ipairs(members) do
     local status = statuses[i]
     survey.statuses[member.id] = status
@@ -164,17 +168,18 @@ local function has_ended(incident, survey)
   return false
 end
 
+-- Work moves, so its successor counts on any node. On a node that has not reported the incident, a problem of
+-- the host or of the whole app says nothing about that work.
 local function has_successor(incident, survey)
   local is_reporter = {}
   for _, node in ipairs(incident.nodes) do
     is_reporter[node] = true
   end
-  for node, status in pairs(survey.statuses) do
-    for _, problem in ipairs(status.problems or {}) do
-      if mk.unstable.health.is_successor(problem, incident.problem) then
-        if is_reporter[node] or not problems.concerns_host(problem) then
-          return true
-        end
+  for node, index in pairs(survey.indexes) do
+    for _, later in ipairs(mk.unstable.successors.find(incident.problem, index)) do
+      local is_broader = #later.subject < #incident.problem.subject
+      if is_reporter[node] or not (is_broader or problems.concerns_host(later)) then
+        return true
       end
     end
   end
@@ -377,9 +382,11 @@ end
 --- Prepares this node for tracking, and for the calls of incidents.hand_over().
 function incidents.start(keys)
   mk.unstable.job.watch_nodes(function() end) -- keeps job.is_draining() up to date
-  mk.cluster.handle(TOPIC, function(report)
-    return take_over(keys, report)
-  end)
+  for _, topic in ipairs { TOPIC, UNSENT_TOPIC } do
+    mk.cluster.handle(topic, function(report)
+      return take_over(keys, report)
+    end)
+  end
 end
 
 --- Asks the leader to open the incident of one of this node's problems, because this node may be unable to
@@ -393,7 +400,7 @@ function incidents.hand_over(problem, unsent)
   end
   local node = mk.info().id
   local report = { problem = problem, node = node, nodes = { node }, unsent = unsent }
-  return mk.cluster.call(leader, TOPIC, report, CALL_MS) == true
+  return mk.cluster.call(leader, unsent and UNSENT_TOPIC or TOPIC, report, CALL_MS) == true
 end
 
 return incidents

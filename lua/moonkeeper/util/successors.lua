@@ -23,15 +23,29 @@ local function contains(outer, inner)
   return outer == "" or outer == inner or inner:sub(1, #outer + 1) == outer .. "/"
 end
 
---- Returns true if `later` is a successor of `earlier`.
----@param later { code: string, subject: string }
----@param earlier { code: string, subject: string }
-function successors.is_successor(later, earlier)
-  reachable[earlier.code] = reachable[earlier.code] or add_reachable({}, earlier.code)
-  if not reachable[earlier.code][later.code] then
-    return false
+--- Returns a list of problems grouped by code, for successors.find().
+function successors.index(problems)
+  local by_code = {}
+  for _, problem in ipairs(problems) do
+    by_code[problem.code] = by_code[problem.code] or {}
+    table.insert(by_code[problem.code], problem)
   end
-  return contains(later.subject, earlier.subject) or contains(earlier.subject, later.subject)
+  return by_code
+end
+
+--- Returns the successors of a problem among those of an index, in no particular order.
+---@param earlier { code: string, subject: string }
+function successors.find(earlier, index)
+  local found = {}
+  reachable[earlier.code] = reachable[earlier.code] or add_reachable({}, earlier.code)
+  for code in pairs(reachable[earlier.code]) do
+    for _, later in ipairs(index[code] or {}) do
+      if contains(later.subject, earlier.subject) or contains(earlier.subject, later.subject) then
+        table.insert(found, later)
+      end
+    end
+  end
+  return found
 end
 
 return successors

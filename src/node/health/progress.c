@@ -122,7 +122,8 @@ void health_check_disk(struct node *n, struct problems *out)
     } else if (is_disk_low(n, &disk)) {
         problems_add(out, PROBLEM_DISK_LOW, "", "disk is nearly full: %" PRIu64 " MiB are free",
                      disk.free_bytes >> 20);
-    } else if (disk.probes > 0 && disk.free_inodes < LOW_INODES) {
+    }
+    if (!disk.full && disk.probes > 0 && disk.free_inodes < LOW_INODES) {
         problem_set_remedy(
             problems_add(out, PROBLEM_DISK_LOW, "inodes",
                          "disk is nearly out of inodes: %" PRIu64 " are free", disk.free_inodes),

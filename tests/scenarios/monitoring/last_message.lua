@@ -1,5 +1,6 @@
 -- An operator acts on the last message, so it must be true, in notify and in the event history.
 local t = require "moonkeeper.test"
+local successors = require "moonkeeper.util.successors"
 local notices = require "lib.notices"
 
 t.requires "sim"
@@ -90,6 +91,20 @@ t.describe("the messages about a quorum [slow]", function()
       c:run_for(5000)
       t.eq(quorum_messages(receiver, id), "lost regained")
     end
+  end, LONG)
+
+  t.it("include a loss that a reload has interrupted", function()
+    local c <close>, id, receiver = start { events = QUORUM }
+    local is_down = true
+    function receiver.is_down()
+      return is_down
+    end
+    c:isolate(id)
+    c:run_for(10000)
+    t.ok(c:reload(id, { force = true }))
+    is_down = false
+    c:run_for(5000)
+    t.eq(quorum_messages(receiver, id), "lost")
   end, LONG)
 
   t.it("include a second loss within the window, when that ends", function()
@@ -216,7 +231,7 @@ t.it("a successor follows a chain of codes, and has a related subject", function
       local code, subject = text:match "^(%S+) ?(.*)$"
       return { code = code, subject = subject }
     end
-    return require("moonkeeper.util.successors").is_successor(parse(later), parse(earlier))
+    return successors.find(parse(earlier), successors.index { parse(later) })[1] ~= nil
   end
   t.ok(is_successor("disk_full", "disk_low inodes"))
   t.ok(is_successor("app_failed a", "hook_lag a/commit/x"))
@@ -292,6 +307,21 @@ t.describe("a problem that turns into another [slow]", function()
     table.sort(recorded)
     table.sort(expected)
     t.eq(recorded, expected)
+  end, LONG)
+
+  t.it("does not wait for an app that has failed on another node", function()
+    local c <close>, id, receiver = start { events = { "health_change" } }
+    local reporter = id % 3 + 1
+    c:allow_errors "broken"
+    t.ok(c:deploy("app", "tests/scenarios/scripts/reporter.lua", { trial_ms = 0 }))
+    t.ok(c:propose("kv", "set", { key = "problem/n" .. reporter, value = "error" }))
+    t.ok(c:propose("kv", "set", { key = "unloadable/n" .. id, value = true }))
+    c:stop(id)
+    c:restart(id)
+    c:run_for(10000)
+    t.ok(c:propose("kv", "delete", { key = "problem/n" .. reporter }))
+    c:run_for(15000)
+    t.match(table.concat(problem_messages(receiver), ", "), "app_not_deployed.*app_report resolved")
   end, LONG)
 
   t.it("does not wait for the problem of another app", function()

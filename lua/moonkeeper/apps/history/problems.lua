@@ -1,7 +1,12 @@
 -- Records the start and the resolution of this node's health problems. A resolution waits until the problem
 -- has no active successor; see moonkeeper.util.successors.
-local is_successor = require("moonkeeper.util.successors").is_successor
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
 local store = require "moonkeeper.apps.history.store"
+local successors = require "moonkeeper.util.successors"
+local task = require "moonkeeper.api.task"
+
+local RECHECK_MS = 1000
 
 -- Codes of the health problems whose subject is APP or starts with "APP/".
 local APP_PROBLEMS = {
@@ -34,15 +39,14 @@ local APP_PROBLEMS = {
 
 local problems = {}
 
--- Both tables hold health_change events by the code and subject of the problem.
-local active = {}
-local superseded = {} -- resolutions that have to wait
+local unrecorded = {} -- health_change events of resolutions, by the code and subject of the problem
+local changed = task.event()
 
-local function record(ev, time_ms)
+local function record(ev)
   local fields = {
     source = "health",
     kind = "problem",
-    time_ms = time_ms,
+    time_ms = ev.time_ms,
     code = ev.code,
     subject = ev.subject,
     severity = ev.severity,
@@ -59,41 +63,43 @@ local function record(ev, time_ms)
   store.record(fields)
 end
 
-local function has_successor(ev)
-  for _, later in pairs(active) do
-    if is_successor(later, ev) then
-      return true
-    end
-  end
-  return false
-end
-
--- Returns the keys of the resolutions that have waited only for the problem that has ended.
-local function list_released(ended)
-  local keys = {}
-  for key, ev in pairs(superseded) do
-    if (ev == ended or is_successor(ended, ev)) and not has_successor(ev) then
-      keys[#keys + 1] = key
-    end
-  end
-  table.sort(keys)
-  return keys
-end
-
---- Handles a health_change event. The node announces a successor before it resolves the problem.
-function problems.on_change(ev)
-  local key = ev.code .. " " .. ev.subject
-  if not ev.resolved then
-    active[key] = ev
-    superseded[key] = nil
-    record(ev, ev.time_ms)
+-- The node announces some problems only if they last, so its events would not show every successor.
+local function record_resolutions()
+  local health = core.request "health"
+  if not health then
     return
   end
-  active[key] = nil
-  superseded[key] = ev
-  for _, released in ipairs(list_released(ev)) do
-    record(superseded[released], ev.time_ms)
-    superseded[released] = nil
+  local active = successors.index(health.problems)
+  for _, key in ipairs(names.sorted_keys(unrecorded)) do
+    local ev = unrecorded[key]
+    if ev and successors.find(ev, active)[1] then
+      ev.time_ms = nil -- The record gets the time at which the successors have ended.
+    elseif ev then
+      unrecorded[key] = nil
+      record(ev)
+    end
+    core.checkpoint()
+  end
+end
+
+--- Handles a health_change event.
+function problems.on_change(ev)
+  local key = ev.code .. " " .. ev.subject
+  if ev.resolved then
+    unrecorded[key] = ev
+    changed:set()
+  else
+    unrecorded[key] = nil
+    record(ev)
+  end
+end
+
+--- Runs forever.
+function problems.run()
+  while true do
+    changed:wait(next(unrecorded) and RECHECK_MS)
+    changed:clear()
+    record_resolutions()
   end
 end
 

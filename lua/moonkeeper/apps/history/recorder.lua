@@ -364,6 +364,7 @@ local function get_events(params)
 end
 
 store.start()
+core.spawn_work(problems.run)
 core.spawn_work(follow, controls.PREFIX, on_control)
 core.handle(host.INSPECT_PREFIX .. "events", get_events)
 for event, fn in pairs {
