@@ -235,12 +235,10 @@ mk.unstable.queue.set_hooks(queue, {
   old_keys = { "jobs", "runs", "requests" },
 })
 apply(settings)
-mk.config.on_change(function(new)
-  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
-    return false -- These changes need a restart of the app.
-  end
-  apply(new)
-end)
+mk.unstable.config.on_list_change("jobs", "name", apply, {
+  updates = true,
+  fixed = { "prefix", "handlers_dir" },
+})
 
 -- The arguments of a job can contain secrets, so they are not stored in the queue. The dashboard finds this
 -- app by its prefix and asks for them.

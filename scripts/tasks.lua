@@ -179,9 +179,7 @@ end
 -- The keys under PREFIX/ with the names in old_keys are reported as left over from release 0.4.
 mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
-mk.config.on_change(function(new)
-  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
-    return false -- These changes need a restart of the app.
-  end
-  apply(new)
-end)
+mk.unstable.config.on_list_change("kinds", nil, apply, {
+  updates = true,
+  fixed = { "prefix", "handlers_dir" },
+})

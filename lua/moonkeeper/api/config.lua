@@ -294,10 +294,7 @@ end
 local has_handler = false
 
 -- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a restart.
--- `policy` lets `apps deploy --dry-run` predict the effect of fn. It is empty if that is unknown, or has:
---   setting, key  the list that fn applies, and the field that names its elements;
---   updates       true if a changed element is updated instead of restarted;
---   placement     the fields that select nodes, if they can change without a restart of the element.
+-- `policy` lets `apps deploy` predict the effect of fn; see moonkeeper.cli.apps.work_changes.
 local function register(fn, policy)
   if has_handler then
     error("an application can call mk.config.on_change or reconcile only once", 3)
@@ -329,10 +326,23 @@ function config.on_change(fn)
   register(fn, {})
 end
 
--- Like on_change, for an fn that itself starts, restarts and stops the elements of a list setting. A dry run
--- names the changed elements by their field `key`.
-function config.on_list_change(setting, key, fn)
-  register(fn, { setting = setting, key = key })
+-- Like on_change, for an fn that itself starts, changes and stops the elements of a setting. `apps deploy`
+-- names the elements by their field `key` or, if that is nil, by their keys in the setting.
+---@param opts { updates: boolean?, fixed: string[]? }? A change of a `fixed` setting restarts the app.
+function config.on_list_change(setting, key, fn, opts)
+  opts = opts or {}
+  local function apply_change(new, old)
+    for _, name in ipairs(opts.fixed or {}) do
+      if new[name] ~= old[name] then
+        return false
+      end
+    end
+    return fn(new, old)
+  end
+  register(
+    apply_change,
+    { setting = setting, key = key, updates = opts.updates, fixed = opts.fixed }
+  )
 end
 
 local function encode_without_list_setting(values, excluded)

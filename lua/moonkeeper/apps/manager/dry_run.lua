@@ -26,6 +26,7 @@ local FILTERS_MAX = 100
 ---@field filters table[]? See list_filters().
 ---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
 --- the new version.
+---@field checked_policy table? The same for the new version.
 
 local function mask(text)
   return core.mask_secrets(text, references.list_values(SECRETS_OWNER))
@@ -143,6 +144,7 @@ local function check_bundle(request, reply)
   if result.code == 0 then
     local found = assert(core.msgpack.decode(result.stdout))
     reply.policy = found.policy
+    reply.checked_policy = found.policy
     reply.obstacles = list_obstacles(request.app, found.work)
     reply.filters = list_filters(found.filters)
     return nil

@@ -15,6 +15,7 @@ local preview = require "moonkeeper.cli.apps.preview"
 local references = require "moonkeeper.deploy.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
+local work_changes = require "moonkeeper.cli.apps.work_changes"
 
 local MACHINE = "mk.apps"
 local POLL_MS = 100
@@ -291,7 +292,8 @@ function commands.deploy(args, flags)
   if flags["dry-run"] then
     return preview.run(deployment)
   end
-  preview.require_nodes(deployment)
+  local findings = preview.require_nodes(deployment)
+  local work, replaced = preview.list_added_and_removed(deployment, findings)
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
   if stored.joined then
@@ -313,7 +315,12 @@ function commands.deploy(args, flags)
       record.version,
       stored.unchanged and "already " or ""
     )
-  else
+  end
+  if replaced and replaced ~= (stored.unchanged and record.version or record.previous) then
+    work = nil -- Another command has changed the version since the comparison.
+  end
+  work_changes.report(name, work, replaced, record)
+  if cli.output ~= "table" then
     cli.print(cli.output == "json" and record or record.version)
   end
   warn_about_problems(name, record.version, history)

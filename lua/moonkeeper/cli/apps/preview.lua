@@ -5,8 +5,7 @@
 -- work, such as a job. `deployment` has the arguments of the "deploy" command of mk.apps.
 --
 -- The effect on the app is "start", "keep", "restart" or "reconfigure", which applies new settings
--- to the running app. The action on an entry is "start", "stop", "restart", "update" (in place) or
--- "move" (only the fields that select its nodes have changed).
+-- to the running app. moonkeeper.cli.apps.work_changes derives the effect on the entries.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
@@ -14,6 +13,7 @@ local machines = require "moonkeeper.cli.apps.machines"
 local mk = require "moonkeeper"
 local outdated = require "moonkeeper.deploy.outdated"
 local references = require "moonkeeper.deploy.references"
+local work_changes = require "moonkeeper.cli.apps.work_changes"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
@@ -27,22 +27,20 @@ local preview = {}
 ---@field nodes string[] The obstacle counts only if all of these nodes report it.
 ---@field reason string
 
----How an app applies new settings without a restart. All fields are nil for mk.config.on_change.
----@class preview.Policy
----@field setting string? The list that mk.config.reconcile follows.
----@field key string? The field that identifies an entry of that list.
----@field updates boolean? A changed entry is updated instead of restarted.
----@field placement string[]? The fields of an entry that only determine where it runs.
-
 ---@class preview.Findings
 ---@field nodes { node: string, outcome: string, error: string? }[] One element for each member.
----@field policy preview.Policy? Nil if any change of the settings restarts the app.
+---@field policy work_changes.Policy? Nil if any change of the settings restarts the app.
+---@field checked_policy work_changes.Policy? That of the new version.
 ---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
 ---@field obstacles table<string, preview.Obstacle[]> By node ID.
 ---@field filters table[] Filters of the commit hooks on all nodes.
 
 local function merge_reply(findings, id, reply)
-  findings.policy = findings.policy or reply.policy
+  -- In release 0.8, the policies of cron and tasks name no entries.
+  if not work_changes.has_entries(findings.policy) then
+    findings.policy = reply.policy or findings.policy
+  end
+  findings.checked_policy = findings.checked_policy or reply.checked_policy
   findings.obstacles[id] = reply.obstacles
   for _, filter in ipairs(reply.filters or {}) do
     table.insert(findings.filters, filter)
@@ -129,6 +127,7 @@ local function report_obstacles(deployment, findings)
 end
 
 --- Exits if no node may run some work of the version. Other errors are left to the rollout.
+---@return preview.Findings
 function preview.require_nodes(deployment)
   local app = cli.from_msgpack(deployment.bundle)
   local findings = check_on_nodes(deployment.name, app)
@@ -137,6 +136,33 @@ function preview.require_nodes(deployment)
   if exit_code then
     cli.exit(exit_code)
   end
+  return findings
+end
+
+--- Returns the entries that a deployment would add and remove, and the version that it would replace. Returns
+--- nothing if they are unknown.
+function preview.list_added_and_removed(deployment, findings)
+  local has_entries = work_changes.has_entries
+  if not has_entries(findings.policy) and not has_entries(findings.checked_policy) then
+    return
+  end
+  local history, err =
+    cli.request_machine("query", "mk.apps", "history", { name = deployment.name })
+  if err and err.code ~= "not_found" then
+    return
+  end
+  local current = history and history.current
+  local old = { config = {}, policy = findings.policy }
+  if current then
+    local stored = cli.request_machine("query", "mk.apps", "bundle", { id = current.id })
+    if not stored then
+      return
+    end
+    old.config = cli.from_msgpack(stored).config
+  end
+  local new =
+    { config = cli.from_msgpack(deployment.bundle).config, policy = findings.checked_policy }
+  return work_changes.list_added_and_removed(old, new), current and current.version
 end
 
 --- Returns the first error that a reachable node finds in a bundle, or nil.
@@ -163,52 +189,16 @@ local function predict_effect(old, new, has_new_source, policy)
   if not policy then
     return "restart"
   end
-  if policy.setting and differences.exist(old.config, new.config, { policy.setting }) then
+  if policy.fixed then
+    for _, setting in ipairs(policy.fixed) do
+      if differences.exist({ old.config[setting] }, { new.config[setting] }, {}) then
+        return "restart"
+      end
+    end
+  elseif policy.setting and differences.exist(old.config, new.config, { policy.setting }) then
     return "restart"
   end
   return "reconfigure"
-end
-
--- Follows the rules of moonkeeper.api.config.reconciler. Returns nil for an entry that is not affected.
-local function predict_action(old, new, effect, policy)
-  if not old then
-    return "start"
-  end
-  if not new then
-    return "stop"
-  end
-  if effect == "restart" then
-    return "restart"
-  end
-  if not differences.exist(old, new, {}) then
-    return nil
-  end
-  if policy.updates then
-    return "update"
-  end
-  return differences.exist(old, new, policy.placement or {}) and "restart" or "move"
-end
-
--- Returns the entries of the list that the policy names, by their keys.
-local function index_work(app, policy)
-  local list = policy and app.config[policy.setting]
-  if type(list) ~= "table" then
-    return {}
-  end
-  return differences.index_by(policy.key, list) or {}
-end
-
-local function predict_work(old, new, effect, policy)
-  local work = mk.array {}
-  local old_entries = index_work(old, policy)
-  local new_entries = index_work(new, policy)
-  for _, name in ipairs(differences.list_keys(old_entries, new_entries)) do
-    local action = predict_action(old_entries[name], new_entries[name], effect, policy)
-    if action then
-      work[#work + 1] = { name = name, action = action }
-    end
-  end
-  return work
 end
 
 local function print_lines(path, change, lines)
@@ -248,7 +238,7 @@ local function print_report(report)
     EFFECT_SUFFIXES[report.effect] or ""
   )
   for _, entry in ipairs(report.work) do
-    cli.printf("  %s %s", entry.action, entry.name)
+    cli.printf("%s", work_changes.format(entry))
   end
   for _, upgrade in ipairs(report.machine_upgrades) do
     machines.print_upgrade(upgrade)
@@ -327,7 +317,11 @@ function preview.run(deployment)
       references.mark_changed(marked.config, findings.changed_sources)
     end
     report.effect = predict_effect(old, marked, #report.files > 0, findings.policy)
-    report.work = predict_work(old, marked, report.effect, findings.policy)
+    report.work = work_changes.predict(
+      { config = old.config, policy = findings.policy },
+      { config = marked.config, policy = findings.checked_policy },
+      report.effect
+    ) or mk.array {}
   end
   if cli.output == "table" then
     print_report(report)

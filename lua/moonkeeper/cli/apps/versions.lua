@@ -8,6 +8,7 @@ local machines = require "moonkeeper.cli.apps.machines"
 local outdated = require "moonkeeper.deploy.outdated"
 local preview = require "moonkeeper.cli.apps.preview"
 local show = require "moonkeeper.cli.apps.show"
+local work_changes = require "moonkeeper.cli.apps.work_changes"
 
 -- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
 local OUTAGE_MS = 60000
@@ -113,13 +114,18 @@ function versions.require_applied(name, number)
   end
 end
 
-local function finish(name, result, summary)
+-- `add_details` is optional. It runs after the summary has been printed, and may add to the result.
+local function finish(name, result, summary, add_details)
   versions.require_applied(name, result.version)
   result.changed = not result.unchanged
   result.unchanged = nil
   if cli.output == "table" then
     cli.printf("%s: %s", name, summary)
-  else
+  end
+  if add_details then
+    add_details()
+  end
+  if cli.output ~= "table" then
     cli.print(result)
   end
 end
@@ -197,6 +203,26 @@ local function refuse_outdated(name, version)
   )
 end
 
+-- Reports the work that a rollback has added and removed. `history` is the state before the rollback.
+local function report_work(name, history, result)
+  local old = history.current
+  local previous = old and old.version
+  if result.canceled and previous == result.version then
+    old = history.candidate
+    previous = nil -- A canceled version cannot be restored.
+  end
+  local new
+  for _, version in ipairs(history.versions) do
+    if version.version == result.version then
+      new = version
+    end
+  end
+  if result.version and not new then
+    return -- Another command has deployed the version since the history was read.
+  end
+  work_changes.report(name, work_changes.fetch_for_rollback(name, old, new), previous, result)
+end
+
 function versions.rollback(args)
   local name, number = parse_operands(args)
   local history = check(name, versions.request("query", "history", { name = name }))
@@ -224,7 +250,9 @@ function versions.rollback(args)
   if result.unchanged then
     summary = "version %d is already current"
   end
-  finish(name, result, result.version and summary:format(result.version) or "stopped")
+  finish(name, result, result.version and summary:format(result.version) or "stopped", function()
+    report_work(name, history, result)
+  end)
 end
 
 --- Warns about subscriptions left behind by a stopped app, because the subscription backlogs keep growing.
