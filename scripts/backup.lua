@@ -39,6 +39,21 @@ if settings.user and not settings.argv then
   error("config: user requires argv", 0)
 end
 mk.unstable.job.use_account(settings.user)
+mk.unstable.job.claim(function()
+  return {
+    {
+      title = ('the prefix "%s" for backups'):format(settings.prefix),
+      remedy = ('Give this app a different prefix, as in prefix = "backup-%s"'):format(
+        mk.info().app
+      ),
+    },
+    {
+      title = ("the directory %s for backups"):format((settings.directory:gsub("(.)/+$", "%1"))),
+      remedy = "Change the setting directory, because each app would delete backups of the other",
+      can_share = true,
+    },
+  }
+end)
 
 local KEY = settings.prefix .. "/last"
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })

@@ -121,6 +121,14 @@ local settings = mk.config.declare({
   },
 })
 
+mk.unstable.job.claim(function()
+  local remedy = "Add the jobs to the settings of that app, or give this one a different prefix, as in "
+    .. 'prefix = "cron-%s"'
+  return {
+    { title = ('the queue "%s"'):format(settings.prefix), remedy = remedy:format(mk.info().app) },
+  }
+end)
+
 local queue = mk.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name
 local scheduler = Scheduler.new(queue, configured)

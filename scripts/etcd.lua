@@ -131,6 +131,12 @@ local function serve_grpc(req)
   return grpc.serve(method, req)
 end
 
+mk.unstable.job.claim(function()
+  local remedy =
+    "A cluster serves this API only once. Deploy under the name of that app, or remove it first"
+  return { { title = "the routes of the etcd API", remedy = remedy } }
+end)
+
 mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
 -- The health is read with the script's permissions, because probes have no token.
 mk.http.route("GRPC", "/grpc.health.v1.Health/:method", serve_grpc, { permission = "public" })

@@ -83,6 +83,25 @@ if not settings.events then
   local is_forwarding = #settings.forward > 0
   settings.events = is_forwarding and {} or events.default_kinds
 end
+mk.unstable.job.claim(function()
+  local claims = {}
+  -- With one prefix, each app would deliver events of the other.
+  if settings.events[1] then
+    claims[1] = {
+      title = ('the prefix "%s" for notifications'):format(settings.prefix),
+      remedy = ('Give this app a different prefix, as in prefix = "notify-%s"'):format(
+        mk.info().app
+      ),
+    }
+  end
+  for i, rule in ipairs(settings.forward) do
+    claims[#claims + 1] = {
+      title = ('the subscription "%s"'):format(rule.name),
+      remedy = ("Change the setting forward[%d].name"):format(i),
+    }
+  end
+  return claims
+end)
 local is_wanted = {} -- by event type
 for _, kind in ipairs(settings.events) do
   is_wanted[kind] = true

@@ -134,6 +134,17 @@ local function handle_request(req)
   return error_response(STATUSES[err.code] or 503, err.code, err.message)
 end
 
+mk.unstable.job.claim(function()
+  local claims = {}
+  for i, method in ipairs(settings.methods) do
+    claims[i] = {
+      title = ("the route %s %s"):format(method, settings.path),
+      remedy = "Change the setting path. To store the requests separately, also change prefix",
+    }
+  end
+  return claims
+end)
+
 for _, method in ipairs(settings.methods) do
   mk.http.route(method, settings.path, handle_request, {
     timeout_ms = settings.timeout_ms + RESPONSE_MS,

@@ -79,6 +79,18 @@ local function start(entry)
   return groups.start(KIND, "the service " .. entry.name, entry)
 end
 
+mk.unstable.job.claim(function()
+  local claims = {}
+  for i, entry in ipairs(mk.config.get "services") do
+    claims[i] = {
+      title = "the singleton service/" .. entry.name,
+      remedy = "Change the name of the service. To move the service to this app, use --trial 0",
+      can_share = true,
+    }
+  end
+  return claims
+end)
+
 groups.open(KIND)
 mk.config.reconcile(
   "services",

@@ -111,6 +111,15 @@ local settings = mk.config.declare(schema, {
     "handlers_dir",
   },
 })
+
+mk.unstable.job.claim(function()
+  local remedy = "Add the kinds to the settings of that app, or give this one a different prefix, as in "
+    .. 'prefix = "tasks-%s"'
+  return {
+    { title = ('the queue "%s"'):format(settings.prefix), remedy = remedy:format(mk.info().app) },
+  }
+end)
+
 local queue = mk.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
 

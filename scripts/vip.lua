@@ -37,6 +37,18 @@ local function start(entry)
   return groups.start(KIND, entry.name, entry)
 end
 
+mk.unstable.job.claim(function()
+  local claims = {}
+  for i, entry in ipairs(mk.config.get "addresses") do
+    claims[i] = {
+      title = "the singleton vip/" .. address.parse(entry.address).ip,
+      remedy = "Change the setting address. To move the address to this app, use --trial 0",
+      can_share = true,
+    }
+  end
+  return claims
+end)
+
 groups.open(KIND)
 mk.config.reconcile(
   "addresses",

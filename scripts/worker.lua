@@ -173,6 +173,19 @@ local function start(worker)
   })
 end
 
+mk.unstable.job.claim(function()
+  local claims = {}
+  for i, worker in ipairs(mk.config.get "workers") do
+    claims[i] = {
+      title = ("the singleton %s/%s"):format(settings.prefix, worker.name),
+      remedy = "Change the name of the worker or the setting prefix. To move the worker to this app, use "
+        .. "--trial 0",
+      can_share = true,
+    }
+  end
+  return claims
+end)
+
 mk.config.reconcile("workers", {
   start = start,
   place = mk.unstable.singleton.place,

@@ -3,6 +3,7 @@
 -- described there.
 local callback = require "moonkeeper.util.callback"
 local checked_file = require "moonkeeper.work.checked_file"
+local claims = require "moonkeeper.work.claims"
 local config = require "moonkeeper.api.config"
 local containers = require "moonkeeper.work.containers"
 local controls = require "moonkeeper.api.cluster.controls"
@@ -43,6 +44,7 @@ local unstable = {
     spawn = program.spawn,
     defer_cleanup = program.defer_cleanup,
     lint = containers.lint,
+    claim = claims.declare,
     describe_exit = program.describe_exit,
     save_output = program.save_output,
     watch_nodes = nodes.watch,

@@ -55,7 +55,12 @@ local function claim(spec)
   end)
   if not is_free then
     local other = mk.cluster.call(mk.info().id, topic) or "(unknown)"
-    error(("the app %s manages the same file; remove it there first"):format(other), 0)
+    error(
+      ("the app %s manages the same file; remove it there first, or change destination"):format(
+        other
+      ),
+      0
+    )
   end
   return handler
 end

@@ -185,11 +185,13 @@ function registry.add(work)
   end
   if is_restricted then
     core.declare_work {
-      id = work.id,
-      title = work.title,
-      nodes = placement.nodes,
-      labels = placement.labels,
-      user = placement.user,
+      restricted = {
+        id = work.id,
+        title = work.title,
+        nodes = placement.nodes,
+        labels = placement.labels,
+        user = placement.user,
+      },
     }
   end
   if not is_listening then

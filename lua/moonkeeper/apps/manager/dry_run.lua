@@ -3,6 +3,7 @@
 --
 -- The check uses this node's secrets (references.lua), and the reply must not reveal them.
 local account = require "moonkeeper.util.account"
+local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local host = require "moonkeeper.apps.host"
@@ -15,6 +16,7 @@ local SECRETS_OWNER = "dry run"
 local ERROR_BYTES_MAX = 8000
 local OUTPUT_BYTES_MAX = 16 << 20
 local OBSTACLES_MAX = 100
+local CONFLICTS_MAX = 20
 local FILTERS_MAX = 100
 
 ---@class dry_run.Reply
@@ -23,6 +25,7 @@ local FILTERS_MAX = 100
 ---@field environment table? See describe_environment().
 ---@field changed_sources table<string, true>? The secrets' sources that have changed since the app read them.
 ---@field obstacles table[]? See list_obstacles().
+---@field conflicts table[]? See list_conflicts().
 ---@field filters table[]? See list_filters().
 ---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
 --- the new version.
@@ -89,6 +92,40 @@ local function list_obstacles(app, declared)
   return obstacles
 end
 
+-- Returns { reason, remedy, can_share, is_held } for each claim of the new version that another app holds.
+-- `is_held` is true if the running version holds it too.
+local function list_conflicts(app, declared)
+  local conflicts = core.array {}
+  local status = declared[1] and core.request "status"
+  if not status then
+    return conflicts
+  end
+  local is_held = claims.fetch(app)
+  for _, other in ipairs(status.apps) do
+    local is_taken = other.app ~= app and claims.fetch(other.app) or {}
+    for _, claim in ipairs(declared) do
+      if is_taken[claim.title] and #conflicts < CONFLICTS_MAX then
+        conflicts[#conflicts + 1] = {
+          reason = mask(("the app %s already uses %s"):format(other.app, claim.title)),
+          remedy = claim.remedy,
+          can_share = claim.can_share,
+          is_held = is_held[claim.title],
+        }
+      end
+    end
+  end
+  return conflicts
+end
+
+-- Returns the values of one field of the tables that the main chunk has passed to core.declare_work().
+local function select_declared(declarations, field)
+  local selected = {}
+  for _, declaration in ipairs(declarations) do
+    selected[#selected + 1] = declaration[field]
+  end
+  return selected
+end
+
 -- Returns the filters of commit hooks that may leave the node, which excludes those made from a secret.
 local function list_filters(declared)
   local filters = core.array {}
@@ -145,7 +182,8 @@ local function check_bundle(request, reply)
     local found = assert(core.msgpack.decode(result.stdout))
     reply.policy = found.policy
     reply.checked_policy = found.policy
-    reply.obstacles = list_obstacles(request.app, found.work)
+    reply.obstacles = list_obstacles(request.app, select_declared(found.work, "restricted"))
+    reply.conflicts = list_conflicts(request.app, select_declared(found.work, "claim"))
     reply.filters = list_filters(found.filters)
     return nil
   end

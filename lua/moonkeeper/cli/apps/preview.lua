@@ -33,6 +33,7 @@ local preview = {}
 ---@field checked_policy work_changes.Policy? That of the new version.
 ---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
 ---@field obstacles table<string, preview.Obstacle[]> By node ID.
+---@field conflicts table[] Names that other apps use, from all nodes (apps.manager.dry_run).
 ---@field filters table[] Filters of the commit hooks on all nodes.
 
 local function merge_reply(findings, id, reply)
@@ -42,6 +43,9 @@ local function merge_reply(findings, id, reply)
   end
   findings.checked_policy = findings.checked_policy or reply.checked_policy
   findings.obstacles[id] = reply.obstacles
+  for _, conflict in ipairs(reply.conflicts or {}) do
+    table.insert(findings.conflicts, conflict)
+  end
   for _, filter in ipairs(reply.filters or {}) do
     table.insert(findings.filters, filter)
   end
@@ -54,7 +58,8 @@ end
 ---@return preview.Findings
 local function check_on_nodes(name, app)
   local nodes = mk.array {}
-  local findings = { nodes = nodes, changed_sources = {}, obstacles = {}, filters = {} }
+  local findings =
+    { nodes = nodes, changed_sources = {}, obstacles = {}, conflicts = {}, filters = {} }
   local encoded = cli.to_msgpack(app)
   local success = "valid"
   if #encoded > BUNDLE_BYTES_MAX then
@@ -102,11 +107,31 @@ local function is_unanimous(obstacle, obstacles)
   return true
 end
 
--- Reports the work that no node may run. Returns an exit code if that prevents the deployment.
+-- Reports the names that other apps use. Returns an exit code if that prevents the deployment.
+local function report_conflicts(deployment, findings)
+  local is_warned = {} -- by reason
+  local is_refused = {} -- by remedy, because one change of the settings can resolve many conflicts
+  local exit_code
+  for _, conflict in ipairs(findings.conflicts) do
+    -- An app that already shares the name must remain deployable.
+    local is_allowed = conflict.is_held or (conflict.can_share and deployment.trial_ms == 0)
+    if is_allowed and not is_warned[conflict.reason] then
+      is_warned[conflict.reason] = true
+      cli.note(("warning: %s\n  hint: %s"):format(conflict.reason, conflict.remedy))
+    elseif not is_allowed and not is_refused[conflict.remedy] then
+      is_refused[conflict.remedy] = true
+      local message = ('cannot deploy "%s": %s'):format(deployment.name, conflict.reason)
+      exit_code = cli.print_error("rejected", message, conflict.remedy)
+    end
+  end
+  return exit_code
+end
+
+-- Reports the work that cannot run. Returns an exit code if that prevents the deployment.
 local function report_obstacles(deployment, findings)
   local obstacles = findings.obstacles
   local is_reported = {}
-  local exit_code
+  local exit_code = report_conflicts(deployment, findings)
   for _, node in ipairs(findings.nodes) do
     for _, obstacle in ipairs(obstacles[node.node] or {}) do
       if not is_reported[obstacle.id] and is_unanimous(obstacle, obstacles) then
@@ -126,7 +151,8 @@ local function report_obstacles(deployment, findings)
   return exit_code
 end
 
---- Exits if no node may run some work of the version. Other errors are left to the rollout.
+--- Exits if no node may run some work of the version, or if another app uses one of its names. Other errors
+--- are left to the rollout.
 ---@return preview.Findings
 function preview.require_nodes(deployment)
   local app = cli.from_msgpack(deployment.bundle)

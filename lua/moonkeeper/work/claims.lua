@@ -1,0 +1,40 @@
+-- The names that a bundled script needs for itself, such as that of its queue. `apps deploy` refuses a
+-- version that claims a name which another app holds, and says which setting to change.
+--
+-- Claims never keep an app from loading. apps.manager.dry_run compares them before a rollout begins.
+local core = require "moonkeeper.core"
+
+local ASK_MS = 500
+
+---@class claims.Claim
+---@field title string Identifies the name among all apps, such as `the queue "cron"`.
+---@field remedy string
+---@field can_share boolean? True if both apps can run, so that --trial 0 overrides the refusal.
+
+local claims = {}
+
+local function topic_of(app)
+  return "moonkeeper.claims." .. app
+end
+
+--- Declares the claims of this app. The function must return those of the current settings.
+---@param list fun(): claims.Claim[]
+function claims.declare(list)
+  for _, claim in ipairs(list()) do
+    core.declare_work { claim = claim }
+  end
+  core.handle(topic_of(core.info().app), function()
+    local titles = {}
+    for _, claim in ipairs(list()) do
+      titles[claim.title] = true
+    end
+    return titles
+  end)
+end
+
+--- Returns the set of the titles that an app on this node claims. It is empty if the app does not answer.
+function claims.fetch(app)
+  return core.cluster_call(core.info().id, topic_of(app), nil, ASK_MS) or {}
+end
+
+return claims
