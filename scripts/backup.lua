@@ -39,6 +39,7 @@ if settings.user and not settings.argv then
   error("config: user requires argv", 0)
 end
 mk.unstable.job.use_account(settings.user)
+mk.unstable.job.declare_program("the upload", settings)
 mk.unstable.job.claim(function()
   return {
     {

@@ -43,6 +43,7 @@ end
 mk.config.reconcile("programs", {
   start = function(program)
     mk.unstable.job.lint("program " .. program.name, program, USE_WORKER)
+    mk.unstable.job.declare_program("program " .. program.name, program)
     local grace_ms = program.stop_ms + KILL_MS
     local hook = mk.while_leader(program.name, function()
       run(program)

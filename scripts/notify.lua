@@ -76,6 +76,7 @@ if settings.user and not settings.argv then
   error("config: user requires argv", 0)
 end
 mk.unstable.job.use_account(settings.user)
+mk.unstable.job.declare_program("the delivery of notifications", settings)
 if settings.keep < settings.rate_limit then
   error("config: keep must be at least rate_limit", 0)
 end

@@ -155,6 +155,7 @@ end
 
 local function start(worker)
   mk.unstable.job.lint("worker " .. worker.name, worker)
+  mk.unstable.job.declare_program("worker " .. worker.name, worker)
   local terms = choose_terms(worker)
   local function work(_, singleton)
     run_program(worker, singleton)

@@ -41,6 +41,7 @@ local unstable = {
     lease_timing = job.lease_timing,
     backoff_ms = job.backoff_ms,
     process_id = job.process_id,
+    declare_program = program.declare,
     spawn = program.spawn,
     defer_cleanup = program.defer_cleanup,
     lint = containers.lint,

@@ -7,6 +7,7 @@ local accounts = require "moonkeeper.work.accounts"
 local cluster = require "moonkeeper.api.cluster"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
+local program = require "moonkeeper.work.program"
 local task = require "moonkeeper.api.task"
 local work_registry = require "moonkeeper.work.registry"
 
@@ -106,12 +107,16 @@ end
 function Kinds:define(name, definition)
   local old = self.definitions[name]
   if definition then
+    local title = self.queue.hooks.describe { kind = name }
+    if self.queue.options.slots > 0 then
+      program.declare(title, definition)
+    end
     -- Publish whether this host allows the kind's account, and let a trial check that some node may run
     -- the kind. Each call returns a function that undoes it.
     definition.release_account = accounts.use(definition)
     definition.unregister_work = work_registry.add {
       id = ("queue/%s/%s"):format(self.queue.name, name),
-      title = self.queue.hooks.describe { kind = name },
+      title = title,
       placement = definition,
       is_stopped = function()
         local record = self.records[name]

@@ -47,6 +47,34 @@ local function expand(argv, values)
   return expanded
 end
 
+---@class program.Declaration
+---@field title string
+---@field path string
+---@field nodes string[]?
+---@field labels string[]?
+---@field user string?
+
+--- Lets `apps deploy` warn if the job's program or cleanup command does not exist on an eligible node.
+---@param title string Name of the job in the warning.
+function program.declare(title, spec)
+  local function declare(label, argv)
+    -- Only an absolute path without placeholders names one file.
+    if argv and argv[1]:find "^/[^{%c]*$" then
+      core.declare_work {
+        program = {
+          title = label,
+          path = argv[1],
+          nodes = spec.nodes,
+          labels = spec.labels,
+          user = spec.user,
+        },
+      }
+    end
+  end
+  declare(title, spec.argv)
+  declare("the cleanup of " .. title, spec.cleanup)
+end
+
 local function merge_environment(spec, opts)
   local env = {}
   for name, value in pairs(spec.env or {}) do

@@ -151,8 +151,8 @@ const struct node_method node_methods[] = {
      "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",
      method_inspect, METHOD_INTERNAL | METHOD_DIAGNOSTIC | METHOD_POLLED},
     {"app_check", "admin", "[member id], app, bundle, [timeout_ms]",
-     "{error, policy, checked_policy, obstacles, conflicts, filters, changed_sources, "
-     "environment, is_disabled}",
+     "{error, policy, checked_policy, obstacles, conflicts, missing_programs, filters, "
+     "changed_sources, environment, is_disabled}",
      "validate a version of an app on one member without loading it", method_app_check,
      METHOD_INTERNAL},
     {"app_reloads", "admin", "[after], [timeout_ms]",

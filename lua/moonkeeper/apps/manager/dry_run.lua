@@ -8,6 +8,7 @@ local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local host = require "moonkeeper.apps.host"
 local instance = require "moonkeeper.apps.manager.instance"
+local list_missing_programs = require "moonkeeper.apps.manager.missing_programs"
 local references = require "moonkeeper.deploy.references"
 local work_registry = require "moonkeeper.work.registry"
 
@@ -18,6 +19,7 @@ local OUTPUT_BYTES_MAX = 16 << 20
 local OBSTACLES_MAX = 100
 local CONFLICTS_MAX = 20
 local FILTERS_MAX = 100
+local PROGRAMS_MS = 2000 -- time limit for looking for programs
 
 ---@class dry_run.Reply
 ---@field is_disabled boolean? True if this node runs no deployed apps. All other fields are then absent.
@@ -26,6 +28,7 @@ local FILTERS_MAX = 100
 ---@field changed_sources table<string, true>? The secrets' sources that have changed since the app read them.
 ---@field obstacles table[]? See list_obstacles().
 ---@field conflicts table[]? See list_conflicts().
+---@field missing_programs table[]? See apps.manager.missing_programs.
 ---@field filters table[]? See list_filters().
 ---@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
 --- the new version.
@@ -117,6 +120,21 @@ local function list_conflicts(app, declared)
   return conflicts
 end
 
+-- Looks for the programs whose paths may leave the node, which excludes those made from a secret.
+local function check_programs(declared, deadline_ms)
+  local public = {}
+  for _, program in ipairs(declared) do
+    if mask(program.path) == program.path then
+      program.title = mask(program.title)
+      table.insert(public, program)
+    end
+    core.checkpoint()
+  end
+  -- The rest of the reply must arrive in time even if a mount hangs.
+  local left_ms = deadline_ms - core.now_ms()
+  return list_missing_programs(public, math.max(1, math.min(PROGRAMS_MS, left_ms // 2)))
+end
+
 -- Returns the values of one field of the tables that the main chunk has passed to core.declare_work().
 local function select_declared(declarations, field)
   local selected = {}
@@ -155,6 +173,7 @@ end
 
 -- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
 local function check_bundle(request, reply)
+  local deadline_ms = core.now_ms() + request.timeout_ms
   local bundle = assert(core.msgpack.decode(request.bundle))
   local read_file = instance.new_file_reader(request.app)
   -- This replaces the references in place. `err` is an error only if not `ok`. `secrets` is nil without any.
@@ -185,6 +204,7 @@ local function check_bundle(request, reply)
     reply.obstacles = list_obstacles(request.app, select_declared(found.work, "restricted"))
     reply.conflicts = list_conflicts(request.app, select_declared(found.work, "claim"))
     reply.filters = list_filters(found.filters)
+    reply.missing_programs = check_programs(select_declared(found.work, "program"), deadline_ms)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)

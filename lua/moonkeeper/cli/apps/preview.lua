@@ -16,6 +16,7 @@ local references = require "moonkeeper.deploy.references"
 local work_changes = require "moonkeeper.cli.apps.work_changes"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
+local PROGRAMS_SHOWN = 20
 local TIMEOUT_MIN_MS = 30000
 local EFFECT_SUFFIXES = { keep = " as it is", restart = " and all of its work" }
 
@@ -34,6 +35,7 @@ local preview = {}
 ---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
 ---@field obstacles table<string, preview.Obstacle[]> By node ID.
 ---@field conflicts table[] Names that other apps use, from all nodes (apps.manager.dry_run).
+---@field missing_programs table<string, table[]> By node ID (apps.manager.missing_programs).
 ---@field filters table[] Filters of the commit hooks on all nodes.
 
 local function merge_reply(findings, id, reply)
@@ -43,6 +45,7 @@ local function merge_reply(findings, id, reply)
   end
   findings.checked_policy = findings.checked_policy or reply.checked_policy
   findings.obstacles[id] = reply.obstacles
+  findings.missing_programs[id] = reply.missing_programs
   for _, conflict in ipairs(reply.conflicts or {}) do
     table.insert(findings.conflicts, conflict)
   end
@@ -58,8 +61,14 @@ end
 ---@return preview.Findings
 local function check_on_nodes(name, app)
   local nodes = mk.array {}
-  local findings =
-    { nodes = nodes, changed_sources = {}, obstacles = {}, conflicts = {}, filters = {} }
+  local findings = {
+    nodes = nodes,
+    changed_sources = {},
+    obstacles = {},
+    conflicts = {},
+    missing_programs = {},
+    filters = {},
+  }
   local encoded = cli.to_msgpack(app)
   local success = "valid"
   if #encoded > BUNDLE_BYTES_MAX then
@@ -105,6 +114,36 @@ local function is_unanimous(obstacle, obstacles)
     end
   end
   return true
+end
+
+-- Prints one warning for all nodes that lack the same program for the same jobs.
+local function warn_about_programs(findings)
+  local warnings = {}
+  local by_key = {}
+  for _, node in ipairs(findings.nodes) do
+    for _, missing in ipairs(findings.missing_programs[node.node] or {}) do
+      local others = missing.count > 1 and (" and %d more"):format(missing.count - 1) or ""
+      local key = missing.path .. "\n" .. missing.title .. others
+      if not by_key[key] then
+        by_key[key] = { path = missing.path, jobs = missing.title .. others, nodes = {} }
+        table.insert(warnings, by_key[key])
+      end
+      table.insert(by_key[key].nodes, node.node)
+    end
+  end
+  for i = 1, math.min(#warnings, PROGRAMS_SHOWN) do
+    local warning = warnings[i]
+    local ids = table.concat(warning.nodes, ", ")
+    cli.note(
+      ("warning: %s does not exist on %s; it is used by %s"):format(warning.path, ids, warning.jobs)
+    )
+  end
+  if #warnings > PROGRAMS_SHOWN then
+    cli.note(("warning: at least %d more programs do not exist"):format(#warnings - PROGRAMS_SHOWN))
+  end
+  if warnings[1] then
+    cli.note "  hint: Correct the path, or install the program on these hosts"
+  end
 end
 
 -- Reports the names that other apps use. Returns an exit code if that prevents the deployment.
@@ -158,6 +197,7 @@ function preview.require_nodes(deployment)
   local app = cli.from_msgpack(deployment.bundle)
   local findings = check_on_nodes(deployment.name, app)
   machines.note_unmatched_filters(findings.filters, app.files)
+  warn_about_programs(findings)
   local exit_code = report_obstacles(deployment, findings)
   if exit_code then
     cli.exit(exit_code)
@@ -320,6 +360,7 @@ function preview.run(deployment)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
   local findings = check_on_nodes(name, new)
   machines.note_unmatched_filters(findings.filters, new.files)
+  warn_about_programs(findings)
   local report = {
     app = name,
     dry_run = true,

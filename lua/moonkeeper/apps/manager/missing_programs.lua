@@ -1,0 +1,128 @@
+-- Finds the programs of a new version that do not exist on this node, for apps.manager.dry_run. The result
+-- serves only for warnings, so a path counts as present unless the system says in time that it is not.
+--
+-- A child process examines the paths. On a hung mount, a file call would block the app manager's later calls.
+local account = require "moonkeeper.util.account"
+local core = require "moonkeeper.core"
+local exec = require "moonkeeper.api.exec"
+local names = require "moonkeeper.util.names"
+local nodes = require "moonkeeper.api.cluster.nodes"
+local task = require "moonkeeper.api.task"
+
+local GROUPS_MAX = 16
+local PATH_BYTES_MAX = 1024
+local PATHS_MAX = 1000
+local MISSING_MAX = 100
+-- A program with `user` runs outside the systemd sandbox, in which the node has its own such directories.
+local PRIVATE_DIRECTORIES = { "/tmp/", "/var/tmp/", "/dev/" }
+
+-- Each argument has one path per line, and is examined by its own process. Prints the missing paths.
+-- `test` does not distinguish them from those that the node may not access, so `ls` is asked for the reason.
+local SCRIPT = [[
+set -f
+IFS='
+'
+for group do
+  for path in $group; do
+    test -e "$path" || case $(LC_ALL=C ls -dL "$path" 2>&1) in
+      *"No such file or directory" | *"Not a directory") printf '%s\n' "$path" ;;
+    esac
+  done &
+done
+wait
+]]
+
+-- Returns true if the program may run on this node, and would see the same file as the node.
+local function is_checkable(program)
+  if #program.path > PATH_BYTES_MAX then
+    return false
+  end
+  if not nodes.allows { nodes = program.nodes, labels = program.labels } then
+    return false
+  end
+  if not program.user then
+    return true
+  end
+  for _, directory in ipairs(PRIVATE_DIRECTORIES) do
+    if program.path:sub(1, #directory) == directory then
+      return false
+    end
+  end
+  return not account.find_problem(program.user)
+end
+
+-- Separates the directories as far as possible, so that a hung one does not hide the results for the others.
+local function build_command(paths)
+  local groups = {}
+  local group_by_directory = {}
+  local count = 0
+  for _, path in ipairs(paths) do
+    local directory = path:match "^.*/"
+    if not group_by_directory[directory] then
+      local i = count % GROUPS_MAX + 1
+      groups[i] = groups[i] or {}
+      group_by_directory[directory] = groups[i]
+      count = count + 1
+    end
+    table.insert(group_by_directory[directory], path)
+  end
+  local argv = { "sh", "-c", SCRIPT, "sh" }
+  for _, group in ipairs(groups) do
+    table.insert(argv, table.concat(group, "\n"))
+  end
+  return argv
+end
+
+-- Returns the lines that the command prints in time. A process that waits for a mount can be unkillable, so
+-- this function does not wait for its end.
+local function read_output(argv, timeout_ms)
+  local chunks = {}
+  local ended = task.event()
+  core.spawn_daemon(function()
+    task.try(exec.run, argv, {
+      timeout_ms = timeout_ms,
+      stop_signal = "KILL",
+      stderr = "drop",
+      on_output = function(data)
+        table.insert(chunks, data)
+      end,
+    })
+    ended:set()
+  end)
+  ended:wait(timeout_ms)
+  local lines = {}
+  for line in table.concat(chunks):gmatch "([^\n]*)\n" do
+    lines[line] = true
+  end
+  return lines
+end
+
+--- Returns { path, title, count } for each missing file. `title` names the first of `count` jobs that use it.
+---@param programs program.Declaration[]
+return function(programs, timeout_ms)
+  local by_path = {}
+  for _, program in ipairs(programs) do
+    if is_checkable(program) then
+      local entry = by_path[program.path]
+        or { path = program.path, title = program.title, count = 0 }
+      entry.count = entry.count + 1
+      if program.title < entry.title then
+        entry.title = program.title -- The order of the declarations can differ between nodes.
+      end
+      by_path[program.path] = entry
+    end
+    core.checkpoint()
+  end
+  local missing = core.array {}
+  local paths = table.move(names.sorted_keys(by_path), 1, PATHS_MAX, 1, {})
+  if not paths[1] then
+    return missing
+  end
+  local is_missing = read_output(build_command(paths), timeout_ms)
+  for _, path in ipairs(paths) do
+    if is_missing[path] and #missing < MISSING_MAX then
+      table.insert(missing, by_path[path])
+    end
+  end
+  return missing
+end
