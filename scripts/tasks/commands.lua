@@ -228,8 +228,40 @@ local function to_row(task)
   }
 end
 
+-- Returns a hint that names the other task queues, or nil if there are none or the user has selected a queue.
+-- A user without the permission `observe` sees none.
+local function suggest_queues(queue, flags)
+  if flags.queue or flags.prefix then
+    return nil
+  end
+  local others = {}
+  local is_listed = { [queue.name] = true }
+  for _, row in ipairs(Queue.summarize { all = true }) do
+    if not row.is_serial and not is_listed[row.queue] then -- The serial kinds are cron jobs.
+      is_listed[row.queue] = true
+      table.insert(others, row.queue)
+    end
+  end
+  if not others[1] then
+    return nil
+  end
+  return "To look in another queue, add --queue with one of these names: "
+    .. table.concat(others, ", ")
+end
+
+-- Returns the task with this ID, or exits.
+local function fetch_task(queue, id, flags)
+  local task, err = queue:request("query", "run", { id = id })
+  local hint = err and err.code == "not_found" and suggest_queues(queue, flags)
+  if hint then
+    cli.fail("not_found", ('the queue "%s" has no task %s'):format(queue.name, id), hint)
+  end
+  return queue:check(task, err)
+end
+
 local function list_tasks(_, flags)
-  local tasks = open(flags):list("runs", { kind = flags.kind, state = read_state(flags) })
+  local queue = open(flags)
+  local tasks = queue:list("runs", { kind = flags.kind, state = read_state(flags) })
   table.sort(tasks, function(a, b)
     return a.sequence < b.sequence
   end)
@@ -237,15 +269,19 @@ local function list_tasks(_, flags)
     to_record(task)
   end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
+  local hint = not tasks[1] and suggest_queues(queue, flags)
+  if hint then
+    cli.note(('the queue "%s" has no matching tasks\n  hint: %s'):format(queue.name, hint))
+  end
 end
 
 local function show(args, flags)
-  cli.print(to_record(open(flags):query("run", { id = args[1] })))
+  cli.print(to_record(fetch_task(open(flags), args[1], flags)))
 end
 
 local function show_logs(args, flags)
   local queue = open(flags)
-  logs.show(queue, queue:query("run", { id = args[1] }), flags)
+  logs.show(queue, fetch_task(queue, args[1], flags), flags)
 end
 
 local function wait(args, flags)

@@ -268,7 +268,8 @@ function Queue:wait(id)
 end
 
 --- Returns the rows of the query "summary". The read is local, so that it works without a quorum.
-function Queue.summarize()
+---@param opts { all: boolean? }? `all` includes the kinds that have nothing to report.
+function Queue.summarize(opts)
   local rows = mk.array {}
   local after
   repeat
@@ -276,7 +277,7 @@ function Queue.summarize()
       "query",
       MACHINE,
       "summary",
-      { after = after },
+      { after = after, all = opts and opts.all },
       { read = "local" }
     )
     if not page then
