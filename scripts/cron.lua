@@ -21,7 +21,6 @@ local monitor = require "cron.monitor"
 local Scheduler = require "cron.scheduler"
 
 local OUTPUT_BYTES = 1024 -- output that is replicated with the result of an attempt
-local JOBS_PER_CHECKPOINT = 100
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
 -- A node can run 256 processes. The default leaves some to other apps.
@@ -196,15 +195,13 @@ local function apply(new)
   end
   local wanted = {}
   local definitions = {} -- only for the jobs that have changed; false for a removed one
-  for i, job in ipairs(new.jobs) do
+  for _, job in ipairs(new.jobs) do
     local is_same = mk.msgpack.encode(configured[job.name] or false) == mk.msgpack.encode(job)
     wanted[job.name] = job
     if not is_same then
       definitions[job.name] = build_definition(job)
     end
-    if i % JOBS_PER_CHECKPOINT == 0 then
-      mk.task.checkpoint()
-    end
+    mk.unstable.task.reset_budget() -- A checkpoint would end the check that precedes a deployment.
   end
   queue:configure {
     slots = new.max_per_node or new.concurrency or MAX_PER_NODE,

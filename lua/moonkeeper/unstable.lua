@@ -62,7 +62,7 @@ local unstable = {
   queue = {},
   singleton = {},
   successors = successors,
-  task = { cancel_children = core.cancel_children },
+  task = { cancel_children = core.cancel_children, reset_budget = core.reset_budget },
   watch = {},
 }
 
