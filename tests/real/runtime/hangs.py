@@ -194,6 +194,20 @@ class Files(HangTest):
 
 
 class Programs(HangTest):
+    def test_deployment_warns_about_a_missing_program_despite_a_hung_one(self):
+        self.start()
+        settings = self.directory / "kinds.lua"
+        settings.write_text(
+            "return { kinds = { a = { argv = { '%s/a' } }, b = { argv = { '%s/z/b' } } } }"
+            % (self.mount.path, self.directory)
+        )
+        done = self.run_cli(
+            "apps", "deploy", "tasks", "bundled:tasks", "--config", str(settings), "--trial", "0"
+        )
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("/z/b does not exist", done.stderr)
+        self.assertNotIn("/mount/a", done.stderr)
+
     def test_blocked_start_times_out_and_leaves_no_process(self):
         self.start()
         code = """

@@ -505,6 +505,65 @@ t.it("apps rollback refuses a version that would wait for a new deployment", fun
   expect(refused .. ".*sticky", { current = new }, "bundled:worker")
 end)
 
+t.describe("the list of work after apps rollback", function()
+  -- Returns a session in which version 1 has the job "a", and version 2 has the job "b".
+  local function new_session()
+    local cli = new_cli(1)
+    local versions = { version(1, "accepted"), version(2, "accepted") }
+    cli.replies["mk.apps history"] = { current = versions[2], versions = versions }
+    cli.replies["mk.apps rollback"] = { version = 1 }
+    cli.replies["query mk.apps"] =
+      sequence(bundle { jobs = { { name = "b" } } }, bundle { jobs = { { name = "a" } } })
+    cli.replies["app_check endpoint"] = { policy = { setting = "jobs", key = "name" } }
+    return cli
+  end
+
+  local function roll_back(cli)
+    cli:run "apps rollback app"
+    return table.concat(cli.out.parts):match "app: rolled back to version 1\n(.*)"
+  end
+
+  t.it("has no command to restore a canceled version", function()
+    local cli = new_session()
+    local history = cli.replies["mk.apps history"]
+    history.current, history.candidate = history.versions[1], history.versions[2]
+    cli.replies["mk.apps rollback"].canceled = 2
+    t.eq(roll_back(cli), "  start a\n  stop b\n")
+  end)
+
+  for cause, replies in pairs {
+    ["a version cannot be read"] = { ["query mk.apps"] = failure "timeout" },
+    ["the leader does not answer"] = { ["app_check endpoint"] = failure "timeout" },
+    ["the leader runs release 0.8"] = { ["app_check endpoint"] = { policy = {} } },
+    ["a name is a reference"] = {
+      ["query mk.apps"] = sequence(
+        bundle { jobs = { { name = "b" } } },
+        bundle { jobs = { { name = { from_env = "NAME" } } } }
+      ),
+    },
+  } do
+    t.it("is omitted if " .. cause, function()
+      local cli = new_session()
+      for key, reply in pairs(replies) do
+        cli.replies[key] = reply
+      end
+      t.eq(roll_back(cli), "")
+    end)
+  end
+
+  t.it("is omitted after a slow reply", function()
+    local cli = new_session()
+    cli.replies["query mk.apps"] = function()
+      cli.now_ms = cli.now_ms + 600
+      return bundle { jobs = {} }
+    end
+    cli.replies["app_check endpoint"] = function()
+      error "the time limit has passed"
+    end
+    t.eq(roll_back(cli), "")
+  end)
+end)
+
 t.it("apps rollback and remove wait for the nodes", function()
   local cli = new_cli(1)
   cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] =
