@@ -1,13 +1,8 @@
 -- Recognizes a node that does not apply the log. Such a node keeps its work, but sees no operator's command.
 
-local STOPS_APPLYING = {
-  apply_stalled = true,
-  disk_full = true,
-  disk_stalled = true,
-  disk_unwritable = true,
-  quarantined = true,
-  stuck = true,
-}
+local STOPS_APPLYING = { apply_stalled = true, disk_full = true, quarantined = true, stuck = true }
+-- A node with one of these problems applies entries for as long as it can hold them in memory.
+local CAN_STOP_APPLYING = { disk_stalled = true, disk_unwritable = true }
 
 local lagging = {}
 
@@ -19,11 +14,15 @@ function lagging.explain(status)
   if not status or status.role == "leader" then
     return nil
   end
+  local cause
   for _, problem in ipairs(status.problems) do -- A cause is listed before its symptoms.
     if STOPS_APPLYING[problem.code] then
+      cause = cause or problem
       local text = "cannot follow commands, because it does not apply the log: %s. %s. "
         .. "Alternatively, stop the node, which moves its work"
-      return text:format(problem.cause, problem.remedy)
+      return text:format(cause.cause, cause.remedy)
+    elseif CAN_STOP_APPLYING[problem.code] then
+      cause = cause or problem
     end
   end
   return nil

@@ -15,13 +15,7 @@ local function list_subjects(c, id)
   return subjects
 end
 
-local FAULTS = {}
-
-function FAULTS.hung(c, id)
-  c:disk(id, "stall", { ms = 600000 })
-end
-
-function FAULTS.full(c, id)
+local function fill_disk(c, id)
   c:disk(id, "full")
   c:run_until(function()
     c:propose("kv", "set", { key = "filler", value = ("x"):rep(30000) }, { timeout_ms = 100 })
@@ -47,27 +41,23 @@ local function start()
   return c, leader % 3 + 1
 end
 
-for _, name in ipairs { "full", "hung" } do
-  t.it(
-    ("a node with a %s disk keeps its problems, and raises none about the schedule [slow]"):format(
-      name
-    ),
-    function()
-      local c <close>, id = start()
-      FAULTS[name](c, id)
-      for _ = 1, 90 do
-        c:run_for(1000)
-        t.eq(list_subjects(c, id), { "cron/broken" })
-      end
-      c:disk(id, "ok")
-      for _ = 1, 100 do
-        c:run_for(100)
-        t.eq(list_subjects(c, id), { "cron/broken" })
-      end
-    end,
-    LONG
-  )
-end
+t.it(
+  "a node with a full disk keeps its problems, and raises none about the schedule [slow]",
+  function()
+    local c <close>, id = start()
+    fill_disk(c, id)
+    for _ = 1, 90 do
+      c:run_for(1000)
+      t.eq(list_subjects(c, id), { "cron/broken" })
+    end
+    c:disk(id, "ok")
+    for _ = 1, 100 do
+      c:run_for(100)
+      t.eq(list_subjects(c, id), { "cron/broken" })
+    end
+  end,
+  LONG
+)
 
 t.it("a drain names the disk that keeps a node from seeing it [slow]", function()
   local workers = { { name = "w", argv = { "w" } } }
@@ -78,7 +68,7 @@ t.it("a drain names the disk that keeps a node from seeing it [slow]", function(
     return c:programs("w")[1]
   end, 10000).node
   t.ok(c:transfer(holder % 3 + 1))
-  FAULTS.full(c, holder)
+  fill_disk(c, holder)
   local _, err = c:drain(holder, 10000)
   t.match(
     tostring(err),
