@@ -711,7 +711,9 @@ function holder.run(group, held)
   local is_locked = parts.lock(group, held, function()
     group.phase = "waiting"
   end)
-  if not is_locked then
+  if not is_locked and group.may_be_mounted then
+    return holder.interrupt(group) -- Unlike a release, a restart lets this node keep the group again.
+  elseif not is_locked then
     return held:release()
   end
   group.phase = "starting"

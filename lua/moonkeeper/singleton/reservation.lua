@@ -17,6 +17,7 @@ local raft = require "moonkeeper.api.raft"
 local TTL_MS = 5000
 local RENEW_MS = 1000
 local WRITE_MS = 1000
+local RETRY_MS = 100
 
 local reservation = {}
 
@@ -76,10 +77,18 @@ function reservation.make(name, node, moved_by)
   write(name, { node = node, from = me, moved_by = moved_by }, terms)
 end
 
---- Keeps a singleton for this node. Returns true on success.
+--- Keeps a singleton for this node. Returns true on success. Without the reservation, another node would
+--- repeat the work that remains here, so the attempts continue through an election, for up to ttl_ms.
 function reservation.keep(name, ttl_ms, moved_by)
   local value = { node = me, from = me, moved_by = moved_by, is_kept = true }
-  return write(name, value, { ttl_ms = ttl_ms })
+  local until_ms = core.now_ms() + ttl_ms
+  while not write(name, value, { ttl_ms = ttl_ms }) do
+    if core.now_ms() >= until_ms then
+      return false
+    end
+    core.sleep(RETRY_MS)
+  end
+  return true
 end
 
 --- Removes the current reservation without waiting for the result.

@@ -112,6 +112,25 @@ t.it("a service stays if it is stopped again before its units have started [slow
   expect_stay(hosts)
 end, LONG)
 
+-- An election has this effect on a write.
+local LOST_WRITES = {
+  { "the reservation [slow]", { fault = "lose_request", call = "set", subject = "db/next$" } },
+  { "the locks of the units [slow]", { fault = "lose_request", call = "txn" } },
+}
+
+for _, case in ipairs(LOST_WRITES) do
+  t.it("a service stays if a write times out during its restart: " .. case[1], function()
+    local hosts <close>, c, net = start { ttl_ms = 2 * TTL_MS }
+    local fault = c:inject(case[2])
+    give_order(c, {})
+    fault:wait()
+    c:run_until(function()
+      return net:count_periods(UNIT) > 1
+    end, 2 * TTL_MS - 2000, "the unit starts again before the lease would have expired")
+    t.ok(net:find(UNIT, 1))
+  end, LONG)
+end
+
 t.it("a restart does not bypass a drain that has failed [slow]", function()
   local hosts <close>, c = start()
   t.ok(not c:drain(1, 5000))
