@@ -232,6 +232,12 @@ function unstable.singleton.keep(singleton, find_remains)
   return singleton:keep(find_remains)
 end
 
+--- Returns those values for the singletons whose names begin with `prefix`, by the rest of the name, while
+--- the other nodes are waiting for this one.
+function unstable.singleton.list_kept(prefix)
+  return require("moonkeeper.singleton.reservation").list_kept(prefix)
+end
+
 --- Sets the name and the remedy in the warning about a node that fails the health check.
 function unstable.singleton.describe(singleton, name, remedy)
   return singleton:describe(name, remedy)

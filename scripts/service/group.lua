@@ -100,7 +100,6 @@ local RELEASE_POLL_MS = 100
 ---@field is_adopted boolean? Whether the holder has taken over detached parts, whose check has yet to pass.
 ---@field failed_stop table? From a failed stop until the units have stayed up again: { reason, start_error }.
 ---@field may_be_mounted boolean? Whether a stop has failed, in this tenure or before the node kept the group.
----@field busy_mount string? The unit for which the latest tenure has kept the group.
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
@@ -328,9 +327,6 @@ local function watch_host(group)
       reason = "the nodes or labels setting excludes the node"
       group.stray_unit = nil
       group.observe_error = nil
-      if parts.is_kept(group) then -- A version that restarts the app bypasses rollout.validate_stop().
-        rollout.reject_if_new(group, "it has failed to unmount on a host that is now excluded")
-      end
     end
     group.obstacle = reason
     group.inspected:set()

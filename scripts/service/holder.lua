@@ -288,17 +288,17 @@ end
 -- Runs at the end of a tenure. Keeps the group on this host if another one would mount a file system that
 -- this one has failed to unmount.
 local function keep_if_mounted(group)
-  group.busy_mount = mk.unstable.singleton.keep(group.singleton, function()
-    return systemd.find_busy_mount(group)
+  local mounts = mk.unstable.singleton.keep(group.singleton, function()
+    return systemd.list_remaining_mounts(group)
   end)
-  if not group.busy_mount then
+  if not mounts then
     return
   end
   -- The cleanup command would fail until the lease expires, and delay the next start for that long.
   systemd.skip_cleanup(group)
   mk.history.record(
     "unmount_failed",
-    ("%s stays on this host, because %s has not stopped"):format(group.title, group.busy_mount),
+    ("%s stays on this host, because %s has not stopped"):format(group.title, mounts[#mounts]),
     { severity = "warning" }
   )
 end
@@ -692,7 +692,6 @@ function holder.run(group, held)
   group.singleton:set_starting(true)
   group.phase = "starting"
   monitor.track_lease(group, held.lease)
-  group.busy_mount = nil
   group.may_be_mounted = group.has_units and parts.is_kept(group)
   mk.task.defer(function()
     if group.may_be_mounted then

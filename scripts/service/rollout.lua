@@ -33,7 +33,7 @@ local VERDICT_TOPIC = "service.verdict/" .. APP
 
 local groups -- this node's groups by name
 local previous_units -- the set of the units in the previous configuration, if this app has run it
-local next_entries = {} -- the entries that the reconciler is applying
+local next_entries = {} -- the entries that the reconciler is applying, by name
 local is_validating = false -- The app already has the next version, but the groups do not.
 
 ---@class service.AdoptedPart A unit or an address that a version on trial has taken over from the host.
@@ -174,7 +174,10 @@ function rollout.validate(entries)
   if not ok then
     error(err, 0)
   end
-  next_entries = entries
+  next_entries = {}
+  for _, entry in ipairs(entries) do
+    next_entries[entry.name] = entry
+  end
   previous_units = {}
   for _, group in pairs(groups) do
     for _, unit in ipairs(group.units) do
@@ -183,22 +186,32 @@ function rollout.validate(entries)
   end
 end
 
---- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
---- start it here with that mount. The reconciler then restores the previous entries.
-function rollout.validate_stop(group)
-  if not group.busy_mount or not parts.is_kept(group) then
-    return
+-- Returns the mounts that this host has failed to unmount, by the name of the service that it has kept.
+local function list_kept()
+  return mk.unstable.singleton.list_kept "service/"
+end
+
+-- Returns an error message unless `entry`, which may be nil, starts a kept service here with all its mounts.
+local function find_abandoned_mount(name, mounts, entry)
+  local units = {}
+  if entry and mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels } then
+    units = entry.units or {}
   end
-  for _, entry in ipairs(next_entries) do
-    if
-      entry.name == group.name
-      and mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels }
-      and parts.covers(entry.units or {}, { units = { group.busy_mount } })
-    then
-      return
+  for i = #mounts, 1, -1 do
+    if not parts.covers(units, { units = { mounts[i] } }) then
+      return ("cannot stop the service %s on %s: %s has not stopped"):format(name, me, mounts[i])
     end
   end
-  error(("cannot stop %s on %s: %s has not stopped"):format(group.title, me, group.busy_mount), 0)
+end
+
+--- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
+--- start it here with its mounts. The reconciler then restores the previous entries.
+function rollout.validate_stop(group)
+  local mounts = group.has_units and list_kept()[group.name]
+  local reason = mounts and find_abandoned_mount(group.name, mounts, next_entries[group.name])
+  if reason then
+    error(reason, 0)
+  end
 end
 
 -- ---- stage 2: admitting a new group ----------------------------------------------------------------
@@ -264,10 +277,27 @@ local function reject_if_unusable(group, states)
   end
 end
 
+-- Applies the rule of validate_stop() to a version that has restarted the app. Every group answers for the
+-- services that no longer exist.
+local function reject_if_abandoned(group, trial)
+  local kept = list_kept()
+  for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
+    if name == group.name or not groups[name] then
+      local reason = find_abandoned_mount(name, kept[name], groups[name])
+      if reason then
+        return trial:fail(reason)
+      end
+    end
+  end
+end
+
 --- Returns when a group that has just been created may stop its parts on this host. `is_permitted` tells
 --- whether the group's placement allows this host.
 function rollout.admit(group, is_permitted)
   local trial = mk.health.trial()
+  if trial and group.kind.has_units then
+    reject_if_abandoned(group, trial)
+  end
   local states
   if trial and group.has_units and is_permitted then
     states = systemd.observe(group)

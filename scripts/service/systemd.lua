@@ -286,19 +286,20 @@ function systemd.check_stopped(group)
   return true
 end
 
---- Returns the mount unit at which a stop has failed, or nil. Also returns nil if a unit remains that could
---- be killed. Oneshot services do not count, because those before the mount are stopped only after it.
-function systemd.find_busy_mount(group)
-  local mount
+--- Returns the mount units that a failed stop has left, or nil. The stop has failed at the last of them. Also
+--- returns nil if a unit remains that could be killed. Oneshot services do not count, because those before
+--- a mount are stopped only after it.
+function systemd.list_remaining_mounts(group)
+  local mounts = {}
   for i, state in ipairs(systemd.observe(group) or {}) do
     if systemd.is_running(state) and state.Type ~= "oneshot" then
-      mount = group.units[i]:match ".*%.mount$"
-      if not mount then
+      if not group.units[i]:find "%.mount$" then
         return nil
       end
+      table.insert(mounts, group.units[i])
     end
   end
-  return mount
+  return mounts[1] and mounts
 end
 
 -- The stop jobs are queued first, so that systemd does not restart the killed processes. Each further signal

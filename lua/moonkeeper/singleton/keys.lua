@@ -12,6 +12,7 @@ local names = require "moonkeeper.util.names"
 local PREFIX = "lock/singleton/"
 
 local keys = {
+  PREFIX = PREFIX,
   is_synced = false, -- true once the first listing is complete
   synced_index = 0, -- highest version in that listing
 }

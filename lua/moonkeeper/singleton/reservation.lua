@@ -5,7 +5,8 @@
 -- therefore delays the other nodes by at most TTL_MS.
 --
 -- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
--- one lasts for the singleton's TTL, even if the node exits, and the node never declines it.
+-- one lasts for the singleton's TTL, even if the node exits, and the node never declines it. It also names
+-- the `app`, and describes what `remains` of the work.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
@@ -79,8 +80,10 @@ end
 
 --- Keeps a singleton for this node. Returns true on success. Without the reservation, another node would
 --- repeat the work that remains here, so the attempts continue through an election, for up to ttl_ms.
-function reservation.keep(name, ttl_ms, moved_by)
+function reservation.keep(name, ttl_ms, moved_by, remains)
   local value = { node = me, from = me, moved_by = moved_by, is_kept = true }
+  value.app = core.info().app
+  value.remains = remains
   local until_ms = core.now_ms() + ttl_ms
   while not write(name, value, { ttl_ms = ttl_ms }) do
     if core.now_ms() >= until_ms then
@@ -89,6 +92,21 @@ function reservation.keep(name, ttl_ms, moved_by)
     core.sleep(RETRY_MS)
   end
   return true
+end
+
+--- Returns what remains of each singleton that this app has kept on this node, even if the app no longer has
+--- that singleton. Covers the names that begin with `prefix`, which the keys of the result omit.
+function reservation.list_kept(prefix)
+  local kept = {}
+  local path = keys.PREFIX .. prefix
+  for _, item in ipairs(kv.list(path, { read = "local" }) or {}) do
+    local name = item.key:match("^(.*)/next$", #path + 1)
+    local value = item.value
+    if name and type(value) == "table" and value.node == me and value.app == core.info().app then
+      kept[name] = value.remains
+    end
+  end
+  return kept
 end
 
 --- Removes the current reservation without waiting for the result.

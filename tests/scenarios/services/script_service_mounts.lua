@@ -120,7 +120,7 @@ local LOST_WRITES = {
 
 for _, case in ipairs(LOST_WRITES) do
   t.it("a service stays if a write times out during its restart: " .. case[1], function()
-    local hosts <close>, c, net = start { ttl_ms = 2 * TTL_MS }
+    local _ <close>, c, net = start { ttl_ms = 2 * TTL_MS }
     local fault = c:inject(case[2])
     give_order(c, {})
     fault:wait()
@@ -163,14 +163,26 @@ for _, case in ipairs(REJECTED) do
   end, LONG)
 end
 
-t.it("a deployment that restarts the app fails if it excludes the host [slow]", function()
-  local hosts <close>, c = start()
-  local config = settings { nodes = { "n2", "n3" } }
-  local copy = "../../../scripts/service.lua"
-  local _, err = c:deploy("service", copy, { config = config, trial_ms = 1000 })
-  t.match(tostring(err), "failed to unmount on a host that is now excluded")
-  expect_stay(hosts)
-end, LONG)
+for _, case in ipairs(REJECTED) do
+  t.it("a deployment that restarts the app fails if it " .. case[1], function()
+    local hosts <close>, c = start()
+    local opts = { config = settings(case[2]), trial_ms = case.trial_ms or 1000 }
+    local _, err = c:deploy("service", "../../../scripts/service.lua", opts)
+    t.match(tostring(err), "cannot stop the service db on n1: srv.mount has not stopped")
+    expect_stay(hosts)
+  end, LONG)
+end
+
+t.it(
+  "a deployment fails if it omits a mount that the failed stop has not reached [slow]",
+  function()
+    local hosts <close>, c = start { units = { "first.mount", MOUNT, UNIT } }
+    local _, err = deploy(c)
+    t.match(tostring(err), "cannot stop the service db on n1: first.mount has not stopped")
+    expect_stay(hosts)
+  end,
+  LONG
+)
 
 t.it("a version that does not start is rolled back on the same host [slow]", function()
   local hosts <close>, c = start()

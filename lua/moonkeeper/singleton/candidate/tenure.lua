@@ -191,7 +191,7 @@ function tenure.keep(held, find_remains)
     return nil
   end
   local remains = find_remains()
-  held.is_kept = remains and reservation.keep(self.name, self.ttl_ms, self.moved_by)
+  held.is_kept = remains and reservation.keep(self.name, self.ttl_ms, self.moved_by, remains)
   return held.is_kept and remains or nil
 end
 
