@@ -156,7 +156,10 @@ class WithSandbox(HostsTest):
         self.wait_for_addresses()
         second.eventually("moonkeeper status")
         for host in self.hosts.nodes:
-            self.assertNotRegex(host.journal("--unit=moonkeeper"), "script error|denied")
+            for line in host.journal("--unit=moonkeeper").splitlines():
+                # A node rejects a new member that connects before the node has learned of it.
+                if "cannot authenticate peer" not in line:
+                    self.assertNotRegex(line, "script error|denied")
 
 
 class WithoutSandbox(WithSandbox):
