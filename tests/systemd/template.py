@@ -163,6 +163,9 @@ class Template(HostsTest):
         )
         self.first.sh("moonkeeper kv delete services/web/fixed")
         self.expect(80, "checked")
+        # The note of an interrupted reload would make the next test's app start HAProxy.
+        for x in self.hosts.nodes:
+            x.eventually("! ls -A /etc/haproxy | grep mk-")
 
     def test_haproxy_under_a_service_has_the_current_backends_after_a_failover(self):
         def wait_for_holder(hosts):
