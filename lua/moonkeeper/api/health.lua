@@ -4,8 +4,9 @@
 -- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled
 -- scripts can set `unstable_code` to "no_standby" or "work_at_risk", which replaces the code app_report.
 --
--- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. A node that does
--- not apply the log would see that state stand still, so it raises no such problem, and keeps those that it has.
+-- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. A node that
+-- does not apply the log sees that state stand still, so it raises no such problem, and keeps those that it
+-- has.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -172,8 +173,8 @@ local function is_state_current(self)
   return not self.was_behind and not was_behind
 end
 
--- Unless the state is current, replaces each due problem that is inferred and new with its previous report, if
--- any. Returns true if it has done so.
+-- Unless the state is current, replaces each due problem that is inferred and new with its previous report,
+-- if any. Returns true if it has done so.
 ---@param self health.Monitor
 local function revert_unconfirmed(self, problems)
   local new = {}

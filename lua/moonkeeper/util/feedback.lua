@@ -2,8 +2,8 @@
 --
 -- An *echo* is a change of a key that the function has written while it handled that same key. One echo is
 -- normal, as when a function stores its result in the key. A *loop* is a series of echoes of which each has
--- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down. A call whose batch
--- also has other changes may be writing because of those, so it neither proves nor ends a loop.
+-- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down. A call whose
+-- batch also has other changes may be writing because of those, so it neither proves nor ends a loop.
 local core = require "moonkeeper.core"
 
 local LOOP_MS = 10000
@@ -14,6 +14,7 @@ local WRITES_MAX = 10000 -- Further writes are not traced until the function has
 ---@field since_ms integer? Start of the loop, which is the second of the consecutive echoes.
 
 ---@class feedback.Detector
+---@field task mk.Task The task that makes the calls.
 ---@field fn function The function whose line is reported.
 ---@field call { causes: table<string, feedback.Cause>, has_news: boolean? } The latest call, with the cause
 --- of each key. `has_news` is true if it has any other change.
@@ -32,12 +33,13 @@ local detectors = setmetatable({}, { __mode = "k" }) -- by the task that makes t
 function feedback.new(fn)
   local self =
     setmetatable({ fn = fn, call = { causes = {} }, writes = {}, first = 1, last = 0 }, Detector)
-  detectors[core.current()] = self
+  self.task = core.current()
+  detectors[self.task] = self
   return self
 end
 
 function Detector:__close()
-  detectors[core.current()] = nil
+  detectors[self.task] = nil
 end
 
 function Detector:begin_call()
