@@ -29,9 +29,12 @@ enum { FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
  * generations. */
 enum { LANE_JOBS_MAX = 4096, LANE_BYTES_MAX = 512 << 20 };
 enum {
-    IDLE_S = 60, /* time without a call after which a lane ends */
-    STOP_S = 3,  /* time without progress after which a stop abandons the lanes */
+    IDLE_MS = 60000, /* time without a call after which a lane ends */
+    STOP_MS = 3000,  /* time without progress after which a stop abandons the lanes */
 };
+/* read_now() waits in steps, so that a pause of the process uses up only one of them. It waits less
+ * while another read is overdue, because many apps may have their code on the same mount. */
+enum { READ_STEP_MS = 50, READ_STEPS = 20, READ_STEPS_IF_OVERDUE = 2 };
 
 /* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
 static const char temp_prefix[] = ".mk-new-";
@@ -48,6 +51,9 @@ struct job {
     int mode;
     struct files_ownership ownership;
     struct watched_call watched;
+    files_reader *read; /* for read_now(), in place of the operation */
+    bool is_overdue;    /* read_now() has returned, and left the job to its lane. */
+    bool is_done;       /* The lane has left the job to read_now(). */
     /* The outcome, once a lane has run the job. */
     enum err err;
     struct errmsg errmsg;
@@ -60,6 +66,7 @@ struct lane {
     LIST_ENTRY(lane) link;
     struct script_files *files;
     char *app;
+    bool is_for_read_now;
     struct job_list jobs; /* The first one is running, or about to. */
     uint32_t jobs_count;
     size_t size_bytes; /* data in the jobs */
@@ -75,8 +82,10 @@ struct script_files {
     pthread_mutex_t lock; /* Protects the rest, and all lanes. */
     LIST_HEAD(, lane) lanes;
     uint32_t lanes_count;
+    uint32_t overdue_count;     /* jobs with is_overdue */
     struct job_list finished;   /* jobs that await their reply */
     pthread_cond_t has_changed; /* A job or a lane has ended, or the port has stopped. */
+    pthread_cond_t has_read;    /* A job has set is_done. Other jobs must not prolong that wait. */
     bool is_started, is_swept, is_stopped;
     bool is_released; /* The last lane must free this object. */
 };
@@ -455,6 +464,9 @@ static enum err run_operation(const char *dir, const struct job *job, struct buf
 static enum err run_job(const char *dir, const struct job *job, struct buffer *result,
                         struct errmsg *errmsg)
 {
+    if (job->read != NULL) {
+        return job->read(job->path, result, errmsg);
+    }
     enum err e = run_operation(dir, job, result, errmsg);
     if (e == ERR_NOT_FOUND) {
         bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_APPEND ||
@@ -500,11 +512,13 @@ enum err script_files_run(const char *dir, const struct files_request *request,
 /* ---- lanes ----------------------------------------------------------------------------------- */
 
 /* Returns false if the condition was not signaled in time. The caller holds the lock. */
-static bool wait_for(struct script_files *f, pthread_cond_t *condition, int seconds)
+static bool wait_for(struct script_files *f, pthread_cond_t *condition, int timeout_ms)
 {
     struct timespec until;
     clock_gettime(CLOCK_MONOTONIC, &until);
-    until.tv_sec += seconds;
+    const int64_t ns = until.tv_nsec + (int64_t)timeout_ms * 1000000;
+    until.tv_sec += ns / 1000000000;
+    until.tv_nsec = ns % 1000000000;
     return pthread_cond_timedwait(condition, &f->lock, &until) == 0;
 }
 
@@ -520,6 +534,7 @@ static void init_condition(pthread_cond_t *condition)
 static void destroy(struct script_files *f)
 {
     pthread_cond_destroy(&f->has_changed);
+    pthread_cond_destroy(&f->has_read);
     pthread_mutex_destroy(&f->lock);
     free(f->dir);
     free(f);
@@ -529,10 +544,13 @@ static void destroy(struct script_files *f)
 static struct job *wait_for_job(struct lane *lane)
 {
     struct script_files *f = lane->files;
+    if (lane->is_for_read_now) { /* Such reads are rare, and the sweep does not concern them. */
+        return TAILQ_FIRST(&lane->jobs);
+    }
     while (!f->is_swept) { /* The sweep would remove the temporary file of a write. */
         pthread_cond_wait(&f->has_changed, &f->lock);
     }
-    while (TAILQ_EMPTY(&lane->jobs) && !f->is_stopped && wait_for(f, &lane->has_work, IDLE_S)) {
+    while (TAILQ_EMPTY(&lane->jobs) && !f->is_stopped && wait_for(f, &lane->has_work, IDLE_MS)) {
     }
     return TAILQ_FIRST(&lane->jobs);
 }
@@ -545,7 +563,13 @@ static void finish_job(struct lane *lane, struct job *job)
     TAILQ_REMOVE(&lane->jobs, job, link);
     lane->jobs_count--;
     lane->size_bytes -= job->data.size;
-    if (f->is_stopped) {
+    if (job->is_overdue) {
+        f->overdue_count--;
+        job_free(job);
+    } else if (job->read != NULL) {
+        job->is_done = true;
+        pthread_cond_broadcast(&f->has_read);
+    } else if (f->is_stopped) {
         job_free(job);
     } else {
         TAILQ_INSERT_TAIL(&f->finished, job, link);
@@ -594,14 +618,24 @@ static void *run_lane(void *ctx)
     return NULL;
 }
 
-/* Returns NULL if no further thread can be started. The caller holds the lock. */
-static struct lane *find_or_add_lane(struct script_files *f, const char *app)
+/* The caller holds the lock. */
+static struct lane *find_lane(const struct script_files *f, const char *app)
 {
     struct lane *lane;
     LIST_FOREACH (lane, &f->lanes, link) {
         if (strcmp(lane->app, app) == 0) {
             return lane;
         }
+    }
+    return NULL;
+}
+
+/* Returns NULL if no further thread can be started. The caller holds the lock. */
+static struct lane *find_or_add_lane(struct script_files *f, const char *app)
+{
+    struct lane *lane = find_lane(f, app);
+    if (lane != NULL) {
+        return lane;
     }
     pthread_t thread;
     lane = NEW(struct lane);
@@ -677,6 +711,7 @@ static bool enqueue(struct script_files *f, const char *app, struct job *job)
         return false;
     }
     TAILQ_INSERT_TAIL(&lane->jobs, job, link);
+    lane->is_for_read_now = job->read != NULL;
     lane->jobs_count++;
     lane->size_bytes += job->data.size;
     pthread_cond_signal(&lane->has_work);
@@ -702,6 +737,65 @@ static void submit(void *ctx, uint64_t call, const struct files_request *request
     }
 }
 
+static enum err fail_overdue(const struct job *job, const char *path, struct errmsg *errmsg)
+{
+    if (strcmp(job->path, path) == 0) {
+        return err_format(errmsg, ERR_TIMEOUT, "cannot read %s: the file system does not respond",
+                          path);
+    }
+    return err_format(errmsg, ERR_TIMEOUT, "cannot read %s: the app is still blocked in %s", path,
+                      job->watched.label.text);
+}
+
+/* Waits for a job of read_now() that is in its lane. The caller holds the lock. */
+static enum err await_read(struct script_files *f, struct job *job_take, struct buffer *out,
+                           struct errmsg *errmsg)
+{
+    struct job *job = job_take;
+    int steps = f->overdue_count > 0 ? READ_STEPS_IF_OVERDUE : READ_STEPS;
+    while (!job->is_done && steps > 0) {
+        steps -= !wait_for(f, &f->has_read, READ_STEP_MS);
+    }
+    if (!job->is_done) {
+        job->is_overdue = true;
+        f->overdue_count++;
+        return fail_overdue(job, job->path, errmsg);
+    }
+    const enum err e = job->err;
+    buffer_add_bytes(out, buffer_bytes(&job->result));
+    if (e != ERR_OK) {
+        err_format(errmsg, e, "%s", job->errmsg.text);
+    }
+    job_free(job);
+    return e;
+}
+
+static enum err read_now(void *ctx, const struct files_request *request, files_reader *read,
+                         struct buffer *out, struct errmsg *errmsg)
+{
+    struct script_files *f = ctx;
+    if (strlen(request->path) > FILES_PATH_MAX) {
+        return err_format(errmsg, ERR_IO, "cannot read a path of more than 1024 bytes: %s",
+                          request->path);
+    }
+    struct job *job = job_new(request);
+    job->read = read;
+    enum err e;
+    pthread_mutex_lock(&f->lock);
+    const struct lane *lane = find_lane(f, request->app);
+    if (lane != NULL && !TAILQ_EMPTY(&lane->jobs)) {
+        e = fail_overdue(TAILQ_FIRST(&lane->jobs), request->path, errmsg);
+        job_free(job);
+    } else if (f->is_stopped || !enqueue(f, request->app, job)) {
+        e = err_format(errmsg, ERR_BUSY, "cannot read %s: no thread is available", request->path);
+        job_free(job);
+    } else {
+        e = await_read(f, job, out, errmsg);
+    }
+    pthread_mutex_unlock(&f->lock);
+    return e;
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct script_files *script_files_new(const struct script_files_options *options)
@@ -709,9 +803,10 @@ struct script_files *script_files_new(const struct script_files_options *options
     struct script_files *f = NEW(struct script_files);
     f->options = *options;
     f->dir = alloc_string(options->dir);
-    f->port = (struct files_port){.ctx = f, .submit = submit};
+    f->port = (struct files_port){.ctx = f, .submit = submit, .read_now = read_now};
     pthread_mutex_init(&f->lock, NULL);
     init_condition(&f->has_changed);
+    init_condition(&f->has_read);
     LIST_INIT(&f->lanes);
     TAILQ_INIT(&f->finished);
     return f;
@@ -730,7 +825,7 @@ void script_files_stop(struct script_files *f)
     LIST_FOREACH (lane, &f->lanes, link) {
         pthread_cond_signal(&lane->has_work);
     }
-    while (is_running && f->lanes_count > 0 && wait_for(f, &f->has_changed, STOP_S)) {
+    while (is_running && f->lanes_count > 0 && wait_for(f, &f->has_changed, STOP_MS)) {
     }
     pthread_mutex_unlock(&f->lock);
     if (is_running) {

@@ -14,8 +14,8 @@
 
 #define SCRIPT_FILES_THREAD_NAME "files"
 
-/* Exceeds what the apps of a node need. Only removed apps whose calls are still blocked can use up
- * the rest, and further apps then get BUSY. */
+/* Exceeds what the apps of a node need. Only removed apps and old versions whose calls are still
+ * blocked can use up the rest, and further apps then get BUSY. */
 enum { SCRIPT_FILES_THREADS_MAX = 512 };
 
 struct blocked_calls;

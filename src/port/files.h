@@ -6,7 +6,7 @@
  *
  * The caller assigns call IDs. The calls of one app run in order, and a blocked call delays no other
  * app. Each completes exactly once, on any thread, through the implementation's completion callback.
- * The port neither blocks nor invokes the callback directly. */
+ * submit() neither blocks nor invokes the callback directly. */
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 
@@ -15,6 +15,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "base/err.h"
 #include "port/call_label.h"
 
 enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024, FILES_MODE_DEFAULT = -1 };
@@ -68,9 +69,17 @@ struct files_request {
     struct files_ownership ownership;
 };
 
+/* Reads a file into `out`. It may run on any thread, and may outlive its caller. */
+typedef enum err files_reader(const char *path, struct buffer *out, struct errmsg *errmsg);
+
 struct files_port {
     void *ctx;
     void (*submit)(void *ctx, uint64_t call, const struct files_request *request);
+    /* Returns the result of read(request->path), for a caller that cannot yield. `out` must be empty,
+     * and request->app must be a name that submit() does not get. Fails with TIMEOUT after at most a
+     * second, and then at once for that name until the read has ended. May be NULL. */
+    enum err (*read_now)(void *ctx, const struct files_request *request, files_reader *read,
+                         struct buffer *out, struct errmsg *errmsg);
 };
 
 #endif

@@ -142,7 +142,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->name = alloc_string(spec->name);
     app->path = alloc_string(spec->path);
     app->config = slice_copy(spec->config);
-    sources_init(&app->sources, spec);
+    sources_init(&app->sources, app, spec);
     app->kind = spec->kind;
     app->traces_only_errors = spec->kind == SCRIPT_APP_MANAGER || spec->kind == SCRIPT_APP_EVAL;
     app->version = spec->version;

@@ -2,13 +2,20 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <inttypes.h>
 #include <lauxlib.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
+#include "base/text.h"
+#include "port/files.h"
+#include "script/core/app.h"
+#include "script/core/host.h"
+#include "script/core/secrets.h"
 #include "wire/reader.h"
 
 /* Beyond RECORDS_MAX, failed reads are not recorded, because a script can try any number of
@@ -34,7 +41,7 @@ static uint64_t hash_spec(const struct script_app *spec)
     return hash;
 }
 
-/* O_NONBLOCK prevents a FIFO from blocking the script thread. */
+/* O_NONBLOCK prevents a FIFO from blocking the thread. */
 static enum err read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
@@ -57,6 +64,24 @@ static enum err read_file(const char *path, struct buffer *out, struct errmsg *e
         buffer_clear(out);
     }
     return e;
+}
+
+static enum err read_source(const struct sources *sources, const char *path, struct buffer *out,
+                            struct errmsg *errmsg)
+{
+    const struct app *app = sources->app;
+    const struct files_port *port = app != NULL ? app->host->options.files : NULL;
+    if (port == NULL || port->read_now == NULL) {
+        return read_file(path, out, errmsg);
+    }
+    /* Each specification has a name of its own, so that an app can be moved off a hung mount. */
+    char name[SCRIPT_NAME_MAX + 32];
+    snprintf(name, sizeof name, "(code %" PRIx64 " of %s)", sources->spec_hash, app->name);
+    struct files_request request = {.app = name, .path = path, .label.text = "the read of "};
+    text_copy(request.label.app, sizeof request.label.app, app->name);
+    secrets_append_line(bytes_of_string(path), app->secrets, request.label.text,
+                        sizeof request.label.text);
+    return port->read_now(port->ctx, &request, read_file, out, errmsg);
 }
 
 static struct source_file *add_file(struct sources *sources, struct bytes path, struct bytes text)
@@ -88,10 +113,10 @@ static bool matches_read(const struct source_file *file, enum err err, const str
     return file->err == err && bytes_equal(slice_bytes(file->text), buffer_bytes(text));
 }
 
-void sources_init(struct sources *sources, const struct script_app *spec)
+void sources_init(struct sources *sources, const struct app *app, const struct script_app *spec)
 {
-    *sources = (struct sources){.spec_hash = hash_spec(spec),
-                                .is_deployed = spec->kind == SCRIPT_APP_DEPLOYED};
+    *sources = (struct sources){
+        .app = app, .spec_hash = hash_spec(spec), .is_deployed = spec->kind == SCRIPT_APP_DEPLOYED};
     struct reader r = reader_of(spec->files);
     uint32_t count = spec->files.size > 0 ? read_map(&r) : 0;
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
@@ -124,7 +149,7 @@ enum err sources_read(struct sources *sources, const char *path, struct bytes *o
                           "cannot open %s: the file is not part of the deployed app", path);
     }
     struct buffer text = {0};
-    enum err e = read_file(path, &text, errmsg);
+    enum err e = read_source(sources, path, &text, errmsg);
     if (file != NULL && !matches_read(file, e, &text)) {
         sources->is_stale = true;
         slice_close(&file->text);
@@ -182,11 +207,11 @@ int sources_check_syntax(lua_State *L, const struct sources *sources)
     return LUA_OK;
 }
 
-static bool has_changed(const struct source_file *file)
+static bool has_changed(const struct sources *sources, const struct source_file *file)
 {
     struct buffer text = {0};
     struct errmsg errmsg;
-    enum err e = read_file(file->path, &text, &errmsg);
+    enum err e = read_source(sources, file->path, &text, &errmsg);
     bool changed = !matches_read(file, e, &text);
     buffer_close(&text);
     return changed;
@@ -196,7 +221,7 @@ bool sources_are_current(const struct sources *sources, const struct script_app 
 {
     const struct source_file *file;
     SLIST_FOREACH (file, &sources->files, link) {
-        if (!file->is_from_spec && has_changed(file)) {
+        if (!file->is_from_spec && has_changed(sources, file)) {
             return false;
         }
     }

@@ -2,7 +2,8 @@
  * otherwise from the file system. A deployed app cannot read relative paths from the file system.
  *
  * The contents are kept, so that a reload can recognize an unchanged app and the app manager can
- * save a copy. These functions block the script thread while they read a file. */
+ * save a copy. These functions block the script thread while they read a file, but a hung mount does
+ * so only once, and briefly; see read_now() in port/files.h. */
 #ifndef MK_SCRIPT_CORE_SOURCES_H
 #define MK_SCRIPT_CORE_SOURCES_H
 
@@ -16,19 +17,22 @@
 #define SOURCES_PATH(dir) \
     dir "/?.lua;" dir "/?/init.lua;" dir SOURCES_ROCKS "?.lua;" dir SOURCES_ROCKS "?/init.lua"
 
+struct app;
+
 struct sources {
-    uint64_t spec_hash; /* hash of the paths and the code in the app's specification */
+    const struct app *app; /* NULL outside a script host */
+    uint64_t spec_hash;    /* hash of the paths and the code in the app's specification */
     bool is_deployed;
     bool is_stale; /* a file changed between two reads */
     uint32_t files_count;
     SLIST_HEAD(, source_file) files;
 };
 
-void sources_init(struct sources *sources, const struct script_app *spec);
+void sources_init(struct sources *sources, const struct app *app, const struct script_app *spec);
 void sources_close(struct sources *sources);
 
 /* Gets the contents of a file, which are borrowed until the next call for the same path.
- * Errors: NOT_FOUND, IO, TOO_LARGE. errmsg includes the path. */
+ * Errors: NOT_FOUND, IO, TOO_LARGE, TIMEOUT, BUSY. errmsg includes the path. */
 enum err sources_read(struct sources *sources, const char *path, struct bytes *out,
                       struct errmsg *errmsg);
 /* Gets the contents of a file without reading it again. Returns false unless the file is in the

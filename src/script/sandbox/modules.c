@@ -116,12 +116,17 @@ static bool push_substitute(lua_State *L, int source)
 }
 
 /* Pushes the loader of the module in argument 1 and the file name, and returns true. Returns false
- * if the file cannot be read. Stack: [-0, +0], or these two values on top. Raises: syntax error. */
-static bool push_file_loader(lua_State *L, const char *file)
+ * if the file cannot be read, and describes the first timeout in `timeout`.
+ * Stack: [-0, +0], or these two values on top. Raises: syntax error. */
+static bool push_file_loader(lua_State *L, const char *file, struct errmsg *timeout)
 {
     struct bytes text;
     struct errmsg errmsg;
-    if (sources_read(&thread_app(L)->sources, file, &text, &errmsg) != ERR_OK) {
+    const enum err e = sources_read(&thread_app(L)->sources, file, &text, &errmsg);
+    if (e == ERR_TIMEOUT && timeout->text[0] == 0) {
+        *timeout = errmsg;
+    }
+    if (e != ERR_OK) {
         return false;
     }
     /* Lua code could read the file again, which would invalidate the borrowed text. */
@@ -136,7 +141,7 @@ static bool push_file_loader(lua_State *L, const char *file)
 
 /* Like push_file_loader(), for a relative path that the script may have meant to start at its own
  * directory. The working directory differs between commands, and a deployed app has none. */
-static bool push_relative_loader(lua_State *L, const char *file)
+static bool push_relative_loader(lua_State *L, const char *file, struct errmsg *timeout)
 {
     const char *script = thread_app(L)->path, *slash = strrchr(script, '/');
     size_t size = slash != NULL ? (size_t)(slash - script) + 1 : 0;
@@ -146,7 +151,7 @@ static bool push_relative_loader(lua_State *L, const char *file)
     lua_pushlstring(L, script, size);
     lua_pushstring(L, strncmp(file, "./", 2) == 0 ? file + 2 : file);
     lua_concat(L, 2);
-    if (push_file_loader(L, lua_tostring(L, -1))) {
+    if (push_file_loader(L, lua_tostring(L, -1), timeout)) {
         return true;
     }
     lua_pop(L, 1);
@@ -162,18 +167,24 @@ static int search_path(lua_State *L)
         return luaL_error(L, "package.path must be a string");
     }
     const char *files = luaL_gsub(L, lua_tostring(L, -1), "?", stem);
+    /* The search continues after a timeout, because a saved copy of the app may have a later path. */
+    struct errmsg timeout = {""};
     for (const char *at = files; *at != 0;) {
         size_t size = strcspn(at, ";");
         const char *file = lua_pushlstring(L, at, size);
-        if (push_file_loader(L, file) || push_relative_loader(L, file)) {
+        if (push_file_loader(L, file, &timeout) || push_relative_loader(L, file, &timeout)) {
             return 2;
         }
         lua_pop(L, 1);
         at += size + (at[size] == ';');
     }
-    if (!push_substitute(L, 0)) {
-        lua_pushfstring(L, "no file '%s'", luaL_gsub(L, files, ";", "'\n\tno file '"));
+    if (push_substitute(L, 0)) {
+        return 1;
     }
+    if (timeout.text[0] != 0) {
+        return luaL_error(L, "error loading module '%s': %s", lua_tostring(L, 1), timeout.text);
+    }
+    lua_pushfstring(L, "no file '%s'", luaL_gsub(L, files, ";", "'\n\tno file '"));
     return 1;
 }
 

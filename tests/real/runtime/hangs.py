@@ -193,6 +193,51 @@ class Files(HangTest):
         self.assertRegex(self.evaluate("app", code), "cannot set up TLS.*cannot load ca_file")
 
 
+class Code(HangTest):
+    def test_require_pauses_other_apps_only_once(self):
+        self.start()
+        code = """
+          package.path = "MOUNT/?.lua"
+          local _, first = pcall(require, "module")
+          local start_ms = mk.time.now_ms()
+          for i = 1, 200 do
+            assert(not pcall(require, "module" .. i))
+          end
+          assert(mk.time.now_ms() - start_ms < 10000)
+          return first"""
+        self.assertIn("mount/module.lua: the file system does not", self.evaluate("app", code))
+        self.check_bystander()
+        self.assertLess(len(os.listdir(f"/proc/{self.node.node_pid()}/task")), 50)
+        (self.directory / "module.lua").write_text("return 'moved'")
+        code = 'package.path = "DIRECTORY/?.lua" return (require "module")'
+        self.assertIn("moved", self.evaluate("app", code))
+
+    def test_local_app_on_a_hung_mount_fails_only_its_own_load(self):
+        self.start(election_ms=SHORT_ELECTION_MS)
+        script = self.directory / "local" / "app.lua"
+        script.parent.mkdir()
+        script.write_text("")
+        self.cluster.set_apps(f'{{ name = "app", script = "{script}" }}')
+        self.cli("apps", "reload")
+        saved = pathlib.Path(self.node.data, "files", ".mk-apps", "app")
+        wait_until(saved.exists, TIMEOUT, "the saved copy")
+        mount = self.enterContext(HungMount(script.parent))
+        done = self.run_cli("apps", "reload")
+        self.assertIn("app.lua: the file system does not respond", done.stdout + done.stderr)
+        self.check_bystander()
+        self.node.kill(guardian=True)
+        self.node.start()
+        self.cluster.wait_settled()
+        wait_until(
+            lambda: self.run_cli("apps", "call", "bystander", "probe").returncode == 0,
+            TIMEOUT,
+            "the other app",
+        )
+        wait_until(lambda: str(script) in list_causes(self.node), TIMEOUT, "the report")
+        mount.release()
+        wait_until(lambda: self.run_cli("apps", "reload").returncode == 0, TIMEOUT, "the reload")
+
+
 class Programs(HangTest):
     def test_deployment_warns_about_a_missing_program_despite_a_hung_one(self):
         self.start()
