@@ -216,15 +216,9 @@ static void begin_handshake(struct connection *c)
 
 static void on_event(evutil_socket_t fd, short what, void *ctx);
 
-/* Tries the remaining addresses. errnum is the error of the previous attempt, if there was one. */
-static void connect_next(struct connection *c, int errnum)
+/* Waits until the stream has connected. If it has no descriptor, fails the call with errnum. */
+static void await_connection(struct connection *c, int errnum)
 {
-    close_stream(c);
-    while (c->stream.fd < 0 && address_list_remaining(&c->candidates) > 0) {
-        const struct socket_address *to = &c->candidates.at[c->candidates.tried++];
-        c->stream.fd = c->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
-        errnum = errno;
-    }
     if (c->stream.fd < 0) {
         struct errmsg errmsg;
         finish_call(c, describe_error(c, "connect to", errnum, &errmsg), errmsg.text);
@@ -238,6 +232,18 @@ static void connect_next(struct connection *c, int errnum)
     if (event_add(c->event, NULL) != 0) {
         finish_call(c, ERR_BUSY, "cannot monitor another socket");
     }
+}
+
+/* Tries the remaining addresses. errnum is the error of the previous attempt, if there was one. */
+static void connect_next(struct connection *c, int errnum)
+{
+    close_stream(c);
+    while (c->stream.fd < 0 && address_list_remaining(&c->candidates) > 0) {
+        const struct socket_address *to = &c->candidates.at[c->candidates.tried++];
+        c->stream.fd = c->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
+        errnum = errno;
+    }
+    await_connection(c, errnum);
 }
 
 static void on_connect_result(struct connection *c)
@@ -315,6 +321,18 @@ static void on_resolved(void *ctx, const struct address_list *found, const struc
     }
 }
 
+static void on_path_connected(void *ctx, int fd_take, int errnum)
+{
+    struct connection *c = ctx;
+    end_lookup(c, true);
+    c->stream.fd = fd_take;
+    if (is_abandoned(c)) {
+        free_socket(c);
+    } else {
+        await_connection(c, errnum);
+    }
+}
+
 static bool may_look_up(const struct connection *c)
 {
     uint32_t name_count = 0, app_count = 0;
@@ -333,15 +351,20 @@ static void begin_connect(struct connection *c)
 {
     struct script_sockets *all = c->all;
     set_state(c, STATE_CONNECTING);
-    if (address_resolve_numeric(&c->address, &c->candidates.at[0]) == ERR_OK) {
+    const bool is_path = c->address.port == 0;
+    if (!is_path && address_resolve_numeric(&c->address, &c->candidates.at[0]) == ERR_OK) {
         c->candidates.count = 1;
         connect_next(c, 0);
     } else if (!may_look_up(c)) {
         finish_call(c, ERR_BUSY,
-                    "earlier host name lookups have not finished; check the DNS server");
+                    is_path
+                        ? "earlier attempts to connect have not finished; check the socket's mount"
+                        : "earlier host name lookups have not finished; check the DNS server");
     } else {
         blocked_calls_begin(all->options.blocked_calls, &c->lookup);
-        c->resolver = resolver_start(all->loop, &c->address, on_resolved, c);
+        c->resolver =
+            is_path ? resolver_connect(all->loop, &c->address, c->is_datagram, on_path_connected, c)
+                    : resolver_start(all->loop, &c->address, on_resolved, c);
         LIST_INSERT_HEAD(&all->lookups, c, lookup_link);
         all->lookups_count++;
     }

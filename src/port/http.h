@@ -36,7 +36,7 @@ enum { HTTP_REQUESTS_PER_APP_MAX = 256 };
 
 /* Optional paths that affect the connection. The simulator ignores them. */
 enum http_path {
-    HTTP_UNIX_SOCKET, /* replaces the URL's host and port, and any proxy */
+    HTTP_UNIX_SOCKET, /* absolute; replaces the URL's host and port, and any proxy */
     HTTP_CA_FILE,     /* replaces the system's CA certificates */
     HTTP_CERT_FILE,   /* client certificate chain */
     HTTP_KEY_FILE,    /* its unencrypted key; defaults to HTTP_CERT_FILE */

@@ -1,6 +1,7 @@
 """FUSE mounts that stand in for a network file system whose server has stopped responding. Requires root and
 a private mount namespace."""
 import contextlib
+import errno
 import os
 import stat
 import struct
@@ -40,9 +41,13 @@ class HungMount(contextlib.AbstractContextManager):
         """Lets one file be opened, read and closed. Returns at once."""
         self.start_server({READ: b"x", FLUSH: b""})
 
+    def hang_after_lookup(self):
+        """Reports for one lookup that the file does not exist. Returns at once."""
+        self.start_server({LOOKUP: None})
+
     def start_server(self, further_replies):
         """Returns a thread that serves a file of one byte, until the file is closed or a request has
-        no reply."""
+        no reply. The reply None fails a request, and is the last one."""
         attributes = struct.pack("6Q10I", 2, 1, 0, 0, 0, 0, 0, 0, 0, stat.S_IFREG, 1, *[0] * 5)
         replies = {
             INIT: struct.pack("2I56x", 7, 31),
@@ -59,6 +64,9 @@ class HungMount(contextlib.AbstractContextManager):
                 if operation not in replies:
                     return
                 reply = replies[operation]
+                if reply is None:
+                    os.write(self.device, struct.pack("IiQ", 16, -errno.ENOENT, number))
+                    return
                 os.write(self.device, struct.pack("IiQ", 16 + len(reply), 0, number) + reply)
                 if operation == FLUSH:
                     return

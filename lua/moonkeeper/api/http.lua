@@ -239,13 +239,10 @@ end
 local function send_request(method, url, fields, body, opts)
   local timeout_ms = math.ceil(opts.timeout_ms or TIMEOUT_MS)
   local pems = NO_FILES
-  if opts.ca_file or opts.cert_file or opts.unix_socket then
+  if opts.ca_file or opts.cert_file then
     local until_ms = core.now_ms() + timeout_ms
     local err
     pems, err = connection_files.read_tls(opts, until_ms)
-    if pems and opts.unix_socket then
-      err = connection_files.probe_socket(opts.unix_socket, until_ms)
-    end
     if err then
       return nil, err
     end

@@ -332,14 +332,6 @@ local function connect(socket, host, port, tls)
   local _ <close> = take_mutex(connection.receiving)
   connection.sending.verb = "connecting"
   connection.receiving.verb = "connecting"
-  if port == UNIX_PORT then
-    local err = connection_files.probe_socket(host, until_ms)
-    if err then
-      return nil, err
-    elseif socket.connection ~= connection then -- Another task has closed the socket meanwhile.
-      return nil, closed_error ""
-    end
-  end
   watch_leases(socket.lease)
   local connected, err = core.socket_connect(
     connection,

@@ -1,5 +1,5 @@
 -- The threads for HTTP and for sockets serve all apps, so they must not wait for a hung mount. An app
--- therefore accesses the paths that a connection needs on a thread of its own.
+-- therefore reads the TLS files that a connection needs on a thread of its own.
 local core = require "moonkeeper.core"
 
 local TLS_OPTIONS = { "ca_file", "cert_file", "key_file" }
@@ -7,10 +7,6 @@ local TLS_OPTIONS = { "ca_file", "cert_file", "key_file" }
 local connection_files = {}
 
 local latest = {} -- by option, the last contents, which concurrent requests share to save memory
-
-local function read(path, until_ms)
-  return core.read_for_connection(path, math.max(1, until_ms - core.now_ms()))
-end
 
 local function is_blocked(err)
   return err ~= nil and (err.code == "timeout" or err.code == "busy")
@@ -22,7 +18,7 @@ function connection_files.read_tls(opts, until_ms)
   for _, name in ipairs(TLS_OPTIONS) do
     local path = opts[name]
     if path then
-      local pem, err = read(path, until_ms)
+      local pem, err = core.read_for_connection(path, math.max(1, until_ms - core.now_ms()))
       if is_blocked(err) then
         return nil, core.error(err.code, ("cannot read %s %s: %s"):format(name, path, err.message))
       elseif err then
@@ -38,16 +34,6 @@ function connection_files.read_tls(opts, until_ms)
     end
   end
   return pems
-end
-
---- Returns an error if the file system of a Unix socket does not respond. The attempt to connect reports any
---- other problem.
-function connection_files.probe_socket(path, until_ms)
-  local _, err = read(path, until_ms)
-  if is_blocked(err) then
-    return core.error(err.code, ("cannot connect to %s: %s"):format(path, err.message))
-  end
-  return nil
 end
 
 return connection_files

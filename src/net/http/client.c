@@ -13,6 +13,8 @@
 #include "base/assert.h"
 #include "net/http/libcurl.h"
 #include "net/http/pool.h"
+#include "net/resolver.h"
+#include "net/socket.h"
 #include "os/blocked_calls.h"
 #include "wire/http_reply.h"
 
@@ -34,6 +36,8 @@ struct http_exchange {
     enum lookup lookup;       /* The DNS lookup that precedes the connection. */
     bool canceled;            /* The exchange only waits for the end of that lookup. */
     struct watched_call watched_lookup;
+    struct resolver *resolver; /* Connects to a Unix socket, which counts as the lookup. */
+    int unix_fd;               /* That connection until libcurl takes it, or -1. */
 
     size_t header_bytes;
     struct buffer header_lines; /* Latest response headers, unfolded and separated by LF. */
@@ -58,6 +62,7 @@ struct http_client {
     CURLM *multi;             /* NULL before the first request. */
     struct loop_timer *timer; /* Drives libcurl's internal timeouts. */
     struct http_pools pools;
+    int full_listener; /* See take_unix_socket(). -1 until it is needed. */
     LIST_HEAD(, http_exchange) exchanges;
 };
 
@@ -177,6 +182,10 @@ static void free_exchange(struct http_exchange *x)
 {
     LIST_REMOVE(x, link);
     blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, false);
+    resolver_cancel(x->resolver);
+    if (x->unix_fd >= 0) {
+        close(x->unix_fd);
+    }
     if (x->easy != NULL) {
         libcurl.multi_remove_handle(x->client->multi, x->easy);
         libcurl.easy_cleanup(x->easy);
@@ -434,7 +443,7 @@ static void set_tls_files(CURL *easy, const struct http_spec *spec)
     }
 }
 
-static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
+static void prepare_transfer(struct http_exchange *x, const struct http_spec *spec)
 {
     x->easy = libcurl.easy_init();
     ASSERT(x->easy != NULL);
@@ -454,8 +463,87 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     set_destination(x, spec);
     set_headers(x, spec);
     set_method_and_body(x->easy, spec);
+}
+
+static void start_transfer(struct http_exchange *x)
+{
     CURLMcode code = libcurl.multi_add_handle(x->client->multi, x->easy);
     ASSERT(code == CURLM_OK);
+}
+
+/* Returns a listener with an abstract address and a full backlog, or -1. */
+static int open_full_listener(void)
+{
+    struct socket_address own = {.storage.ss_family = AF_UNIX, .size = sizeof own.storage};
+    struct sockaddr *name = (struct sockaddr *)&own.storage;
+    const int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    if (fd < 0) {
+        return -1;
+    }
+    const bool is_listening = bind(fd, name, sizeof(sa_family_t)) == 0 && listen(fd, 0) == 0 &&
+                              getsockname(fd, name, &own.size) == 0;
+    const int filler = is_listening ? socket_connect(&own) : -1;
+    if (filler < 0) {
+        close(fd);
+        return -1;
+    }
+    close(filler); /* Its connection stays in the backlog. */
+    return fd;
+}
+
+/* libcurl 7.88 calls connect() in spite of CURL_SOCKOPT_ALREADY_CONNECTED. With the address of a full
+ * listener, that call touches no file system, changes nothing, and fails with EAGAIN. libcurl then
+ * waits until the socket is writable, and continues. */
+static curl_socket_t take_unix_socket(void *ctx, curlsocktype purpose,
+                                      struct curl_sockaddr *address)
+{
+    (void)purpose;
+    struct http_exchange *x = ctx;
+    struct http_client *c = x->client;
+    if (c->full_listener < 0) {
+        c->full_listener = open_full_listener();
+    }
+    address->addrlen = sizeof address->addr;
+    if (getsockname(c->full_listener, &address->addr, &address->addrlen) != 0) {
+        return CURL_SOCKET_BAD;
+    }
+    const int fd = x->unix_fd;
+    x->unix_fd = -1;
+    return fd;
+}
+
+static int skip_connect(void *ctx, curl_socket_t fd, curlsocktype purpose)
+{
+    (void)ctx, (void)fd, (void)purpose;
+    return CURL_SOCKOPT_ALREADY_CONNECTED;
+}
+
+static void on_path_connected(void *ctx, int fd_take, int errnum)
+{
+    struct http_exchange *x = ctx;
+    x->resolver = NULL;
+    x->unix_fd = fd_take;
+    x->lookup = LOOKUP_FINISHED;
+    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, true);
+    if (x->canceled) {
+        free_exchange(x);
+    } else if (fd_take < 0) {
+        x->err = err_format(&x->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host,
+                            strerror(errnum));
+        finish_exchange(x);
+    } else {
+        libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, take_unix_socket);
+        libcurl.easy_setopt(x->easy, CURLOPT_SOCKOPTFUNCTION, skip_connect);
+        start_transfer(x);
+    }
+}
+
+/* libcurl would connect on the event loop, where a hung mount would block all requests. */
+static void connect_to_path(struct http_exchange *x, const struct address *path)
+{
+    x->lookup = LOOKUP_RUNNING;
+    blocked_calls_begin(x->client->blocked_calls, &x->watched_lookup);
+    x->resolver = resolver_connect(x->client->loop, path, false, on_path_connected, x);
 }
 
 /* A lookup cannot be interrupted, and keeps a thread and several descriptors after its request has
@@ -471,8 +559,8 @@ static enum err check_lookups(struct http_exchange *x)
     if (count >= ABANDONED_MAX) {
         return err_format(
             &x->errmsg, ERR_BUSY,
-            "cannot connect to %s: the DNS lookups of %u earlier requests have not ended", x->host,
-            count);
+            "cannot connect to %s: %u earlier requests still wait for DNS or a Unix socket",
+            x->host, count);
     }
     return ERR_OK;
 }
@@ -484,6 +572,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
     x->owner = spec->owner;
+    x->unix_fd = -1;
     x->watched_lookup.label = spec->lookup_label;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
     x->host = alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
@@ -495,12 +584,22 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     LIST_INSERT_HEAD(&c->exchanges, x, link);
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
     e = e != ERR_OK ? e : check_lookups(x);
-    if (e == ERR_OK) {
-        loop_timer_set(x->timer, spec->timeout_us);
-        start_transfer(x, spec);
-    } else {
+    struct address path;
+    const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
+    if (e == ERR_OK && uses_path && address_from_path(socket_path, &path, &x->errmsg) != ERR_OK) {
+        e = ERR_UNREACHABLE;
+    }
+    if (e != ERR_OK) {
         x->err = e;
         loop_timer_set(x->timer, 0);
+        return x;
+    }
+    loop_timer_set(x->timer, spec->timeout_us);
+    prepare_transfer(x, spec);
+    if (uses_path) {
+        connect_to_path(x, &path);
+    } else {
+        start_transfer(x);
     }
     return x;
 }
@@ -529,6 +628,7 @@ struct http_client *http_client_new(const struct http_client_options *options)
 {
     struct http_client *c = NEW(struct http_client);
     c->loop = options->loop;
+    c->full_listener = -1;
     c->agent = alloc_string(options->agent);
     c->proxies = options->proxies;
     c->blocked_calls = options->blocked_calls;
@@ -554,6 +654,9 @@ void http_client_free(struct http_client *c)
     http_pools_close(&c->pools);
     if (c->multi != NULL) {
         libcurl.multi_cleanup(c->multi);
+    }
+    if (c->full_listener >= 0) {
+        close(c->full_listener);
     }
     loop_timer_free(c->timer);
     buffer_close(&c->connect_to);

@@ -3,7 +3,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
-#include <sys/stat.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
@@ -36,6 +35,9 @@ static const char *find_field(const struct http_spec *spec, const char *name)
 /* PUT and DELETE are idempotent by their specification, but not in every service. */
 static bool may_reuse(const struct http_spec *spec)
 {
+    if (spec->paths[HTTP_UNIX_SOCKET] != NULL) {
+        return false; /* The client makes that connection itself, for each request. */
+    }
     const bool is_safe = strcmp(spec->method, "GET") == 0 || strcmp(spec->method, "HEAD") == 0 ||
                          find_field(spec, "idempotency-key")[0] != 0;
     return is_safe && strcasecmp(find_field(spec, "connection"), "close") != 0;
@@ -49,13 +51,6 @@ static void write_identity(const struct http_spec *spec, struct buffer *out)
     write_text(out, find_field(spec, "authorization"));
     for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
         write_u64(out, XXH3_64bits(spec->pems[i].data, spec->pems[i].size));
-    }
-    struct stat socket;
-    if (spec->paths[HTTP_UNIX_SOCKET] != NULL &&
-        stat(spec->paths[HTTP_UNIX_SOCKET], &socket) == 0) {
-        write_u64(out, socket.st_ino);
-        write_i64(out, socket.st_ctim.tv_sec);
-        write_i64(out, socket.st_ctim.tv_nsec);
     }
 }
 

@@ -57,6 +57,8 @@ static int core_http_request(lua_State *L)
          i++) { /* Before a pushed value can occupy an absent argument. */
         spec.paths[i] = luaL_optstring(L, 7 + i, NULL);
     }
+    const char *socket_path = spec.paths[HTTP_UNIX_SOCKET];
+    luaL_argcheck(L, socket_path == NULL || socket_path[0] == '/', 7, "must be an absolute path");
     size_t pems_size = 0;
     for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
         size_t size;
@@ -83,7 +85,11 @@ static int core_http_request(lua_State *L)
     }
     spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;
-    request_add_to_label(task->app, "the DNS lookup of ", url.host, &spec.lookup_label);
+    if (socket_path != NULL) {
+        request_add_to_label(task->app, "the connection to ", socket_path, &spec.lookup_label);
+    } else {
+        request_add_to_label(task->app, "the DNS lookup of ", url.host, &spec.lookup_label);
+    }
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;

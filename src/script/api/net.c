@@ -134,7 +134,8 @@ static int core_socket_connect(lua_State *L)
         lua_setfield(L, 1, "id");
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    request_add_to_label(app, "the DNS lookup of ", spec.host, &spec.lookup_label);
+    request_add_to_label(app, spec.port == 0 ? "the connection to " : "the DNS lookup of ",
+                         spec.host, &spec.lookup_label);
     struct script_socket *s = script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
     s->is_datagram = spec.is_datagram;
     snprintf(s->address, sizeof s->address, strchr(spec.host, ':') != NULL ? "[%s]:%u" : "%s:%u",

@@ -203,12 +203,19 @@ class Https(unittest.TestCase):
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         self.addCleanup(server.server_close)
         self.addCleanup(server.shutdown)
+        secure = socketserver.UnixStreamServer(path + "-tls", Hello)
+        secure.socket = self.context.wrap_socket(secure.socket, server_side=True)
+        threading.Thread(target=secure.serve_forever, args=(0.01,), daemon=True).start()
+        self.addCleanup(secure.server_close)
+        self.addCleanup(secure.shutdown)
         options = {
+            "https://localhost/": {"unix_socket": path + "-tls", "ca_file": self.cert},
             "http://a.example/": {"unix_socket": path},
             "http://b.example/": {"unix_socket": path + "x"},
         }
         got = self.fetch(*options, options=options, http_proxy="http://127.0.0.1:9")
         self.assertIn("200 hello", got["http://a.example/"])
+        self.assertIn("200 hello", got["https://localhost/"])
         self.assertIn(f"cannot connect to {path}x", got["http://b.example/"])
 
     def test_proxy_environment_variables(self):

@@ -181,6 +181,19 @@ class Files(HangTest):
         self.assertIn("timeout timeout timeout timeout", self.evaluate("app", code))
         self.check_bystander()
 
+    def test_socket_is_looked_up_only_once(self):
+        """A second lookup, after a check of the path, would happen on a thread that all apps share."""
+        self.start()
+        self.mount.hang_after_lookup()
+        self.enterContext(HungMount(self.directory / "second")).hang_after_lookup()
+        code = """
+          local _, http = mk.http.get("http://localhost/", { unix_socket = "MOUNT/socket" })
+          local _, net = mk.net.connect "unix:DIRECTORY/second/socket"
+          return http.message .. net.message"""
+        self.assertRegex(
+            self.evaluate("app", code), "mount/socket: No such.*second/socket: No such"
+        )
+
     def test_certificate_is_opened_only_once(self):
         """A second access would happen on a thread that all apps share."""
         self.start()
@@ -360,6 +373,19 @@ HANGS = {
         keep_calling('mk.fs.read("MOUNT/" .. mk.config.get "token" .. "/ids")'),
         '{ token = { from_file = "DIRECTORY/token" } }',
         "fs.read MOUNT/<secret>/ids",
+    ),
+    "module": (
+        keep_calling(
+            'package.path = "MOUNT/" .. mk.config.get "token" .. "/?.lua" pcall(require, "m")'
+        ),
+        '{ token = { from_file = "DIRECTORY/token" } }',
+        "the read of MOUNT/<secret>/m.lua",
+    ),
+    "unix": (keep_calling('mk.net.connect "unix:MOUNT/db"'), "{}", "connection to MOUNT/db"),
+    "unix-http": (
+        keep_calling('mk.http.get("http://localhost/", { unix_socket = "MOUNT/api" })'),
+        "{}",
+        "connection to MOUNT/api",
     ),
     "program": (keep_calling('mk.exec.run { "MOUNT/check" }'), "{}", "MOUNT/check"),
     "directory": (
