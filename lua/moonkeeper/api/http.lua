@@ -285,6 +285,7 @@ local function request(opts, method)
   end
   local res, err = send_request(method, url, fields, body, opts)
   if not res then
+    err = connection_files.add_paths(err, opts)
     if opts.check then
       raise_no_response(method, url, err)
     end

@@ -288,7 +288,7 @@ local function start_tls(connection, opts, until_ms)
     until_ms
   )
   if not started then
-    return nil, explain(connection, "start TLS with", err)
+    return nil, explain(connection, "start TLS with", connection_files.add_paths(err, opts))
   end
   return true
 end

@@ -36,4 +36,20 @@ function connection_files.read_tls(opts, until_ms)
   return pems
 end
 
+--- Adds the paths of the TLS files to an error about their contents. Returns other errors unchanged.
+function connection_files.add_paths(err, opts)
+  local paths = {}
+  for _, name in ipairs(TLS_OPTIONS) do
+    if opts[name] then
+      paths[#paths + 1] = ("%s %s"):format(name, opts[name])
+    end
+  end
+  local is_about_contents = err.message:find "^cannot load %l+_file"
+    or err.message:find "^cannot set up TLS"
+  if #paths == 0 or not is_about_contents then
+    return err
+  end
+  return core.error(err.code, ("%s (%s)"):format(err.message, table.concat(paths, ", ")))
+end
+
 return connection_files

@@ -177,7 +177,7 @@ class Https(unittest.TestCase):
             "anonymous": ({"ca_file": self.cert}, "unreachable"),
             "default_ca": ({"cert_file": cert, "key_file": key}, "cannot verify"),
             "other_ca": ({**good, "ca_file": cert}, "cannot verify"),
-            "not_a_ca": ({**good, "ca_file": key}, "invalid: cannot set up TLS"),
+            "not_a_ca": ({**good, "ca_file": key}, f"invalid: cannot set up TLS.*ca_file {key}"),
             "missing": (
                 {**good, "key_file": key + "x"},
                 "invalid: cannot read key_file .*no such file",

@@ -306,7 +306,7 @@ class Sockets(unittest.TestCase):
         )
         self.assertRegex(
             ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{self.key}" }}'),
-            "^invalid: cannot load key_file",
+            f"^invalid: cannot load key_file.*key_file {self.key}",
         )
         plain = self.serve(
             lambda connection: (connection.sendall(b"220 ready\r\n"), read_all(connection))
