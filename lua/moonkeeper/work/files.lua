@@ -37,11 +37,8 @@ local function run_as(user, operation, path, data, opts)
   if code then
     return nil, core.error(code, ("%s: %s"):format(path, message))
   end
-  return nil,
-    core.error(
-      "io",
-      ("%s: moonkeeper file %s: %s"):format(path, program.describe_exit(result), result.stderr)
-    )
+  local reason = program.describe_exit(result) or "ended without an exit status"
+  return nil, core.error("io", ("%s: moonkeeper file %s: %s"):format(path, reason, result.stderr))
 end
 
 --- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller must have

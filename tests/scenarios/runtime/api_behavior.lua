@@ -169,6 +169,26 @@ t.it("a long line of output is split between characters", function()
   t.eq(core.lines, { "ab", 8191, "éy", 8192, "end" })
 end)
 
+t.it("a file operation whose program has no exit status says so", function()
+  local access = fakes.require("moonkeeper.work.files", {
+    ["moonkeeper.core"] = fakes.extend("moonkeeper.core", {
+      info = function()
+        return { simulated = false }
+      end,
+      is_root = function()
+        return true
+      end,
+    }),
+    ["moonkeeper.api.exec"] = {
+      run = function()
+        return { timed_out = true, stdout = "", stderr = "" }
+      end,
+    },
+  })
+  local _, err = access(nil, "read", "/a")
+  t.match(err.message, "moonkeeper file ended without an exit status")
+end)
+
 t.it("several tasks can wait for a leader", function()
   local c <close> = t.cluster { n = 2 }
   c:start(1)
