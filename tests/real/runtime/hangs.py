@@ -8,7 +8,9 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import unittest
+from unittest import mock
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from cluster import SHORT_ELECTION_MS, TIMEOUT, Cluster, wait_until  # noqa: E402
@@ -265,6 +267,18 @@ class Programs(HangTest):
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("/z/b does not exist", done.stderr)
         self.assertNotIn("/mount/a", done.stderr)
+
+    def test_template_reports_a_systemctl_that_does_not_start(self):
+        programs = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.dict(os.environ, PATH=f"{programs}:{os.environ['PATH']}"))
+        self.start()
+        (programs / "systemctl").symlink_to(self.mount.path / "systemctl")
+        settings = """{ templates = {
+          { destination = "DIRECTORY/a.conf", template = "", unit = "web.service", timeout_ms = 2000 },
+        } }"""
+        self.deploy("template", "bundled:template", settings)
+        expected = "cannot inspect web.service: systemctl did not start in time"
+        wait_until(lambda: expected in list_causes(self.node), TIMEOUT, "the report")
 
     def test_blocked_start_times_out_and_leaves_no_process(self):
         self.start()
