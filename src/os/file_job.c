@@ -1,0 +1,444 @@
+#include "os/file_job.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <ftw.h>
+#include <inttypes.h>
+#include <limits.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "os/loop.h"
+#include "os/script_files.h"
+#include "os/system_entropy.h"
+#include "os/systemd_sandbox.h"
+#include "wire/file_reply.h"
+#include "wire/writer.h"
+
+enum { FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
+
+/* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
+static const char temp_prefix[] = ".mk-new-";
+static const char copy_prefix[] = SCRIPT_FILES_COPY_PREFIX;
+
+/* Builds the full path. For a durable write, follows symlinks, because it is the target's directory
+ * that changes. Returns false if the path is too long. */
+static bool resolve_path(const char *dir, const struct job *job, char out[PATH_MAX])
+{
+    const char *path = job->path;
+    char named[PATH_MAX];
+    int size = path[0] == '/' ? snprintf(named, sizeof named, "%s", path)
+                              : snprintf(named, sizeof named, "%s/%s", dir, path);
+    if (size < 0 || (size_t)size >= sizeof named) {
+        return false;
+    }
+    const bool follows_links = job->operation == FILES_WRITE || job->operation == FILES_APPEND;
+    if (!follows_links || job->no_follow || realpath(named, out) == NULL) {
+        memcpy(out, named, (size_t)size + 1);
+    }
+    return true;
+}
+
+static bool read_status(const struct job *job, const char *full_path, struct stat *out)
+{
+    return fstatat(AT_FDCWD, full_path, out, job->no_follow ? AT_SYMLINK_NOFOLLOW : 0) == 0;
+}
+
+static enum err read_all(int descriptor, size_t size, struct buffer *out)
+{
+    /* For a file in /proc/sys, the kernel allocates a buffer of the requested size, and fails with
+     * ENOMEM if the request is large. */
+    enum { READ_BYTES = 64 * 1024 };
+    while (out->size < size) {
+        size_t wanted = size - out->size < READ_BYTES ? size - out->size : READ_BYTES;
+        ssize_t n = read(descriptor, buffer_reserve(out, wanted), wanted);
+        if (n < 0 && errno == EINTR) {
+            continue;
+        }
+        if (n < 0) {
+            return err_from_errno(errno);
+        }
+        if (n == 0) {
+            break;
+        }
+        out->size += (size_t)n;
+    }
+    return ERR_OK;
+}
+
+static bool is_checked_copy(const char *full_path)
+{
+    return strncmp(strrchr(full_path, '/') + 1, copy_prefix, sizeof copy_prefix - 1) == 0;
+}
+
+/* Reads regular files only, because a pipe or device could block forever. */
+static enum err read_file(const struct job *job, const char *full_path, struct buffer *result,
+                          struct errmsg *errmsg)
+{
+    struct stat info;
+    struct buffer content = {0};
+    int descriptor =
+        open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK | (job->no_follow ? O_NOFOLLOW : 0));
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    enum err e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
+    if (e == ERR_OK && !S_ISREG(info.st_mode)) {
+        e = err_format(errmsg, ERR_IO, "not a regular file");
+    } else if (e == ERR_OK && info.st_size > FILES_BYTES_MAX) {
+        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
+    }
+    if (is_checked_copy(full_path)) { /* The page cache would hide damage from a scrub. */
+        (void)posix_fadvise(descriptor, 0, 0, POSIX_FADV_DONTNEED);
+    }
+    /* Files in /proc report a size of 0. */
+    e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, &content);
+    if (e == ERR_OK && content.size > FILES_BYTES_MAX) {
+        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
+    }
+    close(descriptor);
+    if (e == ERR_OK) {
+        write_bin(result, buffer_bytes(&content));
+    }
+    buffer_close(&content);
+    return e;
+}
+
+static enum err write_all(int descriptor, struct bytes data)
+{
+    for (size_t at = 0; at < data.size;) {
+        ssize_t n = write(descriptor, data.data + at, data.size - at);
+        if (n < 0 && errno == EINTR) {
+            continue;
+        }
+        if (n <= 0) {
+            return n < 0 ? err_from_errno(errno) : ERR_IO;
+        }
+        at += (size_t)n;
+    }
+    return ERR_OK;
+}
+
+static enum err sync_dir(char *full_path, char *slash)
+{
+    *slash = 0;
+    int descriptor = open(slash == full_path ? "/" : full_path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    *slash = '/';
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    enum err e = fsync(descriptor) == 0 ? ERR_OK : err_from_errno(errno);
+    close(descriptor);
+    return e;
+}
+
+/* Creates the missing directories of a relative path, including the base directory. */
+static enum err make_dirs(const char *dir, const struct job *job, char *full_path)
+{
+    if (job->path[0] == '/' || strncmp(full_path, dir, strlen(dir)) != 0) {
+        return ERR_OK;
+    }
+    enum err e = ERR_OK;
+    for (char *slash = full_path + strlen(dir); e == ERR_OK && (slash = strchr(slash, '/')) != NULL;
+         slash++) {
+        *slash = 0;
+        mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
+        /* An existing directory may stem from a call that failed or did not sync. */
+        char *parent_end = strrchr(full_path, '/');
+        if (job->operation != FILES_APPEND_UNSYNCED && parent_end != NULL) {
+            e = sync_dir(full_path, parent_end);
+        }
+        *slash = '/';
+    }
+    return e;
+}
+
+/* Applies the requested mode and ownership. The defaults are the mode of the replaced file, and its
+ * owner and group as far as permitted. old may be NULL. */
+static enum err set_permissions(int descriptor, const struct stat *old, const struct job *job)
+{
+    /* Only root can give a file away, but any member of its group can keep the group. */
+    if (old != NULL && fchown(descriptor, old->st_uid, old->st_gid) != 0) {
+        int ignored = fchown(descriptor, (uid_t)-1, old->st_gid);
+        (void)ignored;
+    }
+    if (job->ownership.is_set &&
+        fchown(descriptor, job->ownership.user, job->ownership.group) != 0) {
+        return err_from_errno(errno);
+    }
+    if (job->mode != FILES_MODE_DEFAULT) {
+        return fchmod(descriptor, (mode_t)job->mode) == 0 ? ERR_OK : err_from_errno(errno);
+    }
+    if (old != NULL) {
+        fchmod(descriptor, old->st_mode & 07777);
+    }
+    return ERR_OK;
+}
+
+static enum err write_file(const char *dir, const struct job *job, char full_path[PATH_MAX])
+{
+    const int mode = job->mode;
+    struct stat old;
+    bool exists = read_status(job, full_path, &old) && !S_ISLNK(old.st_mode);
+    enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
+    if (e != ERR_OK) {
+        return e;
+    }
+    char temp_path[PATH_MAX + sizeof temp_prefix + 16];
+    int dir_size = (int)(strrchr(full_path, '/') - full_path);
+    snprintf(temp_path, sizeof temp_path, "%.*s/%s%016" PRIx64, dir_size, full_path, temp_prefix,
+             entropy_u64(system_entropy()));
+    /* Another user must not be able to open the file before it has its final mode. */
+    mode_t initial_mode = exists || mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
+    int descriptor =
+        open(temp_path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, initial_mode);
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    e = set_permissions(descriptor, exists ? &old : NULL, job);
+    e = e != ERR_OK ? e : write_all(descriptor, slice_bytes(job->data));
+    if (e == ERR_OK && fsync(descriptor) != 0) {
+        e = err_from_errno(errno);
+    }
+    close(descriptor);
+    if (e == ERR_OK && rename(temp_path, full_path) != 0) {
+        e = err_from_errno(errno);
+    }
+    if (e != ERR_OK) {
+        unlink(temp_path);
+        return e;
+    }
+    return sync_dir(full_path, strrchr(full_path, '/'));
+}
+
+/* Appends to a file of size_bytes and syncs it. On failure, errno describes the first error. */
+static enum err append_record(int descriptor, off_t size_bytes, const struct job *job)
+{
+    char last = '\n';
+    if (job->starts_line && size_bytes > 0 && pread(descriptor, &last, 1, size_bytes - 1) < 0) {
+        return err_from_errno(errno);
+    }
+    struct buffer record = {0};
+    buffer_add_bytes(&record, bytes_of_string(last != '\n' ? "\n" : ""));
+    buffer_add_bytes(&record, slice_bytes(job->data));
+    enum err e = write_all(descriptor, buffer_bytes(&record));
+    if (e == ERR_OK && fsync(descriptor) != 0) {
+        e = err_from_errno(errno);
+    }
+    if (e != ERR_OK) {
+        const int cause = errno;
+        /* The offset is the end of what this call wrote. If the file ends elsewhere, or has grown by
+         * more than the record, truncating it would remove the data of another process. */
+        const off_t end = lseek(descriptor, 0, SEEK_CUR);
+        if (end > size_bytes && end - size_bytes <= (off_t)record.size &&
+            lseek(descriptor, 0, SEEK_END) == end && ftruncate(descriptor, size_bytes) == 0) {
+            fsync(descriptor);
+        }
+        errno = cause;
+    }
+    buffer_close(&record);
+    return e;
+}
+
+/* Opens the file for each call, so that another program can rotate it. */
+static enum err append_file(const char *dir, const struct job *job, char full_path[PATH_MAX],
+                            struct errmsg *errmsg)
+{
+    struct stat info;
+    const bool exists = stat(full_path, &info) == 0;
+    if (exists && !S_ISREG(info.st_mode)) {
+        return err_format(errmsg, ERR_IO, "not a regular file");
+    }
+    enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const int flags = O_RDWR | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
+    int descriptor =
+        open(full_path, flags, job->mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE);
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
+    e = e != ERR_OK ? e : set_permissions(descriptor, NULL, job);
+    /* The name becomes durable before the file has any data, so later calls need only one sync, even
+     * if this call fails or the process crashes. */
+    if (e == ERR_OK && info.st_size == 0) {
+        e = sync_dir(full_path, strrchr(full_path, '/'));
+    }
+    e = e != ERR_OK ? e : append_record(descriptor, info.st_size, job);
+    close(descriptor);
+    return e;
+}
+
+static enum err append_unsynced(const char *dir, const struct job *job, char full_path[PATH_MAX])
+{
+    const int flags = O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
+    (void)make_dirs(dir, job, full_path); /* Only a sync can fail. */
+    int descriptor = open(full_path, flags, (mode_t)job->mode);
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    enum err e = write_all(descriptor, slice_bytes(job->data));
+    close(descriptor);
+    return e;
+}
+
+static enum err stat_file(const struct job *job, const char *full_path, struct buffer *result)
+{
+    struct stat info;
+    if (!read_status(job, full_path, &info)) {
+        return err_from_errno(errno);
+    }
+    bool is_file = S_ISREG(info.st_mode);
+    write_file_info(result, &(struct file_info){.type = is_file                 ? "file"
+                                                        : S_ISDIR(info.st_mode) ? "directory"
+                                                                                : "other",
+                                                .size_bytes = is_file ? (uint64_t)info.st_size : 0,
+                                                .mode = info.st_mode,
+                                                .modified_ms = (int64_t)info.st_mtim.tv_sec * 1000 +
+                                                               info.st_mtim.tv_nsec / 1000000});
+    return ERR_OK;
+}
+
+static enum err read_names(const char *full_path, struct file_names *out, struct errmsg *errmsg)
+{
+    DIR *dir = opendir(full_path);
+    if (dir == NULL) {
+        return err_from_errno(errno);
+    }
+    enum err e = ERR_OK;
+    while (e == ERR_OK) {
+        errno = 0; /* Only errno distinguishes an error from the end of the directory. */
+        const struct dirent *entry = readdir(dir);
+        if (entry == NULL) {
+            e = errno != 0 ? err_from_errno(errno) : ERR_OK;
+            break;
+        }
+        e = file_names_add(out, entry->d_name, errmsg);
+    }
+    closedir(dir);
+    return e;
+}
+
+static enum err list_dir(const char *path, const char *full_path, struct buffer *result,
+                         struct errmsg *errmsg)
+{
+    struct file_names names = {0};
+    enum err e = read_names(full_path, &names, errmsg);
+    if (e == ERR_NOT_FOUND && path[0] == 0) {
+        e = ERR_OK; /* The first write creates the base directory. */
+    }
+    if (e == ERR_OK) {
+        write_file_names(result, &names);
+    }
+    file_names_close(&names);
+    return e;
+}
+
+static enum err remove_file(char full_path[PATH_MAX])
+{
+    if (remove(full_path) != 0) {
+        return err_from_errno(errno);
+    }
+    return sync_dir(full_path, strrchr(full_path, '/'));
+}
+
+static int remove_if_temp(const char *path, const struct stat *info, int type, struct FTW *at)
+{
+    (void)info;
+    if (type == FTW_F && strncmp(path + at->base, temp_prefix, sizeof temp_prefix - 1) == 0 &&
+        !is_checked_copy(path)) {
+        unlink(path);
+    }
+    return 0;
+}
+
+/* Removes temporary files left by a crash. Other directories are skipped because another node may
+ * be using them. */
+void file_job_sweep(const char *dir)
+{
+    nftw(dir, remove_if_temp, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
+}
+
+static enum err run_operation(const char *dir, const struct job *job, struct buffer *result,
+                              struct errmsg *errmsg)
+{
+    char full_path[PATH_MAX];
+    if (!resolve_path(dir, job, full_path)) {
+        return err_format(errmsg, ERR_TOO_LARGE, "the path is too long");
+    }
+    switch (job->operation) {
+    case FILES_READ:
+        return read_file(job, full_path, result, errmsg);
+    case FILES_WRITE:
+        return write_file(dir, job, full_path);
+    case FILES_STAT:
+        return stat_file(job, full_path, result);
+    case FILES_LIST:
+        return list_dir(job->path, full_path, result, errmsg);
+    case FILES_REMOVE:
+        return remove_file(full_path);
+    case FILES_APPEND:
+        return append_file(dir, job, full_path, errmsg);
+    case FILES_APPEND_UNSYNCED:
+        return append_unsynced(dir, job, full_path);
+    case FILES_DISCARD:
+        return remove(full_path) == 0 ? ERR_OK : err_from_errno(errno);
+    }
+    return ERR_INVALID;
+}
+
+/* Like run_operation(), but describes the errors of system calls in errmsg, which must be empty. */
+enum err file_job_run(const char *dir, const struct job *job, struct buffer *result,
+                      struct errmsg *errmsg)
+{
+    if (job->read != NULL) {
+        return job->read(job->path, result, errmsg);
+    }
+    enum err e = run_operation(dir, job, result, errmsg);
+    if (e == ERR_NOT_FOUND) {
+        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_APPEND ||
+                         job->operation == FILES_LIST;
+        err_format(errmsg, e, needs_dir ? "no such directory" : "no such file");
+    } else if (e != ERR_OK && errmsg->text[0] == 0) {
+        err_format(errmsg, e, "%s", e == ERR_IO ? strerror(errno) : err_message(e));
+    }
+    return e;
+}
+
+struct job *file_job_new(const struct files_request *request)
+{
+    struct job *job = NEW(struct job);
+    job->watched.label = request->label;
+    job->operation = request->operation;
+    job->mode = request->mode;
+    job->ownership = request->ownership;
+    job->no_follow = request->no_follow;
+    job->starts_line = request->starts_line;
+    snprintf(job->path, sizeof job->path, "%s", request->path);
+    job->data = slice_copy(request->data);
+    return job;
+}
+
+void file_job_free(struct job *job)
+{
+    slice_close(&job->data);
+    buffer_close(&job->result);
+    free(job);
+}
+
+enum err script_files_run(const char *dir, const struct files_request *request,
+                          struct buffer *result, struct errmsg *errmsg)
+{
+    struct job *job = file_job_new(request);
+    errmsg->text[0] = 0;
+    enum err e = file_job_run(dir, job, result, errmsg);
+    file_job_free(job);
+    return e;
+}
