@@ -9,7 +9,6 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "scenario/jobs.h"
-#include "script/core/bundled.h"
 
 /* The runs of one seed; see branches.h. */
 struct trunk {
@@ -323,7 +322,7 @@ enum err search_run(const struct search_options *options, struct buffer *summary
                     struct errmsg *errmsg)
 {
     struct search_options o = *options;
-    bundled_precompile(); /* A child's additions to the bytecode cache are lost when it exits. */
+    jobs_warm_caches(); /* The batches of a search can be small. */
     lua_State *L = luaL_newstate();
     ASSERT(L != NULL);
     lua_pushcfunction(L, search);

@@ -25,7 +25,7 @@ const struct embedded_file *bundled_next_module(const char *path, const struct e
  * chunk name has the form "bundled:cron/PART". */
 int bundled_load_module(lua_State *L, const struct embedded_file *module);
 
-/* Adds the modules of the Lua library and of the bundled scripts to the bytecode cache
+/* Adds the modules that nodes load from the Lua library and from the bundled scripts to the bytecode cache
  * (lua/compile.h). This costs as much as about five test runs spend on compiling them. */
 void bundled_precompile(void);
 
