@@ -6,10 +6,12 @@
     ./do bench baseline --check [COMMIT]            fails if a write costs 3% more than in the last release
     ./do bench baseline --scripts OTHER_BINARY      instructions per write, hook call and task of a script
     ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
+    ./do bench baseline --manual OTHER_BINARY       CPU time of the first scenarios of the manual
 
 Counting requires valgrind. --instructions and --check build each commit with the flags of this build, and
 leave profiles for callgrind_annotate in build-bench/baseline/profiles/."""
 # Packages: valgrind
+import contextlib
 import json
 import os
 import pathlib
@@ -74,9 +76,9 @@ end, { timeout_ms = (MINUTES + 1) * 60000 })
 """
 
 
-def measure_cpu_s(*command):
+def measure_cpu_s(*command, check=True, stdout=sys.stderr):
     before = os.times()
-    subprocess.run(command, check=True, stdout=sys.stderr)
+    subprocess.run(command, check=check, stdout=stdout)
     after = os.times()
     return (
         after.children_user + after.children_system - before.children_user - before.children_system
@@ -89,6 +91,28 @@ def compare_days(current, baseline, hours=24):
         file.flush()
         new, old = (measure_cpu_s(binary, "test", file.name) for binary in (current, baseline))
     print(f"CPU seconds for {hours} h: {new:.1f}, baseline {old:.1f}; ratio {new / old:.2f}")
+
+
+def compare_manual(current, baseline, rounds=7):
+    """Runs the scenarios of the README and of "The API at a glance". The first is meant to fail."""
+    binaries = [os.path.abspath(binary) for binary in (current, baseline)]
+    with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+        for page in "README.md", "lua/guide/at-a-glance.md":
+            text = pathlib.Path(SOURCE, page).read_text()
+            for code, name in re.findall(r"```lua\n(-- (\w+\.lua).*?)```", text, re.DOTALL):
+                pathlib.Path(name).write_text(code)
+        for scenario in sorted(pathlib.Path().glob("*_test.lua")):
+            ratios = []
+            for _ in range(int(rounds)):
+                new, old = (
+                    measure_cpu_s(binary, "test", scenario, check=False, stdout=subprocess.DEVNULL)
+                    for binary in binaries
+                )
+                ratios.append(new / old)
+            print(
+                f"{scenario}: median ratio of CPU time {statistics.median(ratios):.2f} "
+                f"(range {min(ratios):.2f} to {max(ratios):.2f})"
+            )
 
 
 # ---- instruction counts ----------------------------------------------------------------------------
@@ -390,6 +414,8 @@ def main(current, *arguments):
         )
     if arguments[0] == "--day":
         return compare_days(current, *arguments[1:]) if len(arguments) > 1 else __doc__
+    if arguments[0] == "--manual":
+        return compare_manual(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     return compare_times(current, *arguments)
 
 
