@@ -65,6 +65,38 @@ static void probe_plain(lua_State *L, struct bytes arguments, struct buffer *out
     lua_settop(L, 0);
 }
 
+/* Returns a string with the members of the class or literal that each byte names after "%". */
+#define LIST_MEMBERS                                                              \
+    "function()\n"                                                                \
+    "  local all, lists = '', {}\n"                                               \
+    "  for byte = 0, 255 do all = all .. string.char(byte) end\n"                 \
+    "  for byte = 1, 255 do\n"                                                    \
+    "    lists[byte] = string.gsub(all, '[^%' .. string.char(byte) .. ']', '')\n" \
+    "  end\n"                                                                     \
+    "  return table.concat(lists, ',')\n"                                         \
+    "end"
+
+static void classes_agree_with_standard_lua(void **ctx)
+{
+    (void)ctx;
+    struct host *h = host_new();
+    install_m(h, "apply = { probe = " LIST_MEMBERS " }");
+    assert_int_equal(luaL_dostring(h->L, "probe = " LIST_MEMBERS), LUA_OK);
+    struct buffer payload = {0}, expected = {0};
+    write_array(&payload, 2);
+    write_text(&payload, "probe");
+    write_array(&payload, 0);
+    probe_plain(h->L, bytes_of(payload.data + payload.size - 1, 1), &expected);
+    const struct machine_command c = {
+        .machine = bytes_of_string("m"), .payload = buffer_bytes(&payload), .at = next_entry(h)};
+    buffer_clear(&h->result);
+    assert_int_equal(machines_apply(h->machines, &c, &h->result, &h->errmsg), ERR_OK);
+    assert_true(bytes_equal(buffer_bytes(&h->result), buffer_bytes(&expected)));
+    buffer_close(&payload);
+    buffer_close(&expected);
+    host_free(h);
+}
+
 static void matches_agree_with_standard_lua(void **ctx)
 {
     (void)ctx;
@@ -148,6 +180,7 @@ static void malformed_pattern_is_an_error(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(classes_agree_with_standard_lua),
         cmocka_unit_test(matches_agree_with_standard_lua),
         cmocka_unit_test(pathological_pattern_hits_limit),
         cmocka_unit_test(malformed_pattern_is_an_error),
