@@ -3,7 +3,7 @@
 -- An *echo* is a change of a key that the function has written while it handled that same key. One echo is
 -- normal, as when a function stores its result in the key. A *loop* is a series of echoes of which each has
 -- caused the next. It is reported once it has lasted for LOOP_MS, and is never slowed down. A call whose
--- batch also has other changes may be writing because of those, so it neither proves nor ends a loop.
+-- batch also has changes by others may be writing because of those, so it neither proves nor ends a loop.
 local core = require "moonkeeper.core"
 
 local LOOP_MS = 10000
@@ -17,7 +17,7 @@ local WRITES_MAX = 10000 -- Further writes are not traced until the function has
 ---@field task mk.Task The task that makes the calls.
 ---@field fn function The function whose line is reported.
 ---@field call { causes: table<string, feedback.Cause>, has_news: boolean? } The latest call, with the cause
---- of each key. `has_news` is true if it has any other change.
+--- of each key. `has_news` is true if it has a change by another writer.
 ---@field writes { index: integer, call: table }[] Queue of the writes that the function has yet to pass.
 ---@field first integer Position of the oldest write.
 ---@field last integer Position of the newest write.
@@ -28,6 +28,7 @@ local feedback = {}
 
 local NO_ECHO = {}
 local detectors = setmetatable({}, { __mode = "k" }) -- by the task that makes the calls
+local calls = setmetatable({}, { __mode = "k" }) -- by other task, the latest call at its first write
 
 --- Returns a detector for the calls that the current task makes of fn. Declare it with <close>.
 function feedback.new(fn)
@@ -54,10 +55,11 @@ function Detector:receive(key, index)
     self.first = self.first + 1
     write = self.writes[self.first]
   end
-  local previous = write and write.index == index and write.call.causes[key]
+  local is_own = write and write.index == index
+  local previous = is_own and write.call.causes[key]
   if not previous then
     self.call.causes[key] = self.call.causes[key] or NO_ECHO
-    self.call.has_news = true
+    self.call.has_news = self.call.has_news or not is_own
     return
   end
   local now_ms = core.now_ms()
@@ -89,7 +91,12 @@ function feedback.propose(...)
   if not detector then
     return core.request(...)
   end
-  return note_write(detector, detector.call, core.request(...))
+  -- A task that a call has spawned can outlast it, and must not be taken for a later call.
+  local current = core.current()
+  if current ~= detector.task then
+    calls[current] = calls[current] or detector.call
+  end
+  return note_write(detector, calls[current] or detector.call, core.request(...))
 end
 
 return feedback

@@ -151,7 +151,7 @@ for _, via in ipairs { "subscribe", "follow" } do
       return count
     end
 
-    for _, rule in ipairs { "same_key", "toggle" } do
+    for _, rule in ipairs { "same_key", "toggle", "with_log" } do
       t.it("is busy if it keeps rewriting its key: " .. rule, function()
         local c <close> = start_rewriter(rule, 100)
         t.eq(count_busy(c, 9), 0)
@@ -171,6 +171,11 @@ for _, via in ipairs { "subscribe", "follow" } do
 
     t.it("is not busy if it works through a series of keys", function()
       local c <close> = start_rewriter("other_key", 100)
+      t.eq(count_busy(c, 15), 0)
+    end)
+
+    t.it("is not busy if a task of one call keeps writing its progress", function()
+      local c <close> = start_rewriter("progress", 0)
       t.eq(count_busy(c, 15), 0)
     end)
 

@@ -16,6 +16,24 @@ function RULES.other_key(_, value)
   return mk.kv.set("in/" .. value + 1, value + 1)
 end
 
+function RULES.with_log(key, value)
+  if key == "in/a" then
+    assert(mk.kv.create("in/log/", value))
+    return mk.kv.set(key, value + 1)
+  end
+  return true
+end
+
+function RULES.progress(key, value)
+  return value ~= 1
+    or mk.task.spawn(function()
+      for percent = 2, 100 do
+        mk.task.sleep(500)
+        assert(mk.kv.set(key, percent))
+      end
+    end)
+end
+
 function RULES.total(key, value)
   return key == "in/total" or mk.kv.set("in/total", value)
 end
