@@ -83,6 +83,25 @@ class Work(DeploymentTest):
         self.assertEqual(list_work(self.cli("apps rollback app -o json")), ["start b"])
         self.assertEqual(list_work(self.cli("apps rollback app 1 -o json")), ["start a", "stop b"])
 
+    def test_a_script_without_entries_removes_all_work(self):
+        self.start()
+        self.deploy("app", "worker", workers("a"))
+        path = self.directory / "own.lua"
+        path.write_text("")
+        self.assertEqual(
+            list_work(self.cli(f"apps deploy app {path} --trial 0 -o json")), ["stop a"]
+        )
+        self.assertEqual(list_work(self.cli("apps rollback app -o json")), ["start a"])
+
+    def test_settings_that_are_too_large_to_check_still_name_the_removed_job(self):
+        self.start(n=2)
+        self.deploy("cron", "cron", jobs(job("old")))
+        done = self.deploy(
+            "cron", "cron", jobs(*(job(f"j{i}", "'%s'" % ("x" * 3000)) for i in range(90)))
+        )
+        self.assertIn("  stop old\n", done.stdout)
+        self.assertIn("exceeds 240 KiB", done.stderr)
+
     def test_check_sees_all_of_many_jobs(self):
         self.start()
         settings = jobs(*(job(f"j{i}", "'/missing'") for i in range(500)))

@@ -348,6 +348,7 @@ function inventory.await_version(name, version)
     if cluster and version then
       check_not_replaced(name, version)
     end
+    survey.note_lagging_nodes()
     cli.sleep(POLL_MS)
   end
 end

@@ -57,6 +57,18 @@ local function merge_reply(findings, id, reply)
   end
 end
 
+-- Returns what the first reachable node that runs deployed apps knows about an app, or an empty table.
+local function fetch_without_bundle(name)
+  for _, id in ipairs(inspect.try_members {} or {}) do
+    local reply =
+      inspect.request_app("app_check", id, name, cli.binary(cli.to_msgpack { config = {} }))
+    if reply and not reply.is_disabled then
+      return reply
+    end
+  end
+  return {}
+end
+
 --- Lets each member check a bundle. If the bundle is too large to send, they check only its references.
 ---@return preview.Findings
 local function check_on_nodes(name, app)
@@ -74,6 +86,10 @@ local function check_on_nodes(name, app)
   if #encoded > BUNDLE_BYTES_MAX then
     encoded = cli.to_msgpack { config = app.config }
     success = "references valid"
+    cli.note "the app exceeds 240 KiB, so the nodes do not look for missing programs or conflicting names"
+  end
+  if #encoded > BUNDLE_BYTES_MAX then -- Even the settings are too large for some nodes.
+    findings.policy = fetch_without_bundle(name).policy
   end
   for i, id in ipairs(inspect.members {}) do
     local reply, err = inspect.request_app("app_check", id, name, cli.binary(encoded))
@@ -92,13 +108,7 @@ end
 --- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps. Returns
 --- nil if there is none, or if it runs a release that does not describe its environment.
 function preview.fetch_environment(name)
-  for _, id in ipairs(inspect.try_members {} or {}) do
-    local reply =
-      inspect.request_app("app_check", id, name, cli.binary(cli.to_msgpack { config = {} }))
-    if reply and not reply.is_disabled then
-      return reply.environment
-    end
-  end
+  return fetch_without_bundle(name).environment
 end
 
 -- Returns true if all nodes that an obstacle names have reported it. A node that has not answered may be able
@@ -224,10 +234,12 @@ function preview.list_added_and_removed(deployment, findings)
     if not stored then
       return
     end
-    old.config = cli.from_msgpack(stored).config
+    local app = cli.from_msgpack(stored)
+    old.path = app.path
+    old.config = app.config
   end
-  local new =
-    { config = cli.from_msgpack(deployment.bundle).config, policy = findings.checked_policy }
+  local app = cli.from_msgpack(deployment.bundle)
+  local new = { path = app.path, config = app.config, policy = findings.checked_policy }
   return work_changes.list_added_and_removed(old, new), current and current.version
 end
 
@@ -385,8 +397,8 @@ function preview.run(deployment)
     end
     report.effect = predict_effect(old, marked, #report.files > 0, findings.policy)
     report.work = work_changes.predict(
-      { config = old.config, policy = findings.policy },
-      { config = marked.config, policy = findings.checked_policy },
+      { path = old.path, config = old.config, policy = findings.policy },
+      { path = new.path, config = marked.config, policy = findings.checked_policy },
       report.effect
     ) or mk.array {}
   end

@@ -104,8 +104,12 @@ function versions.load_machine()
 end
 
 --- Exits unless all reachable nodes switch to this version or, if it is nil, stop the app.
-function versions.require_applied(name, number)
+---@param add_details function? Prints what the change has done before such an exit.
+function versions.require_applied(name, number, add_details)
   if not inventory.await_version(name, number) then
+    if add_details then
+      add_details()
+    end
     cli.fail(
       "rejected",
       "the change is committed, but some nodes have not applied it",
@@ -116,7 +120,7 @@ end
 
 -- `add_details` is optional. It runs after the summary has been printed, and may add to the result.
 local function finish(name, result, summary, add_details)
-  versions.require_applied(name, result.version)
+  versions.require_applied(name, result.version, add_details)
   result.changed = not result.unchanged
   result.unchanged = nil
   if cli.output == "table" then

@@ -20,6 +20,7 @@ local work_changes = {}
 ---@field fixed string[]? The settings whose change restarts the app. Default: all except `setting`.
 
 ---@class work_changes.Version
+---@field path string? The main script.
 ---@field config table
 ---@field policy work_changes.Policy?
 
@@ -71,16 +72,24 @@ local function add_actions(work, old_entries, new_entries, effect, policy)
   end
 end
 
+-- A version has no policy while it is not running, or if its check has ended at an earlier wait. The other
+-- version can stand in for it only if it has the same script.
+local function choose_policy(version, other)
+  if work_changes.has_entries(version.policy) then
+    return version.policy
+  end
+  return version.path == other.path and other.policy or {}
+end
+
 --- Returns the actions that a replacement of `old` by `new` causes, or nil if they are unknown.
 ---@param old work_changes.Version
 ---@param new work_changes.Version
 ---@param effect string The effect on the app; see moonkeeper.cli.apps.preview.
 ---@return work_changes.List?
 function work_changes.predict(old, new, effect)
-  -- A version has no policy while it is not running, or if its check has ended at an earlier wait.
-  local old_policy = work_changes.has_entries(old.policy) and old.policy or new.policy
-  local new_policy = work_changes.has_entries(new.policy) and new.policy or old.policy
-  if not work_changes.has_entries(old_policy) then
+  local old_policy = choose_policy(old, new)
+  local new_policy = choose_policy(new, old)
+  if not old_policy.setting and not new_policy.setting then
     return nil
   end
   local old_entries = index_entries(old.config, old_policy)
@@ -150,8 +159,8 @@ function work_changes.fetch_for_rollback(name, old, new)
   end
   reply = cli.decode(reply)
   return work_changes.list_added_and_removed(
-    { config = old_app.config, policy = reply.checked_policy },
-    { config = new_app.config, policy = reply.policy }
+    { path = old_app.path, config = old_app.config, policy = reply.checked_policy },
+    { path = new_app.path, config = new_app.config, policy = reply.policy }
   )
 end
 
