@@ -8,6 +8,8 @@ local events = require "notify.events"
 local QUEUE_SIZE = 1000
 local FOLLOWER_DELAY_MIN_MS = 20
 local FOLLOWER_DELAY_MAX_MS = 60
+local CALL_MS = 2000
+local TOPIC = mk.info().app .. ".event"
 local HOOK = { name = "notify" }
 
 local collector = {}
@@ -21,22 +23,30 @@ local function is_trimmed(event, trimmed)
   return event.term <= trimmed.term
 end
 
+-- Tries once to write an event to the outbox. Returns true if it is there, or has already been deleted.
+local function write(keys, event)
+  local trimmed, err = mk.kv.get(keys.trimmed)
+  if err then
+    return false
+  end
+  if trimmed and is_trimmed(event, trimmed) and not events.is_unique[event.event] then
+    return true
+  end
+  local _, reason = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
+  return not reason or reason.code == "conflict"
+end
+
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
-local function record(settings, keys, event)
+-- They then ask the leader, because a node with a full disk cannot write. A leader of release 0.8 does not
+-- answer, so they also try themselves.
+local function record(settings, keys, event, write_here)
   if not mk.raft.is_leader() then
     mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))
   end
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
-    local trimmed, err = mk.kv.get(keys.trimmed)
-    if trimmed and is_trimmed(event, trimmed) and not events.is_unique[event.event] then
+    local leader = not mk.raft.is_leader() and mk.raft.status().leader_id
+    if leader and mk.cluster.call(leader, TOPIC, event, CALL_MS) or write_here(event) then
       return
-    end
-    if not err then
-      local _, reason =
-        mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
-      if not reason or reason.code == "conflict" then
-        return
-      end
     end
     mk.task.sleep(settings.retry_ms)
   end
@@ -88,14 +98,17 @@ function collector.start(settings, keys, is_wanted)
       collect(kind, enqueue)
     end
   end
-  mk.task.spawn(function()
+  local is_protected = settings.prefix == "notify"
+  local function write_here(event)
     -- A prefix can be protected only while it is empty, so this must precede the first event.
-    while settings.prefix ~= "notify" and not mk.kv.protect(settings.prefix .. "/") do
-      mk.task.sleep(settings.retry_ms)
-    end
+    is_protected = is_protected or mk.kv.protect(settings.prefix .. "/")
+    return is_protected and write(keys, event) or false
+  end
+  mk.cluster.handle(TOPIC, write_here)
+  mk.task.spawn(function()
     while true do
       local item = queue:recv()
-      record(settings, keys, item.event)
+      record(settings, keys, item.event, write_here)
       if item.on_recorded then
         item.on_recorded()
       end

@@ -13,12 +13,15 @@ local receiver = require "notify.receiver"
 local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
 local NOTE_MS = 1000 -- time for which a message waits for its note
 local CHANGES_MAX = 100
-local NOTES = ("notify-%s.unresolved"):format(mk.info().app)
-local QUORUM_NOTE = NOTES .. "/quorum"
 local HOOK = { name = "notify" }
 local UNRESOLVED <const> = false
 
 local direct = {}
+
+-- The notes belong to the outbox, so an app with a new name finds them.
+local function find_notes(settings)
+  return ("notify-%s.unresolved"):format(settings.prefix:gsub("[^%w_-]", "_"))
+end
 
 -- The disk may be the problem, so the message is sent even without a note. The file calls of an app run in
 -- order, so a write that has timed out still precedes a later removal.
@@ -66,13 +69,14 @@ end
 ---@param enqueue fun(event: notify.Event, on_recorded: function?) Adds an event to the outbox.
 function direct.report_quorum(settings, enqueue, wants_recovery)
   local send = new_sender(settings)
+  local note = find_notes(settings) .. "/quorum"
   local changes = mk.task.channel(CHANGES_MAX)
   local loss -- the latest loss, as { event, ended }
 
   -- Only the record of a recovery removes the note.
   local function note_loss(event)
     if wants_recovery then
-      write_note(QUORUM_NOTE, event)
+      write_note(note, event)
     end
   end
 
@@ -89,14 +93,14 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
   local function report_recovery(change)
     enqueue(change.event, function()
       if loss == change.loss then -- Otherwise, the note belongs to a later loss.
-        remove_note(QUORUM_NOTE)
+        remove_note(note)
       end
     end)
   end
 
   -- The app has started without a quorum. That is news only if its predecessor has failed to deliver a loss.
   local function resume_loss(change)
-    change.event = read_note(QUORUM_NOTE)
+    change.event = read_note(note)
     if change.event and change.event.state == "pending" and not change.ended.is_set then
       changes:send(change)
     end
@@ -124,7 +128,7 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
     end
     -- The app has just started. A slow disk must not delay the hook for the next loss.
     mk.task.spawn_daemon(function()
-      if mk.fs.stat(QUORUM_NOTE) and loss == recovery.loss then
+      if mk.fs.stat(note) and loss == recovery.loss then
         changes:send(recovery)
       end
     end)
@@ -144,6 +148,7 @@ end
 --- Reports this node's urgent problems. They are one incident, so only the first of them is sent.
 function direct.report_problems(settings)
   local send = new_sender(settings)
+  local notes = find_notes(settings)
   local active = {} -- set of the codes of the urgent problems
   local ended -- set when the last of them has ended
   local reports = {} -- by code, the task that owns its note
@@ -152,11 +157,11 @@ function direct.report_problems(settings)
     while not incidents.hand_over(problem, unsent) do
       mk.task.sleep(settings.retry_ms)
     end
-    remove_note(NOTES .. "/" .. problem.code)
+    remove_note(notes .. "/" .. problem.code)
   end
 
   local function report(event, has_ended)
-    write_note(NOTES .. "/" .. event.details.code, event)
+    write_note(notes .. "/" .. event.details.code, event)
     local is_sent = send(event, has_ended)
     hand_over(event.details, not is_sent and event or nil)
   end
@@ -181,8 +186,8 @@ function direct.report_problems(settings)
 
   -- The previous process may or may not have delivered these events. A repetition has the same ID.
   mk.task.spawn(function()
-    for _, code in ipairs(mk.fs.list(NOTES) or {}) do
-      local event = read_note(NOTES .. "/" .. code)
+    for _, code in ipairs(mk.fs.list(notes) or {}) do
+      local event = read_note(notes .. "/" .. code)
       if event and event.event == "health_change" and not reports[code] then
         reports[code] = mk.task.spawn_daemon(hand_over, event.details, event)
       end

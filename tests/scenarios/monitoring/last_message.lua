@@ -93,6 +93,18 @@ t.describe("the messages about a quorum [slow]", function()
     end
   end, LONG)
 
+  t.it("include the recovery of a node that cannot write", function()
+    local c <close>, id, receiver = start { events = QUORUM, prefix = "own" }
+    c:disk(id, "full")
+    c:run_until(function()
+      c:propose("kv", "set", { key = "filler", value = ("x"):rep(30000) }, { timeout_ms = 100 })
+      return t.ok(c:node(id):status()).disk.full
+    end, 10000, "the disk is full")
+    isolate_for(c, id, 10000)
+    c:run_for(15000)
+    t.eq(quorum_messages(receiver, id), "lost regained")
+  end, LONG)
+
   t.it("include a loss that a reload has interrupted", function()
     local c <close>, id, receiver = start { events = QUORUM }
     local is_down = true
