@@ -6,7 +6,8 @@
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
 -- requests whose outcome is ignored, about unchecked results of mk.task.map, with_timeout and
--- mk.lock.with, about reserved names, and about containers without a cleanup command.
+-- mk.lock.with, about reserved names, about fields that a hook's event lacks, and about containers without a
+-- cleanup command.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file.
@@ -18,8 +19,9 @@ local main, list_files, is_strict = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local walk = require "moonkeeper.runtime.lint.walker"
--- By the path of each API function: { event, options, callbacks, result }. `event` is the position
--- of the argument that names an event. `options` has the accepted options, and `callbacks` the
+-- By the path of each API function: { event, event_fields, options, callbacks, result }. `event` is the
+-- position of the argument that names an event, and `event_fields` lists the fields of each built-in
+-- event. `options` has the accepted options, and `callbacks` the
 -- values of a callback's parameters, both by the position of the argument. `result` is the value of
 -- the first result.
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
@@ -87,8 +89,10 @@ local IS_EXCLUSIVE = {
 --                          the first result also has `second`
 --   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
 --                          has `is_checked` after a test
--- The literals are { at, string } for a string, { at, keys, words } for a table constructor and { returns }
--- for a function. {} is an unknown value, and so is a rule's result of nil.
+-- The literals are { at, string } for a string, { at, keys, words } for a table constructor and
+-- { returns, uses, parameter } for a function. Its first parameter is { uses, reads }, where `reads` has
+-- { name, at, is_assignment } for each field access. `uses` counts the mentions of a variable with the value.
+-- {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to raise an error on failure, "
@@ -107,7 +111,8 @@ local mistakes -- { at, message } for the current walk
 local warnings -- messages for the current walk, by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
--- For the current file, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position }.
+-- For the current file, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position, hooks }.
+-- `hooks` lists the built-in events for which each function is registered.
 local usage
 local protected_calls = 0 -- number of enclosing calls of pcall
 
@@ -293,6 +298,11 @@ local function check_arguments(callee, signature, arguments)
     if message then
       report(event.at, message)
     end
+    local hook = arguments[signature.event + 1]
+    if hook and hook.parameter and signature.event_fields[event.string] then
+      usage.hooks[hook] = usage.hooks[hook] or {}
+      table.insert(usage.hooks[hook], event.string)
+    end
   end
   for position, known in pairs(signature.options or {}) do
     local options = arguments[position]
@@ -389,13 +399,48 @@ local function warn_about_containers(path, text)
   end
 end
 
+local function warn_about_event_fields(parameter, events)
+  local is_known = {}
+  for _, event in ipairs(events) do
+    for _, name in ipairs(signatures["mk.on"].event_fields[event]) do
+      is_known[name] = true
+    end
+  end
+  local warning = "the event %s has no field '%s'; its fields are %s"
+  local known = table.concat(names.sorted_keys(is_known), ", ")
+  local is_passed_on = parameter.uses > #parameter.reads
+  for _, read in ipairs(parameter.reads) do
+    -- The script may add a field itself, in the hook or in a function that receives the event.
+    if read.is_assignment or (is_passed_on and assigned.fields[read.name]) then
+      is_known[read.name] = true
+    end
+  end
+  for _, read in ipairs(parameter.reads) do
+    if not is_known[read.name] then
+      warnings[read.at] = warning:format(table.concat(events, " or "), read.name, known)
+    end
+  end
+end
+
+local function walk_file(text, known_assignments)
+  usage.hooks = {}
+  local found = walk(text, rules, known_assignments)
+  for hook, events in pairs(usage.hooks) do
+    core.reset_budget()
+    if hook.uses <= #events then -- Any other use of the function could pass it another table.
+      warn_about_event_fields(hook.parameter, events)
+    end
+  end
+  return found
+end
+
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
   mistakes = {}
   warnings = {}
   assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
   usage = { containers = {} }
-  assigned = walk(text, rules)
+  assigned = walk_file(text)
   warn_about_containers(path, text)
   if #mistakes == 0 and not next(warnings) then
     return
@@ -403,7 +448,7 @@ local function check_file(path, text)
   -- The first walk could not know about later assignments, which can make a suspect name valid.
   mistakes = {}
   warnings = {}
-  walk(text, rules, assigned)
+  walk_file(text, assigned)
   table.sort(mistakes, function(a, b)
     return a.at < b.at
   end)

@@ -281,3 +281,30 @@ node: ok, strict: a:1: the prefix "/mk/" is reserved for moonkeeper
 both: ok
 ]=]
 )
+
+check(
+  "lint warns about a field that the hook's event never has",
+  [=[
+> mk.on("leader_elected", function(ev) print(ev.is_self, ev.term, ev.replayed)
+>> state.is_leader = ev.is_leader end)
+node: ok, strict: a:2: the event leader_elected has no field 'is_leader'
+> mk.on("commit", function(ev) print(ev, ev.args.key, ev.err, ev.key) end)
+node: ok, strict: a:1: the event commit has no field 'key'
+> local function f(ev) print(ev.id, ev.index, ev.up) end mk.on("node_online", f) mk.on("snapshot", f)
+node: ok, strict: a:1: the event node_online or snapshot has no field 'up'
+> local function f(ev) print(ev.up) end mk.on("node_online", f) f { up = true }
+both: ok
+> local function f(ev) print(ev.up) end mk.on("node_online", f) mk.on("my.event", f)
+both: ok
+> mk.on("my.event", function(ev) print(ev.a) end) mk.on(name, function(ev) print(ev.a) end)
+both: ok
+> mk.on("reload", function(ev) print(ev.a) ev.a = 1 end)
+both: ok
+> local function add(e) e.a = 1 end mk.on("reload", function(ev) add(ev) print(ev.a) end)
+both: ok
+> mk.on("reload", function(ev) ev = other print(ev.a) end)
+both: ok
+> mk.on("commit", function(list) for _, list in ipairs(list) do print(list.a) end end, { batch = 2 })
+both: ok
+]=]
+)

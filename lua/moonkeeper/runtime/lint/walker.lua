@@ -112,7 +112,8 @@ end
 
 function Walker:function_body(parameters, is_method)
   local outer = self.current_function
-  local result = { returns = {} }
+  local result = { returns = {}, uses = 0, parameter = { uses = 0, reads = {} } }
+  parameters = parameters or { result.parameter }
   self.current_function = result
   self:open_scope()
   if is_method then
@@ -123,7 +124,7 @@ function Walker:function_body(parameters, is_method)
   while not self:accept ")" do
     local name, at = self:take()
     if name then
-      self:declare(name, at, parameters and parameters[position])
+      self:declare(name, at, parameters[position])
     end
     self:accept ","
     position = position + 1
@@ -186,7 +187,7 @@ function Walker:call(callee)
 end
 
 -- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
--- expression as the target of an assignment: { variable } or { field }, with a key of lint.Assignments.
+-- expression as the target of an assignment: { variable } or { field, read }, with a key of lint.Assignments.
 function Walker:suffixed_expression()
   local value, target
   if self:accept "(" then
@@ -198,6 +199,9 @@ function Walker:suffixed_expression()
     if variable then
       value = variable.value
       target = { variable = variable.at }
+      if value.uses then
+        value.uses = value.uses + 1
+      end
     else
       value = self.rules.global(name) or UNKNOWN
       target = { variable = name }
@@ -208,12 +212,16 @@ function Walker:suffixed_expression()
       local is_method = self.kind == ":"
       self:take()
       local name, at = self:take()
+      target = { field = name }
+      if value.reads then
+        target.read = { name = name, at = at }
+        table.insert(value.reads, target.read)
+      end
       if self.assigned.fields[name] then
         value = UNKNOWN
       else
         value = self.rules.index(value, name, at, is_method) or UNKNOWN
       end
-      target = { field = name }
     elseif self:accept "[" then
       self.rules.read(value)
       value = UNKNOWN
@@ -278,6 +286,9 @@ function Walker:note_assignment(target)
   end
   if target.field then
     self.found.fields[target.field] = true
+  end
+  if target.read then
+    target.read.is_assignment = true
   end
 end
 
