@@ -24,6 +24,7 @@ static const struct {
     {"list_lua_files", action_list_lua_files, FREE},
     {"read_settings", action_read_settings, FREE},
     {"read_source", action_read_source, FREE},
+    {"read_users_machine", action_read_users_machine, FREE},
     {"cluster_prepare_deploy", action_prepare_deploy, CLUSTER},
     {"cluster_open", action_open, FREE},
     {"cluster_close", action_close, CLUSTER},

@@ -135,6 +135,9 @@ struct target_http {
     const char *method, *target; /* percent-encoded path and query */
     const struct http_field *fields;
     size_t fields_count;
+    /* The token in `fields` with which a simulated node authenticates the request. Without one, the
+     * request is the owner's. */
+    struct bytes token;
     struct bytes body;
     uint64_t timeout_us;
 };

@@ -261,6 +261,11 @@ function Cluster:rollback(name, version) end
 ---@param name string
 ---@return { name: string }?, mk.Error?
 function Cluster:remove_app(name) end
+---Waits for a leader and adds a user, like `moonkeeper users add`. `node:http` can then act as that user.
+---@async
+---@param name string
+---@param permissions string[] For example, `{ "route /orders", "read open/" }`.
+function Cluster:add_user(name, permissions) end
 
 -- Draining and labels -----------------------------------------------------------------------------
 
@@ -990,7 +995,7 @@ function Node:write_file(path, data) end
 ---@param method string
 ---@param path string URL-encoded path and query.
 ---@param body string?
----@param opts {headers: table<string, string>?, timeout_ms: number?}? `headers` has the request headers, and `timeout_ms` defaults to 10000.
+---@param opts {headers: table<string, string>?, timeout_ms: number?, user: string|false|nil}? `headers` has the request headers, and `timeout_ms` defaults to 10000. `user` sends the token of a user from `c:add_user`. `false` sends an invalid token, and skips the test on real processes. By default, the request has all permissions.
 ---@return {status: integer, headers: table<string, string>, body: string}?, mk.Error?
 function Node:http(method, path, body, opts) end
 

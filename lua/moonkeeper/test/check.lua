@@ -77,7 +77,7 @@ local OPTIONS = {
   transfer = { timeout_ms = "number" },
   events = { name = "string", node = "number", since_ms = "number" },
   rpcs = { node = "number", type = "string" },
-  http = { headers = "table", timeout_ms = "number" },
+  http = { headers = "table", timeout_ms = "number", user = true },
   check_no_overlap = { program = true, where = "function", key = "function" },
   check_at_most_once = { program = true, url = "string", where = "function", key = "function" },
   check_at_least_once = {

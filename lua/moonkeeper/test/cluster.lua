@@ -16,6 +16,7 @@ local monitor = require "moonkeeper.test.monitor"
 local Node = require "moonkeeper.test.cluster.node"
 local script_errors = require "moonkeeper.test.script_errors"
 local servers = require "moonkeeper.test.servers"
+local users = require "moonkeeper.test.users"
 
 local LEADER_TIMEOUT_MS = 5000
 -- Whether "cluster_leader" requires that the leader has committed its no-op entry.
@@ -53,6 +54,7 @@ end
 ---@field mock_names table<string, string> The normalized form of each URL of a mock (mocks.lua).
 ---@field monitors test.Monitor[] (monitor.lua)
 ---@field deployed table<string, test.Deployment> The last deployment of each app (apps.lua).
+---@field users table<string, true> By name (users.lua).
 ---@field settings table? The option `settings` of the last c:explore (explore.lua).
 ---@field network servers.Network? (servers.lua)
 local Cluster = { __name = "cluster" }
@@ -104,6 +106,7 @@ function Cluster.new(options, mode)
     mock_names = {},
     monitors = {},
     deployed = {},
+    users = {},
   }, Cluster)
   for id = 1, c.hosts do
     c.members[id] = setmetatable({
@@ -211,6 +214,7 @@ Cluster.remove_app = deployment.remove
 Cluster.drain = maintenance.drain
 Cluster.undrain = maintenance.undrain
 Cluster.set_labels = maintenance.set_labels
+Cluster.add_user = users.add
 Cluster.monitor = monitor.start
 Cluster.explore = explore.explore
 Cluster.inject = inject.inject

@@ -100,6 +100,14 @@ void action_read_source(struct test_request *a)
     sources_close(&sources);
 }
 
+/* read_users_machine [] -> source of the mk.users state machine */
+void action_read_users_machine(struct test_request *a)
+{
+    struct buffer out = {0};
+    write_str(&out, embed_find("moonkeeper/machines/users.sm.lua"));
+    test_request_reply_buffer(a, &out);
+}
+
 /* cluster_prepare_deploy [cluster] -> source of the mk.apps state machine. Also tells the history
  * check and the timeline that scripts run from now on. */
 void action_prepare_deploy(struct test_request *a)

@@ -202,7 +202,7 @@ static void free_fields(struct http_field *fields, uint32_t count)
     free(fields);
 }
 
-/* node_http [cluster, node, method, target, body, [name, value, ...], timeout_ms]
+/* node_http [cluster, node, method, target, body, [name, value, ...], timeout_ms, token]
  *   -> [status, [name, value, ...], body] */
 void action_http(struct test_request *a)
 {
@@ -221,9 +221,10 @@ void action_http(struct test_request *a)
     request.fields = fields;
     request.fields_count = count;
     request.timeout_us = read_ms_as_us(&a->params);
+    request.token = read_str_or_bin(&a->params, VALUE_BYTES_MAX);
     if (request.method == NULL || a->params.err != ERR_OK || target[0] != '/') {
         test_request_fail(a, ERR_INVALID,
-                          "node:http(method, \"/path\", body, { headers, timeout_ms })");
+                          "node:http(method, \"/path\", body, { headers, timeout_ms, user })");
     } else {
         a->cluster->has_other_writers = true;
         t->vtable->http(t, a->node, &request, test_request_forward_reply, a);

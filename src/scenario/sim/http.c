@@ -3,6 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "auth/token.h"
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "scenario/sim/internal.h"
@@ -122,7 +123,34 @@ static void write_fields(const struct target_http *request, struct buffer *out)
     }
 }
 
-static bool submit_request(struct sim_http_request *a, const struct target_http *request)
+/* Identifies the client like a node that requires tokens. Returns false if the node cannot verify
+ * the token yet. *out is valid until the next lookup. */
+static bool authenticate(struct node *node, struct bytes token, struct user *out)
+{
+    if (token.size == 0 || node == NULL) { /* A request to a node that is down fails later. */
+        *out = user_owner;
+        return true;
+    }
+    uint8_t hash[TOKEN_HASH_BYTES];
+    struct errmsg errmsg = {""};
+    token_hash(token, hash);
+    const enum err e = node_find_user(node, hash, out, &errmsg);
+    if (e != ERR_OK) {
+        *out = user_unauthenticated;
+    }
+    return e == ERR_OK || e == ERR_DENIED;
+}
+
+static void reply_unavailable(node_reply_fn reply, void *ctx)
+{
+    struct buffer out = {0};
+    write_http_reply(&out, &(struct http_reply){.status = 503});
+    reply(ctx, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)});
+    buffer_close(&out);
+}
+
+static bool submit_request(struct sim_http_request *a, const struct target_http *request,
+                           const struct user *user)
 {
     struct buffer fields = {0}, path = {0};
     size_t path_size = strcspn(request->target, "?");
@@ -137,6 +165,7 @@ static bool submit_request(struct sim_http_request *a, const struct target_http 
                                          .remote = "192.0.2.1:50000",
                                          .fields = buffer_bytes(&fields),
                                          .body = request->body,
+                                         .user = user,
                                          .chunk = on_chunk,
                                          .done = on_done,
                                          .ctx = a,
@@ -151,6 +180,11 @@ void target_sim_http(struct target *target, uint32_t node, const struct target_h
                      node_reply_fn reply, void *ctx)
 {
     struct target_sim *t = target_sim_of(target);
+    struct user user;
+    if (!authenticate(sim_process_node(target_sim_process(t, node)), request->token, &user)) {
+        reply_unavailable(reply, ctx);
+        return;
+    }
     struct sim_http_request *a = NEW(struct sim_http_request);
     *a = (struct sim_http_request){.target = t,
                                    .node = node,
@@ -159,7 +193,7 @@ void target_sim_http(struct target *target, uint32_t node, const struct target_h
                                    .reply = reply,
                                    .ctx = ctx};
     LIST_INSERT_HEAD(&t->http_requests, a, link);
-    if (submit_request(a, request)) {
+    if (submit_request(a, request, &user)) {
         world_after(cluster_world(t->cluster), request->timeout_us, on_timeout, a, 0);
         return;
     }

@@ -274,3 +274,58 @@ t.describe("a cross-origin request", function()
     t.eq(node:http("POST", "/others", "", from).status, 200)
   end, { modes = { "sim", "real" } })
 end)
+
+t.describe("a request with the option user", function()
+  local function start(mode, n)
+    local c = cluster(mode, n)
+    local node = c:node(n)
+    node:eval [[
+      local function write(request)
+        local _, err = mk.kv.set(request.params.key, 1)
+        return { status = 200, body = ("%s %s"):format(request.user, err and err.code) }
+      end
+      mk.http.route("PUT", "/keys/:key", write, { as_user = true })
+      mk.http.route("PUT", "/public/:key", write, { permission = "public" })
+      mk.http.route("PUT", "/operate/:key", write, { permission = "operate" })
+    ]]
+    c:add_user("ann", { "route /keys", "write a" })
+    return c, node
+  end
+
+  t.it("has the name and the permissions of that user", function(mode)
+    local c <close>, node = start(mode, 3)
+    t.eq(node:http("PUT", "/keys/a", nil, { user = "ann" }).body, "ann nil")
+    t.eq(node:http("PUT", "/keys/b", nil, { user = "ann" }).body, "ann denied")
+    t.eq(node:http("PUT", "/operate/a", nil, { user = "ann" }).status, 403)
+    c:add_user("bob", { "operate" })
+    t.eq(node:http("PUT", "/operate/a", nil, { user = "bob" }).status, 200)
+    t.eq(node:http("PUT", "/keys/a", nil, { user = "bob" }).status, 403)
+  end)
+
+  t.it("reaches only public routes without a valid token", function(mode)
+    local c <close>, node = start(mode, 1)
+    t.eq(node:http("PUT", "/keys/a", nil, { user = false }).status, 401)
+    t.eq(node:http("PUT", "/public/a", nil, { user = false }).body, "nil nil")
+    c:crash(1)
+    t.eq(select(2, node:http("PUT", "/public/a", nil, { user = "ann" })).code, "unreachable")
+  end, { modes = { "sim" } })
+
+  t.it("gets 503 from a node that cannot verify the token", function(mode)
+    local c <close> = cluster(mode, 3)
+    c:isolate(3)
+    c:run_for(5000)
+    t.eq(c:node(3):http("GET", "/any", nil, { user = false }).status, 503)
+  end, { modes = { "sim" } })
+
+  t.it("rejects a misspelled user or permission", function(mode)
+    local c <close>, node = start(mode, 1)
+    local _, err = pcall(node.http, node, "GET", "/any", nil, { user = "anne" })
+    t.match(tostring(err), "routes.lua:%d+: http: unknown user anne")
+    t.match(tostring(select(2, pcall(c.add_user, c, "bob", { "obsreve" }))), "did you mean observe")
+    t.match(
+      tostring(select(2, pcall(c.add_user, c, "bob", "observe"))),
+      "expected a name and a list"
+    )
+    t.match(tostring(select(2, pcall(c.add_user, c, "ann", { "observe" }))), "already exists")
+  end, { modes = { "sim" } })
+end)

@@ -8,6 +8,7 @@ local core = require "moonkeeper.core"
 local driver = require "moonkeeper.test.cluster.driver"
 local expect = require "moonkeeper.test.expect"
 local names = require "moonkeeper.util.names"
+local users = require "moonkeeper.test.users"
 
 local HTTP_TIMEOUT_MS = 10000
 
@@ -225,6 +226,12 @@ function Node:http(method, path, body, opts)
     fields[#fields + 1] = name
     fields[#fields + 1] = tostring(value)
   end
+  local token = ""
+  if opts.user ~= nil then
+    token = users.find_token(self.cluster, opts.user)
+    fields[#fields + 1] = "authorization"
+    fields[#fields + 1] = "Bearer " .. token
+  end
   local reply, err = try(
     "node_http",
     self.cluster.number,
@@ -233,7 +240,8 @@ function Node:http(method, path, body, opts)
     path,
     body or "",
     fields,
-    opts.timeout_ms or HTTP_TIMEOUT_MS
+    opts.timeout_ms or HTTP_TIMEOUT_MS,
+    token
   )
   if not reply then
     return nil, err
