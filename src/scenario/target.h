@@ -248,8 +248,9 @@ struct target_vtable {
     const char *(*failure)(struct target *t);
     /* Appends the last lines_max timeline lines. */
     void (*timeline)(struct target *t, uint32_t lines_max, struct buffer *out);
-    /* Calls script_host_list_open_calls() for each running node. May be NULL. */
-    void (*list_open_calls)(struct target *t, struct buffer *out);
+    /* Appends a newline and a sentence for each possible cause of a failure: a function that waits
+     * for a task or timer, or a script that depends on the wall clocks. May be NULL. */
+    void (*list_hints)(struct target *t, struct buffer *out);
     /* Sets the callback for new timeline lines. NULL disables it. */
     void (*set_live)(struct target *t, void (*live)(void *ctx, const char *line), void *ctx);
     /* Returns the trace hash, or 0 in real mode. */

@@ -147,6 +147,8 @@ struct script_observer {
     /* Called when scripts begin or cease to hold "leadership", "the lock NAME" or "the singleton
      * NAME". */
     void (*lease)(void *ctx, const char *name, bool is_held);
+    /* Called when code that the user has written reads the wall clock. */
+    void (*wall_clock)(void *ctx, const char *file, int line);
     /* Called by script_host_reply(), which discards the reply if the result is false. */
     bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };

@@ -1,5 +1,6 @@
 #include "sim/sim_scripts.h"
 
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -329,6 +330,12 @@ static void observe_lease(void *ctx, const char *name, bool is_held)
     script_actions_add_lease(s->process->options.actions, get_origin(s), name, is_held);
 }
 
+static void observe_wall_clock(void *ctx, const char *file, int line)
+{
+    struct sim_process *p = ((struct sim_scripts *)ctx)->process;
+    snprintf(p->wall_clock_reader, sizeof p->wall_clock_reader, "%s:%d", file, line);
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static struct script_host *new_host(struct sim_scripts *s)
@@ -364,6 +371,7 @@ static struct script_host *new_host(struct sim_scripts *s)
                      .commit = observe_commit,
                      .event = observe_event,
                      .lease = observe_lease,
+                     .wall_clock = observe_wall_clock,
                      .accepts_reply = accepts_reply},
     });
 }

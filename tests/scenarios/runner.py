@@ -358,6 +358,22 @@ class Failures(Runner):
             output = self.assert_fails(start + failure, "app.lua:3; if that is not intended")
             self.assertIn("cancel the task before returning", output)
 
+    def test_failure_shows_the_clocks_if_the_script_has_read_one(self):
+        start = "local c <close> = t.cluster { n = 2, %s } c:start() c:wait_leader() "
+        app = start % "scripts = { 'app.lua' }"
+        skew = "local now = require('moonkeeper').time.wall_ms() "
+        skew += "c:set_wall(1, now + 5000) c:set_wall(2, now - 2000) "
+        for call in "mk.time.wall_ms()", "os.time()", "os.date()":
+            self.file(f"local mk = require 'moonkeeper'\nlocal _ = {call}", "app.lua")
+            output = self.assert_fails(app + skew + "c:crash(1) t.fail 'late'", "app.lua:2 reads")
+            self.assertRegex(output, r"is \+(4999|500[01]) ms on n1, -(1999|200[01]) ms on n2")
+        self.file("require('moonkeeper').task.sleep_until(0) os.date('%c', 0)", "app.lua")
+        cron = "scripts = { 'bundled:cron' }, config = { jobs = { %s } }"
+        job = "{ name = 'a', schedule = '0 0 1 1 *', argv = { 'a' } }"
+        for body in app, start % (cron % job):
+            output = self.assert_fails(body + "c:run_for(3000) t.fail 'late'", "late")
+            self.assertNotIn("reads the wall clock", output)
+
     def test_background_task_error_fails_the_test(self):
         self.assert_fails(
             "require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"

@@ -168,11 +168,31 @@ static void sim_timeline(struct target *target, uint32_t lines_max, struct buffe
     cluster_timeline(target_sim_of(target)->cluster, lines_max, out);
 }
 
-static void sim_list_open_calls(struct target *target, struct buffer *out)
+static void add_clock_hint(const struct target_sim *t, const char *reader, struct buffer *out)
+{
+    struct stage *stage = &t->stage->stage;
+    const int64_t test_ms = stage->start_wall_ms + (int64_t)(stage->vtable->now_us(stage) / 1000);
+    buffer_add_format(out, "\n%s reads the wall clock, whose offset from the test's is", reader);
+    for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
+        buffer_add_format(out, "%s %+lld ms on n%u", node > 1 ? "," : "",
+                          (long long)(target_sim_wall_ms(&t->target, node) - test_ms), node);
+    }
+    buffer_add_format(out, "; c:set_wall(nil, unix_ms) sets the clocks of all nodes");
+}
+
+static void sim_list_hints(struct target *target, struct buffer *out)
 {
     const struct target_sim *t = target_sim_of(target);
+    const char *clock_reader = NULL;
     for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
-        sim_process_list_open_calls(target_sim_process(t, node), out);
+        struct sim_process *p = target_sim_process(t, node);
+        sim_process_list_open_calls(p, out);
+        if (clock_reader == NULL) {
+            clock_reader = sim_process_wall_clock_reader(p);
+        }
+    }
+    if (clock_reader != NULL) {
+        add_clock_hint(t, clock_reader, out);
     }
 }
 
@@ -257,7 +277,7 @@ static const struct target_vtable sim_vtable = {
     .failure = sim_failure,
     .show_scripts = sim_show_scripts,
     .timeline = sim_timeline,
-    .list_open_calls = sim_list_open_calls,
+    .list_hints = sim_list_hints,
     .set_live = sim_set_live,
     .trace_hash = sim_trace_hash,
     .http_servers = target_sim_http_servers,

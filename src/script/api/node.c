@@ -13,6 +13,7 @@
 #include "script/core/report.h"
 #include "script/core/secrets.h"
 #include "script/core/thread.h"
+#include "script/debug/task_info.h"
 #include "script/hooks/uncaught.h"
 #include "script/outage.h"
 #include "script/sandbox/display.h"
@@ -313,7 +314,7 @@ static int core_clock_dispute(lua_State *L)
 /* wall_ms() -> Unix time */
 static int core_wall_ms(lua_State *L)
 {
-    lua_pushinteger(L, (lua_Integer)clock_wall_ms(thread_app(L)->host->options.clock));
+    lua_pushinteger(L, task_info_read_wall_ms(L));
     return 1;
 }
 

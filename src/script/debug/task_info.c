@@ -4,6 +4,8 @@
 #include <string.h>
 
 #include "base/text.h"
+#include "script/core/bundled.h"
+#include "script/core/thread.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/span.h"
 #include "wire/map.h"
@@ -79,6 +81,18 @@ void task_info_set_origin(lua_State *L, struct task *task)
     if (!task_info_locate(L, &task->origin) && creator != NULL) {
         task->origin = creator->origin;
     }
+}
+
+int64_t task_info_read_wall_ms(lua_State *L)
+{
+    const struct app *app = thread_app(L);
+    const struct script_observer *observer = &app->host->options.observer;
+    lua_Debug caller;
+    if (observer->wall_clock != NULL && !is_bundled_path(app->path) &&
+        lua_getstack(L, 1, &caller) && lua_getinfo(L, "Sl", &caller) && is_script_frame(&caller)) {
+        observer->wall_clock(observer->ctx, task_info_file(&caller), caller.currentline);
+    }
+    return clock_wall_ms(app->host->options.clock);
 }
 
 /* Returns the task's thread at a nesting depth of at most nest_count. Depth 0 is the innermost. */

@@ -13,6 +13,9 @@ bool task_info_locate(lua_State *L, struct task_location *out);
 bool task_info_locate_function(lua_State *L, int index, struct task_location *out);
 /* Sets the origin of a task that L has just spawned. Stack: [-0, +0]. */
 void task_info_set_origin(lua_State *L, struct task *task);
+/* Returns the Unix time in ms for the running C function. Tells the observer if the user's script is
+ * its caller. Stack: [-0, +0]. */
+int64_t task_info_read_wall_ms(lua_State *L);
 
 /* Appends {id, parent, app, kind, label, origin, wait, target, location, traceback, age_ms,
  * wait_ms, due_ms, canceled, internal}. The task must not be running. */

@@ -8,6 +8,7 @@
 #include "script/core/host.h"
 #include "script/core/report.h"
 #include "script/core/thread.h"
+#include "script/debug/task_info.h"
 #include "script/sandbox/coroutine.h"
 #include "script/sandbox/display.h"
 #include "script/sandbox/ordered.h"
@@ -178,7 +179,7 @@ static int virtual_time(lua_State *L)
         lua_call(L, 1, 1);
         return 1;
     }
-    lua_pushinteger(L, clock_wall_ms(thread_app(L)->host->options.clock) / 1000);
+    lua_pushinteger(L, task_info_read_wall_ms(L) / 1000);
     return 1;
 }
 
@@ -187,8 +188,7 @@ static int virtual_time(lua_State *L)
 static int virtual_date(lua_State *L)
 {
     const char *format = luaL_optstring(L, 1, "%c");
-    lua_Integer when = luaL_optinteger(
-        L, 2, (lua_Integer)(clock_wall_ms(thread_app(L)->host->options.clock) / 1000));
+    lua_Integer when = luaL_opt(L, luaL_checkinteger, 2, task_info_read_wall_ms(L) / 1000);
     lua_pushvalue(L, lua_upvalueindex(1));
     lua_pushfstring(L, "%s%s", format[0] == '!' ? "" : "!", format);
     lua_pushinteger(L, when);

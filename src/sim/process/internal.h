@@ -60,6 +60,7 @@ struct sim_process {
     struct sim_clock clock;
     struct sim_executor executor;
     uint64_t host_crashes;
+    char wall_clock_reader[80]; /* see sim_process_wall_clock_reader() */
 
     struct guardian_page page;
     bool guardian;                /* alive */

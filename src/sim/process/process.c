@@ -301,6 +301,11 @@ void sim_process_list_open_calls(struct sim_process *p, struct buffer *out)
     }
 }
 
+const char *sim_process_wall_clock_reader(const struct sim_process *p)
+{
+    return p->wall_clock_reader[0] != 0 ? p->wall_clock_reader : NULL;
+}
+
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request)
 {
     return has_scripts(p) ? script_host_http(sim_scripts_host(p->scripts), request) : 0;
