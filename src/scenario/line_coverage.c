@@ -47,6 +47,11 @@ struct coverage *line_coverage_begin(enum line_coverage_scope scope)
     return c;
 }
 
+static bool is_third_party(const struct coverage_file *file)
+{
+    return has_prefix(file->path, "lua_modules/") || strstr(file->path, "/lua_modules/") != NULL;
+}
+
 void line_coverage_finish_take(struct coverage *c, struct buffer *out)
 {
     if (c == NULL) {
@@ -54,6 +59,10 @@ void line_coverage_finish_take(struct coverage *c, struct buffer *out)
     }
     const struct coverage_file *file;
     SLIST_FOREACH (file, &c->files, link) {
+        /* The test precedes realpath(), because the directory may be a symbolic link. */
+        if (is_third_party(file)) {
+            continue;
+        }
         char *absolute = file->is_embedded ? NULL : realpath(file->path, NULL);
         write_text(out, absolute != NULL ? absolute : file->path);
         write_bool(out, file->is_embedded);

@@ -164,6 +164,16 @@ class Coverage(unittest.TestCase):
             )
         self.assertEqual(files["v2/unused.lua"], {1: 0})
 
+    def test_lua_modules_are_omitted(self):
+        self.write_app("app")
+        self.write("rocks/share/lua/5.4/util.lua", UTIL)
+        os.remove(os.path.join(self.directory, "app/util.lua"))
+        os.symlink("../rocks", os.path.join(self.directory, "app/lua_modules"))
+        deploy = 't.ok(c:deploy("app", "app/main.lua", { trial_ms = 100 }))'
+        for arguments in {"options": 'scripts = { "app/main.lua" }'}, {"body": deploy}:
+            self.run_test("--coverage", **arguments)
+            self.assertEqual(set(self.counts()), {"app/main.lua", "app/counter.sm.lua"})
+
     def test_embedded_files_are_copied_and_the_library_is_optional(self):
         cron = 'scripts = { "bundled:cron" }, config = { jobs = {} }'
         self.run_test("--coverage", options=cron)
