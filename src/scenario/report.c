@@ -358,34 +358,43 @@ void report_summary(const struct suite *s, const struct report_style *style, str
 
 /* ---- TAP ------------------------------------------------------------------------------------- */
 
+/* The prove of Debian 12 rejects version 14. */
 void report_tap_plan(const struct suite *s, struct buffer *out)
 {
-    buffer_add_format(out, "TAP version 14\n1..%u\n", s->cases_count);
+    buffer_add_format(out, "TAP version 13\n1..%u\n", s->cases_count);
 }
 
-/* Appends a YAML literal block. The indentation is explicit because the text may start with spaces.
- * Consumes text. */
+/* prove ends a block at an empty line, unless that is indented too. */
+static void add_yaml_line(void *ctx, struct bytes line)
+{
+    struct buffer *out = ctx;
+    buffer_add_format(out, "    %.*s\n", (int)line.size, (const char *)line.data);
+}
+
+/* Appends a YAML literal block. Omits the white space at the start of the text, which would require
+ * an indentation indicator that prove cannot read. Consumes text. */
 static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
 {
-    if (text->size > 0) {
-        struct buffer plain = {0};
-        add_sanitized(&plain, buffer_bytes(text));
-        buffer_add_format(out, "  %s: |2\n", key);
-        add_indented(out, 4, buffer_bytes(&plain));
-        buffer_close(&plain);
+    struct buffer plain = {0};
+    add_sanitized(&plain, buffer_bytes(text));
+    const char *start = buffer_text(&plain);
+    start += strspn(start, " \t\n");
+    if (*start != 0) {
+        buffer_add_format(out, "  %s: |\n", key);
+        each_line(bytes_of_string(start), add_yaml_line, out);
     }
+    buffer_close(&plain);
     buffer_close(text);
 }
 
-/* Appends the test name, escaping characters that TAP would parse as a directive. */
-static void add_description(struct buffer *out, const struct suite_case *c)
+/* Appends text to a result line, escaping characters that TAP would parse as a directive. */
+static void add_tap_text(struct buffer *out, struct bytes text)
 {
-    buffer_add_format(out, "%s: ", c->file->path);
-    for (const char *at = suite_case_definition(c)->name; *at != 0; at++) {
-        if (*at == '#' || *at == '\\') {
+    for (size_t i = 0; i < text.size; i++) {
+        if (text.data[i] == '#' || text.data[i] == '\\') {
             buffer_add_u8(out, '\\');
         }
-        buffer_add_u8(out, *at == '\n' ? ' ' : (uint8_t)*at);
+        buffer_add_u8(out, text.data[i] == '\n' ? ' ' : text.data[i]);
     }
 }
 
@@ -394,11 +403,13 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
 {
     buffer_add_format(out, "%s %u - ", c->failed > 0 ? "not ok" : "ok",
                       (unsigned)(c - s->cases) + 1);
-    add_description(out, c);
+    add_tap_text(out, bytes_of_string(c->file->path));
+    buffer_add_format(out, ": ");
+    add_tap_text(out, bytes_of_string(suite_case_definition(c)->name));
     if (c->failed == 0) {
         if (c->skipped > 0) {
             buffer_add_format(out, " # SKIP ");
-            buffer_add_bytes(out, buffer_bytes(&c->skip_reason));
+            add_tap_text(out, buffer_bytes(&c->skip_reason));
         }
         buffer_add_u8(out, '\n');
         return;

@@ -420,14 +420,27 @@ class Formats(Runner):
         self.assertEqual(
             lines,
             [
-                "TAP version 14",
+                "TAP version 13",
                 "1..3",
                 f"ok 1 - {path}: passes",
                 f"not ok 2 - {path}: fails",
                 f'ok 3 - {path}: needs processes # SKIP needs mode "real"',
             ],
         )
-        self.assertIn(f"  message: |2\n    {path}:3: got 1, expected 2\n", output)
+        self.assertIn(f"  message: |\n    {path}:3: got 1, expected 2\n", output)
+
+    @unittest.skipUnless(shutil.which("prove"), "requires prove")
+    def test_prove_accepts_the_tap_output(self):
+        fails = """t.it("fails # todo", function()
+          t.cluster { n = 1 }:start()
+          print "a"
+          t.fail "first\\n\\n...\\n  last"
+        end)
+        t.it("is pending", function() t.pending "first\\nok 9" end)
+        """
+        path = self.file(self.run_text(HEAD + fails + PASSES, "--format", "tap", code=1).stdout)
+        output = subprocess.run(["prove", "--exec", "cat", path], capture_output=True, text=True)
+        self.assertRegex(output.stdout, r"Tests: 3 Failed: 1\)\n  Failed test:  1\nFiles=1")
 
     def test_junit_output(self):
         output = self.run_text(TWO + SKIPS, "--format", "junit", code=1).stdout
