@@ -178,6 +178,8 @@ local function on_call(id, slot, count)
 end
 
 local NIL = { { name = "nil" }, text = "declared" }
+-- The results of the functions with the option `check`, which are nil after a failure without it.
+local IS_CHECKABLE = { ["mk.RunResult"] = true, ["mk.HttpResponse"] = true }
 
 local function on_return(id, slot, count)
   local signature = signatures[id]
@@ -188,6 +190,9 @@ local function on_return(id, slot, count)
   local has_failed = count > 1 and read(slot + 1) == "nil"
   if not has_failed and not is_due(signature) then
     return
+  end
+  if has_failed and IS_CHECKABLE[first[1].name] then
+    signature.results[1] = { NIL[1], first[1] }
   end
   for i = #signature.results + 1, signature.is_variadic and 0 or count do
     signature.results[i] = NIL

@@ -21,7 +21,8 @@ local function update(zone, request)
     return 8 -- NXRRSET
   end
   local token = request.second[4].data
-  t.ge(tonumber(token:sub(2)), tonumber((zone.token or " 0"):sub(2)), "the token never decreases")
+  local previous = tonumber((zone.token or " 0"):sub(2))
+  t.ge(assert(tonumber(token:sub(2))), assert(previous), "the token never decreases")
   zone.token, zone.node = token, request.second[2].data:byte(4)
   return 0
 end
@@ -36,7 +37,7 @@ local function start()
     if not message then
       return
     end
-    local request, mac = dns.verify(KEY, message)
+    local request, mac = assert(dns.verify(KEY, message))
     local code, answers = 0, {}
     if request.flags == dns.UPDATE then
       c:run_for(zone.delay_ms or 0)

@@ -26,7 +26,7 @@ mk.config.declare {
 -- Even a clean exit raises an error, because work that returns does not run again until the next election.
 local function run(program)
   local process = assert(mk.exec.spawn(program.argv, { stop_ms = program.stop_ms }))
-  local status = process:wait()
+  local status = assert(process:wait())
   if status.signal then
     error(("%s was killed by signal %s"):format(program.name, status.signal), 0)
   end

@@ -75,6 +75,7 @@ local function promote(redis, held)
   if failure then
     return nil, failure
   end
+  ---@type any, any
   local ok, err = has_current_data(redis, safe_epoch)
   if ok then
     ok, err = redis:call("REPLICAOF", "NO", "ONE")
@@ -211,7 +212,7 @@ mk.health.monitor(function()
   if is_healthy then
     return {}
   end
-  local cause = err.message
+  local cause = assert(err).message
   return {
     redis = { severity = "warning", after_ms = 10000, cause = cause, remedy = "See Redis's log" },
   }

@@ -6,6 +6,9 @@
 -- Times are in milliseconds. Functions marked @async can yield and must be called from a task.
 -- Hooks, timers and the main chunk all run in tasks. Operational failures return nil and an error.
 -- Invalid arguments and cancellation raise errors.
+--
+-- A function with the option `check` declares its result as never nil. The language server cannot select
+-- a type by an option, and would otherwise warn about every call with `check = true`.
 
 ---@class mk
 local mk = {}
@@ -60,7 +63,7 @@ mk.unstable = {}
 ---@field machine string? Call a commit hook only for commands sent to this state machine.
 ---@field cmd string? Call a commit hook only for commands with this name.
 ---@field include_rejected boolean? Call a commit hook also for rejected and duplicate commands.
----@field on_gap (async fun(gap: mk.Gap))? Called in place of a commit hook for entries that are no longer in the log.
+---@field on_gap (async fun(gap: mk.Gap): ...)? Called in place of a commit hook for entries that are no longer in the log.
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field batch integer? Call a commit hook with a list of at most this many events, up to 1000.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
@@ -76,30 +79,30 @@ function Hook:remove() end
 -- Registers fn as a hook for an event. A hook that is registered inside leader-only work, a singleton or a
 -- subscription handler is removed when that work ends.
 ---@param event mk.EventName names of custom events must contain a dot
----@param fn async fun(ev: table)
+---@param fn async fun(ev: table): ...
 ---@param opts mk.HookOptions?
 ---@return mk.Hook
----@overload fun(event: "leader_elected", fn: (async fun(ev: mk.LeaderElectedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "leader_ready", fn: (async fun(ev: mk.LeaderReadyEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "leader_lost", fn: (async fun(ev: mk.LeaderLostEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "term_change", fn: (async fun(ev: mk.TermChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "role_change", fn: (async fun(ev: mk.RoleChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "step_down", fn: (async fun(ev: mk.StepDownEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "election_started", fn: (async fun(ev: mk.ElectionStartedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "member_removed", fn: (async fun(ev: mk.MemberRemovedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "reload", fn: (async fun(ev: mk.ReloadEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "error", fn: (async fun(ev: mk.ErrorEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "leader_elected", fn: (async fun(ev: mk.LeaderElectedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "leader_ready", fn: (async fun(ev: mk.LeaderReadyEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "leader_lost", fn: (async fun(ev: mk.LeaderLostEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "term_change", fn: (async fun(ev: mk.TermChangeEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "role_change", fn: (async fun(ev: mk.RoleChangeEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "step_down", fn: (async fun(ev: mk.StepDownEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "election_started", fn: (async fun(ev: mk.ElectionStartedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "commit", fn: (async fun(ev: mk.CommitEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_removed", fn: (async fun(ev: mk.MemberRemovedEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "reload", fn: (async fun(ev: mk.ReloadEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent): ...), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "error", fn: (async fun(ev: mk.ErrorEvent): ...), opts: mk.HookOptions?): mk.Hook
 function mk.on(event, fn, opts) end
 
 -- Delivers a custom event to all apps on this node. Hooks receive the payload as
@@ -140,7 +143,7 @@ function Holder:release() end
 
 -- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
 ---@param name string
----@param fn async fun(lead: mk.Holder)
+---@param fn async fun(lead: mk.Holder): ...
 ---@param opts mk.LeadOptions?
 ---@return mk.Hook
 function mk.while_leader(name, fn, opts) end
@@ -202,7 +205,7 @@ function Channel:recv(ms) end
 mk.task = {}
 -- Runs fn in a child of the current task. A task finishes only after its children do, and cancels
 -- them if it fails or is canceled. Tasks spawned by the main chunk belong to the app.
----@param fn async fun(...)
+---@param fn async fun(...): ...
 ---@return mk.Task
 function mk.task.spawn(fn, ...) end
 -- Runs fn in a task that belongs to the app instead of the current task. When the app stops, the task is
@@ -226,7 +229,7 @@ function mk.task.sleep_until(wall_ms) end
 ---@async
 function mk.task.checkpoint() end
 -- Registers fn to run when the current task finishes. Deferred functions run in reverse order.
----@param fn async fun()
+---@param fn async fun(): ...
 function mk.task.defer(fn) end
 -- Calls fn like `pcall`, but propagates the cancellation of the current task.
 ---@param fn function
@@ -235,7 +238,7 @@ function mk.task.try(fn, ...) end
 -- Runs fn, waits for all tasks that it spawned, and returns its results. The first error cancels
 -- the remaining tasks and is propagated.
 ---@async
----@param fn async fun(...)
+---@param fn async fun(...): ...
 ---@return any ...
 function mk.task.scope(fn, ...) end
 -- Runs fn, waits for the tasks that it spawned, and returns its results. If that takes more than ms
@@ -243,7 +246,7 @@ function mk.task.scope(fn, ...) end
 -- processes started by fn have finished when the call returns.
 ---@async
 ---@param ms number
----@param fn async fun(...)
+---@param fn async fun(...): ...
 ---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
@@ -253,7 +256,7 @@ function mk.task.with_timeout(ms, fn, ...) end
 ---@generic T, R
 ---@param list T[]
 ---@param limit integer maximum number of concurrent calls, each of which includes the tasks that it spawns
----@param fn async fun(item: T, index: integer): R
+---@param fn (async fun(item: T, index: integer): R, any)
 ---@return R[]? results, any err, table<integer, any>? errors, table<integer, R>? partial
 function mk.task.map(list, limit, fn) end
 -- Creates an event for synchronizing tasks.
@@ -273,12 +276,12 @@ function Timer:cancel() end
 mk.timer = {}
 -- Calls fn every ms milliseconds. Calls never overlap.
 ---@param ms number
----@param fn async fun()
+---@param fn async fun(): ...
 ---@return mk.Timer
 function mk.timer.every(ms, fn) end
 -- Calls fn once after ms milliseconds.
 ---@param ms number
----@param fn async fun()
+---@param fn async fun(): ...
 ---@return mk.Timer
 function mk.timer.after(ms, fn) end
 
@@ -582,14 +585,14 @@ function mk.kv.watch(prefix, opts) end
 -- repeated later with the latest value of its key, and the other calls continue in the meantime.
 ---@async
 ---@param prefix string
----@param fn async fun(name: string?, value: any, version: integer?)
+---@param fn async fun(name: string?, value: any, version: integer?): ...
 function mk.kv.follow(prefix, fn) end
 -- Creates or resumes a [durable subscription](kv.md#durable-subscriptions) and calls fn(changes, lead)
 -- on the leader for each batch. Removing the hook stops delivery but keeps the subscription. In an
 -- `as_user` route, the call fails with `denied`.
 ---@param name string up to 48 letters, digits, `_`, `-` and `.`
 ---@param prefix string
----@param fn async fun(changes: mk.KvChange[], lead: mk.Holder)
+---@param fn async fun(changes: mk.KvChange[], lead: mk.Holder): ...
 ---@param opts mk.SubscribeOptions?
 ---@return mk.Hook? hook, mk.Error? err
 function mk.kv.subscribe(name, prefix, fn, opts) end
@@ -681,6 +684,7 @@ function mk.lock.acquire(name, opts) end
 ---@param opts mk.LockWithOptions?
 ---@param fn async fun(lock: mk.Holder): ...
 ---@return any ...
+---@overload async fun(name: string, fn: (async fun(lock: mk.Holder): ...)): ...
 function mk.lock.with(name, opts, fn) end
 
 -- Singletons --------------------------------------------------------------------------------------
@@ -701,7 +705,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field renew_ms integer? Renewal interval. Default: normally 2000, or at most a tenth of an explicit TTL.
 ---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
----@field prepare (async fun())? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
+---@field prepare (async fun(): ...)? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
 ---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
 
@@ -740,7 +744,7 @@ function Singleton:stop(opts) end
 -- Makes this node a candidate to run fn. All apps in the cluster share one namespace for singleton
 -- names.
 ---@param name string
----@param fn async fun(holder: mk.Holder, singleton: mk.Singleton)
+---@param fn async fun(holder: mk.Holder, singleton: mk.Singleton): ...
 ---@param opts mk.SingletonOptions?
 ---@return mk.Singleton
 function mk.singleton(name, fn, opts) end
@@ -820,21 +824,21 @@ function Process:read_line(ms) end
 mk.exec = {}
 -- Runs a program to completion. Without `check`, returns nil and an error if it cannot be started.
 ---@async
----@param argv string[]
+---@param argv (string|number)[]
 ---@param opts mk.RunOptions?
----@return mk.RunResult? result, mk.Error? err
+---@return mk.RunResult result, mk.Error? err
 function mk.exec.run(argv, opts) end
 -- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`
 -- or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
 -- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
----@param argv string[]
+---@param argv (string|number)[]
 ---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, user: string?, net_admin: boolean?, [string]: mk.UnknownOption}?
 ---@return true
 function mk.exec.defer(argv, opts) end
 -- Starts a program. The process is stopped when the calling task finishes.
 ---@async
----@param argv string[]
+---@param argv (string|number)[]
 ---@param opts mk.SpawnOptions?
 ---@return mk.Process? process, mk.Error? err
 function mk.exec.spawn(argv, opts) end
@@ -993,19 +997,19 @@ mk.http = {}
 -- `unreachable`, `timeout`, `too_large`, `invalid` (malformed URL or unusable TLS file), `io`, `busy`.
 ---@async
 ---@param opts mk.HttpRequestOptions
----@return mk.HttpResponse? response, mk.Error? err
+---@return mk.HttpResponse response, mk.Error? err
 function mk.http.request(opts) end
 -- Sends a GET request.
 ---@async
 ---@param url string
 ---@param opts mk.HttpOptions?
----@return mk.HttpResponse? response, mk.Error? err
+---@return mk.HttpResponse response, mk.Error? err
 function mk.http.get(url, opts) end
 -- Sends a POST request.
 ---@async
 ---@param url string
 ---@param opts mk.HttpOptions?
----@return mk.HttpResponse? response, mk.Error? err
+---@return mk.HttpResponse response, mk.Error? err
 function mk.http.post(url, opts) end
 
 ---@class mk.HttpRequest
@@ -1224,7 +1228,7 @@ local Handler = {}
 function Handler:remove() end
 -- Registers the handler for a topic. Only one app on each node can handle a given topic.
 ---@param topic string
----@param fn async fun(payload: any, from: string): any
+---@param fn async fun(payload: any, from: string): ...
 ---@return mk.Handler
 function mk.cluster.handle(topic, fn) end
 
@@ -1453,7 +1457,7 @@ function mk.metrics.histogram(name, labels, opts) end
 -- Registers a command for `moonkeeper apps call`, or replaces the command with this name. The function
 -- receives a list of strings and `{ user }`, and returns up to 240 KiB of data, or nil and an error.
 ---@param name string
----@param fn async fun(args: string[], caller: { user: string }): any
+---@param fn async fun(args: string[], caller: { user: string }): ...
 ---@param opts mk.CommandOptions
 function mk.command(name, fn, opts) end
 
@@ -1547,7 +1551,7 @@ function mk.history.record(kind, message, opts) end
 function mk.on_reload(fn) end
 -- Sets the function that undoes the app's changes to the host. It runs when the app is
 -- removed or replaced by a different script, after its leases have been released.
----@param fn async fun()
+---@param fn async fun(): ...
 function mk.on_remove(fn) end
 -- Result of the previous generation's mk.on_reload callback, or nil.
 ---@type any
