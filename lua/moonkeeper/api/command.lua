@@ -82,13 +82,15 @@ local function authorize(request)
   if request.is_read and not declared.read_only then
     return fail("denied", 'the command "%s" is not read-only', name)
   end
-  if #request.args < declared.min or #request.args > (declared.max or math.huge) then
+  if declared.max == 0 and #request.args > 0 then
     return fail(
       "invalid",
-      "%s takes %s",
-      name,
-      declared.max == 0 and "no arguments" or declared.arguments
+      '%s takes no arguments; to accept some, give mk.command an option such as arguments = "NAME [KEY...]"',
+      name
     )
+  end
+  if #request.args < declared.min or #request.args > (declared.max or math.huge) then
+    return fail("invalid", "%s takes %s", name, declared.arguments)
   end
   return command
 end

@@ -72,7 +72,12 @@ static int search_embedded(lua_State *L)
             return 2;
         }
     }
-    lua_pushfstring(L, "no built-in module '%s'", module);
+    /* The remedy precedes the list of paths, whose end may be cut off. */
+    lua_pushfstring(L,
+                    "no built-in module '%s'\n\t"
+                    "C modules cannot be loaded; use a library in pure Lua, or run a program with "
+                    "mk.exec.run",
+                    module);
     return 1;
 }
 

@@ -37,6 +37,16 @@ t.it("invalid declarations are rejected", function()
   t.eq(t.ok(node:status()).apps[1].a8, { 8 })
 end)
 
+t.it("a command without declared arguments says how to declare them", function()
+  local _ <close>, node = start()
+  node:eval 'mk.command("a", print, { help = "" }) mk.command("b", print, { help = "", arguments = "KEY" })'
+  t.match(
+    select(2, pcall(node.call, node, "eval", "a", "x")),
+    "takes no arguments; .* arguments = "
+  )
+  t.match(select(2, pcall(node.call, node, "eval", "b")), "b takes KEY$")
+end)
+
 t.it("the runtime's fields of the status cannot be replaced", function()
   local c <close>, node = start()
   t.ok(c:deploy("app", APP, { trial_ms = 0 }))

@@ -78,6 +78,7 @@ t.describe("reload", function()
     local bare = t.ok(c:reload(1, { scripts = { script.script } }))
     t.eq(bare[1].outcome, "failed")
     t.match(bare[1].error, "module 'greeting' not found")
+    t.match(bare[1].error, "C modules cannot be loaded; use a library in pure Lua")
     t.eq(t.ok(c:reload(1, { scripts = { script }, force = true }))[1].outcome, "reloaded")
   end, { modes = { "sim", "real" } })
 
