@@ -170,13 +170,6 @@ static bool is_config_error(const char *failure)
     return strncmp(failure, "config: ", strlen("config: ")) == 0;
 }
 
-/* Matches an uncaught "module not found" error from require. */
-static bool is_missing_module_error(const char *failure)
-{
-    const char *module = strstr(failure, "module '");
-    return module != NULL && strstr(module, "' not found:") != NULL;
-}
-
 static void list_commit_filters(const struct app *app, struct script_declarations *out)
 {
     const struct hook *hook;
@@ -208,8 +201,7 @@ static enum err fill_check_result(struct app *app, struct script_check_result *o
         return ERR_OK;
     }
     out->config_invalid = app->declared && !app->config_valid;
-    out->config_incomplete = app->missing_settings || is_config_error(app->failure) ||
-                             is_missing_module_error(app->failure);
+    out->config_incomplete = app->missing_settings || is_config_error(app->failure);
     buffer_add_format(&out->error, "%s", app->failure);
     return ERR_INVALID;
 }

@@ -312,7 +312,7 @@ struct script_check {
 struct script_check_result {
     bool declared;       /* mk.config.declare was called */
     bool config_invalid; /* configuration violates the declared schema */
-    /* A setting or module was missing, so a complete configuration may fix the error. */
+    /* A setting was missing, so a complete configuration may fix the error. */
     bool config_incomplete;
     bool blocked;           /* the main chunk blocked before finishing */
     char location[128];     /* blocking location, e.g. " (at worker.lua:7)" */

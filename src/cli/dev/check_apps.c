@@ -268,27 +268,52 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
 
-enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg)
+/* Matches an uncaught "module not found" error from require. */
+static bool is_missing_module_error(const char *failure)
 {
-    enum err e = script_check(path, errmsg);
-    e = e != ERR_OK ? e : settings_file_check_is_script(path, errmsg);
+    const char *module = strstr(failure, "module '");
+    return module != NULL && strstr(module, "' not found:") != NULL;
+}
+
+static int report_script_error(const struct cli *cli, enum err e, const char *path,
+                               const char *error)
+{
+    struct buffer text = {0};
+    if (strncmp(error, path, strlen(path)) != 0) {
+        buffer_add_format(&text, "%s: ", path);
+    }
+    buffer_add_format(&text, "%s", error);
+    const char *hint = NULL;
+    if (is_missing_module_error(error)) {
+        hint = "Add the module to the app. If a node's lua_path provides it, check the node's "
+               "configuration with moonkeeper lint -c FILE";
+    }
+    int exit_code = cli_fail(cli, e, buffer_text(&text), hint);
+    buffer_close(&text);
+    return exit_code;
+}
+
+int check_script(const struct cli *cli, const char *path, struct buffer *notes)
+{
+    struct errmsg errmsg = {""};
+    enum err e = script_check(path, &errmsg);
+    e = e != ERR_OK ? e : settings_file_check_is_script(path, &errmsg);
     if (e != ERR_OK) {
-        return e;
+        return cli_fail(cli, e, errmsg.text, NULL);
     }
     char name[SCRIPT_NAME_MAX];
     script_default_name(path, name);
     const struct script_app app = {.name = name, .path = path, .lint = true, .lint_strictly = true};
     struct script_check_result checked;
     e = check_app(&app, (struct bytes){0}, &checked);
-    if (e != ERR_OK && checked.config_incomplete) {
-        buffer_add_format(notes, "%s", buffer_text(&checked.error));
-        e = ERR_OK;
-    }
-    if (e != ERR_OK) {
-        const char *text = buffer_text(&checked.error);
-        bool named = strncmp(text, path, strlen(path)) == 0;
-        err_format(errmsg, e, "%s%s%s", named ? "" : path, named ? "" : ": ", text);
+    const char *error = buffer_text(&checked.error);
+    int exit_code = EXIT_OK;
+    /* A script may have read an absent setting before it failed to find a module. */
+    if (e != ERR_OK && checked.config_incomplete && !is_missing_module_error(error)) {
+        buffer_add_format(notes, "%s", error);
+    } else if (e != ERR_OK) {
+        exit_code = report_script_error(cli, e, path, error);
     }
     script_check_result_close(&checked);
-    return e;
+    return exit_code;
 }

@@ -35,8 +35,7 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
 int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes);
 
 /* Checks a script without supplying any settings. Errors caused by missing settings are appended to
- * notes and do not fail the check. Errors: same as script_check(), plus INVALID if the script
- * raised any other error. */
-enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg);
+ * notes and do not fail the check. Reports any other error, and returns the exit code. */
+int check_script(const struct cli *cli, const char *path, struct buffer *notes);
 
 #endif

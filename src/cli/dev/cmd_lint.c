@@ -19,20 +19,20 @@ static bool ends_with(const char *text, const char *end)
     return size >= end_size && strcmp(text + size - end_size, end) == 0;
 }
 
-static enum err check_machine(const char *path, struct errmsg *errmsg)
+static int check_machine(const struct cli *cli, const char *path)
 {
     struct buffer source = {0};
     struct machine_info info;
-    struct errmsg reason = {""};
-    enum err e = read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, &source, errmsg);
+    struct errmsg errmsg = {""}, reason = {""};
+    enum err e = read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, &source, &errmsg);
     if (e == ERR_OK) {
         e = machines_lint(buffer_bytes(&source), &info, &reason);
         if (e != ERR_OK) {
-            err_format(errmsg, e, "%s: %s", path, reason.text);
+            err_format(&errmsg, e, "%s: %s", path, reason.text);
         }
     }
     buffer_close(&source);
-    return e;
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
 static void print_notes(const char *notes)
@@ -55,11 +55,9 @@ static void write_result(struct buffer *results, const char *path, int exit_code
 static int lint_file(const struct cli *cli, const char *path, struct buffer *results)
 {
     struct buffer notes = {0};
-    struct errmsg errmsg = {""};
-    enum err e = ends_with(path, ".sm.lua") ? check_machine(path, &errmsg)
-                                            : check_script(path, &notes, &errmsg);
-    int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
-    if (e == ERR_OK && cli->output == OUTPUT_TABLE) {
+    int exit_code =
+        ends_with(path, ".sm.lua") ? check_machine(cli, path) : check_script(cli, path, &notes);
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: ok%s\n", path,
                notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
         print_notes(buffer_text(&notes));
@@ -115,7 +113,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
         .description =
             "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
             "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
-            "scripts have no settings or lua_path; resulting errors are reported as notes.\n\n"
+            "scripts have no lua_path and no settings; a missing setting causes only a note.\n\n"
             "Misspelled functions, methods, events and options are also found in code that does\n"
             "not run, such as hooks.\n\n"
             "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"

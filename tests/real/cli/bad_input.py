@@ -439,7 +439,17 @@ class Offline(unittest.TestCase):
             lint(OK, "assert(mk.config.get 'url')", short)
             lint(OK, "error('config: one of url and argv is needed', 0)", short)
             lint(ERROR, "mk.config.declare { n = { type = 'integer' } } mk.no_such()", "a.lua:2:")
-            lint(OK, "require 'inspect'", short, "a.lua:2: module 'inspect' not found:")
+            # Modules.
+            missing = "a.lua:2: module 'absent' not found:"
+            lint(ERROR, "require 'absent'", missing, "lua_path", "lint -c FILE")
+            lint(ERROR, "local url = mk.config.get 'url' require 'absent'", missing)
+            lint(OK, "pcall(require, 'absent')", "a.lua: ok\n")
+            lint(OK, "require(mk.config.get 'driver')", short)
+            settings = os.path.join(directory, "settings.lua")
+            with open(settings, "w") as f:
+                f.write("return { driver = { from_env = 'UNSET_VARIABLE' } }")
+            lint(ERROR, "require 'absent'", missing, flags=["-c", settings])
+            lint(OK, "require(mk.config.get 'driver')", flags=["-c", settings])
             config = os.path.join(directory, "node.lua")
 
             def configure(settings):

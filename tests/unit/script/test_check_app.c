@@ -93,10 +93,9 @@ static void missing_settings_are_reported_as_incomplete(void **state)
         {"mk.config.declare { a = { type = 'string', required = true } }", true},
         {"error('config: a or b is needed', 0)", true},
         {"assert(mk.config.get 'a')", true},
-        {"require 'no.such'", true},
+        {"require 'no.such'", false},
         {"mk.config.get('a', 1) error 'no'", false},
         {"mk.config.declare { a = { type = 'string' } } error 'no'", false},
-        {"error \"module 'a'\"", false},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct script_check_result c;

@@ -3,6 +3,7 @@
 -- still checked.
 local bundle = require "moonkeeper.deploy.bundle"
 local cli = require "moonkeeper.cli"
+local dependencies = require "moonkeeper.deploy.dependencies"
 local references = require "moonkeeper.deploy.references"
 
 local FILE_BYTES_MAX = 16 << 20
@@ -61,6 +62,16 @@ function check.find_error(name, app, config, unchecked, environment)
   return cli.lint_app(name, app.path, app.files), false, message
 end
 
+-- Returns true if the error concerns an absent module whose name is a literal, and so not a placeholder.
+local function is_missing_module_error(name, app, message)
+  for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
+    if message:find(("module '%s' not found:"):format(call.module), 1, true) then
+      return true
+    end
+  end
+  return false
+end
+
 ---@class check.Verdict
 ---@field error string?
 ---@field violates_schema boolean?
@@ -74,7 +85,13 @@ function check.judge(name, app)
     references.substitute(app.config, { read_file = check.read_reference, checks_defaults = true })
   local message, violates_schema, uncertain_error = check.find_error(name, app, config, unchecked)
   if uncertain_error and not message then
-    cli.note("warning: the script fails without the values of its references: " .. uncertain_error)
+    if is_missing_module_error(name, app, uncertain_error) then
+      message = uncertain_error
+    else
+      cli.note(
+        "warning: the script fails without the values of its references: " .. uncertain_error
+      )
+    end
   end
   for _, reason in ipairs(unchecked) do
     cli.note(("warning: %s, so its value is a placeholder and is not checked"):format(reason))
