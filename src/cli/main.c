@@ -70,7 +70,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {RECOVERY, "scrub", "scrub", "verify and repair a running node's files", cmd_lua},
     {RECOVERY, "recover", "recover [DIR]", "recover from permanent quorum loss", cmd_recover},
     {DEVELOP, "lint", "lint FILE.lua ...", "check scripts and state machines", cmd_lint},
-    {DEVELOP, "test", "test FILE...", "run cluster and script tests", cmd_test},
+    {DEVELOP, "test", "test FILE|DIR...", "run cluster and script tests", cmd_test},
     {DEVELOP, "bench", "bench", "measure throughput, latency and failover", cmd_bench},
     {HELP, "help", "help [COMMAND|TOPIC]", "show help", cmd_help},
     {HELP, "manual", "manual roff|markdown", "print the reference of all commands", cmd_lua},

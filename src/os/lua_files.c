@@ -11,27 +11,50 @@ enum { ENTRIES_MAX = 10000 };
 
 struct walk {
     size_t root_size; /* length of the prefix to strip from each path */
+    const char *skipped;
     uint32_t entries_count, paths_count;
     struct buffer paths;
     struct errmsg *errmsg;
 };
 
-static bool is_directory(const char *path)
-{
+/* A directory that is being searched. */
+struct level {
     struct stat status;
-    return stat(path, &status) == 0 && S_ISDIR(status.st_mode);
+    const struct level *parent;
+};
+
+static bool is_directory(const char *path, struct stat *status)
+{
+    return stat(path, status) == 0 && S_ISDIR(status->st_mode);
 }
 
-static enum err walk_directory(struct walk *w, const char *directory);
+static bool is_own_ancestor(const struct level *level)
+{
+    for (const struct level *above = level->parent; above != NULL; above = above->parent) {
+        if (above->status.st_dev == level->status.st_dev &&
+            above->status.st_ino == level->status.st_ino) {
+            return true;
+        }
+    }
+    return false;
+}
 
-static enum err visit_entry(struct walk *w, const char *path)
+static bool is_skipped(const struct walk *w, const char *name)
+{
+    return name[0] == '.' || (w->skipped != NULL && strcmp(name, w->skipped) == 0);
+}
+
+static enum err walk_directory(struct walk *w, const char *directory, const struct level *level);
+
+static enum err visit_entry(struct walk *w, const char *path, const struct level *parent)
 {
     if (++w->entries_count > ENTRIES_MAX) {
         return err_format(w->errmsg, ERR_TOO_LARGE, "cannot read %.*s: it has more than %d entries",
                           (int)w->root_size, path, ENTRIES_MAX);
     }
-    if (is_directory(path)) {
-        return walk_directory(w, path);
+    struct level level = {.parent = parent};
+    if (is_directory(path, &level.status)) {
+        return is_own_ancestor(&level) ? ERR_OK : walk_directory(w, path, &level);
     }
     const char *extension = strrchr(path, '.');
     if (extension != NULL && strcmp(extension, ".lua") == 0) {
@@ -41,7 +64,7 @@ static enum err visit_entry(struct walk *w, const char *path)
     return ERR_OK;
 }
 
-static enum err walk_directory(struct walk *w, const char *directory)
+static enum err walk_directory(struct walk *w, const char *directory, const struct level *level)
 {
     DIR *stream = opendir(directory);
     if (stream == NULL) {
@@ -51,10 +74,10 @@ static enum err walk_directory(struct walk *w, const char *directory)
     enum err e = ERR_OK;
     const struct dirent *entry;
     while (e == ERR_OK && (entry = readdir(stream)) != NULL) {
-        if (entry->d_name[0] != '.') {
+        if (!is_skipped(w, entry->d_name)) {
             buffer_clear(&path);
             buffer_add_format(&path, "%s/%s", directory, entry->d_name);
-            e = visit_entry(w, buffer_text(&path));
+            e = visit_entry(w, buffer_text(&path), level);
         }
     }
     buffer_close(&path);
@@ -62,13 +85,15 @@ static enum err walk_directory(struct walk *w, const char *directory)
     return e;
 }
 
-enum err lua_files_list(const char *directory, struct buffer *out, struct errmsg *errmsg)
+enum err lua_files_list(const char *directory, const char *skipped, struct buffer *out,
+                        struct errmsg *errmsg)
 {
-    if (!is_directory(directory)) {
+    struct level root = {.parent = NULL};
+    if (!is_directory(directory, &root.status)) {
         return err_format(errmsg, ERR_NOT_FOUND, "%s is not a directory", directory);
     }
-    struct walk w = {.root_size = strlen(directory) + 1, .errmsg = errmsg};
-    enum err e = walk_directory(&w, directory);
+    struct walk w = {.root_size = strlen(directory) + 1, .skipped = skipped, .errmsg = errmsg};
+    enum err e = walk_directory(&w, directory, &root);
     if (e == ERR_OK) {
         write_array(out, w.paths_count);
         buffer_add_bytes(out, buffer_bytes(&w.paths));

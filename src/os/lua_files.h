@@ -6,8 +6,10 @@
 #include "base/err.h"
 
 /* Appends a MessagePack array of the relative paths of all *.lua files below directory, in no
- * particular order. Follows symbolic links and skips names that start with a period.
+ * particular order. Follows symbolic links and skips names that start with a period, and the name
+ * `skipped` unless it is NULL. A link to a directory that is being searched is ignored.
  * Errors: NOT_FOUND (not a directory), IO, TOO_LARGE (more than 10,000 entries). */
-enum err lua_files_list(const char *directory, struct buffer *out, struct errmsg *errmsg);
+enum err lua_files_list(const char *directory, const char *skipped, struct buffer *out,
+                        struct errmsg *errmsg);
 
 #endif

@@ -1,12 +1,9 @@
 #include "scenario/suite.h"
 
-#include <dirent.h>
-#include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 
 #include "base/alloc.h"
 #include "os/loop.h"
@@ -44,48 +41,10 @@ void suite_close(struct suite *s)
 
 /* ---- files ----------------------------------------------------------------------------------- */
 
-static enum err add_file(struct suite *s, const char *path, struct errmsg *errmsg)
+enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg)
 {
     s->files = alloc_resize(s->files, s->files_count + 1, sizeof *s->files);
     return scenario_file_load(path, &s->files[s->files_count++], errmsg);
-}
-
-static int is_lua(const struct dirent *entry)
-{
-    size_t size = strlen(entry->d_name);
-    return entry->d_name[0] != '.' && size > 4 && strcmp(entry->d_name + size - 4, ".lua") == 0;
-}
-
-static enum err add_dir(struct suite *s, const char *path, struct errmsg *errmsg)
-{
-    struct dirent **entries;
-    int count = scandir(path, &entries, is_lua, alphasort);
-    if (count < 0) {
-        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
-    }
-    enum err err =
-        count > 0 ? ERR_OK : err_format(errmsg, ERR_NOT_FOUND, "%s: no .lua files found", path);
-    size_t size = strlen(path);
-    for (int i = 0; i < count; i++) {
-        char file[4096];
-        snprintf(file, sizeof file, "%s%s%s", path, path[size - 1] == '/' ? "" : "/",
-                 entries[i]->d_name);
-        if (err == ERR_OK) {
-            err = add_file(s, file, errmsg);
-        }
-        free(entries[i]);
-    }
-    free(entries);
-    return err;
-}
-
-enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg)
-{
-    struct stat info;
-    if (path[0] != 0 && stat(path, &info) == 0 && S_ISDIR(info.st_mode)) {
-        return add_dir(s, path, errmsg);
-    }
-    return add_file(s, path, errmsg);
 }
 
 /* ---- test selection -------------------------------------------------------------------------- */

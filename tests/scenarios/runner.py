@@ -68,9 +68,6 @@ class Files(Runner):
         path = os.path.join(self.directory, "missing.lua")
         self.assert_usage_error(f"{path}: No such file or directory", path)
 
-    def test_directory_without_tests(self):
-        self.assert_usage_error(f"{self.directory}: no .lua files found", self.directory)
-
     def test_file_without_tests(self):
         path = self.file("local _ = 1\n")
         self.assert_usage_error(f"no tests found in {path}", path)
@@ -79,16 +76,6 @@ class Files(Runner):
         path = self.file(HEAD + 't.it("a", function() end, { seed = 3 })\n')
         self.assert_usage_error(
             f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms", path
-        )
-
-    def test_directory_expands_to_sorted_files(self):
-        for name in ("b.lua", "a.lua", "notes.txt", ".hidden.lua"):
-            self.file(HEAD + PASSES, name)
-        result = moonkeeper("test", self.directory, "--list")
-        self.assertEqual(result.returncode, 0)
-        self.assertEqual(
-            result.stdout.splitlines(),
-            [f"{self.directory}/{name}.lua:2: passes (sim, real)" for name in "ab"],
         )
 
 

@@ -10,15 +10,18 @@ local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/core/sources.h
 local NOT_FILES =
   { "_G", "coroutine", "debug", "io", "math", "os", "package", "string", "table", "utf8" }
 
+-- Matches require "NAME", require("NAME") and pcall(require, "NAME"), even in comments and strings.
+local REQUIRE = "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']"
+
 local dependencies = {}
 
--- Returns the default templates of package.path.
-local function new_templates()
+--- Returns the default templates of package.path.
+function dependencies.new_templates()
   return { "?.lua", "?/init.lua", ROCKS .. "?.lua", ROCKS .. "?/init.lua" }
 end
 
--- Adds the relative templates that a source appears to add to package.path.
-local function add_templates(templates, text)
+--- Adds the relative templates that a source appears to add to package.path.
+function dependencies.add_templates(templates, text)
   if not text:find("package.path", 1, true) then
     return
   end
@@ -27,7 +30,8 @@ local function add_templates(templates, text)
   end
 end
 
-local function list_candidates(templates, module)
+--- Returns the paths at which a module is looked for.
+function dependencies.list_candidates(templates, module)
   local paths = {}
   local stem = module:gsub("%.", "/")
   for i, template in ipairs(templates) do
@@ -58,10 +62,9 @@ end
 
 function add_source(collection, path, text)
   collection.files[path] = text
-  add_templates(collection.templates, text)
-  -- The pattern matches require "NAME", require("NAME") and pcall(require, "NAME").
-  for module in text:gmatch "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']" do
-    for _, candidate in ipairs(list_candidates(collection.templates, module)) do
+  dependencies.add_templates(collection.templates, text)
+  for module in text:gmatch(REQUIRE) do
+    for _, candidate in ipairs(dependencies.list_candidates(collection.templates, module)) do
       add_file(collection, candidate)
     end
   end
@@ -83,8 +86,13 @@ end
 ---@param directory string The prefix of all paths in `fs`.
 function dependencies.collect(fs, directory, main, main_text)
   ---@type dependencies.Collection
-  local collection =
-    { fs = fs, directory = directory, files = {}, templates = new_templates(), libraries = {} }
+  local collection = {
+    fs = fs,
+    directory = directory,
+    files = {},
+    templates = dependencies.new_templates(),
+    libraries = {},
+  }
   add_source(collection, main, main_text)
   return collection.files
 end
@@ -132,6 +140,22 @@ local function find_requires(text)
   return calls, probed
 end
 
+--- Returns the literal names of the modules that a source requires outside of pcall. If the source does not
+--- compile, comments and strings count too.
+function dependencies.list_required(text)
+  local modules = {}
+  if load(text, "", "t") then
+    for i, call in ipairs((find_requires(text))) do
+      modules[i] = call.module
+    end
+  else
+    for module in text:gmatch(REQUIRE) do
+      table.insert(modules, module)
+    end
+  end
+  return modules
+end
+
 -- Returns true if the node provides the module, possibly as its substitute for a well-known library. `source`
 -- is the text of the app's own module of that name, if it has one.
 local function is_built_in(module, source)
@@ -142,7 +166,7 @@ end
 
 -- Returns the key in `files` from which the module would be loaded, or nil.
 local function find_module(files, prefix, templates, module)
-  for _, path in ipairs(list_candidates(templates, module)) do
+  for _, path in ipairs(dependencies.list_candidates(templates, module)) do
     if files[prefix .. path] then
       return prefix .. path
     end
@@ -159,10 +183,10 @@ end
 --- libraries, but that is absent. Ignores a module for which the same file probes with pcall.
 ---@param prefix string The prefix of all keys in `files`.
 function dependencies.list_missing(files, prefix)
-  local templates = new_templates()
+  local templates = dependencies.new_templates()
   local queue = {} -- The files to examine. A library's file is appended once something requires it.
   for _, path in ipairs(names.sorted_keys(files)) do
-    add_templates(templates, files[path])
+    dependencies.add_templates(templates, files[path])
     if not path:find("^lua_modules/", #prefix + 1) then
       table.insert(queue, path)
     end

@@ -1,4 +1,7 @@
 /* Reading and checking the files of an app. */
+#include <limits.h>
+#include <stdlib.h>
+
 #include "cli/bindings/bindings.h"
 #include "cli/dev/check_apps.h"
 #include "config/settings_file.h"
@@ -7,15 +10,24 @@
 #include "os/lua_files.h"
 #include "scenario/report_page.h"
 
-/* list_lua_files(path) -> relative paths | nil if path is not a directory. Exits on failure. */
+/* list_lua_files(path, skipped_name?) -> relative paths | nil if path is not a directory. Exits on
+ * failure. */
 static int core_list_lua_files(lua_State *L)
 {
     struct errmsg errmsg = {""};
-    const char *path = luaL_checkstring(L, 1);
+    const char *path = luaL_checkstring(L, 1), *skipped = luaL_optstring(L, 2, NULL);
     struct buffer *paths = value_buffer_push(L);
-    enum err e = lua_files_list(path, paths, &errmsg);
+    enum err e = lua_files_list(path, skipped, paths, &errmsg);
     bindings_check(L, e == ERR_NOT_FOUND ? ERR_OK : e, &errmsg);
     bindings_push_decoded(L, buffer_bytes(paths));
+    return 1;
+}
+
+/* real_path(path) -> the absolute path without symbolic links | nil if it does not exist */
+static int core_real_path(lua_State *L)
+{
+    char resolved[PATH_MAX];
+    lua_pushstring(L, realpath(luaL_checkstring(L, 1), resolved));
     return 1;
 }
 
@@ -115,6 +127,7 @@ const luaL_Reg bindings_app_functions[] = {
     {"list_lua_files", core_list_lua_files},
     {"machine_has_command", core_machine_has_command},
     {"read_config", core_read_config},
+    {"real_path", core_real_path},
     {"require_script", core_require_script},
     {"write_timeline", core_write_timeline},
     {NULL, NULL},

@@ -1,5 +1,6 @@
 /* moonkeeper test: runs Lua tests against simulated clusters or real processes. */
 #include <errno.h>
+#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -12,6 +13,8 @@
 #include "scenario/report.h"
 #include "scenario/report_page.h"
 #include "scenario/suite.h"
+#include "wire/view.h"
+#include "wire/writer.h"
 
 enum { TIMEOUT_SCALE_MAX = 100, PROGRESS_INTERVAL_US = 5000000 };
 
@@ -306,17 +309,37 @@ static int run(struct test *t, struct suite *s)
                : EXIT_OK;
 }
 
+/* Loads a file, or the scenarios below a directory. Reports any error. */
+static bool load_path(struct cli *cli, struct suite *s, const char *path)
+{
+    struct buffer argument = {0}, result = {0};
+    write_text(&argument, path);
+    const struct cli_lua_call call = {.module = "moonkeeper.cli.scenarios",
+                                      .function = "list",
+                                      .argument = buffer_bytes(&argument),
+                                      .result = &result};
+    bool is_loaded = cli_call_lua(cli, call) == EXIT_OK;
+    const struct bytes files = buffer_bytes(&result);
+    for (uint32_t i = 0; is_loaded && i < view_count(files); i++) {
+        char file[PATH_MAX];
+        struct errmsg errmsg = {""};
+        enum err err = suite_add(s, view_as_text(view_at(files, i), file, sizeof file), &errmsg);
+        if (err != ERR_OK) {
+            cli_fail(cli, err, errmsg.text, NULL);
+            is_loaded = false;
+        }
+    }
+    buffer_close(&argument);
+    buffer_close(&result);
+    return is_loaded;
+}
+
 static int load_and_run(struct test *t, int count, char **paths)
 {
     struct suite s = {0};
-    struct errmsg errmsg = {""};
     int exit_code = EXIT_OK;
     for (int i = 0; i < count && exit_code == EXIT_OK; i++) {
-        enum err err = suite_add(&s, paths[i], &errmsg);
-        if (err != ERR_OK) {
-            cli_fail(t->cli, err, errmsg.text, NULL);
-            exit_code = EXIT_USAGE;
-        }
+        exit_code = load_path(t->cli, &s, paths[i]) ? EXIT_OK : EXIT_USAGE;
     }
     if (exit_code == EXIT_OK) {
         suite_select(&s, &t->options);
@@ -396,6 +419,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
             "runs are\n"
             "deterministic. A failure prints the seed, the last events and a command to reproduce "
             "it.\n\n"
+            "DIR is searched recursively, except for hidden directories and lua_modules. A file\n"
+            "in it runs if it is named *_test.lua, or if it requires moonkeeper.test, directly or\n"
+            "through a helper. Helpers do not run by themselves.\n\n"
             "Exit code: 0 all passed, 1 failures, 2 load error, usage error or no test for this "
             "mode.",
         .flags = flags,

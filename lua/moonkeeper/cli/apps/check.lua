@@ -10,7 +10,9 @@ local FILE_BYTES_MAX = 16 << 20
 
 local check = {}
 
+---@type bundle.FileSystem The files of this host.
 local fs = { list = cli.list_lua_files }
+check.fs = fs
 
 -- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
 function fs.read(path)

@@ -1,0 +1,95 @@
+#!/usr/bin/env python3
+"""Tests how the commands for authors treat the directory of an app."""
+import contextlib
+import os
+import pathlib
+import sys
+import tempfile
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
+from command import main, moonkeeper  # noqa: E402
+from scheduling import suite  # noqa: E402
+
+HEAD = 'local t = require "moonkeeper.test"\n'
+PASSES = 't.it("passes", function() end)\n'
+NOT_A_TEST = 'error "this file must not run"\n'
+
+
+class InDirectory(unittest.TestCase):
+    def setUp(self):
+        self.cleanups = contextlib.ExitStack()
+        self.addCleanup(self.cleanups.close)
+        directory = self.cleanups.enter_context(tempfile.TemporaryDirectory(prefix="moonkeeper "))
+        self.cleanups.callback(os.chdir, os.getcwd())
+        os.chdir(directory)
+
+    def write(self, files):
+        for name, text in files.items():
+            pathlib.Path(name).parent.mkdir(parents=True, exist_ok=True)
+            pathlib.Path(name).write_text(text)
+
+    def expect(self, code, arguments, *messages):
+        done = moonkeeper(*arguments, timeout=120)
+        output = done.stdout + done.stderr
+        self.assertEqual(done.returncode, code, output)
+        for message in messages:
+            self.assertIn(message, output)
+        return output
+
+
+@suite("default")
+class Scenarios(InDirectory):
+    def assert_selects(self, directory, *paths):
+        lines = self.expect(0, ["test", directory, "--list"]).splitlines()
+        self.assertEqual([line.split(":")[0] for line in lines], list(paths))
+
+    def test_only_scenarios_run_at_any_depth(self):
+        self.write(
+            {
+                "p/app.lua": '-- Tests require "moonkeeper.test".\n' + NOT_A_TEST,
+                "p/broken_app.lua": "x = = 1",
+                "p/probe.lua": 'pcall(require, "moonkeeper.test")\n' + NOT_A_TEST,
+                "p/z.lua": HEAD + PASSES,
+                "p/a/b/named_test.lua": 'local t = require("moonkeeper" .. ".test")\n' + PASSES,
+                "p/notes.txt": HEAD + PASSES,
+                "p/.hidden/a_test.lua": NOT_A_TEST,
+                "p/a/lua_modules/a_test.lua": NOT_A_TEST,
+            }
+        )
+        os.symlink("..", "p/a/loop")
+        self.assert_selects("p/", "p/a/b/named_test.lua", "p/z.lua")
+
+    def test_helper_makes_a_scenario_and_does_not_run_by_itself(self):
+        self.write(
+            {
+                "lib/outer.lua": 'return require "support.inner"',
+                "p/support/inner.lua": HEAD + "assert(...)\nreturn t",
+                "p/through_parent.lua": 'local t = require "lib.outer"\n' + PASSES,
+                "other/far.lua": HEAD + "return t",
+                "p/with_path.lua": 'package.path = "other/?.lua"\nlocal t = require "far"\n'
+                + PASSES,
+                "p/x.lua": HEAD + PASSES + 'return function() require "y" end',
+                "p/y.lua": HEAD + 'return function() require "x" end',
+            }
+        )
+        self.assert_selects("p", "p/through_parent.lua", "p/with_path.lua", "p/x.lua")
+
+    def test_scenario_that_cannot_load_fails_the_run(self):
+        for name, text in (
+            ("a_test.lua", "x = = 1"),
+            ("a.lua", HEAD + "x = = 1"),
+            ("b.lua", HEAD + "x()"),
+        ):
+            self.write({"p/good_test.lua": HEAD + PASSES, "p/sub/" + name: text})
+            self.expect(2, ["test", "p"], f"p/sub/{name}:")
+            os.remove("p/sub/" + name)
+
+    def test_directory_without_tests_fails_the_run(self):
+        self.write({"p/app.lua": NOT_A_TEST, "q/a_test.lua": HEAD + PASSES, "r/a_test.lua": ""})
+        self.expect(2, ["test", "q", "p"], "no tests found in p; name a scenario *_test.lua")
+        self.expect(2, ["test", "r"], "no tests found in r")
+
+
+if __name__ == "__main__":
+    main()
