@@ -2,7 +2,7 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
-#include <unistd.h>
+#include <sys/stat.h>
 
 #include "config/settings_file.h"
 #include "lua/embed.h"
@@ -11,7 +11,23 @@
 #include "script/core/sources.h"
 #include "wire/writer.h"
 
-/* Reads a path argument. Moves it to the directory of the test file if it exists only there. */
+/* A file next to the test takes precedence, because projects share names such as main.lua. A
+ * directory, such as ".", does not. */
+static bool prefers_nearby(const char *path, const char *nearby)
+{
+    struct stat here, there;
+    if (stat(nearby, &there) != 0) {
+        return false;
+    }
+    if (stat(path, &here) != 0) {
+        return true;
+    }
+    /* For the same file, messages keep the name that the test has used. */
+    bool is_same = here.st_dev == there.st_dev && here.st_ino == there.st_ino;
+    return !is_same && !S_ISDIR(there.st_mode);
+}
+
+/* Reads a path argument, which may be relative to the directory of the test file. */
 static void read_path(struct test_request *a, char path[PATH_MAX])
 {
     test_request_next_text(a, path, PATH_MAX);
@@ -19,7 +35,7 @@ static void read_path(struct test_request *a, char path[PATH_MAX])
     struct buffer nearby = {0};
     buffer_add_format(&nearby, "%.*s%s", slash != NULL ? (int)(slash + 1 - file) : 0, file, path);
     bool is_relative = path[0] != 0 && path[0] != '/';
-    if (is_relative && access(path, F_OK) != 0 && access(buffer_text(&nearby), F_OK) == 0) {
+    if (is_relative && prefers_nearby(path, buffer_text(&nearby))) {
         snprintf(path, PATH_MAX, "%s", buffer_text(&nearby));
     }
     buffer_close(&nearby);

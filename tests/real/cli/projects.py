@@ -75,6 +75,25 @@ class Scenarios(InDirectory):
         )
         self.assert_selects("p", "p/through_parent.lua", "p/with_path.lua", "p/x.lua")
 
+    def test_file_next_to_the_scenario_takes_precedence(self):
+        scenario = """t.it("starts", function()
+          local c <close> = t.cluster { n = 1 }
+          c:start()
+          t.ok(c:deploy("script", "main.lua", { config = { inner = true } }))
+          t.ok(c:deploy("settings", "p/main.lua", { config = "settings.lua" }))
+          t.ok(c:deploy("outer", "."))
+        end)"""
+        self.write(
+            {
+                "main.lua": 'assert(not require("moonkeeper").config.get "inner")',
+                "settings.lua": "return {}",
+                "p/main.lua": 'assert(require("moonkeeper").config.get "inner")',
+                "p/settings.lua": "return { inner = true }",
+                "p/main_test.lua": HEAD + scenario,
+            }
+        )
+        self.expect(0, ["test", "p"], "1 passed")
+
     def test_scenario_that_cannot_load_fails_the_run(self):
         for name, text in (
             ("a_test.lua", "x = = 1"),
