@@ -17,7 +17,8 @@ int app_settings_load(const struct cli *cli, struct app_settings *s)
 
 static bool matches_declared_schema(const struct app_settings *s)
 {
-    const struct script_app app = {.name = "app", .path = s->script, .config = s->file.values};
+    const struct script_app app = {
+        .name = "app", .path = s->source->script, .config = s->file.values};
     struct script_check_result checked;
     check_app(&app, (struct bytes){0}, &checked);
     bool matches = checked.declared && !checked.config_invalid;
@@ -53,12 +54,11 @@ static int apply_verdict(const struct cli *cli, struct app_settings *s, const ch
 
 int app_settings_check(struct cli *cli, struct app_settings *s)
 {
-    char name[SCRIPT_NAME_MAX];
-    script_default_name(s->script, name);
+    const char *name = s->source->name;
     struct buffer request = {0}, verdict = {0};
     write_map(&request, 3);
     write_text_field(&request, "name", name);
-    write_text_field(&request, "script", s->script);
+    write_text_field(&request, "script", s->source->argument);
     write_text(&request, "config");
     buffer_add_bytes(&request, s->file.values);
     const struct cli_lua_call call = {.module = "moonkeeper.cli.apps.check",

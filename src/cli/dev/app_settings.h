@@ -3,10 +3,12 @@
 #define MK_CLI_DEV_APP_SETTINGS_H
 
 #include "cli/cli.h"
+#include "cli/dev/app_source.h"
 #include "config/settings_file.h"
 
 struct app_settings {
-    const char *script, *path; /* borrowed; the caller sets them and zeroes the rest */
+    const struct app_source *source; /* borrowed, like path; the caller zeroes the other fields */
+    const char *path;
     struct settings_file file;
     struct buffer resolved; /* the last valid settings as MessagePack, without references */
 };

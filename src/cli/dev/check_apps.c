@@ -293,17 +293,20 @@ static int report_script_error(const struct cli *cli, enum err e, const char *pa
     return exit_code;
 }
 
-int check_script(const struct cli *cli, const char *path, struct buffer *notes)
+int check_script(const struct cli *cli, const struct app_source *source, struct buffer *notes)
 {
+    const char *path = source->script;
     struct errmsg errmsg = {""};
     enum err e = script_check(path, &errmsg);
     e = e != ERR_OK ? e : settings_file_check_is_script(path, &errmsg);
     if (e != ERR_OK) {
         return cli_fail(cli, e, errmsg.text, NULL);
     }
-    char name[SCRIPT_NAME_MAX];
-    script_default_name(path, name);
-    const struct script_app app = {.name = name, .path = path, .lint = true, .lint_strictly = true};
+    const struct script_app app = {.name = source->name,
+                                   .path = path,
+                                   .files = buffer_bytes(&source->files),
+                                   .lint = true,
+                                   .lint_strictly = true};
     struct script_check_result checked;
     e = check_app(&app, (struct bytes){0}, &checked);
     const char *error = buffer_text(&checked.error);

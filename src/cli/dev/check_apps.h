@@ -4,6 +4,7 @@
 
 #include "base/bytes.h"
 #include "cli/cli.h"
+#include "cli/dev/app_source.h"
 #include "config/config.h"
 #include "script/script.h"
 
@@ -36,6 +37,6 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
 
 /* Checks a script without supplying any settings. Errors caused by missing settings are appended to
  * notes and do not fail the check. Reports any other error, and returns the exit code. */
-int check_script(const struct cli *cli, const char *path, struct buffer *notes);
+int check_script(const struct cli *cli, const struct app_source *source, struct buffer *notes);
 
 #endif

@@ -26,6 +26,7 @@ struct dev {
     struct cli *cli;
     struct local_cluster *cluster;
     struct script_watch watch;
+    struct app_source sources[SCRIPTS_MAX];
     struct app_settings settings; /* The path is NULL unless --config belongs to the script. */
     bool should_offer_reset, has_offered_reset, should_reset;
     bool raw; /* pass log lines through unchanged (--log-format json) */
@@ -149,7 +150,7 @@ static void print_banner(const struct dev *d, const struct local_options *o)
         printf("These ports listen on all addresses, without TLS. Their token follows below.\n");
     }
     if (o->settings != NULL) {
-        printf("%s has the settings of %s.\n", o->settings->path, o->settings->script);
+        printf("%s has the settings of %s.\n", o->settings->path, o->scripts[0]);
     } else if (o->config != NULL && o->scripts_count > 0) {
         printf("%s configures the nodes, not an app.\n", o->config);
     }
@@ -264,7 +265,7 @@ static int adopt_settings(struct dev *d, struct local_options *o)
     if (o->config == NULL || o->scripts_count != 1) {
         return EXIT_OK;
     }
-    d->settings = (struct app_settings){.script = o->scripts[0], .path = o->config};
+    d->settings = (struct app_settings){.source = &d->sources[0], .path = o->config};
     int exit_code = app_settings_load(d->cli, &d->settings);
     if (exit_code != EXIT_OK || app_settings_are_for_nodes(&d->settings)) {
         d->settings.path = NULL;
@@ -308,11 +309,13 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
          &is_published},
     };
     const struct usage usage = {
-        .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
+        .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|DIR|bundled:NAME ...]",
         .description =
             "Run a local cluster in the foreground, with the given scripts on every node. A script "
             "is reloaded when it, one of its modules or the configuration file changes. The IDs, "
             "addresses and data_dir of a node configuration are ignored.\n\n"
+            "An app in DIR has the NAME of that directory. Its main script is init.lua, main.lua "
+            "or NAME.lua.\n\n"
             "Type \"reset\" to start again with empty data, for example after editing a state "
             "machine without changing its version.",
         .flags = flags,
@@ -334,12 +337,21 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
     }
     struct dev d = {.cli = cli,
                     .raw = cli->log_format != NULL && strcmp(cli->log_format, "json") == 0};
+    char *scripts[SCRIPTS_MAX];
+    const char *names[SCRIPTS_MAX];
+    exit_code = EXIT_OK;
+    for (int i = 0; i < count && exit_code == EXIT_OK; i++) {
+        exit_code = app_source_open(cli, argv[i], &d.sources[i]);
+        scripts[i] = d.sources[i].script;
+        names[i] = d.sources[i].name;
+    }
     struct local_options options = {
         .nodes = nodes_count,
         .base_port = (uint16_t)base_port,
         .data_dir = data_dir,
         .config = config,
-        .scripts = argv,
+        .scripts = scripts,
+        .names = names,
         .scripts_count = (unsigned)count,
         .log_level = cli->log_level,
         .is_published = is_published,
@@ -349,9 +361,12 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .on_input = on_input,
         .ctx = &d,
     };
-    exit_code = adopt_settings(&d, &options);
+    exit_code = exit_code != EXIT_OK ? exit_code : adopt_settings(&d, &options);
     exit_code = exit_code != EXIT_OK ? exit_code : check_files(cli, &options);
     exit_code = exit_code != EXIT_OK ? exit_code : open_and_run(&d, &options);
     app_settings_close(&d.settings);
+    for (int i = 0; i < count; i++) {
+        app_source_close(&d.sources[i]);
+    }
     return exit_code;
 }

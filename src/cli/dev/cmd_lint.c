@@ -9,14 +9,17 @@
 #include "machine/machine.h"
 #include "os/read_file.h"
 #include "script/script.h"
+#include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum { FILES_MAX = 256 };
 
-static bool ends_with(const char *text, const char *end)
+static bool is_machine(const char *path)
 {
-    size_t size = strlen(text), end_size = strlen(end);
-    return size >= end_size && strcmp(text + size - end_size, end) == 0;
+    static const char suffix[] = ".sm.lua";
+    size_t size = strlen(path), suffix_size = strlen(suffix);
+    return size >= suffix_size && strcmp(path + size - suffix_size, suffix) == 0;
 }
 
 static int check_machine(const struct cli *cli, const char *path)
@@ -52,11 +55,41 @@ static void write_result(struct buffer *results, const char *path, int exit_code
     write_text_field(results, "notes", notes);
 }
 
-static int lint_file(const struct cli *cli, const char *path, struct buffer *results)
+static int check_machines_of(const struct cli *cli, const struct app_source *source)
+{
+    if (source->files.size == 0) {
+        return EXIT_OK;
+    }
+    int exit_code = EXIT_OK;
+    struct reader files = reader_of(buffer_bytes(&source->files));
+    for (uint32_t left = read_map(&files); left > 0 && exit_code == EXIT_OK; left--) {
+        char path[PATH_MAX];
+        view_as_text(read_raw(&files), path, sizeof path);
+        read_raw(&files);
+        if (is_machine(path)) {
+            exit_code = check_machine(cli, path);
+        }
+    }
+    return exit_code;
+}
+
+static int check_path(struct cli *cli, const char *path, struct buffer *notes)
+{
+    if (is_machine(path)) {
+        return check_machine(cli, path);
+    }
+    struct app_source source;
+    int exit_code = app_source_open(cli, path, &source);
+    exit_code = exit_code != EXIT_OK ? exit_code : check_machines_of(cli, &source);
+    exit_code = exit_code != EXIT_OK ? exit_code : check_script(cli, &source, notes);
+    app_source_close(&source);
+    return exit_code;
+}
+
+static int lint_file(struct cli *cli, const char *path, struct buffer *results)
 {
     struct buffer notes = {0};
-    int exit_code =
-        ends_with(path, ".sm.lua") ? check_machine(cli, path) : check_script(cli, path, &notes);
+    int exit_code = check_path(cli, path, &notes);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: ok%s\n", path,
                notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
@@ -81,21 +114,27 @@ static int lint_config(const struct cli *cli, const char *path, struct buffer *r
     return exit_code;
 }
 
-/* Checks a script and a --config file, which has either its settings or a node's. */
-static int lint_pair(struct cli *cli, struct app_settings *settings, struct buffer *results)
+/* Checks an app and a --config file, which has either its settings or a node's. */
+static int lint_pair(struct cli *cli, const char *path, const char *config, struct buffer *results)
 {
-    int exit_code = app_settings_load(cli, settings);
-    if (exit_code == EXIT_OK && app_settings_are_for_nodes(settings)) {
-        exit_code = lint_config(cli, settings->path, results);
-        int script_code = lint_file(cli, settings->script, results);
-        return exit_code != EXIT_OK ? exit_code : script_code;
+    struct app_source source;
+    struct app_settings settings = {.source = &source, .path = config};
+    int exit_code = app_source_open(cli, path, &source);
+    exit_code = exit_code != EXIT_OK ? exit_code : app_settings_load(cli, &settings);
+    if (exit_code == EXIT_OK && app_settings_are_for_nodes(&settings)) {
+        exit_code = lint_config(cli, config, results);
+        int script_code = lint_file(cli, path, results);
+        exit_code = exit_code != EXIT_OK ? exit_code : script_code;
+    } else {
+        exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(cli, &settings);
+        if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
+            printf("%s: ok with the settings in %s\n", path, config);
+        }
+        write_result(results, config, exit_code, "");
+        write_result(results, path, exit_code, "");
     }
-    exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(cli, settings);
-    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("%s: ok with the settings in %s\n", settings->script, settings->path);
-    }
-    write_result(results, settings->path, exit_code, "");
-    write_result(results, settings->script, exit_code, "");
+    app_settings_close(&settings);
+    app_source_close(&source);
     return exit_code;
 }
 
@@ -109,13 +148,15 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
         {"bundle", 0, NULL, NULL, NULL, &is_bundle},
     };
     const struct usage usage = {
-        .synopsis = "lint [FILE.lua|bundled:NAME ...] [-c FILE]",
+        .synopsis = "lint [FILE.lua|DIR|bundled:NAME ...] [-c FILE]",
         .description =
             "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
             "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
             "scripts have no lua_path and no settings; a missing setting causes only a note.\n\n"
             "Misspelled functions, methods, events and options are also found in code that does\n"
             "not run, such as hooks.\n\n"
+            "DIR is checked as one app with all of its Lua files. Its main script is init.lua,\n"
+            "main.lua or NAME.lua, where NAME is the name of the directory.\n\n"
             "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"
             "To find misspelled variables (in the source tree, the file is in lua/):\n"
             "luacheck --config /usr/share/moonkeeper/moonkeeper.luacheckrc FILE.lua",
@@ -129,7 +170,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
         return check_bundle(cli);
     }
     if (count == 0 && config == NULL) {
-        return cli_usage_error(cli, "usage: lint FILE.lua ..., or lint -c FILE");
+        return cli_usage_error(cli, "usage: lint FILE.lua|DIR ..., or lint -c FILE");
     }
     if (count < 0) {
         return exit_code;
@@ -139,9 +180,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     write_text(&out, "files");
     write_array(&out, (uint32_t)count + (config != NULL));
     if (config != NULL && count == 1) {
-        struct app_settings settings = {.script = argv[0], .path = config};
-        exit_code = lint_pair(cli, &settings, &out);
-        app_settings_close(&settings);
+        exit_code = lint_pair(cli, argv[0], config, &out);
     } else {
         exit_code = config != NULL ? lint_config(cli, config, &out) : EXIT_OK;
         for (int i = 0; i < count; i++) {

@@ -147,6 +147,10 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
     for (unsigned i = 0; i < o->scripts_count; i++) {
         buffer_add_format(out, "    { script = ");
         add_quoted(out, o->scripts[i]);
+        if (o->names != NULL) {
+            buffer_add_format(out, ", name = ");
+            add_quoted(out, o->names[i]);
+        }
         if (o->settings != NULL) {
             struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
             buffer_add_format(out, ", config = ");

@@ -110,5 +110,36 @@ class Scenarios(InDirectory):
         self.expect(2, ["test", "r"], "no tests found in r")
 
 
+@suite("default")
+class Lint(InDirectory):
+    def test_main_script_is_chosen_as_by_deploy(self):
+        self.write({"my.app/other.lua": ""})
+        message = "contains no main script; name it init.lua, main.lua or my.app.lua"
+        self.expect(1, ["lint", "my.app"], message)
+        self.expect(1, ["dev", "my.app/"], message)
+        os.chdir("my.app")
+        for name in "my.app.lua", "main.lua", "init.lua":
+            self.write({name: "error 'reached'"})
+            self.expect(1, ["lint", "."], f"./{name}:1: reached")
+
+    def test_files_that_the_main_chunk_does_not_load_are_checked(self):
+        self.write({"p/main.lua": "", "settings.lua": "return {}"})
+        for name, text in (
+            ("lib/syntax.lua", "x = = 1"),
+            ("typo.lua", 'local mk = require "moonkeeper" return function() mk.kv.lst() end'),
+            ("counter.sm.lua", "return {}"),
+        ):
+            self.write({"p/" + name: text})
+            self.expect(1, ["lint", "p"], f"p/{name}:")
+            self.expect(1, ["lint", "p", "-c", "settings.lua"], f"p/{name}:")
+            os.remove("p/" + name)
+
+    def test_settings_come_only_from_the_flag(self):
+        schema = 'require("moonkeeper").config.declare { n = { type = "integer" } }'
+        self.write({"p/main.lua": schema, "p/settings.lua": "return { n = 'x' }"})
+        self.expect(0, ["lint", "p"], "p: ok\n")
+        self.expect(2, ["lint", "p", "-c", "p/settings.lua"], "application p: config: n")
+
+
 if __name__ == "__main__":
     main()

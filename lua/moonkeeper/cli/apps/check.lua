@@ -33,6 +33,28 @@ function check.read_app(name, origin)
   return bundle.collect(fs, name, origin)
 end
 
+local function derive_app_name(directory)
+  local name = directory:match "[^/]*$"
+  if name == "." or name == ".." then
+    name = (cli.real_path(directory) or ""):match "[^/]*$"
+  end
+  return (name:gsub("[^%w_.-]", "_"))
+end
+
+--- Reads the app in a directory, for src/cli/dev/app_source.c. Unlike a bundle, the result has the paths of
+--- this host.
+---@return { name: string, script: string, files: table<string, string> }
+function check.read_directory(path)
+  local directory = path:gsub("/+$", "")
+  local name = derive_app_name(directory)
+  local app = bundle.collect(fs, name, path)
+  local files = {}
+  for key, text in pairs(app.files) do
+    files[directory .. key:sub(#name + 1)] = text
+  end
+  return { name = name, script = directory .. app.path:sub(#name + 1), files = files }
+end
+
 --- Behaves like mk.fs.read. A secret that only the node's user may read counts as missing.
 function check.read_reference(path)
   return fs.read(path), { code = "not_found" }
