@@ -166,6 +166,11 @@ add_library(mk_cli STATIC ${cli_sources})
 target_compile_options(mk_cli PRIVATE ${hardening_options})
 target_link_libraries(mk_cli PUBLIC mk_backup mk_daemon mk_guardian mk_scenario mk_sim mk_node mk_net mk_script mk_store
                                     mk_state)
+# The sources of the project that `moonkeeper apps new` creates.
+file(GLOB project_files CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}/lua lua/examples/starter/*.lua
+     lua/examples/starter/*.json lua/moonkeeper/meta/*.lua lua/moonkeeper.luacheckrc)
+list(REMOVE_ITEM project_files moonkeeper/meta/core.lua)
+mk_embed(mk_cli project_files ${CMAKE_SOURCE_DIR}/lua ${project_files})
 add_executable(moonkeeper src/cli/main.c)
 target_compile_options(moonkeeper PRIVATE ${hardening_options})
 target_link_libraries(moonkeeper PRIVATE mk_cli)

@@ -1,8 +1,7 @@
--- luacheck configuration that lists the globals available to app scripts:
+-- luacheck configuration that lists the globals available to the scripts of moonkeeper apps. It reports
+-- misspelled variables, and unavailable functions such as os.exit and io.open.
 --
---     luacheck --config lua/moonkeeper.luacheckrc my.lua
---
--- It reports unavailable functions such as os.exit and io.open. A test compares it with a node.
+-- If this file is named .luacheckrc, run `luacheck .` in its directory. Otherwise, pass it with --config.
 -- luacheck may run on Lua 5.1, so patterns in this file must not use %g.
 local function fields(names)
   local set = {}
@@ -29,3 +28,6 @@ stds.moonkeeper = {
 }
 std = "moonkeeper"
 max_line_length = false
+exclude_files = { ".types", "lua_modules" }
+files["**/*.sm.lua"] = { read_globals = { "mk" } }
+files["**/*settings*.lua"] = { read_globals = { "dofile" } }

@@ -48,7 +48,7 @@ struct flag {
     bool *present;      /* set if the flag is given; may be NULL */
 };
 
-enum { CLI_ACTIONS_MAX = 16 };
+enum { CLI_ACTIONS_MAX = 24 };
 
 /* A second-level subcommand, such as "set" in "kv set". */
 struct cli_action {

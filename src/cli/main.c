@@ -43,7 +43,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {DATA, "machines", "machines list|load|dump|remove ...", "manage state machines", cmd_lua},
     {DATA, "subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {DATA, "quota", "quota show|set ...", "show or change the state quota", cmd_lua},
-    {WORK, "apps", "apps deploy|list|rollback|...", "deploy and manage apps", cmd_lua},
+    {WORK, "apps", "apps new|deploy|list|...", "create, deploy and manage apps", cmd_lua},
     {WORK, "cron", "cron list|history|run|simulate ...", "manage scheduled jobs", cmd_lua},
     {WORK, "tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
     {WORK, "workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},

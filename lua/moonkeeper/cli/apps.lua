@@ -22,6 +22,7 @@ return {
   synopsis = "apps ACTION ...",
   about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
     .. "runs it, including nodes that join later, and backups contain it.",
+  (require "moonkeeper.cli.apps.new"),
   {
     name = "deploy",
     arguments = "NAME SOURCE",

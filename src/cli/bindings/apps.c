@@ -1,14 +1,45 @@
-/* Reading and checking the files of an app. */
+/* Creating, reading and checking the files of an app. */
+#include <errno.h>
 #include <limits.h>
 #include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
 
 #include "cli/bindings/bindings.h"
 #include "cli/dev/check_apps.h"
 #include "config/settings_file.h"
+#include "lua/embed.h"
 #include "lua/value.h"
 #include "machine/machine.h"
 #include "os/lua_files.h"
 #include "scenario/report_page.h"
+
+extern const struct embedded_file *const project_files; /* See CMakeLists.txt. */
+
+/* project_files() -> the sources of `apps new`, as a map from their paths in lua/ to their texts */
+static int core_project_files(lua_State *L)
+{
+    lua_newtable(L);
+    for (const struct embedded_file *file = project_files; file->name != NULL; file++) {
+        lua_pushlstring(L, (const char *)file->data, file->size);
+        lua_setfield(L, -2, file->name);
+    }
+    return 1;
+}
+
+/* make_directory(path) -> true | nil, reason, whether the path already exists */
+static int core_make_directory(lua_State *L)
+{
+    if (mkdir(luaL_checkstring(L, 1), 0777) == 0) {
+        lua_pushboolean(L, true);
+        return 1;
+    }
+    const int error = errno;
+    lua_pushnil(L);
+    lua_pushstring(L, strerror(error));
+    lua_pushboolean(L, error == EEXIST);
+    return 3;
+}
 
 /* list_lua_files(path, skipped_name?) -> relative paths | nil if path is not a directory. Exits on
  * failure. */
@@ -126,6 +157,8 @@ const luaL_Reg bindings_app_functions[] = {
     {"lint_machine", core_lint_machine},
     {"list_lua_files", core_list_lua_files},
     {"machine_has_command", core_machine_has_command},
+    {"make_directory", core_make_directory},
+    {"project_files", core_project_files},
     {"read_config", core_read_config},
     {"real_path", core_real_path},
     {"require_script", core_require_script},

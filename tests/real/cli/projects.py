@@ -3,12 +3,15 @@
 import contextlib
 import os
 import pathlib
+import re
+import shutil
+import subprocess
 import sys
 import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
-from command import main, moonkeeper  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
 from scheduling import suite  # noqa: E402
 
 HEAD = 'local t = require "moonkeeper.test"\n'
@@ -139,6 +142,63 @@ class Lint(InDirectory):
         self.write({"p/main.lua": schema, "p/settings.lua": "return { n = 'x' }"})
         self.expect(0, ["lint", "p"], "p: ok\n")
         self.expect(2, ["lint", "p", "-c", "p/settings.lua"], "application p: config: n")
+
+
+@suite("default")
+class New(InDirectory):
+    def test_printed_commands_accept_the_project(self):
+        output = self.expect(0, ["apps", "new", "my-shop.v2"], "\n  cd my-shop.v2\n")
+        self.expect(0, ["lint", "my-shop.v2"], "my-shop.v2: ok\n")
+        os.rename("my-shop.v2", "checkout")
+        os.chdir("checkout")
+        self.assertIn('"my-shop.v2/count"', pathlib.Path("main.lua").read_text())
+        lint, test, _, deploy = map(str.split, re.findall(r"(?m)^  moonkeeper (.*)", output))
+        self.assertEqual(self.expect(0, lint), ".: ok with the settings in settings.lua\n")
+        self.expect(0, test, "1 passed, 0 failed")
+        self.assertEqual(self.expect(0, ["apps", "lint", *deploy[2:]]), "my-shop.v2: ok\n")
+
+    def test_invalid_name_creates_nothing(self):
+        for name in "a b", ".", "..", ".a", "_a", "a/b", "é", 'a"', "a%1", "x" * 64, "eval":
+            self.expect(2, ["apps", "new", name], f'app name "{name}"')
+        self.assertEqual(os.listdir(), [])
+        self.expect(0, ["apps", "new", "x" * 63])
+
+    def test_nothing_is_overwritten(self):
+        self.write({"directory/main.lua": "mine", "file": "mine"})
+        os.symlink("absent", "link")
+        for name in "directory", "file", "link":
+            self.expect(1, ["apps", "new", name], f"{name}: it already exists")
+        self.assertEqual(sorted(os.listdir()), ["directory", "file", "link"])
+        self.assertEqual(os.listdir("directory"), ["main.lua"])
+
+    def test_failed_write_leaves_nothing_behind(self):
+        command = 'trap "" XFSZ; ulimit -f 8; exec "$0" apps new shop'
+        done = subprocess.run(["sh", "-c", command, BINARY], capture_output=True, text=True)
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("cannot create the directory shop: File too large", done.stderr)
+        self.assertEqual(os.listdir(), [])
+
+
+class Editors(InDirectory):
+    """Each checker must accept a new project, and must find a mistake that needs its configuration."""
+
+    def check(self, argv, mistake, message):
+        if not shutil.which(argv[0]):
+            self.skipTest(f"{argv[0]} is not installed")
+        self.expect(0, ["apps", "new", "shop"])
+        done = subprocess.run(argv, cwd="shop", capture_output=True, text=True, timeout=120)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        self.write({"shop/mistake.lua": mistake})
+        done = subprocess.run(argv, cwd="shop", capture_output=True, text=True, timeout=120)
+        self.assertIn(message, done.stdout)
+
+    def test_luacheck(self):
+        self.check(["luacheck", "."], "os.exit()", "undefined field")
+
+    def test_language_server(self):
+        files = [f"--{kind}path={os.getcwd()}/{kind}" for kind in ("log", "meta")]
+        argv = ["lua-language-server", "--check=.", *files]
+        self.check(argv, 'require("moonkeeper").task.sleep "1"', "param-type-mismatch")
 
 
 if __name__ == "__main__":

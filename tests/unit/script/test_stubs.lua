@@ -66,7 +66,7 @@ local disabled = {
   ["io.write"] = true,
   ["os.exit"] = true,
 }
-local std = { stds = {} }
+local std = { stds = {}, files = {} }
 assert(load(mk.config.get("luacheckrc"), "=luacheckrc", "t", std))()
 local declared, real = {}, {}
 for key, value in pairs(std.stds.moonkeeper.globals) do
