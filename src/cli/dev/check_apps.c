@@ -3,6 +3,7 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
 
 #include "base/alloc.h"
 #include "base/text.h"
@@ -285,15 +286,33 @@ static int report_script_error(const struct cli *cli, enum err e, const char *pa
     buffer_add_format(&text, "%s", error);
     const char *hint = NULL;
     if (is_missing_module_error(error)) {
-        hint = "Add the module to the app. If a node's lua_path provides it, check the node's "
-               "configuration with moonkeeper lint -c FILE";
+        hint = "Add the module to the app. If a node's lua_path provides it, pass the node's "
+               "configuration with -c FILE";
     }
     int exit_code = cli_fail(cli, e, buffer_text(&text), hint);
     buffer_close(&text);
     return exit_code;
 }
 
-int check_script(const struct cli *cli, const struct app_source *source, struct buffer *notes)
+static bool is_same_file(const char *path, const char *other)
+{
+    struct stat a, b;
+    return stat(path, &a) == 0 && stat(other, &b) == 0 && a.st_dev == b.st_dev &&
+           a.st_ino == b.st_ino;
+}
+
+static const char *find_lua_path(const struct config *config, const char *script)
+{
+    for (uint32_t i = 0; i < config->apps_count; i++) {
+        if (is_same_file(config->apps[i].script, script)) {
+            return config->apps[i].lua_path;
+        }
+    }
+    return NULL;
+}
+
+int check_script(const struct cli *cli, const struct app_source *source, const char *node_config,
+                 struct buffer *notes)
 {
     const char *path = source->script;
     struct errmsg errmsg = {""};
@@ -302,8 +321,14 @@ int check_script(const struct cli *cli, const struct app_source *source, struct 
     if (e != ERR_OK) {
         return cli_fail(cli, e, errmsg.text, NULL);
     }
+    struct config config = {0};
+    const char *lua_path = NULL;
+    if (node_config != NULL && config_load(node_config, &config, NULL) == ERR_OK) {
+        lua_path = find_lua_path(&config, path);
+    }
     const struct script_app app = {.name = source->name,
                                    .path = path,
+                                   .lua_path_extra = lua_path,
                                    .files = buffer_bytes(&source->files),
                                    .lint = true,
                                    .lint_strictly = true};
@@ -317,6 +342,7 @@ int check_script(const struct cli *cli, const struct app_source *source, struct 
     } else if (e != ERR_OK) {
         exit_code = report_script_error(cli, e, path, error);
     }
+    config_close(&config);
     script_check_result_close(&checked);
     return exit_code;
 }

@@ -36,7 +36,9 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
 int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes);
 
 /* Checks a script without supplying any settings. Errors caused by missing settings are appended to
- * notes and do not fail the check. Reports any other error, and returns the exit code. */
-int check_script(const struct cli *cli, const struct app_source *source, struct buffer *notes);
+ * notes and do not fail the check. Reports any other error, and returns the exit code. If the
+ * script is an app in the file node_config, which may be NULL, it gets that app's lua_path. */
+int check_script(const struct cli *cli, const struct app_source *source, const char *node_config,
+                 struct buffer *notes);
 
 #endif

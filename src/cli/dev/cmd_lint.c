@@ -73,7 +73,8 @@ static int check_machines_of(const struct cli *cli, const struct app_source *sou
     return exit_code;
 }
 
-static int check_path(struct cli *cli, const char *path, struct buffer *notes)
+static int check_path(struct cli *cli, const char *path, const char *node_config,
+                      struct buffer *notes)
 {
     if (is_machine(path)) {
         return check_machine(cli, path);
@@ -81,15 +82,16 @@ static int check_path(struct cli *cli, const char *path, struct buffer *notes)
     struct app_source source;
     int exit_code = app_source_open(cli, path, &source);
     exit_code = exit_code != EXIT_OK ? exit_code : check_machines_of(cli, &source);
-    exit_code = exit_code != EXIT_OK ? exit_code : check_script(cli, &source, notes);
+    exit_code = exit_code != EXIT_OK ? exit_code : check_script(cli, &source, node_config, notes);
     app_source_close(&source);
     return exit_code;
 }
 
-static int lint_file(struct cli *cli, const char *path, struct buffer *results)
+static int lint_file(struct cli *cli, const char *path, const char *node_config,
+                     struct buffer *results)
 {
     struct buffer notes = {0};
-    int exit_code = check_path(cli, path, &notes);
+    int exit_code = check_path(cli, path, node_config, &notes);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: ok%s\n", path,
                notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
@@ -123,7 +125,7 @@ static int lint_pair(struct cli *cli, const char *path, const char *config, stru
     exit_code = exit_code != EXIT_OK ? exit_code : app_settings_load(cli, &settings);
     if (exit_code == EXIT_OK && app_settings_are_for_nodes(&settings)) {
         exit_code = lint_config(cli, config, results);
-        int script_code = lint_file(cli, path, results);
+        int script_code = lint_file(cli, path, config, results);
         exit_code = exit_code != EXIT_OK ? exit_code : script_code;
     } else {
         exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(cli, &settings);
@@ -184,7 +186,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     } else {
         exit_code = config != NULL ? lint_config(cli, config, &out) : EXIT_OK;
         for (int i = 0; i < count; i++) {
-            int code = lint_file(cli, argv[i], &out);
+            int code = lint_file(cli, argv[i], config, &out);
             exit_code = exit_code != EXIT_OK ? exit_code : code;
         }
     }

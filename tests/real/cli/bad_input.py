@@ -441,7 +441,7 @@ class Offline(unittest.TestCase):
             lint(ERROR, "mk.config.declare { n = { type = 'integer' } } mk.no_such()", "a.lua:2:")
             # Modules.
             missing = "a.lua:2: module 'absent' not found:"
-            lint(ERROR, "require 'absent'", missing, "lua_path", "lint -c FILE")
+            lint(ERROR, "require 'absent'", missing, "lua_path", "-c FILE")
             lint(ERROR, "local url = mk.config.get 'url' require 'absent'", missing)
             lint(OK, "pcall(require, 'absent')", "a.lua: ok\n")
             lint(OK, "require(mk.config.get 'driver')", short)

@@ -137,6 +137,16 @@ class Lint(InDirectory):
             self.expect(1, ["lint", "p", "-c", "settings.lua"], f"p/{name}:")
             os.remove("p/" + name)
 
+    def test_script_gets_its_lua_path_from_the_configuration_of_a_node(self):
+        node = "return { apps = { { script = 'p/main.lua', lua_path = 'shared/?.lua' } } }"
+        script = "require 'library'"
+        self.write(
+            {"node.lua": node, "p/main.lua": script, "other.lua": script, "shared/library.lua": ""}
+        )
+        self.expect(0, ["lint", "p", "-c", "node.lua"])
+        self.expect(0, ["lint", "p", "./p/main.lua", "-c", "node.lua"])
+        self.expect(1, ["lint", "other.lua", "-c", "node.lua"], "module 'library' not found")
+
     def test_settings_come_only_from_the_flag(self):
         schema = 'require("moonkeeper").config.declare { n = { type = "integer" } }'
         self.write({"p/main.lua": schema, "p/settings.lua": "return { n = 'x' }"})
