@@ -15,7 +15,7 @@ from releases import NEWEST, extract_release, read_examples
 # The examples by page. The caller deploys the other bundled scripts, with programs that record their execution.
 PAGES = {
     "README.md": ["pay", "hooks"],
-    "lua/guide/tutorial.md": ["hello", "count", "tick", "report"],
+    "lua/guide/tutorial.md": ["count", "tick", "report"],
     "lua/guide/one-node.md": ["programs", "primary", "sweep", "compact"],
     "lua/guide/reacting.md": ["follow", "role", "audit", "changes", "banner", "ship", "alerts"],
     "lua/guide/recipes.md": ["register", "haproxy"],
