@@ -1,3 +1,16 @@
+/* The node connects the Raft core to the network, the disk and the scripts in three steps:
+ *
+ * 1. An input becomes a Raft event. node_receive() decodes a message, node_on_durable() reports a
+ *    synced write, and node_tick() fires the timers. The event loop (os/loop.c) calls node_tick(),
+ *    through daemon/daemon.c, at the time that node_deadline() has returned.
+ * 2. node_turn() passes the event to raft_step(), and executes the effects in a fixed order.
+ *    peers_send() has each message, such as a vote, encoded by wire/raft_codec.c.
+ * 3. After all pending inputs, node_round_end() submits new commands, applies committed entries and
+ *    sends the replies.
+ *
+ * An election reaches Lua from step 2. dispatch_note() passes the core's note to
+ * events/hook_events.c, where on_leader_elected() posts the event `leader_elected` to the script
+ * thread. There, script/hooks/event_hook.c calls the Lua function. */
 #include "node/node.h"
 
 #include <string.h>

@@ -1,3 +1,13 @@
+/* raft_step() turns one event, such as a message or a timeout, into effects in three steps:
+ *
+ * 1. dispatch_event() selects the handler. A message goes through receive_message(). The timer
+ *    that raft_deadline() asks for reaches on_timeout(), which leads to an election or a heartbeat.
+ * 2. The handler, usually in election.c, follower.c or leader.c, changes the state and adds
+ *    messages and notes to the outbox. The changes of term, role and leader are in this file. For
+ *    example, announce_leader() adds the note that becomes the Lua event `leader_elected`.
+ * 3. fill_effects() returns the outbox, and at most one write to the disk.
+ *
+ * The core performs no I/O and reads no clock. node_turn() in node/node.c executes the effects. */
 #include "raft/raft.h"
 
 #include <stdlib.h>

@@ -1,3 +1,12 @@
+/* A Raft message is one MessagePack array, whose fields are identified by their position:
+ *
+ * 1. raft_message_encode() writes the common fields with write_common(), and then those of the
+ *    message's type. write_vote() encodes a request for a vote. The reply, which grants or refuses
+ *    the vote, is the case RAFT_MESSAGE_VOTE_REPLY of raft_message_encode().
+ * 2. raft_message_decode() reads them in the same order, with read_common() and read_fields(). A
+ *    malformed message is an error, and never fails an assertion.
+ *
+ * node/core/peers.c calls the encoder, and node_receive() in node/node.c leads to the decoder. */
 #include "wire/raft_codec.h"
 
 #include <stdlib.h>
