@@ -253,6 +253,9 @@ struct target_vtable {
     void (*list_hints)(struct target *t, struct buffer *out);
     /* Sets the callback for new timeline lines. NULL disables it. */
     void (*set_live)(struct target *t, void (*live)(void *ctx, const char *line), void *ctx);
+    /* Returns true if `close` would complete no request, so that the test cannot tell when it is
+     * called. May be NULL. */
+    bool (*is_idle)(struct target *t);
     /* Returns the trace hash, or 0 in real mode. */
     uint64_t (*trace_hash)(const struct target *t);
 

@@ -141,6 +141,18 @@ class Search(ScriptTest):
             root.find(".//failure").text, r"(?s)n\d crashed .* --schedule .*interval=2"
         )
 
+    def test_closing_the_cluster_ends_a_pending_call_as_in_a_replay(self):
+        body = """local mk = require "moonkeeper"
+          c:explore { for_ms = 500, runs = 2 }
+          local leader = c:wait_leader()
+          c:isolate(leader.id)
+          local call = mk.task.spawn(pcall, leader.propose, leader, "kv", "delete", { key = "a" })
+          c:run_for(5)
+          c:close()
+          for _ = 1, 20 do mk.task.sleep(0) end
+          t.ok(call:is_done())"""
+        self.run_test(body, code=0)
+
     def test_cluster_is_healed_when_explore_returns(self):
         body = """c:explore { for_ms = 1000 }
           t.ge(c:now_ms(), 20000)

@@ -227,6 +227,12 @@ static enum err sim_socket_input(struct target *target, uint32_t node, uint64_t 
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
+static bool sim_is_idle(struct target *target)
+{
+    const struct target_sim *t = target_sim_of(target);
+    return t->calls == 0 && LIST_EMPTY(&t->awaits) && LIST_EMPTY(&t->http_requests);
+}
+
 static void sim_close(struct target *target)
 {
     struct target_sim *t = target_sim_of(target);
@@ -257,6 +263,7 @@ static enum err sim_file(struct target *target, uint32_t node, const struct file
 
 static const struct target_vtable sim_vtable = {
     .close = sim_close,
+    .is_idle = sim_is_idle,
     .start = sim_start,
     .stop = sim_stop,
     .crash = sim_crash,
