@@ -11,7 +11,7 @@ enum { ENTRIES_MAX = 10000 };
 
 struct walk {
     size_t root_size; /* length of the prefix to strip from each path */
-    const char *skipped;
+    bool is_for_tests;
     uint32_t entries_count, paths_count;
     struct buffer paths;
     struct errmsg *errmsg;
@@ -41,7 +41,7 @@ static bool is_own_ancestor(const struct level *level)
 
 static bool is_skipped(const struct walk *w, const char *name)
 {
-    return name[0] == '.' || (w->skipped != NULL && strcmp(name, w->skipped) == 0);
+    return name[0] == '.' || (w->is_for_tests && strcmp(name, "lua_modules") == 0);
 }
 
 static enum err walk_directory(struct walk *w, const char *directory, const struct level *level);
@@ -54,7 +54,8 @@ static enum err visit_entry(struct walk *w, const char *path, const struct level
     }
     struct level level = {.parent = parent};
     if (is_directory(path, &level.status)) {
-        return is_own_ancestor(&level) ? ERR_OK : walk_directory(w, path, &level);
+        return w->is_for_tests && is_own_ancestor(&level) ? ERR_OK
+                                                          : walk_directory(w, path, &level);
     }
     const char *extension = strrchr(path, '.');
     if (extension != NULL && strcmp(extension, ".lua") == 0) {
@@ -85,14 +86,15 @@ static enum err walk_directory(struct walk *w, const char *directory, const stru
     return e;
 }
 
-enum err lua_files_list(const char *directory, const char *skipped, struct buffer *out,
+enum err lua_files_list(const char *directory, bool is_for_tests, struct buffer *out,
                         struct errmsg *errmsg)
 {
     struct level root = {.parent = NULL};
     if (!is_directory(directory, &root.status)) {
         return err_format(errmsg, ERR_NOT_FOUND, "%s is not a directory", directory);
     }
-    struct walk w = {.root_size = strlen(directory) + 1, .skipped = skipped, .errmsg = errmsg};
+    struct walk w = {
+        .root_size = strlen(directory) + 1, .is_for_tests = is_for_tests, .errmsg = errmsg};
     enum err e = walk_directory(&w, directory, &root);
     if (e == ERR_OK) {
         write_array(out, w.paths_count);

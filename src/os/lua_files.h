@@ -6,10 +6,11 @@
 #include "base/err.h"
 
 /* Appends a MessagePack array of the relative paths of all *.lua files below directory, in no
- * particular order. Follows symbolic links and skips names that start with a period, and the name
- * `skipped` unless it is NULL. A link to a directory that is being searched is ignored.
+ * particular order. Follows symbolic links and skips names that start with a period. A search for
+ * tests also skips lua_modules, and a link to a directory that is being searched. An app may use such
+ * a link to give its modules a prefix.
  * Errors: NOT_FOUND (not a directory), IO, TOO_LARGE (more than 10,000 entries). */
-enum err lua_files_list(const char *directory, const char *skipped, struct buffer *out,
+enum err lua_files_list(const char *directory, bool is_for_tests, struct buffer *out,
                         struct errmsg *errmsg);
 
 #endif

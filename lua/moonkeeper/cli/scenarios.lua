@@ -1,10 +1,13 @@
 -- Finds the files that `moonkeeper test` runs, without running any of them.
 --
 -- A file below a directory is a scenario if it is named *_test.lua, or if it requires moonkeeper.test,
--- directly or through other modules. A file of the second kind that a scenario requires is only a helper.
+-- directly or through other modules. A file that defines tests counts as requiring it, because the way to its
+-- helper may be computed or broken. A file of the second kind that a scenario requires is only a helper.
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.deploy.dependencies"
 local fs = require("moonkeeper.cli.apps.check").fs
+
+local FOR_TESTS <const> = true
 
 local scenarios = {}
 
@@ -63,6 +66,11 @@ local function follow_requires(path)
   return requires_test, { table.unpack(queue, 2) }
 end
 
+local function defines_tests(text)
+  local lines = "\n" .. text
+  return lines:find "\n[ \t]*[%w_]+%.it%(" or lines:find "\n[ \t]*[%w_]+%.describe%("
+end
+
 local function has_test_name(path)
   return path:find "_test%.lua$" ~= nil
 end
@@ -72,6 +80,7 @@ local function select_scenarios(paths)
   local is_helper = {} -- by source
   for _, path in ipairs(paths) do
     local requires_test, modules = follow_requires(path)
+    requires_test = requires_test or defines_tests(read_source(path).text)
     -- Ignoring the modules of a helper ensures that one of two files that require each other runs.
     if has_test_name(path) or (requires_test and not is_helper[read_source(path)]) then
       table.insert(candidates, path)
@@ -92,7 +101,7 @@ end
 --- Returns the scenarios below a directory in the order of their paths, and exits if there are none. Any
 --- other argument is taken for a scenario.
 function scenarios.list(argument)
-  local paths = cli.list_lua_files(argument, "lua_modules")
+  local paths = cli.list_lua_files(argument, FOR_TESTS)
   if not paths then
     return { argument }
   end

@@ -144,6 +144,7 @@ end
 --- compile, comments and strings count too.
 function dependencies.list_required(text)
   local modules = {}
+  text = text:gsub("^#", "--") -- A script may begin with #!.
   if load(text, "", "t") then
     for i, call in ipairs((find_requires(text))) do
       modules[i] = call.module
@@ -187,7 +188,8 @@ function dependencies.list_missing(files, prefix)
   local queue = {} -- The files to examine. A library's file is appended once something requires it.
   for _, path in ipairs(names.sorted_keys(files)) do
     dependencies.add_templates(templates, files[path])
-    if not path:find("^lua_modules/", #prefix + 1) then
+    -- No node loads a scenario, whose helpers are found next to it.
+    if not path:find("^lua_modules/", #prefix + 1) and not path:find "_test%.lua$" then
       table.insert(queue, path)
     end
   end

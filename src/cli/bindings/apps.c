@@ -41,14 +41,15 @@ static int core_make_directory(lua_State *L)
     return 3;
 }
 
-/* list_lua_files(path, skipped_name?) -> relative paths | nil if path is not a directory. Exits on
+/* list_lua_files(path, is_for_tests?) -> relative paths | nil if path is not a directory. Exits on
  * failure. */
 static int core_list_lua_files(lua_State *L)
 {
     struct errmsg errmsg = {""};
-    const char *path = luaL_checkstring(L, 1), *skipped = luaL_optstring(L, 2, NULL);
+    const char *path = luaL_checkstring(L, 1);
+    const bool is_for_tests = lua_toboolean(L, 2) != 0;
     struct buffer *paths = value_buffer_push(L);
-    enum err e = lua_files_list(path, skipped, paths, &errmsg);
+    enum err e = lua_files_list(path, is_for_tests, paths, &errmsg);
     bindings_check(L, e == ERR_NOT_FOUND ? ERR_OK : e, &errmsg);
     bindings_push_decoded(L, buffer_bytes(paths));
     return 1;

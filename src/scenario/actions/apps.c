@@ -79,7 +79,7 @@ void action_list_lua_files(struct test_request *a)
     struct buffer out = {0};
     struct errmsg errmsg = {""};
     test_request_next_text(a, path, sizeof path);
-    enum err e = lua_files_list(path, NULL, &out, &errmsg);
+    enum err e = lua_files_list(path, false, &out, &errmsg);
     test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
 }

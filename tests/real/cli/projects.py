@@ -97,6 +97,14 @@ class Scenarios(InDirectory):
         )
         self.expect(0, ["test", "p"], "1 passed")
 
+    def test_scenario_with_a_broken_or_computed_helper_is_not_skipped(self):
+        computed = 'local t = require(("moonkeeper.%s"):format "test")\n'
+        app = '#!/usr/bin/env lua\n-- require "moonkeeper.test"\n-- t.it("a")\n' + NOT_A_TEST
+        self.write({"p/a_test.lua": HEAD + PASSES, "p/b.lua": computed + PASSES, "p/app.lua": app})
+        self.assert_selects("p", "p/a_test.lua", "p/b.lua")
+        self.write({"p/c.lua": 'local t = require "helpr"\n' + PASSES})
+        self.expect(2, ["test", "p"], "helpr")
+
     def test_scenario_that_cannot_load_fails_the_run(self):
         for name, text in (
             ("a_test.lua", "x = = 1"),
@@ -146,6 +154,18 @@ class Lint(InDirectory):
         self.expect(0, ["lint", "p", "-c", "node.lua"])
         self.expect(0, ["lint", "p", "./p/main.lua", "-c", "node.lua"])
         self.expect(1, ["lint", "other.lua", "-c", "node.lua"], "module 'library' not found")
+
+    def test_module_that_the_check_does_not_reach_is_named(self):
+        script = 'require("moonkeeper").kv.get "a" require "absent"'
+        self.write(
+            {"p/main.lua": script, "p/t/a_test.lua": 'require "helper"', "p/t/helper.lua": ""}
+        )
+        self.assertNotIn("helper", self.expect(0, ["lint", "p"], "cannot find module 'absent'"))
+
+    def test_link_to_the_app_itself_gives_its_modules_a_prefix(self):
+        self.write({"p/main.lua": 'require "p.util"', "p/util.lua": "", "s.lua": "return {}"})
+        os.symlink(".", "p/p")
+        self.expect(0, ["apps", "lint", "p", "p", "-c", "s.lua"])
 
     def test_settings_come_only_from_the_flag(self):
         schema = 'require("moonkeeper").config.declare { n = { type = "integer" } }'

@@ -33,6 +33,19 @@ function check.read_app(name, origin)
   return bundle.collect(fs, name, origin)
 end
 
+--- Warns about the modules that a bundle requires but lacks, even in code that a check does not reach.
+function check.note_missing_modules(name, app)
+  for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
+    cli.note(
+      ("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run"):format(
+        call.path,
+        call.line,
+        call.module
+      )
+    )
+  end
+end
+
 local function derive_app_name(directory)
   local name = directory:match "[^/]*$"
   if name == "." or name == ".." then
@@ -48,6 +61,7 @@ function check.read_directory(path)
   local directory = path:gsub("/+$", "")
   local name = derive_app_name(directory)
   local app = bundle.collect(fs, name, path)
+  check.note_missing_modules(name, app)
   local files = {}
   for key, text in pairs(app.files) do
     files[directory .. key:sub(#name + 1)] = text

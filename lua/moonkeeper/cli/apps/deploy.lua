@@ -7,7 +7,6 @@
 local bundle = require "moonkeeper.deploy.bundle"
 local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
-local dependencies = require "moonkeeper.deploy.dependencies"
 local print_failed_output = require "moonkeeper.cli.apps.failed_output"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
@@ -112,15 +111,7 @@ local function prepare(name, origin, flags)
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
   end
   machines.note_reserved_names(app.files)
-  for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
-    cli.note(
-      ("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run"):format(
-        call.path,
-        call.line,
-        call.module
-      )
-    )
-  end
+  check.note_missing_modules(name, app)
   check_name_is_free(name)
   return args, app.files
 end
