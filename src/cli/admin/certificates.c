@@ -25,20 +25,30 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
     }
     view_text(member, "client", text, sizeof text);
     enum err e = address_parse(text, 0, &address, errmsg);
-    e = e != ERR_OK ? e : tls_hashes_add(&trusted, key, errmsg);
-    e = e != ERR_OK ? e
-                    : rpc_client_open(&address, (struct rpc_client_keys){.trusted = &trusted},
-                                      cli->timeout_ms * 1000, &client, errmsg);
-    const size_t start = pem->size;
-    if (e == ERR_OK && !rpc_client_certificate(client, pem)) {
-        e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", text);
+    if (e != ERR_OK) {
+        goto done;
     }
-    if (e == ERR_OK && !tls_hosts_are_constrained(bytes_of(pem->data + start, pem->size - start))) {
+    e = tls_hashes_add(&trusted, key, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = rpc_client_open(&address, (struct rpc_client_keys){.trusted = &trusted},
+                        cli->timeout_ms * 1000, &client, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    const size_t start = pem->size;
+    if (!rpc_client_certificate(client, pem)) {
+        e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", text);
+        goto done;
+    }
+    if (!tls_hosts_are_constrained(bytes_of(pem->data + start, pem->size - start))) {
         fprintf(stderr,
                 "warning: the certificate of %s lets its key pose as any site. Upgrade that node, "
                 "and export the certificates again\n",
                 view_text(member, "id", text, sizeof text));
     }
+done:
     rpc_client_close(client);
     tls_hashes_close(&trusted);
     return e;
@@ -56,7 +66,9 @@ int certificates_fetch(const struct cli *cli, struct bytes members, struct buffe
         enum err e = fetch_certificate(cli, view_at(members, i), pem, &errmsg);
         int code =
             e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, e == ERR_NOT_FOUND ? NULL : hint);
-        exit_code = exit_code != EXIT_OK ? exit_code : code;
+        if (exit_code == EXIT_OK) {
+            exit_code = code;
+        }
     }
     return exit_code;
 }
@@ -72,12 +84,17 @@ static enum err write_files(const char *directory, const struct client_certifica
     }
     const struct fs_port *fs = posix_fs_port(dir);
     e = small_file_replace_plain(fs, "client.key", buffer_bytes(&files->key), errmsg);
-    e = e != ERR_OK
-            ? e
-            : small_file_replace_plain(fs, "client.pem", buffer_bytes(&files->certificate), errmsg);
-    if (e == ERR_OK && authorities.size > 0) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = small_file_replace_plain(fs, "client.pem", buffer_bytes(&files->certificate), errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (authorities.size > 0) {
         e = small_file_replace_plain(fs, "ca.pem", authorities, errmsg);
     }
+done:
     posix_fs_close(dir);
     return e;
 }
@@ -94,7 +111,9 @@ int certificates_issue(const struct cli *cli, const struct client_certificate_re
     }
     enum err e = login_issue_certificate(token_secret(bytes_of_string(cli->token)), request, &files,
                                          &errmsg);
-    e = e != ERR_OK ? e : write_files(directory, &files, buffer_bytes(&authorities), &errmsg);
+    if (e == ERR_OK) {
+        e = write_files(directory, &files, buffer_bytes(&authorities), &errmsg);
+    }
     client_certificate_files_close(&files);
     buffer_close(&authorities);
     if (e == ERR_OK && exit_code != EXIT_OK) {

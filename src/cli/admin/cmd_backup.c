@@ -73,7 +73,10 @@ static enum err write_backup(const struct cli *cli, bool local, const struct fs_
 {
     struct fs_file *file = NULL;
     enum err err = output_file_check_replaceable(fs, destination->final.name, errmsg);
-    err = err != ERR_OK ? err : output_file_create_temp(fs, destination->temp_name, &file, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = output_file_create_temp(fs, destination->temp_name, &file, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -121,7 +124,9 @@ static enum err fetch_unlinked(const struct cli *cli, bool local, const struct f
         return err;
     }
     err = fetch_snapshot(cli, local, fs, *out, errmsg);
-    err = err != ERR_OK ? err : backup_check(fs, name, &found, errmsg);
+    if (err == ERR_OK) {
+        err = backup_check(fs, name, &found, errmsg);
+    }
     fs->v->remove(fs->ctx, name);
     return err;
 }
@@ -147,7 +152,9 @@ static enum err save_to_stdout(const struct cli *cli, bool local, struct errmsg 
     const struct fs_port *port = posix_fs_port(fs);
     err = fetch_unlinked(cli, local, port, &file, errmsg);
     rmdir(directory); /* before the first write, which may raise SIGPIPE */
-    err = err != ERR_OK ? err : copy_to_stdout(port, file, errmsg);
+    if (err == ERR_OK) {
+        err = copy_to_stdout(port, file, errmsg);
+    }
     if (file != NULL) {
         port->v->close(file);
     }
@@ -350,8 +357,9 @@ static int verify(struct cli *cli, const char *path)
     enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
     if (err == ERR_OK) {
         err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
-        err = err == ERR_OK ? obsolete_check_backup(posix_fs_port(fs), destination.name, &errmsg)
-                            : err;
+        if (err == ERR_OK) {
+            err = obsolete_check_backup(posix_fs_port(fs), destination.name, &errmsg);
+        }
         posix_fs_close(fs);
     }
     return err == ERR_OK ? print_summary(cli, path, &found, false)
@@ -398,5 +406,8 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
         return verify(cli, argv[0]);
     }
     exit_code = client_check_endpoints(cli);
-    return exit_code == EXIT_OK ? save(cli, argv[0], local, keep) : exit_code;
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return save(cli, argv[0], local, keep);
 }

@@ -155,9 +155,10 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     struct errmsg errmsg = {""};
     const uid_t user = geteuid();
     enum err e = count == 5 ? parse_ownership(argv[4], &request.ownership, &errmsg) : ERR_OK;
-    e = e != ERR_OK ? e
-                    : run_operation(argv[0], request, strtoul(argv[2], NULL, 10), stays_root,
-                                    &result, &errmsg);
+    if (e == ERR_OK) {
+        e = run_operation(argv[0], request, strtoul(argv[2], NULL, 10), stays_root, &result,
+                          &errmsg);
+    }
     if (e != ERR_OK) {
         printf("%s %s", err_name(e), errmsg.text);
         if (geteuid() != user) {

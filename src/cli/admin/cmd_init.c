@@ -58,18 +58,26 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
     char secret[TOKEN_SECRET_MAX], client[ADDRESS_TEXT_MAX];
     struct buffer key = {0}, token = {0};
     enum err e = create_invitation(hosts, secret, &others, errmsg);
-    e = e != ERR_OK ? e : addresses_from_config(c, &addresses, errmsg);
-    e = e != ERR_OK ? e : provision_cluster(c, &others, &key, errmsg);
-    if (e == ERR_OK) {
-        buffer_add_format(&token, "%s@%s%s%s", secret,
-                          address_text(&addresses.advertised_client, client),
-                          key.size > 0 ? "#" : "", buffer_text(&key));
-        if (cli->output == OUTPUT_JSON) {
-            initial_config_print_json(cli, f, buffer_text(&token), true);
-        } else {
-            print_next_steps(f, c, buffer_text(&token), hosts);
-        }
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = addresses_from_config(c, &addresses, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = provision_cluster(c, &others, &key, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    buffer_add_format(&token, "%s@%s%s%s", secret,
+                      address_text(&addresses.advertised_client, client), key.size > 0 ? "#" : "",
+                      buffer_text(&key));
+    if (cli->output == OUTPUT_JSON) {
+        initial_config_print_json(cli, f, buffer_text(&token), true);
+    } else {
+        print_next_steps(f, c, buffer_text(&token), hosts);
+    }
+done:
     buffer_close(&token);
     buffer_close(&key);
     return e;
@@ -133,20 +141,28 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     f.port = (uint16_t)number;
     struct config config = {0};
     enum err e = initial_config_write(&f, &config, &errmsg);
-    if (e == ERR_OK) {
-        config.id = alloc_string(name);
-        config.cluster = alloc_string(cluster);
-        e = config_check(&config, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
     }
-    e = e != ERR_OK ? e : provision_check_not_removed(config.data_dir, &errmsg);
-    if (e == ERR_OK && !provision_is_founder(&config)) {
+    config.id = alloc_string(name);
+    config.cluster = alloc_string(cluster);
+    e = config_check(&config, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = provision_check_not_removed(config.data_dir, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (!provision_is_founder(&config)) {
         e = create_cluster(cli, &f, &config, (uint32_t)hosts_count, &errmsg);
-    } else if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+    } else if (cli->output == OUTPUT_JSON) {
         initial_config_print_json(cli, &f, NULL, false);
-    } else if (e == ERR_OK) {
+    } else {
         printf("%s has already created the cluster \"%s\". For a join token: moonkeeper invite\n",
                name, cluster);
     }
+done:
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     config_close(&config);
     return exit_code;

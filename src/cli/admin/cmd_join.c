@@ -44,7 +44,10 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
              (int)(comma != NULL ? (size_t)(comma - nodes.data) : nodes.size),
              (const char *)nodes.data);
     enum err e = address_parse(text, INITIAL_PORT, &other, errmsg);
-    e = e != ERR_OK ? e : address_resolve(&other, &to, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = address_resolve(&other, &to, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -68,27 +71,43 @@ static enum err prepare_new_node(const struct cli *cli, struct initial_config f,
     struct config config = {0};
     char own[ADDRESS_TEXT_MAX];
     enum err e = name != NULL ? membership_check_name(name, errmsg) : ERR_OK;
-    if (e == ERR_OK && f.address == NULL) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (f.address == NULL) {
         e = find_local_address(token, own, errmsg);
         f.address = own;
+        if (e != ERR_OK) {
+            goto done;
+        }
     }
-    e = e != ERR_OK ? e : initial_config_write(&f, &config, errmsg);
-    e = e != ERR_OK ? e : provision_check_not_removed(config.data_dir, errmsg);
-    bool has_joined = e == ERR_OK && provision_has_joined(&config, token, name), changed = false;
-    if (e == ERR_OK && !has_joined) {
+    e = initial_config_write(&f, &config, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = provision_check_not_removed(config.data_dir, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    bool has_joined = provision_has_joined(&config, token, name), changed = false;
+    if (!has_joined) {
         e = provision_prepare_join(f.data_dir, token, name, &changed, errmsg);
+        if (e != ERR_OK) {
+            goto done;
+        }
     }
-    if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+    if (cli->output == OUTPUT_JSON) {
         initial_config_print_json(cli, &f, NULL, changed);
     } else if (has_joined) {
         puts("This host has already joined the cluster.");
-    } else if (e == ERR_OK) {
+    } else {
         printf("This host will join the cluster when its node first starts.\n"
                "Configuration:  %s\n"
                "Data directory: %s\n\n",
                f.path, f.data_dir);
         initial_config_print_start_hint(&f);
     }
+done:
     config_close(&config);
     return e;
 }
@@ -98,13 +117,23 @@ static enum err refresh_member(const struct cli *cli, const struct initial_confi
 {
     struct config config = {0};
     enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
-    e = e != ERR_OK ? e : paths_become_owner(config.data_dir, errmsg);
-    e = e != ERR_OK ? e : provision_refresh(&config, token, errmsg);
-    if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = paths_become_owner(config.data_dir, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = provision_refresh(&config, token, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (cli->output == OUTPUT_JSON) {
         client_print_changed(cli, true);
-    } else if (e == ERR_OK) {
+    } else {
         printf("Updated the member list of %s. Start the node.\n", config.id);
     }
+done:
     config_close(&config);
     return e;
 }

@@ -119,14 +119,18 @@ static int recover(struct cli *cli, const char *directory, bool yes)
     struct errmsg errmsg = {""};
     struct clock_port clock = loop_clock();
     enum err err = paths_become_owner(directory, &errmsg);
-    err = err == ERR_OK ? posix_fs_open_existing(directory, &fs, &errmsg) : err;
+    if (err == ERR_OK) {
+        err = posix_fs_open_existing(directory, &fs, &errmsg);
+    }
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, "Specify the data_dir of the node's configuration");
     }
     const struct restore_env r = {
         .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
     err = restore_inspect(&r, &found, &errmsg);
-    err = err == ERR_OK ? obsolete_check_directory(r.fs, &errmsg) : err;
+    if (err == ERR_OK) {
+        err = obsolete_check_directory(r.fs, &errmsg);
+    }
     if (err == ERR_OK && cli->output != OUTPUT_JSON) {
         print_survivor(&found);
     }

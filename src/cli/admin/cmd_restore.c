@@ -54,9 +54,13 @@ static enum err restore_to_data_dir(const struct config *config, struct snapshot
 {
     struct posix_fs *fs = NULL;
     enum err err = node_config_prepare_data_dir(config, errmsg);
-    err = err == ERR_OK ? posix_fs_open(config->data_dir, &fs, errmsg) : err;
-    err = err == ERR_OK ? write_restored_state(posix_fs_port(fs), config, backup, review, errmsg)
-                        : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = posix_fs_open(config->data_dir, &fs, errmsg);
+    if (err == ERR_OK) {
+        err = write_restored_state(posix_fs_port(fs), config, backup, review, errmsg);
+    }
     posix_fs_close(fs);
     return err;
 }
@@ -77,12 +81,20 @@ static enum err restore_file(const char *path, const struct config *config,
         return err;
     }
     err = backup_read_header(posix_fs_port(fs), place.name, found, errmsg);
-    err = err == ERR_OK ? obsolete_check_backup(posix_fs_port(fs), place.name, errmsg) : err;
-    if (err == ERR_OK) {
-        err = snapshot_reader_open(&backup, posix_fs_port(fs), place.name, SNAPSHOT_ANY_CLUSTER,
-                                   errmsg);
+    if (err != ERR_OK) {
+        goto done;
     }
-    err = err == ERR_OK ? restore_to_data_dir(config, &backup, review, errmsg) : err;
+    err = obsolete_check_backup(posix_fs_port(fs), place.name, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err =
+        snapshot_reader_open(&backup, posix_fs_port(fs), place.name, SNAPSHOT_ANY_CLUSTER, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = restore_to_data_dir(config, &backup, review, errmsg);
+done:
     snapshot_reader_close(&backup);
     posix_fs_close(fs);
     return err;

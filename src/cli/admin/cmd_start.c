@@ -80,12 +80,24 @@ static enum err load_settings(struct start *s, struct errmsg *errmsg)
 {
     bool part = s->overlay_path != NULL;
     enum err e = (part ? config_load_partial : config_load)(s->config_path, &s->config, errmsg);
-    if (e == ERR_OK && part) {
-        e = config_overlay(s->overlay_path, &s->config, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    e = e != ERR_OK ? e : node_config_apply_env(&s->config, errmsg);
-    e = e != ERR_OK ? e : apply_flags(s, errmsg);
-    if (e == ERR_OK && s->is_installed && s->config.data_dir == NULL) {
+    if (part) {
+        e = config_overlay(s->overlay_path, &s->config, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    e = node_config_apply_env(&s->config, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = apply_flags(s, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (s->is_installed && s->config.data_dir == NULL) {
         e = config_set(&s->config, "data_dir", PATHS_DATA, errmsg);
     }
     return e;
@@ -94,15 +106,24 @@ static enum err load_settings(struct start *s, struct errmsg *errmsg)
 static enum err check_settings(struct start *s, struct addresses *out, struct errmsg *errmsg)
 {
     enum err e = node_config_load_names(&s->config, s->first.is_joining, errmsg);
-    e = e != ERR_OK ? e : config_check(&s->config, errmsg);
-    return e != ERR_OK ? e : addresses_from_config(&s->config, out, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = config_check(&s->config, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return addresses_from_config(&s->config, out, errmsg);
 }
 
 static enum err read_config(struct start *s, struct errmsg *errmsg)
 {
     struct addresses addresses;
     enum err e = load_settings(s, errmsg);
-    return e != ERR_OK ? e : check_settings(s, &addresses, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return check_settings(s, &addresses, errmsg);
 }
 
 /* Runs once, before privileges are dropped, because a credential file may be readable only by
@@ -111,9 +132,18 @@ static enum err read_config_and_credentials(struct start *s, struct errmsg *errm
 {
     struct addresses addresses;
     enum err e = load_settings(s, errmsg);
-    e = e != ERR_OK ? e : first_start_load(&s->config, clock_wall_ms(&s->clock), &s->first, errmsg);
-    e = e != ERR_OK ? e : check_settings(s, &addresses, errmsg);
-    return e != ERR_OK ? e : first_start_check(&s->first, &s->config, &addresses, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = first_start_load(&s->config, clock_wall_ms(&s->clock), &s->first, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_settings(s, &addresses, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return first_start_check(&s->first, &s->config, &addresses, errmsg);
 }
 
 /* Rereads the configuration for a reload. Runs on the event loop, so it rejects pipes and other

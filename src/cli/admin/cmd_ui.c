@@ -146,7 +146,9 @@ static void relay_read(struct ui *ui, struct http_call *call, const struct http_
                          ? select_endpoint(ui, &result, &errmsg)
                          : call_endpoint(ui->cli, ui->current, method, buffer_bytes(&params),
                                          &result, &errmsg);
-        e = e != ERR_OK ? e : dashboard_encode_result(buffer_bytes(&result), &json, &errmsg);
+        if (e == ERR_OK) {
+            e = dashboard_encode_result(buffer_bytes(&result), &json, &errmsg);
+        }
         if (e == ERR_OK) {
             send_json(call, &json);
         } else {
@@ -245,5 +247,8 @@ int cmd_ui(struct cli *cli, int argc, char **argv)
     buffer_close(&status);
     struct address listen = {.port = (uint16_t)port};
     snprintf(listen.host, sizeof listen.host, "%s", is_published ? "0.0.0.0" : "127.0.0.1");
-    return exit_code != EXIT_OK ? exit_code : serve(&ui, &listen);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return serve(&ui, &listen);
 }

@@ -143,12 +143,18 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
     struct provision_names names = {.joining = false};
     enum err e = c->data_dir != NULL ? provision_read_names(c->data_dir, &names, errmsg) : ERR_OK;
     *out = (struct first_start){.is_new = names.cluster[0] == 0, .is_joining = names.joining};
-    e = e != ERR_OK ? e : parse_deadline(c, &out->until_ms, errmsg);
-    if (e == ERR_OK && out->is_new && is_configured(&token)) {
-        e = load_token(c, &token, out, errmsg);
-    }
     if (e != ERR_OK) {
         return e;
+    }
+    e = parse_deadline(c, &out->until_ms, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (out->is_new && is_configured(&token)) {
+        e = load_token(c, &token, out, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
     bool is_open =
         now_ms < out->until_ms && out->until_ms - now_ms <= (int64_t)WINDOW_HOURS_MAX * HOUR_MS;
@@ -162,7 +168,10 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
     }
     if (out->is_new && !out->is_joining) {
         e = check_access(c->data_dir, errmsg);
-        return e != ERR_OK ? e : refuse_empty_directory(c, out, now_ms, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        return refuse_empty_directory(c, out, now_ms, errmsg);
     }
     /* Disable bootstrapping: the data could be lost before the guardian restarts the node, and
      * these rules are not checked again on such a restart. */

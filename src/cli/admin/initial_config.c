@@ -130,7 +130,9 @@ static enum err save_config(const struct initial_config *f, struct bytes text,
 {
     struct errmsg reason = {""};
     enum err e = make_parent_dir(f->path, &reason);
-    e = e != ERR_OK ? e : write_file(f->path, text, &reason);
+    if (e == ERR_OK) {
+        e = write_file(f->path, text, &reason);
+    }
     if (e == ERR_OK) {
         return ERR_OK;
     }
@@ -253,11 +255,23 @@ enum err initial_config_write(struct initial_config *f, struct config *out, stru
     struct buffer text = {0};
     format_config(f, &text);
     enum err e = config_load_text(f->path, buffer_bytes(&text), out, errmsg);
-    e = e != ERR_OK ? e : check_has_config(f->path, out->data_dir, errmsg);
-    e = e != ERR_OK ? e : save_config(f, buffer_bytes(&text), errmsg);
-    e = e == ERR_EXISTS && reuse_existing_config(f->path, out) ? ERR_OK : e;
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_has_config(f->path, out->data_dir, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = save_config(f, buffer_bytes(&text), errmsg);
+done:
+    if (e == ERR_EXISTS && reuse_existing_config(f->path, out)) {
+        e = ERR_OK;
+    }
     buffer_close(&text);
-    return e != ERR_OK ? e : prepare_data_dir(out, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return prepare_data_dir(out, errmsg);
 }
 
 void initial_config_print_json(const struct cli *cli, const struct initial_config *f,

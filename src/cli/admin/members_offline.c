@@ -38,11 +38,15 @@ static enum err update_directory(const char *data_dir, const struct offline_upda
 {
     struct posix_fs *fs;
     enum err e = paths_become_owner(data_dir, errmsg);
-    e = e != ERR_OK ? e : posix_fs_open_existing(data_dir, &fs, errmsg);
-    if (e == ERR_OK) {
-        e = update_under_lock(posix_fs_port(fs), update, changed, errmsg);
-        posix_fs_close(fs);
+    if (e != ERR_OK) {
+        return e;
     }
+    e = posix_fs_open_existing(data_dir, &fs, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = update_under_lock(posix_fs_port(fs), update, changed, errmsg);
+    posix_fs_close(fs);
     return e;
 }
 
@@ -53,16 +57,24 @@ int members_update_offline(struct cli *cli, const struct offline_update *update)
     bool changed = false;
     const char *data_dir = update->data_dir;
     enum err e = addresses_check_peer(update->address, &errmsg);
-    if (e == ERR_OK && data_dir == NULL) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (data_dir == NULL) {
         e = node_config_load(update->config_path, NULL, &config, &errmsg);
         data_dir = config.data_dir;
+        if (e != ERR_OK) {
+            goto done;
+        }
     }
-    e = e != ERR_OK ? e : update_directory(data_dir, update, &changed, &errmsg);
-    if (e == ERR_OK) {
-        client_print_changed(cli, changed);
-        fprintf(stderr, "Set the address of %s to %s in %s. Repeat this on every other host.\n",
-                update->name, update->address, data_dir);
+    e = update_directory(data_dir, update, &changed, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
     }
+    client_print_changed(cli, changed);
+    fprintf(stderr, "Set the address of %s to %s in %s. Repeat this on every other host.\n",
+            update->name, update->address, data_dir);
+done:
     config_close(&config);
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }

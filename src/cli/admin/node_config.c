@@ -50,17 +50,33 @@ enum err node_config_load(const char *path, const char *data_dir, struct config 
                           struct errmsg *errmsg)
 {
     enum err err = config_load(path != NULL ? path : PATHS_CONFIG, out, errmsg);
-    err = err == ERR_OK ? node_config_apply_env(out, errmsg) : err;
-    if (err == ERR_OK && data_dir != NULL) {
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = node_config_apply_env(out, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    if (data_dir != NULL) {
         err = config_set(out, "data_dir", data_dir, errmsg);
+        if (err != ERR_OK) {
+            goto done;
+        }
     }
-    if (err == ERR_OK && path == NULL && out->data_dir == NULL) {
+    if (path == NULL && out->data_dir == NULL) {
         err = config_set(out, "data_dir", PATHS_DATA, errmsg);
+        if (err != ERR_OK) {
+            goto done;
+        }
     }
-    err = err == ERR_OK ? node_config_load_names(out, false, errmsg) : err;
+    err = node_config_load_names(out, false, errmsg);
+done:
     set_default_name(&out->cluster, INITIAL_CLUSTER);
     set_default_name(&out->id, INITIAL_NODE);
-    return err == ERR_OK ? config_check(out, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return config_check(out, errmsg);
 }
 
 enum err node_config_prepare_data_dir(const struct config *c, struct errmsg *errmsg)
@@ -68,5 +84,8 @@ enum err node_config_prepare_data_dir(const struct config *c, struct errmsg *err
     bool is_installed = strcmp(c->path, PATHS_CONFIG) == 0;
     const struct passwd *owner = geteuid() == 0 && is_installed ? getpwnam(PATHS_USER) : NULL;
     enum err err = paths_make_directory(c->data_dir, owner, errmsg);
-    return err == ERR_OK ? paths_become_owner(c->data_dir, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return paths_become_owner(c->data_dir, errmsg);
 }

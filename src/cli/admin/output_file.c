@@ -26,15 +26,20 @@ enum err output_file_create_temp(const struct fs_port *fs, const char *name, str
 {
     struct fs_file *old;
     enum err err = output_file_check_replaceable(fs, name, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
     /* Unlike open(), this describes the cause. */
-    err = err != ERR_OK ? err : fs->v->check_writable(fs->ctx, "", errmsg);
+    err = fs->v->check_writable(fs->ctx, "", errmsg);
     if (err != ERR_OK) {
         return err;
     }
     err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
     if (err == ERR_OK) {
         err = fs->v->lock(old);
-        err = err == ERR_OK ? fs->v->remove(fs->ctx, name) : err;
+        if (err == ERR_OK) {
+            err = fs->v->remove(fs->ctx, name);
+        }
         fs->v->close(old);
     }
     if (err == ERR_OK || err == ERR_NOT_FOUND) {
@@ -57,19 +62,36 @@ static enum err replace_file(const struct fs_port *fs, const struct paths_split 
     struct fs_file *file = NULL;
     snprintf(temp_name, sizeof temp_name, ".%s.part", place->name);
     enum err err = output_file_check_replaceable(fs, place->name, errmsg);
-    err = err != ERR_OK ? err : output_file_create_temp(fs, temp_name, &file, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = output_file_create_temp(fs, temp_name, &file, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     err = fs->v->write(file, 0, &contents, 1);
-    err = err != ERR_OK ? err : fs->v->sync(file);
-    err = err != ERR_OK ? err : fs->v->rename(fs->ctx, temp_name, place->name);
-    err = err != ERR_OK ? err : fs->v->sync_dir(fs->ctx, ".");
     if (err != ERR_OK) {
-        fs->v->remove(fs->ctx, temp_name);
-        err_format(errmsg, err, "cannot write %s/%s: %s", place->directory, place->name,
-                   err_message(err));
+        goto fail;
     }
+    err = fs->v->sync(file);
+    if (err != ERR_OK) {
+        goto fail;
+    }
+    err = fs->v->rename(fs->ctx, temp_name, place->name);
+    if (err != ERR_OK) {
+        goto fail;
+    }
+    err = fs->v->sync_dir(fs->ctx, ".");
+    if (err != ERR_OK) {
+        goto fail;
+    }
+    fs->v->close(file);
+    return ERR_OK;
+
+fail:
+    fs->v->remove(fs->ctx, temp_name);
+    err_format(errmsg, err, "cannot write %s/%s: %s", place->directory, place->name,
+               err_message(err));
     fs->v->close(file);
     return err;
 }
