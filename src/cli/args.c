@@ -324,7 +324,10 @@ static int apply_common_flags(struct parser *p)
     }
     export_connection_flags(p);
     int exit_code = p->keys != NULL ? set_trusted_keys(cli, p->keys) : EXIT_OK;
-    return exit_code != EXIT_OK ? exit_code : credentials_read_token(cli, p->token_file);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return credentials_read_token(cli, p->token_file);
 }
 
 /* ---- positional arguments -------------------------------------------------------------------- */

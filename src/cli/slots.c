@@ -36,7 +36,9 @@ enum err slots_open(const char *spec, const char *tz, struct slots *out, struct 
 {
     *out = (struct slots){0};
     enum err e = cron_parse(spec, &out->cron, errmsg);
-    e = e != ERR_OK ? e : read_zone(tz, &out->zone, errmsg);
+    if (e == ERR_OK) {
+        e = read_zone(tz, &out->zone, errmsg);
+    }
     if (e != ERR_OK) {
         slots_close(out);
     }

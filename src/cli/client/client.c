@@ -140,21 +140,26 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
     struct address address;
     bool is_local = endpoint[0] == '/';
     enum err e = client_parse_endpoint(endpoint, &address, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
     struct rpc_client_keys keys = {0};
-    if (e == ERR_OK && cli != NULL && !is_local) {
+    if (cli != NULL && !is_local) {
         keys = credentials_keys(cli, &address);
     }
-    e = e != ERR_OK
-            ? e
-            : rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
-    if (e == ERR_OK && cli != NULL && cli->token != NULL) {
-        e = log_in(*out, cli->token, timeout_us, errmsg);
-        e = e != ERR_OK ? e : check_token_keys(cli, *out, timeout_us, errmsg);
-        if (e != ERR_OK) {
-            rpc_client_close(*out);
-            *out = NULL;
-        }
+    e = rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
+    if (e != ERR_OK || cli == NULL || cli->token == NULL) {
+        goto done;
     }
+    e = log_in(*out, cli->token, timeout_us, errmsg);
+    if (e == ERR_OK) {
+        e = check_token_keys(cli, *out, timeout_us, errmsg);
+    }
+    if (e != ERR_OK) {
+        rpc_client_close(*out);
+        *out = NULL;
+    }
+done:
     return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
 }
 
@@ -181,7 +186,9 @@ enum err client_call(const struct cli *cli, const char *endpoint, const char *me
     struct rpc_client *client = NULL;
     enum err e =
         client_open(cli, endpoint, min_u64(timeout_us, CLIENT_CONNECT_US_MAX), -1, &client, errmsg);
-    e = e != ERR_OK ? e : client_send(client, method, params, timeout_us, out, errmsg);
+    if (e == ERR_OK) {
+        e = client_send(client, method, params, timeout_us, out, errmsg);
+    }
     rpc_client_close(client);
     return e;
 }
@@ -326,7 +333,9 @@ int client_each_member(const struct cli *cli,
         int code = address[0] != 0 ? callback(ctx, &member_cli, id)
                                    : cli_fail(&member_cli, ERR_UNREACHABLE,
                                               "client address not known yet", "Start the node");
-        exit_code = exit_code != EXIT_OK ? exit_code : code;
+        if (exit_code == EXIT_OK) {
+            exit_code = code;
+        }
     }
     buffer_close(&status);
     return exit_code;

@@ -71,7 +71,9 @@ static enum err load_token(const char *file, struct errmsg *errmsg)
 {
     struct buffer text = {0};
     enum err e = read_file_or_stdin(file, TOKEN_BYTES_MAX, &text, errmsg);
-    e = e != ERR_OK ? e : set_token(buffer_bytes(&text), errmsg);
+    if (e == ERR_OK) {
+        e = set_token(buffer_bytes(&text), errmsg);
+    }
     buffer_close(&text);
     return e;
 }

@@ -125,10 +125,17 @@ static enum err try_endpoint(struct request *r, const char *endpoint, struct err
     struct rpc_client *client = NULL;
     enum err e = client_open(r->cli, endpoint, min_u64(r->timeout_us, CLIENT_CONNECT_US_MAX), -1,
                              &client, errmsg);
-    if (e == ERR_OK && r->required != NULL) {
-        e = check_health(r, client, errmsg);
+    if (e != ERR_OK) {
+        goto done;
     }
-    e = e != ERR_OK ? e : send_request(r, client, errmsg);
+    if (r->required != NULL) {
+        e = check_health(r, client, errmsg);
+        if (e != ERR_OK) {
+            goto done;
+        }
+    }
+    e = send_request(r, client, errmsg);
+done:
     rpc_client_close(client);
     if (e == ERR_OUTCOME_UNKNOWN || (e == ERR_SHUTDOWN && r->lost == ERR_OK)) {
         r->lost = e;

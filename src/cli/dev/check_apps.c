@@ -224,7 +224,9 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
         } else {
             check_report_errors(cli, e, path, app->name, buffer_text(&checked.error));
             int code = checked.config_invalid ? EXIT_USAGE : EXIT_ERROR;
-            exit_code = exit_code != EXIT_OK ? exit_code : code;
+            if (exit_code == EXIT_OK) {
+                exit_code = code;
+            }
         }
         script_check_result_close(&checked);
     }
@@ -249,22 +251,41 @@ static enum err fill_placeholders(struct config *c, struct errmsg *errmsg)
     if (e == ERR_OK && c->peer == NULL && c->members_count == 0) {
         e = config_set(c, "peer", "127.0.0.1:7118", errmsg);
     }
-    return e != ERR_OK ? e : config_set(c, "data_dir", ".", errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return config_set(c, "data_dir", ".", errmsg);
 }
 
 int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes)
 {
     struct config config;
     struct errmsg errmsg = {""};
+    int exit_code;
     enum err e = (for_dev ? config_load_partial : config_load)(path, &config, &errmsg);
-    if (e == ERR_OK && for_dev) {
-        e = config_overlay_text(path, bytes_of_string(dev_overrides), &config, &errmsg);
+    if (e != ERR_OK) {
+        goto fail;
     }
-    e = e != ERR_OK ? e : fill_placeholders(&config, &errmsg);
-    e = e != ERR_OK ? e : config_check(&config, &errmsg);
-    int exit_code = e == ERR_OK
-                        ? check_apps(cli, path, &config, true, notes)
-                        : cli_fail(cli, e, errmsg.text, settings_file_suggest_commands(path));
+    if (for_dev) {
+        e = config_overlay_text(path, bytes_of_string(dev_overrides), &config, &errmsg);
+        if (e != ERR_OK) {
+            goto fail;
+        }
+    }
+    e = fill_placeholders(&config, &errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = config_check(&config, &errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    exit_code = check_apps(cli, path, &config, true, notes);
+    config_close(&config);
+    return exit_code;
+
+fail:
+    exit_code = cli_fail(cli, e, errmsg.text, settings_file_suggest_commands(path));
     config_close(&config);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
@@ -317,7 +338,9 @@ int check_script(const struct cli *cli, const struct app_source *source, const c
     const char *path = source->script;
     struct errmsg errmsg = {""};
     enum err e = script_check(path, &errmsg);
-    e = e != ERR_OK ? e : settings_file_check_is_script(path, &errmsg);
+    if (e == ERR_OK) {
+        e = settings_file_check_is_script(path, &errmsg);
+    }
     if (e != ERR_OK) {
         return cli_fail(cli, e, errmsg.text, NULL);
     }

@@ -82,12 +82,15 @@ static enum err measure_load(struct bench *b, struct errmsg *errmsg)
     uint64_t each_us = b->duration_ms * 500;
     print_progress(b, "measuring throughput ...");
     enum err e = run_load(b, b->connections, b->depth, WARM_UP_US, &warm, errmsg);
-    e = e != ERR_OK ? e : run_load(b, b->connections, b->depth, each_us, &b->full, errmsg);
-    if (e == ERR_OK) {
-        print_progress(b, "measuring sequential write latency ...");
-        e = run_load(b, 1, 1, each_us, &b->single, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    e = run_load(b, b->connections, b->depth, each_us, &b->full, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    print_progress(b, "measuring sequential write latency ...");
+    return run_load(b, 1, 1, each_us, &b->single, errmsg);
 }
 
 /* ---- failover ------------------------------------------------------------------------------- */
@@ -258,10 +261,17 @@ static int run(struct bench *b, unsigned base_port, const char *data_dir)
     } else {
         snprintf(b->endpoints, sizeof b->endpoints, "%s", b->cli->endpoints);
     }
-    e = e != ERR_OK ? e : measure_load(b, &errmsg);
-    if (e == ERR_OK && own) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = measure_load(b, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (own) {
         e = measure_failover(b, &errmsg);
     }
+done:
     local_cluster_close(b->cluster);
     if (interrupt_count() > 0) {
         return cli_fail(b->cli, ERR_CANCELED, "interrupted", NULL);

@@ -208,7 +208,9 @@ static void reload_scripts(struct dev *d)
     int exit_code = EXIT_OK;
     if (d->settings.path != NULL) {
         exit_code = app_settings_load(d->cli, &d->settings);
-        exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(d->cli, &d->settings);
+        if (exit_code == EXIT_OK) {
+            exit_code = app_settings_check(d->cli, &d->settings);
+        }
     }
     script_watch_update(&d->watch);
     struct errmsg errmsg = {""};
@@ -253,7 +255,9 @@ static int check_files(const struct cli *cli, const struct local_options *o)
     for (unsigned i = 0; i < o->scripts_count && exit_code == EXIT_OK; i++) {
         struct errmsg errmsg = {""};
         enum err e = script_check(o->scripts[i], &errmsg);
-        e = e != ERR_OK ? e : settings_file_check_is_script(o->scripts[i], &errmsg);
+        if (e == ERR_OK) {
+            e = settings_file_check_is_script(o->scripts[i], &errmsg);
+        }
         exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     }
     return exit_code;
@@ -361,9 +365,19 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .on_input = on_input,
         .ctx = &d,
     };
-    exit_code = exit_code != EXIT_OK ? exit_code : adopt_settings(&d, &options);
-    exit_code = exit_code != EXIT_OK ? exit_code : check_files(cli, &options);
-    exit_code = exit_code != EXIT_OK ? exit_code : open_and_run(&d, &options);
+    if (exit_code != EXIT_OK) {
+        goto done;
+    }
+    exit_code = adopt_settings(&d, &options);
+    if (exit_code != EXIT_OK) {
+        goto done;
+    }
+    exit_code = check_files(cli, &options);
+    if (exit_code != EXIT_OK) {
+        goto done;
+    }
+    exit_code = open_and_run(&d, &options);
+done:
     app_settings_close(&d.settings);
     for (int i = 0; i < count; i++) {
         app_source_close(&d.sources[i]);

@@ -81,8 +81,15 @@ static int check_path(struct cli *cli, const char *path, const char *node_config
     }
     struct app_source source;
     int exit_code = app_source_open(cli, path, &source);
-    exit_code = exit_code != EXIT_OK ? exit_code : check_machines_of(cli, &source);
-    exit_code = exit_code != EXIT_OK ? exit_code : check_script(cli, &source, node_config, notes);
+    if (exit_code != EXIT_OK) {
+        goto done;
+    }
+    exit_code = check_machines_of(cli, &source);
+    if (exit_code != EXIT_OK) {
+        goto done;
+    }
+    exit_code = check_script(cli, &source, node_config, notes);
+done:
     app_source_close(&source);
     return exit_code;
 }
@@ -122,13 +129,19 @@ static int lint_pair(struct cli *cli, const char *path, const char *config, stru
     struct app_source source;
     struct app_settings settings = {.source = &source, .path = config};
     int exit_code = app_source_open(cli, path, &source);
-    exit_code = exit_code != EXIT_OK ? exit_code : app_settings_load(cli, &settings);
+    if (exit_code == EXIT_OK) {
+        exit_code = app_settings_load(cli, &settings);
+    }
     if (exit_code == EXIT_OK && app_settings_are_for_nodes(&settings)) {
         exit_code = lint_config(cli, config, results);
         int script_code = lint_file(cli, path, config, results);
-        exit_code = exit_code != EXIT_OK ? exit_code : script_code;
+        if (exit_code == EXIT_OK) {
+            exit_code = script_code;
+        }
     } else {
-        exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(cli, &settings);
+        if (exit_code == EXIT_OK) {
+            exit_code = app_settings_check(cli, &settings);
+        }
         if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
             printf("%s: ok with the settings in %s\n", path, config);
         }
@@ -187,7 +200,9 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
         exit_code = config != NULL ? lint_config(cli, config, &out) : EXIT_OK;
         for (int i = 0; i < count; i++) {
             int code = lint_file(cli, argv[i], config, &out);
-            exit_code = exit_code != EXIT_OK ? exit_code : code;
+            if (exit_code == EXIT_OK) {
+                exit_code = code;
+            }
         }
     }
     client_print_json_take(cli, map);

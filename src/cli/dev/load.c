@@ -243,7 +243,9 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
             struct connection *c = events[i].data.ptr;
             e = receive(run, c);
             fill_pipeline(run, c);
-            e = e != ERR_OK ? e : flush_out(run, c);
+            if (e == ERR_OK) {
+                e = flush_out(run, c);
+            }
         }
     }
     close(poller);
@@ -289,7 +291,9 @@ enum err load_run(const struct load_options *options, struct load_result *out,
     for (uint32_t i = 0; i < options->connections && e == ERR_OK; i++) {
         e = open_connection(&run, &endpoint, &connections[i]);
     }
-    e = e != ERR_OK ? e : run_event_loop(&run, connections);
+    if (e == ERR_OK) {
+        e = run_event_loop(&run, connections);
+    }
     summarize(&run);
     for (uint32_t i = 0; i < options->connections; i++) {
         rpc_client_close(connections[i].client);

@@ -228,11 +228,15 @@ static enum err set_endpoint(const struct local_cluster *c, struct local_node *n
     struct address local;
     snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
     enum err e = paths_make_directory(data, NULL, errmsg);
-    e = e != ERR_OK ? e : daemon_local_address(data, &local, errmsg);
-    if (e == ERR_OK) {
-        address_text(&local, n->endpoint);
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    e = daemon_local_address(data, &local, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    address_text(&local, n->endpoint);
+    return ERR_OK;
 }
 
 enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
@@ -263,7 +267,9 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     }
     for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
         e = write_config(c, &c->nodes[i], errmsg);
-        e = e != ERR_OK ? e : set_endpoint(c, &c->nodes[i], errmsg);
+        if (e == ERR_OK) {
+            e = set_endpoint(c, &c->nodes[i], errmsg);
+        }
     }
     if (e != ERR_OK) {
         local_cluster_close(c);

@@ -61,7 +61,9 @@ struct log_line *log_line_parse(const char *text)
     json_parser_close(&parser);
 
     struct log_line *line = NEW(struct log_line);
-    e = e != ERR_OK ? e : read_fields(buffer_bytes(&map), line);
+    if (e == ERR_OK) {
+        e = read_fields(buffer_bytes(&map), line);
+    }
     buffer_close(&map);
     const struct field *message = find_field(line, "msg");
     if (e != ERR_OK || message == NULL || !message->is_string) {

@@ -353,7 +353,10 @@ static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
         l->predecessor_version = known_version;
         return e;
     }
-    return e == ERR_OK && l->is_far ? find_nearer_predecessor(l, errmsg) : e;
+    if (e != ERR_OK || !l->is_far) {
+        return e;
+    }
+    return find_nearer_predecessor(l, errmsg);
 }
 
 static uint64_t watch_timeout_us(const struct lock *l)

@@ -360,7 +360,10 @@ static int prepare_run(struct run *r, const char *http, char **argv)
     setenv(CLEANUP_ENV, r->name, true);
     r->hold.cleanup_argv = read_cmdline();
     int exit_code = expand_arguments(r, argv);
-    return exit_code == EXIT_OK ? open_watchdog(cli, &r->watchdog) : exit_code;
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return open_watchdog(cli, &r->watchdog);
 }
 
 int cmd_run(struct cli *cli, int argc, char **argv)

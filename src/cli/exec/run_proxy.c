@@ -662,14 +662,19 @@ enum err run_proxy_start(struct address *address, const char *run, struct run_pr
     r->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     buffer_add_format(&r->header, RUN_HEADER ": %s\r\n", run);
     enum err e = tls_new(NULL, &r->tls, errmsg);
-    e = e != ERR_OK ? e : address_listen(address, &r->listener, address, errmsg);
-    if (e == ERR_OK) {
-        int failed = pthread_create(&r->thread, NULL, proxy_thread, r);
-        r->has_thread = failed == 0;
-        e = failed == 0 ? ERR_OK
-                        : err_format(errmsg, ERR_IO, "cannot start a thread: %s", strerror(failed));
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    e = address_listen(address, &r->listener, address, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    int failed = pthread_create(&r->thread, NULL, proxy_thread, r);
+    r->has_thread = failed == 0;
+    if (failed != 0) {
+        return err_format(errmsg, ERR_IO, "cannot start a thread: %s", strerror(failed));
+    }
+    return ERR_OK;
 }
 
 bool run_proxy_set_members(struct run_proxy *r, struct bytes members)
