@@ -325,13 +325,16 @@ static enum err check_apps(const struct config *c, struct errmsg *errmsg)
     for (uint32_t i = 0; i < c->apps_count; i++) {
         char setting[32];
         snprintf(setting, sizeof setting, "apps[%u].name", i + 1);
-        enum err bad = check_script(c, i, errmsg);
-        bad = bad != ERR_OK ? bad : check_lua_path(c, i, errmsg);
-        if (bad != ERR_OK) {
-            return bad;
+        enum err e = check_script(c, i, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        e = check_lua_path(c, i, errmsg);
+        if (e != ERR_OK) {
+            return e;
         }
         set_default_app_name(&c->apps[i]);
-        enum err e = check_name(c, setting, c->apps[i].name, errmsg);
+        e = check_name(c, setting, c->apps[i].name, errmsg);
         if (e != ERR_OK) {
             return e;
         }
@@ -381,15 +384,42 @@ static enum err check_tls(const struct config *c, struct errmsg *errmsg)
 enum err config_check(struct config *c, struct errmsg *errmsg)
 {
     enum err e = check_identity(c, errmsg);
-    e = e != ERR_OK ? e : check_name(c, "cluster", c->cluster, errmsg);
-    e = e != ERR_OK ? e : check_name(c, "id", c->id, errmsg);
-    e = e != ERR_OK ? e : check_members(c, errmsg);
-    e = e != ERR_OK ? e : normalize_host(c, errmsg);
-    e = e != ERR_OK ? e : derive_peer_address(c, errmsg);
-    e = e != ERR_OK ? e : config_check_times(c, errmsg);
-    e = e != ERR_OK ? e : check_apps(c, errmsg);
-    e = e != ERR_OK ? e : check_log(c, errmsg);
-    e = e != ERR_OK ? e : check_tls(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_name(c, "cluster", c->cluster, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_name(c, "id", c->id, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_members(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = normalize_host(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = derive_peer_address(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = config_check_times(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_apps(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_log(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_tls(c, errmsg);
     if (e != ERR_OK) {
         return e;
     }

@@ -490,7 +490,9 @@ static enum err load_file(const char *path, bool partial, struct config *out, st
     *out = (struct config){0};
     struct buffer text = {0};
     enum err e = read_config(path, &text, errmsg);
-    e = e != ERR_OK ? e : load_over_defaults(path, buffer_bytes(&text), partial, out, errmsg);
+    if (e == ERR_OK) {
+        e = load_over_defaults(path, buffer_bytes(&text), partial, out, errmsg);
+    }
     buffer_close(&text);
     return e;
 }
@@ -509,7 +511,9 @@ enum err config_overlay(const char *path, struct config *c, struct errmsg *errms
 {
     struct buffer text = {0};
     enum err e = read_config(path, &text, errmsg);
-    e = e != ERR_OK ? e : config_overlay_text(path, buffer_bytes(&text), c, errmsg);
+    if (e == ERR_OK) {
+        e = config_overlay_text(path, buffer_bytes(&text), c, errmsg);
+    }
     buffer_close(&text);
     return e;
 }

@@ -107,18 +107,38 @@ enum err addresses_from_config(const struct config *c, struct addresses *out, st
 {
     *out = (struct addresses){.has_http = c->http != NULL};
     enum err e = parse_members(c, errmsg);
-    e = e != ERR_OK ? e : parse(c, "peer", c->peer, DEFAULT_PEER_PORT, &out->peer, errmsg);
-    e = e != ERR_OK ? e : parse(c, "client", c->client, DEFAULT_CLIENT_PORT, &out->client, errmsg);
-    e = e != ERR_OK ? e : check_distinct(c, "peer", &out->peer, "client", &out->client, errmsg);
-    if (e == ERR_OK && out->has_http) {
-        e = parse(c, "http", c->http, DEFAULT_HTTP_PORT, &out->http, errmsg);
-        e = e != ERR_OK ? e : check_distinct(c, "peer", &out->peer, "http", &out->http, errmsg);
-        e = e != ERR_OK ? e : check_distinct(c, "client", &out->client, "http", &out->http, errmsg);
-        out->http_has_tls = has_tls(c, &out->http);
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = parse(c, "peer", c->peer, DEFAULT_PEER_PORT, &out->peer, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = parse(c, "client", c->client, DEFAULT_CLIENT_PORT, &out->client, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_distinct(c, "peer", &out->peer, "client", &out->client, errmsg);
+    if (e != ERR_OK || !out->has_http) {
+        goto done;
+    }
+    e = parse(c, "http", c->http, DEFAULT_HTTP_PORT, &out->http, errmsg);
+    out->http_has_tls = has_tls(c, &out->http);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_distinct(c, "peer", &out->peer, "http", &out->http, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_distinct(c, "client", &out->client, "http", &out->http, errmsg);
+done:
     out->client_has_tls = has_tls(c, &out->client);
     out->peer_has_tls = has_tls(c, &out->peer);
-    return e != ERR_OK ? e : set_advertised(c, out, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return set_advertised(c, out, errmsg);
 }
 
 enum err addresses_check_peer(const char *peer_address, struct errmsg *errmsg)

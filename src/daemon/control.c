@@ -195,7 +195,9 @@ static void run_handler(struct daemon_control *c, struct rpc_call *call, struct 
     struct control_request a = {.control = c, .node = c->options.node, .params = reader_of(params)};
     read_array(&a.params);
     enum err e = handle(&a);
-    e = e != ERR_OK ? e : a.params.err;
+    if (e == ERR_OK) {
+        e = a.params.err;
+    }
     if (e == ERR_OK) {
         rpc_reply(call, buffer_bytes(&a.out));
     } else {

@@ -694,23 +694,49 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     d->clock = loop_clock();
     d->loop = loop_new();
     create_budgets(d);
-    e = e != ERR_OK ? e : machines_self_test(errmsg);
-    e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
-    if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
-        e = err_format(errmsg, ERR_IO, "cannot start the disk thread");
+    if (e != ERR_OK) {
+        return e;
     }
-    e = e != ERR_OK ? e : open_with_retries(d, open_keys, errmsg);
-    e = e != ERR_OK ? e : open_with_retries(d, open_node, errmsg);
-    e = e != ERR_OK ? e : open_scripts(d, errmsg);
+    e = machines_self_test(errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = posix_fs_open(d->config->data_dir, &d->fs, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
+        return err_format(errmsg, ERR_IO, "cannot start the disk thread");
+    }
+    e = open_with_retries(d, open_keys, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_with_retries(d, open_node, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_scripts(d, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
     d->access = (struct daemon_access){.node = d->node,
                                        .requires_tokens =
                                            addresses_require_tokens(d->config, &d->addresses),
                                        .has_open_metrics = d->config->open_metrics};
-    e = e != ERR_OK ? e : open_with_retries(d, open_links, errmsg);
-    e = e != ERR_OK ? e : open_with_retries(d, open_rpc, errmsg);
-    e = e != ERR_OK ? e : open_control(d, errmsg);
-    e = e != ERR_OK ? e : open_with_retries(d, open_http, errmsg);
-    return e;
+    e = open_with_retries(d, open_links, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_with_retries(d, open_rpc, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_control(d, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return open_with_retries(d, open_http, errmsg);
 }
 
 static void connect_scripts(struct daemon *d)

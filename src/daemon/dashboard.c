@@ -102,7 +102,9 @@ static enum err decode_params(const char *json, struct buffer *params, struct er
     }
     struct buffer escaped = {0};
     enum err e = json_to_msgpack(bytes_of_string(json), &escaped, errmsg);
-    e = e != ERR_OK ? e : byte_escapes_decode(buffer_bytes(&escaped), params);
+    if (e == ERR_OK) {
+        e = byte_escapes_decode(buffer_bytes(&escaped), params);
+    }
     buffer_close(&escaped);
     return e;
 }
@@ -139,7 +141,9 @@ enum err dashboard_encode_result(struct bytes result, struct buffer *json, struc
     if (escaped.size == 0) {
         write_nil(&escaped);
     }
-    e = e != ERR_OK ? e : json_from_msgpack(buffer_bytes(&escaped), &style, json, errmsg);
+    if (e == ERR_OK) {
+        e = json_from_msgpack(buffer_bytes(&escaped), &style, json, errmsg);
+    }
     buffer_close(&escaped);
     return e;
 }

@@ -447,8 +447,15 @@ static enum err decode_body(struct bytes text, const char *name, struct buffer *
 {
     struct buffer body = {0};
     enum err e = json_to_msgpack(text, &body, errmsg);
-    e = e != ERR_OK ? e : write_call_params(buffer_bytes(&body), name, params, errmsg);
-    e = e != ERR_OK ? e : check_value_count(buffer_bytes(params), errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = write_call_params(buffer_bytes(&body), name, params, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = check_value_count(buffer_bytes(params), errmsg);
+done:
     buffer_close(&body);
     return e;
 }

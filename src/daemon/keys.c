@@ -114,7 +114,9 @@ static enum err certify_key(const struct daemon_keys_options *o, struct bytes pe
     }
     add_first_names(o, buffer_text(&names), &defaults);
     enum err e = tls_key_open(pem, buffer_text(&defaults), out, errmsg);
-    e = e != ERR_OK ? e : tls_key_add_names(*out, buffer_text(&names), errmsg);
+    if (e == ERR_OK) {
+        e = tls_key_add_names(*out, buffer_text(&names), errmsg);
+    }
     buffer_close(&hosts);
     buffer_close(&names);
     buffer_close(&defaults);
@@ -138,7 +140,9 @@ static enum err generate_key(const struct fs_port *fs, struct buffer *pem, struc
         err_format(errmsg, e, "the data directory %s is in use", fs->v->path(fs->ctx));
     } else if ((e = vital_file_read(fs, VITAL_KEY, pem, errmsg)) == ERR_NOT_FOUND) {
         e = tls_key_generate(pem, errmsg);
-        e = e != ERR_OK ? e : small_file_replace(fs, vital_file_name(VITAL_KEY), pem, errmsg);
+        if (e == ERR_OK) {
+            e = small_file_replace(fs, vital_file_name(VITAL_KEY), pem, errmsg);
+        }
     }
     fs->v->close(lock);
     return e;
@@ -159,9 +163,10 @@ static enum err open_key(const struct daemon_keys_options *o, struct tls_key **o
     enum err e = load_or_generate_key(o->fs, &pem, errmsg);
     if (e == ERR_OK) {
         e = certify_key(o, buffer_bytes(&pem), out, &reason);
-        e = e == ERR_OK ? e
-                        : err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx),
-                                     vital_file_name(VITAL_KEY), reason.text);
+        if (e != ERR_OK) {
+            e = err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx),
+                           vital_file_name(VITAL_KEY), reason.text);
+        }
     }
     if (pem.size > 0) {
         explicit_bzero(pem.data, pem.size);
@@ -178,9 +183,18 @@ enum err daemon_keys_open(const struct daemon_keys_options *options, struct daem
         return ERR_OK;
     }
     enum err e = open_key(options, &out->key, errmsg);
-    e = e != ERR_OK ? e : tls_new(out->key, &out->own, errmsg);
-    e = e != ERR_OK ? e : tls_self_test(out->key, &out->defects, errmsg);
-    if (e == ERR_OK && a->http_has_tls) {
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = tls_new(out->key, &out->own, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = tls_self_test(out->key, &out->defects, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    if (a->http_has_tls) {
         const struct tls_server_options site = {
             .key = out->key,
             .certificate_file = options->config->tls_certificate,
@@ -190,14 +204,17 @@ enum err daemon_keys_open(const struct daemon_keys_options *options, struct daem
             .log = options->log,
         };
         e = tls_server_new(&site, &out->http, errmsg);
+        if (e != ERR_OK) {
+            goto fail;
+        }
     }
-    if (e == ERR_OK) {
-        char hash[TLS_HASH_TEXT_MAX];
-        log_info(options->log, "node key loaded",
-                 log_text("key", tls_hash_text(tls_key_hash(out->key), hash)));
-    } else {
-        daemon_keys_close(out); /* The caller may retry. */
-    }
+    char hash[TLS_HASH_TEXT_MAX];
+    log_info(options->log, "node key loaded",
+             log_text("key", tls_hash_text(tls_key_hash(out->key), hash)));
+    return ERR_OK;
+
+fail:
+    daemon_keys_close(out); /* The caller may retry. */
     return e;
 }
 

@@ -57,22 +57,38 @@ static enum err open_jobs(const struct daemon_listeners_options *o, struct daemo
     };
     l->clients.is_for_jobs = true;
     enum err e = address_from_path(path, &server.listen, errmsg);
-    e = e != ERR_OK ? e : open_listener(o, &server, l, errmsg);
-    if (e == ERR_OK && chmod(path, 0666) != 0) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_listener(o, &server, l, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (chmod(path, 0666) != 0) {
         return err_format(errmsg, ERR_IO, "cannot change the mode of %s", path);
     }
-    return e;
+    return ERR_OK;
 }
 
 enum err daemon_listeners_open(const struct daemon_listeners_options *options,
                                struct daemon_listeners *out, struct errmsg *errmsg)
 {
     enum err e = open_listener(options, &options->port, &out->port, errmsg);
-    e = e != ERR_OK ? e : open_local(options, &out->local, errmsg);
-    e = e != ERR_OK ? e : open_jobs(options, &out->jobs, errmsg);
     if (e != ERR_OK) {
-        daemon_listeners_close(out);
+        goto fail;
     }
+    e = open_local(options, &out->local, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = open_jobs(options, &out->jobs, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    return ERR_OK;
+
+fail:
+    daemon_listeners_close(out);
     return e;
 }
 

@@ -68,26 +68,34 @@ static enum err open_directory(const struct config *c, const struct store_identi
 {
     *out = (struct directory){.fs = NULL};
     enum err e = posix_fs_open(c->data_dir, &out->fs, errmsg);
-    e = e != ERR_OK ? e : disk_thread_start(ignore_wake, NULL, &out->disk);
-    if (e == ERR_OK) {
-        const struct store_options options = {
-            .fs = posix_fs_port(out->fs),
-            .disk = disk_thread_port(out->disk),
-            .entropy = system_entropy(),
-            .cluster_name = identity->cluster_name[0] != 0 ? identity->cluster_name : NULL,
-            .node_name = identity->node_name[0] != 0 ? identity->node_name : NULL,
-            .node_id = identity->node_id,
-            .cluster_id = identity->cluster_id,
-            .bootstrap = buffer_bytes(&identity->bootstrap),
-            .segment_bytes = c->limits.segment_bytes,
-            .durable = ignore_durable,
-            .failed = ignore_failed,
-        };
-        e = store_open(&options, &out->store, &out->recovered, errmsg);
-    }
     if (e != ERR_OK) {
-        close_directory(out);
+        goto fail;
     }
+    e = disk_thread_start(ignore_wake, NULL, &out->disk);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    const struct store_options options = {
+        .fs = posix_fs_port(out->fs),
+        .disk = disk_thread_port(out->disk),
+        .entropy = system_entropy(),
+        .cluster_name = identity->cluster_name[0] != 0 ? identity->cluster_name : NULL,
+        .node_name = identity->node_name[0] != 0 ? identity->node_name : NULL,
+        .node_id = identity->node_id,
+        .cluster_id = identity->cluster_id,
+        .bootstrap = buffer_bytes(&identity->bootstrap),
+        .segment_bytes = c->limits.segment_bytes,
+        .durable = ignore_durable,
+        .failed = ignore_failed,
+    };
+    e = store_open(&options, &out->store, &out->recovered, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    return ERR_OK;
+
+fail:
+    close_directory(out);
     return e;
 }
 
@@ -298,13 +306,17 @@ static enum err open_keys(const struct config *c, const struct log *log, struct 
     struct addresses addresses;
     struct posix_fs *fs;
     enum err e = addresses_from_config(c, &addresses, errmsg);
-    e = e != ERR_OK ? e : posix_fs_open(c->data_dir, &fs, errmsg);
-    if (e == ERR_OK) {
-        const struct daemon_keys_options options = {
-            .config = c, .addresses = &addresses, .fs = posix_fs_port(fs), .log = log};
-        e = daemon_keys_open(&options, out, errmsg);
-        posix_fs_close(fs);
+    if (e != ERR_OK) {
+        return e;
     }
+    e = posix_fs_open(c->data_dir, &fs, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const struct daemon_keys_options options = {
+        .config = c, .addresses = &addresses, .fs = posix_fs_port(fs), .log = log};
+    e = daemon_keys_open(&options, out, errmsg);
+    posix_fs_close(fs);
     return e;
 }
 
@@ -314,19 +326,25 @@ enum err provision_cluster(const struct config *c, const struct membership_invit
     struct daemon_keys own = {.key = NULL};
     struct directory d;
     enum err e = check_new(c->data_dir, errmsg);
-    e = e != ERR_OK ? e : open_keys(c, NULL, &own, errmsg);
-    if (e == ERR_OK) {
-        struct store_identity identity;
-        build_initial_identity(c, invitation, &own, &identity);
-        e = open_directory(c, &identity, &d, errmsg);
-        identity_close(&identity);
+    if (e != ERR_OK) {
+        goto done;
     }
-    if (e == ERR_OK) {
-        close_directory(&d);
-        char hash[TLS_HASH_TEXT_MAX];
-        buffer_add_format(keys, "%s",
-                          own.key != NULL ? tls_hash_text(tls_key_hash(own.key), hash) : "");
+    e = open_keys(c, NULL, &own, errmsg);
+    if (e != ERR_OK) {
+        goto done;
     }
+    struct store_identity identity;
+    build_initial_identity(c, invitation, &own, &identity);
+    e = open_directory(c, &identity, &d, errmsg);
+    identity_close(&identity);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    close_directory(&d);
+    char hash[TLS_HASH_TEXT_MAX];
+    buffer_add_format(keys, "%s",
+                      own.key != NULL ? tls_hash_text(tls_key_hash(own.key), hash) : "");
+done:
     daemon_keys_close(&own);
     return e;
 }
@@ -394,7 +412,10 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
 {
     struct posix_fs *fs;
     enum err e = check_new(data_dir, errmsg);
-    e = e != ERR_OK ? e : posix_fs_open(data_dir, &fs, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = posix_fs_open(data_dir, &fs, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -454,12 +475,16 @@ static enum err request_join(const struct join_request *j, const struct address 
         return e;
     }
     e = write_params(j, rpc_client_stream(client)->tls, &params, errmsg);
-    e = e != ERR_OK ? e
-                    : rpc_client_call(client, "members_join", buffer_bytes(&params),
-                                      2 * REQUEST_TIMEOUT_US, &outcome, errmsg);
-    if (e == ERR_OK) {
-        buffer_add_bytes(result, outcome.result);
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = rpc_client_call(client, "members_join", buffer_bytes(&params), 2 * REQUEST_TIMEOUT_US,
+                        &outcome, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    buffer_add_bytes(result, outcome.result);
+done:
     explicit_bzero(params.data, params.size);
     buffer_close(&params);
     rpc_client_close(client);
@@ -489,7 +514,9 @@ static enum err try_each_node(const struct join_request *j, struct buffer *resul
         struct address address;
         snprintf(text, sizeof text, "%.*s", (int)size, (const char *)nodes.data);
         e = address_parse(text, DEFAULT_CLIENT_PORT, &address, errmsg);
-        e = e != ERR_OK ? e : request_join(j, &address, result, errmsg);
+        if (e == ERR_OK) {
+            e = request_join(j, &address, result, errmsg);
+        }
         nodes = comma != NULL ? bytes_of(comma + 1, nodes.size - size - 1) : (struct bytes){0};
     }
     return e;
@@ -522,8 +549,11 @@ static enum err store_join_reply(struct directory *d, struct bytes reply, struct
     view_text(reply, "cluster", joined.cluster_name, sizeof joined.cluster_name);
     view_text(reply, "name", joined.node_name, sizeof joined.node_name);
     enum err e = node_decode_join_data(view_get(reply, "bootstrap"), &joined);
-    e = e == ERR_OK ? store_join(d->store, &joined, errmsg)
-                    : err_format(errmsg, e, "malformed join reply from the cluster");
+    if (e == ERR_OK) {
+        e = store_join(d->store, &joined, errmsg);
+    } else {
+        e = err_format(errmsg, e, "malformed join reply from the cluster");
+    }
     identity_close(&joined);
     return e;
 }
@@ -559,8 +589,15 @@ static enum err join(const struct config *c, struct directory *d, const struct t
     j.token = bytes_of(token, (size_t)(name - token));
     j.name = find_requested_name(text);
     enum err e = trust_token_keys(&j, errmsg);
-    e = e != ERR_OK ? e : retry_join(&j, log, &result, errmsg);
-    e = e != ERR_OK ? e : store_join_reply(d, buffer_bytes(&result), errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = retry_join(&j, log, &result, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = store_join_reply(d, buffer_bytes(&result), errmsg);
+done:
     buffer_close(&result);
     tls_hashes_close(&j.trusted);
     return e;
@@ -574,7 +611,9 @@ enum err provision_join(const struct config *c, const struct provision_token *to
     struct daemon_keys keys = {.key = NULL};
     const struct store_identity unnamed = {.node_id = entropy_u64(system_entropy()) | 1};
     enum err e = open_keys(c, log, &keys, errmsg);
-    e = e != ERR_OK ? e : open_directory(c, &unnamed, &d, errmsg);
+    if (e == ERR_OK) {
+        e = open_directory(c, &unnamed, &d, errmsg);
+    }
     if (e != ERR_OK) {
         daemon_keys_close(&keys);
         return e;
@@ -588,12 +627,17 @@ enum err provision_join(const struct config *c, const struct provision_token *to
             e = report_corrupt_join_file(c, errmsg);
         }
     }
-    e = e != ERR_OK ? e : join(c, &d, keys.key, log, &text, errmsg);
-    if (e == ERR_OK) { /* The token is no longer needed. */
-        fs->v->remove(fs->ctx, join_file);
-        log_info(log, "joined", log_text("cluster", store_identity(d.store)->cluster_name),
-                 log_text("as", store_identity(d.store)->node_name));
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = join(c, &d, keys.key, log, &text, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    fs->v->remove(fs->ctx, join_file); /* The token is no longer needed. */
+    log_info(log, "joined", log_text("cluster", store_identity(d.store)->cluster_name),
+             log_text("as", store_identity(d.store)->node_name));
+done:
     if (text.size > 0) {
         explicit_bzero(text.data, text.size);
     }
@@ -611,17 +655,23 @@ static enum err fetch_roster(struct join_request *j, struct store_identity *iden
     struct buffer result = {0};
     struct join_data data = {0};
     enum err e = trust_token_keys(j, errmsg);
-    e = e != ERR_OK ? e : try_each_node(j, &result, errmsg);
-    if (e == ERR_OK &&
-        join_data_decode(view_get(buffer_bytes(&result), "bootstrap"), &data) != ERR_OK) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = try_each_node(j, &result, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (join_data_decode(view_get(buffer_bytes(&result), "bootstrap"), &data) != ERR_OK) {
         e = err_format(errmsg, ERR_INVALID, "cannot refresh the member list: malformed response");
-    } else if (e == ERR_OK && data.cluster_id != identity->cluster_id) {
+    } else if (data.cluster_id != identity->cluster_id) {
         e = err_format(errmsg, ERR_WRONG_CLUSTER,
                        "cannot refresh the member list: the token is for another cluster");
-    } else if (e == ERR_OK) {
+    } else {
         buffer_clear(&identity->roster);
         buffer_add_bytes(&identity->roster, data.roster);
     }
+done:
     buffer_close(&result);
     tls_hashes_close(&j->trusted);
     return e;
@@ -639,14 +689,24 @@ static enum err refresh_identity(const struct config *c, const struct fs_port *f
                        "cannot refresh %s: it is not a member's data directory. Omit --refresh",
                        c->data_dir);
     }
-    e = e != ERR_OK ? e : open_keys(c, NULL, &keys, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = open_keys(c, NULL, &keys, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
     struct join_request j = {.config = c,
                              .token = bytes_of_string(token),
                              .node_id = identity.node_id,
                              .key = keys.key != NULL ? tls_key_hash(keys.key) : NULL,
                              .refresh = true};
-    e = e != ERR_OK ? e : fetch_roster(&j, &identity, errmsg);
-    e = e != ERR_OK ? e : identity_write(fs, &identity, errmsg);
+    e = fetch_roster(&j, &identity, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = identity_write(fs, &identity, errmsg);
+done:
     daemon_keys_close(&keys);
     identity_close(&identity);
     return e;
@@ -664,10 +724,12 @@ enum err provision_refresh(const struct config *c, const char *token, struct err
     e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
     if (e == ERR_OK) {
         e = fs->v->lock(lock);
-        e = e == ERR_OK
-                ? refresh_identity(c, fs, token, errmsg)
-                : err_format(errmsg, e, "cannot refresh %s: it is in use. Stop the node first",
-                             c->data_dir);
+        if (e == ERR_OK) {
+            e = refresh_identity(c, fs, token, errmsg);
+        } else {
+            e = err_format(errmsg, e, "cannot refresh %s: it is in use. Stop the node first",
+                           c->data_dir);
+        }
         fs->v->close(lock);
     } else {
         err_format(errmsg, e, "cannot lock %s: %s", c->data_dir, err_message(e));

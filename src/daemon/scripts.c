@@ -267,7 +267,9 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->ctx = o->ctx;
     s->blocked_calls = blocked_calls_new(o->clock);
     enum err e = script_timer_new(&s->timer, errmsg);
-    e = e != ERR_OK ? e : open_processes(s, o, errmsg);
+    if (e == ERR_OK) {
+        e = open_processes(s, o, errmsg);
+    }
     if (e != ERR_OK) {
         daemon_scripts_close(s);
         return e;
@@ -333,12 +335,16 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
     processes_track_cleanups(s->processes, node_id(node));
     /* The directory must be locked first, or this could affect another node's processes. */
     enum err e = processes_lock_dir(s->processes, s->data_dir, errmsg);
-    e = e != ERR_OK ? e : worker_start(&job, s->clock, "scripts", &worker, errmsg);
-    if (e == ERR_OK) {
-        atomic_store(&s->worker, worker);
-        worker_wake(worker); /* Handle work queued before the thread started. */
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    e = worker_start(&job, s->clock, "scripts", &worker, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    atomic_store(&s->worker, worker);
+    worker_wake(worker); /* Handle work queued before the thread started. */
+    return ERR_OK;
 }
 
 bool daemon_scripts_loaded(const struct daemon_scripts *s)

@@ -614,7 +614,10 @@ static enum err open_signals(struct guardian *g, struct errmsg *errmsg)
 static enum err guardian_init(struct guardian *g, struct errmsg *errmsg)
 {
     enum err e = page_map(&g->page, errmsg);
-    e = e != ERR_OK ? e : open_signals(g, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_signals(g, errmsg);
     if (e != ERR_OK) {
         return e;
     }
