@@ -144,8 +144,14 @@ static enum err check_range(const struct check *c, const struct arguments *a,
 {
     struct bytes prefix, from, to;
     enum err e = read_string(c, a->at[PREFIX], &prefix);
-    e = e != ERR_OK ? e : read_string(c, a->at[FROM], &from);
-    e = e != ERR_OK ? e : read_string(c, a->at[TO], &to);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_string(c, a->at[FROM], &from);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_string(c, a->at[TO], &to);
     if (e != ERR_OK) {
         return e;
     }
@@ -161,7 +167,10 @@ static enum err check_key(const struct check *c, const struct arguments *a, enum
 {
     struct bytes key;
     enum err e = read_string(c, a->at[field], &key);
-    return e != ERR_OK ? e : user_require(c->user, permission, key, c->errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return user_require(c->user, permission, key, c->errmsg);
 }
 
 static enum err check_key_or_range(const struct check *c, const struct arguments *a,
@@ -177,8 +186,14 @@ static enum err check_fence(const struct check *c, struct bytes encoded)
     struct arguments fence;
     struct bytes name;
     enum err e = read_arguments(c, encoded, &fence);
-    e = e != ERR_OK ? e : read_string(c, fence.at[NAME], &name);
-    return e != ERR_OK ? e : user_require(c->user, "lock", name, c->errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_string(c, fence.at[NAME], &name);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return user_require(c->user, "lock", name, c->errmsg);
 }
 
 /* ---- commands and queries ------------------------------------------------------------------- */
@@ -219,15 +234,27 @@ static enum err check_nested_operation(const struct check *c, struct bytes encod
     struct arguments a;
     struct bytes name;
     enum err e = read_arguments(c, encoded, &a);
-    e = e != ERR_OK ? e : read_string(c, a.at[OP], &name);
-    return e != ERR_OK ? e : check_operation(c, name, encoded);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_string(c, a.at[OP], &name);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return check_operation(c, name, encoded);
 }
 
 static enum err check_transaction(const struct check *c, const struct arguments *a)
 {
     enum err e = check_all(c, a->at[COMPARE], check_comparison);
-    e = e != ERR_OK ? e : check_all(c, a->at[OPS], check_nested_operation);
-    return e != ERR_OK ? e : check_all(c, a->at[OTHERWISE], check_nested_operation);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_all(c, a->at[OPS], check_nested_operation);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return check_all(c, a->at[OTHERWISE], check_nested_operation);
 }
 
 /* Any user with write access may use leases. The state machine checks their ownership. */

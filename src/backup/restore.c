@@ -158,7 +158,9 @@ static enum err write_snapshot(const struct restore_env *r, const struct restore
     snapshot_meta_encode(&v->meta, &meta);
     snapshot_writer_init(&w, fs, cluster_id, v->last, buffer_bytes(&meta), v->root);
     enum err err = fs->v->make_dir(fs->ctx, "snapshot");
-    err = err == ERR_OK ? fs->v->sync_dir(fs->ctx, ".") : err;
+    if (err == ERR_OK) {
+        err = fs->v->sync_dir(fs->ctx, ".");
+    }
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot create %s/snapshot: %s", fs->v->path(fs->ctx),
                    err_message(err));
@@ -229,7 +231,9 @@ static enum err remove_marker(const struct restore_env *r, const char *name, str
 {
     enum err err = r->fs->v->remove(r->fs->ctx, name);
     err = err == ERR_NOT_FOUND ? ERR_OK : err;
-    err = err == ERR_OK ? r->fs->v->sync_dir(r->fs->ctx, ".") : err;
+    if (err == ERR_OK) {
+        err = r->fs->v->sync_dir(r->fs->ctx, ".");
+    }
     return err == ERR_OK ? ERR_OK
                          : err_format(errmsg, err, "cannot remove %s/%s: %s",
                                       r->fs->v->path(r->fs->ctx), name, err_message(err));
@@ -345,18 +349,43 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
     bool is_done = false;
     struct state *state = state_new();
     enum err err = machines_self_test(errmsg);
-    err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
-    err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
-    err = err == ERR_OK && !is_done ? create_marker(r, RESTORE_MARKER_FILE, errmsg) : err;
-    err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
-    err = err == ERR_OK ? restore_review_build(state, review, errmsg) : err;
-    if (err == ERR_OK && !is_done) {
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = remove_stale_snapshots(r, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = check_new(r, &backup->header, &is_done, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    if (!is_done) {
+        err = create_marker(r, RESTORE_MARKER_FILE, errmsg);
+        if (err != ERR_OK) {
+            goto done;
+        }
+    }
+    err = load_state(backup, state, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = restore_review_build(state, review, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    if (!is_done) {
         err = install_state(r, self, backup, state, errmsg);
+        if (err != ERR_OK) {
+            goto done;
+        }
     }
-    err = err == ERR_OK ? remove_marker(r, RESTORE_MARKER_FILE, errmsg) : err;
-    if (err == ERR_OK) {
-        review->was_restored = is_done;
+    err = remove_marker(r, RESTORE_MARKER_FILE, errmsg);
+    if (err != ERR_OK) {
+        goto done;
     }
+    review->was_restored = is_done;
+done:
     state_free(state);
     return err;
 }
@@ -463,11 +492,19 @@ enum err restore_inspect(const struct restore_env *r, struct survivor *out, stru
     if (id->cluster_id != 0) {
         err = membership_decode(buffer_bytes(&id->bootstrap), &out->members);
     }
-    err = err == ERR_OK ? inspect_data(r, i, out, errmsg) : err;
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = inspect_data(r, i, out, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
     struct address_book book;
-    if (err == ERR_OK && (err = address_book_load(r->fs, NULL, &book, errmsg)) == ERR_OK) {
+    err = address_book_load(r->fs, NULL, &book, errmsg);
+    if (err == ERR_OK) {
         address_book_apply(&book, &out->members);
     }
+done:
     inspect_close(i);
     return err;
 }
@@ -481,20 +518,30 @@ static enum err salvage_log(const struct restore_env *r, const struct survivor *
     if (err != ERR_OK) {
         return err;
     }
+    struct salvage s = {0};
     /* The node may have run, and replaced its snapshot, while the operator was confirming. */
     struct survivor now;
     err = restore_inspect(r, &now, errmsg);
-    if (err == ERR_OK &&
-        (now.snapshot.index != source->snapshot.index || now.last.index != source->last.index)) {
+    if (err != ERR_OK) {
+        goto done;
+    }
+    if (now.snapshot.index != source->snapshot.index || now.last.index != source->last.index) {
         err = err_format(errmsg, ERR_CONFLICT, "%s has changed; run moonkeeper recover again",
                          r->fs->v->path(r->fs->ctx));
+        goto done;
     }
     const struct store_options options = {
         .fs = r->fs, .entropy = r->entropy, .segment_bytes = r->segment_bytes};
-    struct salvage s = {0};
-    err = err == ERR_OK ? salvage_read(r->fs, source->uuid, source->snapshot, &s, errmsg) : err;
-    err = err == ERR_OK ? create_marker(r, SALVAGE_MARKER_FILE, errmsg) : err;
-    err = err == ERR_OK ? salvage_write(&s, &options, source->uuid, errmsg) : err;
+    err = salvage_read(r->fs, source->uuid, source->snapshot, &s, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = create_marker(r, SALVAGE_MARKER_FILE, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = salvage_write(&s, &options, source->uuid, errmsg);
+done:
     salvage_close(&s);
     r->fs->v->close(lock);
     return err;
@@ -559,12 +606,21 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
                                         .key = member != NULL ? member->key : NULL};
     struct term_update term_update = {0};
     enum err err = machines_self_test(errmsg);
-    err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
-    err = err == ERR_OK && survivor_is_damaged(source) ? salvage_log(r, source, errmsg) : err;
-    if (err == ERR_OK) {
-        err = raise_term(r, NULL, 0, &term_update, errmsg);
-        store_close(term_update.store);
+    if (err != ERR_OK) {
+        return err;
     }
+    err = remove_stale_snapshots(r, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (survivor_is_damaged(source)) {
+        err = salvage_log(r, source, errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
+    }
+    err = raise_term(r, NULL, 0, &term_update, errmsg);
+    store_close(term_update.store);
     if (err != ERR_OK) {
         return err;
     }
@@ -589,5 +645,8 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
         node_free(n);
     }
     free(page);
-    return err == ERR_OK ? remove_marker(r, SALVAGE_MARKER_FILE, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return remove_marker(r, SALVAGE_MARKER_FILE, errmsg);
 }

@@ -94,8 +94,15 @@ enum err restore_review_build(struct state *state, struct restore_review *out,
     static const struct listing kinds = {AUTH_JOBS_MACHINE, "summary", "kinds", visit_kind, true};
     struct machines *machines = machines_new(&(struct machines_options){.state = state}, errmsg);
     enum err err = machines != NULL ? machines_reload(machines, errmsg) : ERR_INVALID;
-    err = err == ERR_OK ? visit_all(machines, &users, out, errmsg) : err;
-    err = err == ERR_OK ? visit_all(machines, &kinds, out, errmsg) : err;
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = visit_all(machines, &users, out, errmsg);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = visit_all(machines, &kinds, out, errmsg);
+done:
     machines_free(machines);
     return err;
 }

@@ -96,8 +96,10 @@ static enum err read_file(const struct job *job, const char *full_path, struct b
     if (is_checked_copy(full_path)) { /* The page cache would hide damage from a scrub. */
         (void)posix_fadvise(descriptor, 0, 0, POSIX_FADV_DONTNEED);
     }
-    /* Files in /proc report a size of 0. */
-    e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, &content);
+    if (e == ERR_OK) {
+        /* Files in /proc report a size of 0. */
+        e = read_all(descriptor, FILES_BYTES_MAX + 1, &content);
+    }
     if (e == ERR_OK && content.size > FILES_BYTES_MAX) {
         e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
@@ -201,10 +203,17 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
         return err_from_errno(errno);
     }
     e = set_permissions(descriptor, exists ? &old : NULL, job);
-    e = e != ERR_OK ? e : write_all(descriptor, slice_bytes(job->data));
-    if (e == ERR_OK && fsync(descriptor) != 0) {
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = write_all(descriptor, slice_bytes(job->data));
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (fsync(descriptor) != 0) {
         e = err_from_errno(errno);
     }
+done:
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
@@ -265,13 +274,23 @@ static enum err append_file(const char *dir, const struct job *job, char full_pa
         return err_from_errno(errno);
     }
     e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
-    e = e != ERR_OK ? e : set_permissions(descriptor, NULL, job);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = set_permissions(descriptor, NULL, job);
+    if (e != ERR_OK) {
+        goto done;
+    }
     /* The name becomes durable before the file has any data, so later calls need only one sync, even
      * if this call fails or the process crashes. */
-    if (e == ERR_OK && info.st_size == 0) {
+    if (info.st_size == 0) {
         e = sync_dir(full_path, strrchr(full_path, '/'));
+        if (e != ERR_OK) {
+            goto done;
+        }
     }
-    e = e != ERR_OK ? e : append_record(descriptor, info.st_size, job);
+    e = append_record(descriptor, info.st_size, job);
+done:
     close(descriptor);
     return e;
 }

@@ -373,7 +373,10 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     struct posix_fs *fs = ctx;
     int directory;
     enum err err = find_directory(fs, dir, &directory); /* Cache the descriptor for later syncs. */
-    err = err != ERR_OK ? err : open_directory(fs, dir, &directory);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = open_directory(fs, dir, &directory);
     if (err != ERR_OK) {
         return err;
     }

@@ -126,7 +126,10 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
         report_identity(s);
         err = snapshots_deliver(s, errmsg);
     }
-    return err == ERR_OK ? replay_entries(s, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return replay_entries(s, errmsg);
 }
 
 /* Reserves space for term and vote updates. If the space is not available, the node starts but does

@@ -271,7 +271,10 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
 static enum err rewrite(struct wal *w, struct window *v, uint64_t at, struct bytes content)
 {
     enum err err = w->fs->v->write(v->file, at, &content, 1);
-    return err == ERR_OK ? w->fs->v->sync(v->file) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return w->fs->v->sync(v->file);
 }
 
 /* After a failed sync, the kernel may mark unwritten pages as clean. The last batch is therefore
@@ -537,7 +540,10 @@ enum err wal_create(struct wal *w, struct errmsg *errmsg)
     while (err == ERR_OK && more) {
         err = wal_maintenance(w, &more, errmsg);
     }
-    return err == ERR_OK ? wal_rotate(w, 0, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return wal_rotate(w, 0, errmsg);
 }
 
 static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struct errmsg *errmsg)

@@ -268,7 +268,9 @@ static enum err set_aside(const struct salvage *s, const struct fs_port *fs, con
         err = fs->v->rename(fs->ctx, r.names[i][0], r.names[i][1]);
     }
     free(r.names);
-    err = err == ERR_OK ? fs->v->sync_dir(fs->ctx, dir) : err;
+    if (err == ERR_OK) {
+        err = fs->v->sync_dir(fs->ctx, dir);
+    }
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot rename the damaged files in %s/%s: %s",
                    fs->v->path(fs->ctx), dir, err_message(err));
@@ -281,7 +283,9 @@ enum err salvage_write(const struct salvage *s, const struct store_options *opti
 {
     const struct fs_port *fs = options->fs;
     enum err err = fs->v->make_dir(fs->ctx, "wal");
-    err = err == ERR_OK ? fs->v->make_dir(fs->ctx, "snapshot") : err;
+    if (err == ERR_OK) {
+        err = fs->v->make_dir(fs->ctx, "snapshot");
+    }
     if (err != ERR_OK) {
         return err_format(errmsg, err, "cannot write to %s: %s", fs->v->path(fs->ctx),
                           err_message(err));
@@ -292,6 +296,12 @@ enum err salvage_write(const struct salvage *s, const struct store_options *opti
      * segments, so the directory remains corrupt until the last of them is gone. */
     err = write_log(s, &w, errmsg);
     wal_close(&w);
-    err = err == ERR_OK ? set_aside(s, fs, "snapshot", errmsg) : err;
-    return err == ERR_OK ? set_aside(s, fs, "wal", errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = set_aside(s, fs, "snapshot", errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    return set_aside(s, fs, "wal", errmsg);
 }

@@ -94,7 +94,10 @@ static enum err write_slot(const struct fs_port *fs, struct bytes slot, enum wat
         err = fs->v->sync(file);
     }
     fs->v->close(file);
-    return err == ERR_OK && is_new ? fs->v->sync_dir(fs->ctx, ".") : err;
+    if (err != ERR_OK || !is_new) {
+        return err;
+    }
+    return fs->v->sync_dir(fs->ctx, ".");
 }
 
 enum err watermark_write(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BYTES],

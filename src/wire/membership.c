@@ -204,7 +204,10 @@ enum err roster_decode(struct bytes encoded, struct roster *out)
     out->pos.index = read_u64(&r);
     struct bytes members = read_raw(&r);
     enum err e = reader_end(&r);
-    return e != ERR_OK ? e : membership_decode(members, &out->members);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return membership_decode(members, &out->members);
 }
 
 void join_data_encode(const struct join_data *data, struct buffer *out)
@@ -224,8 +227,14 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out)
     out->initial_members = read_raw(&r);
     out->roster = read_raw(&r);
     enum err e = reader_end(&r);
-    e = e != ERR_OK ? e : membership_decode(out->initial_members, &scratch.members);
-    e = e != ERR_OK ? e : roster_decode(out->roster, &scratch);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = membership_decode(out->initial_members, &scratch.members);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = roster_decode(out->roster, &scratch);
     return e == ERR_OK && out->cluster_id == 0 ? ERR_INVALID : e;
 }
 

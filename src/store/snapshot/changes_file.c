@@ -94,7 +94,10 @@ static enum err publish(struct changes_writer *w)
 {
     close_file(w);
     enum err err = w->fs->v->rename(w->fs->ctx, TEMP_NAME, NAME);
-    return err == ERR_OK && w->fs->v->sync_dir(w->fs->ctx, "snapshot") != ERR_OK ? ERR_IO : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return w->fs->v->sync_dir(w->fs->ctx, "snapshot") == ERR_OK ? ERR_OK : ERR_IO;
 }
 
 enum err changes_writer_step(struct changes_writer *w, bool *complete, struct errmsg *errmsg)
@@ -176,12 +179,21 @@ enum err store_read_changes(struct store *s, enum err (*piece)(void *ctx, struct
     struct bytes body = {0};
     uint64_t at = 0, count = 0;
     enum err err = window_open(&v, fs, NAME, FS_READ);
-    err = err == ERR_OK ? read_frame(&v, &at, &body) : err;
-    err = err == ERR_OK ? read_header(s, body, &count) : err;
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = read_frame(&v, &at, &body);
+    if (err != ERR_OK) {
+        goto done;
+    }
+    err = read_header(s, body, &count);
     for (uint64_t i = 0; i < count && err == ERR_OK; i++) {
         err = read_frame(&v, &at, &body);
-        err = err == ERR_OK ? piece(ctx, body) : err;
+        if (err == ERR_OK) {
+            err = piece(ctx, body);
+        }
     }
+done:
     window_close(&v);
     return err == ERR_OK ? ERR_OK
                          : err_format(errmsg, err, "cannot read %s/" NAME ": %s",

@@ -226,5 +226,8 @@ enum err snapshots_deliver(struct store *s, struct errmsg *errmsg)
         err = snapshot_reader_pairs(&r, s->options.pair, s->options.ctx, errmsg);
         snapshot_reader_close(&r);
     }
-    return err == ERR_OK ? s->options.snapshot_end(s->options.ctx, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return s->options.snapshot_end(s->options.ctx, errmsg);
 }
