@@ -198,8 +198,11 @@ enum err json_writer_step(struct json_writer *w, size_t input_bytes, struct buff
     size_t initial_bytes = unconverted_bytes(w);
     do {
         enum err e = advance(w, out, errmsg);
-        if (e != ERR_OK || w->reader.err != ERR_OK) {
-            return e != ERR_OK ? e : malformed(errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        if (w->reader.err != ERR_OK) {
+            return malformed(errmsg);
         }
         *is_done = w->depth == 0 && w->text.size == 0;
     } while (!*is_done && initial_bytes - unconverted_bytes(w) < input_bytes);

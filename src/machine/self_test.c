@@ -54,7 +54,9 @@ static enum err run_probe(struct machines *m, size_t i, struct buffer *result,
     const struct machine_command command = {.machine = bytes_of_string("probe"),
                                             .payload = buffer_bytes(&payload)};
     enum err e = machines_install(m, &command.at, buffer_bytes(&source), NULL, errmsg);
-    e = e != ERR_OK ? e : machines_apply(m, &command, result, errmsg);
+    if (e == ERR_OK) {
+        e = machines_apply(m, &command, result, errmsg);
+    }
     buffer_close(&source);
     buffer_close(&payload);
     return e;

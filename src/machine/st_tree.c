@@ -383,8 +383,11 @@ static enum err set_inline(struct st_tree *t, struct bytes table, const struct v
     }
     if (is_large(whole)) {
         enum err e = expand_inline(t, bytes_of(table.data, at_bytes), whole);
+        if (e != ERR_OK) {
+            return e;
+        }
         struct st_table_ref place = {.path = table};
-        return e == ERR_OK ? st_tree_set(t, &place, key, value) : e;
+        return st_tree_set(t, &place, key, value);
     }
     struct bytes rest = bytes_of(table.data + at_bytes, table.size - at_bytes);
     if (!meter_spend(t->meter, 8 * whole.size / BYTES_PER_UNIT + 4 * rest.size)) {

@@ -306,14 +306,16 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     struct store_recovered recovered;
     struct recovery recovery = {.version = options->initial_cluster_version};
     enum err e = check_restore_complete(n, errmsg);
-    e = e == ERR_OK ? open_machines(n, errmsg) : e;
-    if (e == ERR_OK) {
-        e = open_store(n, &recovered, &recovery, errmsg);
-    }
     if (e != ERR_OK) {
-        free(recovery.entries);
-        node_free(n);
-        return e;
+        goto fail;
+    }
+    e = open_machines(n, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = open_store(n, &recovered, &recovery, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
     }
     recovered.fresh = recovered.fresh || n->cluster_id == 0; /* No promises can exist yet. */
     bootstrap_init(n, &options->members);
@@ -334,15 +336,26 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     members_compact(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
+    recovery.entries = NULL;
     e = address_book_load(ports->fs, ports->log, &n->address_book, errmsg);
-    e = e != ERR_OK ? e : divergence_open(n, errmsg);
-    e = e != ERR_OK ? e : quarantine_open(n, errmsg);
     if (e != ERR_OK) {
-        node_free(n);
-        return e;
+        goto fail;
+    }
+    e = divergence_open(n, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = quarantine_open(n, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
     }
     *out = n;
     return ERR_OK;
+
+fail:
+    free(recovery.entries);
+    node_free(n);
+    return e;
 }
 
 void node_set_script_host(struct node *n, struct script_host *host)

@@ -66,27 +66,32 @@ enum err disk_log_read(const char *directory, const char *node, struct disk_log 
     struct disk_thread *disk = NULL;
     struct store *store = NULL;
     enum err e = posix_fs_open(directory, &fs, errmsg);
-    e = e != ERR_OK ? e : disk_thread_start(ignore_wake, NULL, &disk);
-    if (e == ERR_OK) {
-        const struct store_options options = {
-            .fs = posix_fs_port(fs),
-            .disk = disk_thread_port(disk),
-            .entropy = system_entropy(),
-            .node_name = node,
-            .ctx = out,
-            .snapshot = skip_snapshot,
-            .pair = skip_pair,
-            .snapshot_end = skip_end,
-            .entry = on_entry,
-            .durable = ignore_durable,
-            .failed = ignore_failed,
-        };
-        struct store_recovered recovered;
-        e = store_open(&options, &store, &recovered, errmsg);
-        if (e == ERR_OK && out->last == 0) {
-            out->base = out->last = recovered.base.index;
-        }
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = disk_thread_start(ignore_wake, NULL, &disk);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    const struct store_options options = {
+        .fs = posix_fs_port(fs),
+        .disk = disk_thread_port(disk),
+        .entropy = system_entropy(),
+        .node_name = node,
+        .ctx = out,
+        .snapshot = skip_snapshot,
+        .pair = skip_pair,
+        .snapshot_end = skip_end,
+        .entry = on_entry,
+        .durable = ignore_durable,
+        .failed = ignore_failed,
+    };
+    struct store_recovered recovered;
+    e = store_open(&options, &store, &recovered, errmsg);
+    if (e == ERR_OK && out->last == 0) {
+        out->base = out->last = recovered.base.index;
+    }
+done:
     disk_thread_stop(disk);
     store_close(store);
     posix_fs_close(fs);

@@ -287,7 +287,9 @@ static enum err read_config(struct target_options *o, struct errmsg *errmsg)
     config_defaults("t.cluster", &c);
     c.event_history = false; /* The history slows down the simulation and is rarely needed. */
     enum err e = config_overlay_text("t.cluster", buffer_bytes(&text), &c, errmsg);
-    e = e != ERR_OK ? e : config_check_times(&c, errmsg);
+    if (e == ERR_OK) {
+        e = config_check_times(&c, errmsg);
+    }
     o->node = config_options(&c);
     o->script_limits = config_script_limits(&c);
     o->event_history = c.event_history;
@@ -418,9 +420,18 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
     struct parser g = {
         .r = reader_of(map), .action = "t.cluster", .o = out, .settings = true, .errmsg = errmsg};
     enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
-    e = e == ERR_OK ? read_config(out, errmsg) : e;
-    e = e == ERR_OK ? validate_options(&g) : e;
-    return e == ERR_OK ? apply_default_config(&g) : e;
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_config(out, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = validate_options(&g);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return apply_default_config(&g);
 }
 
 enum err options_read_scripts(struct bytes map, struct target_options *out, struct errmsg *errmsg)
@@ -432,5 +443,8 @@ enum err options_read_scripts(struct bytes map, struct target_options *out, stru
     };
     struct parser g = {.r = reader_of(map), .action = "reload", .o = out, .errmsg = errmsg};
     enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
-    return e == ERR_OK ? apply_default_config(&g) : e;
+    if (e != ERR_OK) {
+        return e;
+    }
+    return apply_default_config(&g);
 }

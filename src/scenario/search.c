@@ -119,7 +119,10 @@ static enum err run_batch(struct batch *b, bool shares_prefix, struct errmsg *er
     jobs.count = b->singles_count;
     jobs.work = run_single;
     jobs.on_finish = on_single_finished;
-    return err == ERR_OK ? jobs_run(&jobs, errmsg) : err;
+    if (err != ERR_OK) {
+        return err;
+    }
+    return jobs_run(&jobs, errmsg);
 }
 
 static void batch_close(struct batch *b)

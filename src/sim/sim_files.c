@@ -78,7 +78,9 @@ static enum err read_file(const struct fs_port *fs, const char *name, struct buf
         return err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
     uint8_t *content = alloc_zeroed((size_t)size + 1, 1);
-    e = e != ERR_OK ? e : fs->v->read(file, 0, content, (size_t)size, &got);
+    if (e == ERR_OK) {
+        e = fs->v->read(file, 0, content, (size_t)size, &got);
+    }
     if (e == ERR_OK) {
         write_bin(out, bytes_of(content, got));
     }
@@ -93,16 +95,21 @@ static enum err replace_file(const struct fs_port *fs, const char *name, struct 
     struct fs_file *file;
     snprintf(temp_name, sizeof temp_name, "%s.new", name);
     enum err e = fs->v->remove(fs->ctx, temp_name);
-    e = e == ERR_NOT_FOUND ? ERR_OK : e;
-    e = e != ERR_OK ? e
-                    : fs->v->open(fs->ctx, temp_name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &file);
+    if (e != ERR_OK && e != ERR_NOT_FOUND) {
+        return e;
+    }
+    e = fs->v->open(fs->ctx, temp_name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &file);
     if (e != ERR_OK) {
         return e;
     }
     e = data.size > 0 ? fs->v->write(file, 0, &data, 1) : ERR_OK;
-    e = e != ERR_OK ? e : fs->v->sync(file);
+    if (e == ERR_OK) {
+        e = fs->v->sync(file);
+    }
     fs->v->close(file);
-    e = e != ERR_OK ? e : fs->v->rename(fs->ctx, temp_name, name);
+    if (e == ERR_OK) {
+        e = fs->v->rename(fs->ctx, temp_name, name);
+    }
     if (e != ERR_OK) {
         fs->v->remove(fs->ctx, temp_name);
     }
@@ -127,7 +134,9 @@ static enum err append_record(const struct fs_port *fs, struct fs_file *file, ui
     const struct bytes chunks[] = {bytes_of_string(last != '\n' ? "\n" : ""),
                                    slice_bytes(job->data)};
     e = fs->v->write(file, size, chunks, 2);
-    e = e != ERR_OK ? e : fs->v->sync(file);
+    if (e == ERR_OK) {
+        e = fs->v->sync(file);
+    }
     if (e != ERR_OK && fs->v->truncate(file, size) == ERR_OK) {
         (void)fs->v->sync(file);
     }
@@ -274,7 +283,10 @@ static enum err list_dir(struct job *job)
     if (!is_dir(f, job->path)) {
         uint64_t size_bytes;
         enum err e = get_file_size(f, job->path, &size_bytes);
-        return e != ERR_OK ? e : err_format(&job->errmsg, ERR_IO, "Not a directory");
+        if (e != ERR_OK) {
+            return e;
+        }
+        return err_format(&job->errmsg, ERR_IO, "Not a directory");
     }
     struct file_names names = {0};
     enum err e = ERR_OK;
@@ -301,7 +313,10 @@ static enum err remove_file(struct job *job, const char *name)
     if (!removed->is_dir) {
         removed->mode = FILE_MODE; /* A later file of this name does not inherit the mode. */
         enum err e = fs->v->remove(fs->ctx, name);
-        return e != ERR_OK || job->operation == FILES_DISCARD ? e : fs->v->sync_dir(fs->ctx, ".");
+        if (e != ERR_OK || job->operation == FILES_DISCARD) {
+            return e;
+        }
+        return fs->v->sync_dir(fs->ctx, ".");
     }
     for (const struct path_entry *entry = f->entries; entry != NULL; entry = entry->hh.next) {
         if (name_in_dir(f, entry, job->path) != NULL) {

@@ -583,16 +583,18 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     x->timer = loop_timer_new(c->loop, finish_exchange, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
-    e = e != ERR_OK ? e : check_lookups(x);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = check_lookups(x);
+    if (e != ERR_OK) {
+        goto fail;
+    }
     struct address path;
     const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
-    if (e == ERR_OK && uses_path && address_from_path(socket_path, &path, &x->errmsg) != ERR_OK) {
+    if (uses_path && address_from_path(socket_path, &path, &x->errmsg) != ERR_OK) {
         e = ERR_UNREACHABLE;
-    }
-    if (e != ERR_OK) {
-        x->err = e;
-        loop_timer_set(x->timer, 0);
-        return x;
+        goto fail;
     }
     loop_timer_set(x->timer, spec->timeout_us);
     prepare_transfer(x, spec);
@@ -601,6 +603,11 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     } else {
         start_transfer(x);
     }
+    return x;
+
+fail:
+    x->err = e;
+    loop_timer_set(x->timer, 0);
     return x;
 }
 

@@ -220,7 +220,9 @@ static void handle_bootstrap(struct link_in *i, struct bytes frame)
     struct errmsg errmsg = {0};
     enum err e = callbacks->on_join == NULL ? ERR_NO_CLUSTER
                                             : callbacks->on_join(callbacks->ctx, frame, &errmsg);
-    e = e != ERR_OK ? e : links_check_peer(i->links, &i->peer, &errmsg);
+    if (e == ERR_OK) {
+        e = links_check_peer(i->links, &i->peer, &errmsg);
+    }
     if (e == ERR_OK) {
         accept_peer(i);
     } else {

@@ -164,7 +164,10 @@ static enum err parse(struct rpc_channel *c)
         size_t size = 0;
         struct rpc_message m;
         e = rpc_scan(&c->scan, rest, MESSAGE_BYTES_MAX, READER_DEPTH_MAX, &size);
-        e = e != ERR_OK ? e : rpc_decode(bytes_of(rest.data, size), &m);
+        if (e != ERR_OK) {
+            break;
+        }
+        e = rpc_decode(bytes_of(rest.data, size), &m);
         if (e != ERR_OK) {
             break;
         }

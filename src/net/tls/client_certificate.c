@@ -133,7 +133,9 @@ static int verify_chain(const SSL *ssl, X509_STORE *authorities, struct client_c
     int code = X509_V_OK;
     if (X509_verify_cert(check) != 1) {
         code = X509_STORE_CTX_get_error(check);
-        code = code != X509_V_OK ? code : X509_V_ERR_UNSPECIFIED;
+        if (code == X509_V_OK) {
+            code = X509_V_ERR_UNSPECIFIED;
+        }
     }
     const STACK_OF(X509) *chain = X509_STORE_CTX_get0_chain(check);
     out->expires_ms = out->renew_ms = INT64_MAX;

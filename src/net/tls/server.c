@@ -148,7 +148,9 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     SSL_CTX *c = SSL_CTX_new(TLS_method());
     ASSERT(c != NULL); /* Allocation failure is fatal. */
     enum err e = configure_context(&s->options, c, errmsg);
-    e = e != ERR_OK ? e : request_certificates(s->options.client_ca_file, c, &authorities, errmsg);
+    if (e == ERR_OK) {
+        e = request_certificates(s->options.client_ca_file, c, &authorities, errmsg);
+    }
     if (s->options.refuses_certificates) {
         SSL_CTX_set_verify(c, SSL_VERIFY_NONE, NULL);
     }

@@ -56,10 +56,15 @@ static void find_user(struct node *n, const struct script_request *request)
     read_array_of(&r, 1);
     token_hash(read_str_or_bin(&r, SIZE_MAX), hash);
     enum err e = reader_end(&r);
-    e = e != ERR_OK ? e : node_find_user(n, hash, &user, &errmsg);
-    if (e == ERR_OK) {
-        write_str(&name, user.name);
+    if (e != ERR_OK) {
+        goto done;
     }
+    e = node_find_user(n, hash, &user, &errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    write_str(&name, user.name);
+done:
     script_host_reply(n->scripts, request->id, e, errmsg.text, slice_copy(buffer_bytes(&name)));
     buffer_close(&name);
 }

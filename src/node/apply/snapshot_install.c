@@ -210,7 +210,9 @@ static void on_history_reply(void *ctx, const struct node_reply *reply)
     }
     bool is_end = false;
     enum err e = reply->err;
-    e = e == ERR_OK ? kv_history_import_reply(n, reply->result, &is_end) : e;
+    if (e == ERR_OK) {
+        e = kv_history_import_reply(n, reply->result, &is_end);
+    }
     if (e == ERR_TIMEOUT || e == ERR_UNREACHABLE) {
         fetch_history(n);
     } else if (e != ERR_OK) {

@@ -41,5 +41,8 @@ enum err snapshot_meta_decode(struct bytes encoded, struct snapshot_meta *out)
     struct bytes members = read_raw(&r);
     out->last_changes = read_raw(&r);
     enum err e = reader_end(&r);
-    return e == ERR_OK ? membership_decode(members, &out->members) : e;
+    if (e != ERR_OK) {
+        return e;
+    }
+    return membership_decode(members, &out->members);
 }

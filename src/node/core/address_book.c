@@ -155,5 +155,8 @@ enum err address_book_update_file(const struct fs_port *fs, const struct members
     snprintf(update.address, sizeof update.address, "%s", address);
     struct membership updated = *members;
     enum err e = member_change_apply(&updated, &update, 0, errmsg);
-    return e == ERR_OK || e == ERR_EXISTS ? save_addresses(fs, &updated, errmsg) : e;
+    if (e != ERR_OK && e != ERR_EXISTS) {
+        return e;
+    }
+    return save_addresses(fs, &updated, errmsg);
 }

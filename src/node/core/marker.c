@@ -20,7 +20,10 @@ static void save(struct executor_job *job)
     const struct fs_port *fs = m->n->ports.fs;
     if (m->job_value == 0) {
         enum err e = fs->v->remove(fs->ctx, m->name);
-        m->job_result = e == ERR_OK || e == ERR_NOT_FOUND ? fs->v->sync_dir(fs->ctx, ".") : e;
+        if (e == ERR_OK || e == ERR_NOT_FOUND) {
+            e = fs->v->sync_dir(fs->ctx, ".");
+        }
+        m->job_result = e;
         return;
     }
     struct buffer text = {0};

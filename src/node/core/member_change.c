@@ -314,7 +314,10 @@ static enum err join_member(struct membership *m, const struct member_change *ch
         return refresh_member(m, invited, &m->at[known - m->at], errmsg);
     }
     enum err e = check_new_member(m, change, errmsg);
-    return e != ERR_OK ? e : add_member(m, invited, change, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return add_member(m, invited, change, errmsg);
 }
 
 static enum err promote(struct membership_member *member)

@@ -250,9 +250,14 @@ enum err kv_history_import_reply(struct node *n, struct bytes reply, bool *is_en
     const struct bytes head = read_raw(&r), piece = read_bin(&r, SIZE_MAX);
     *is_end = read_bool(&r);
     enum err e = reader_end(&r);
-    e = e == ERR_OK && has_head ? import_head(n, head) : e;
     if (e != ERR_OK) {
         return e;
+    }
+    if (has_head) {
+        e = import_head(n, head);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
     return n->history_import.copy != NULL ? import_changes(n, piece) : ERR_INVALID;
 }

@@ -245,9 +245,14 @@ static enum err start_scan(struct node *n, struct kv_cursor *c, struct errmsg *e
 {
     struct kv_query *q = &c->query;
     enum err e = kv_query_parse(slice_bytes(c->args), q, errmsg);
-    e = e != ERR_OK || q->revision == 0 ? e : check_revision(n, q->revision, errmsg);
     if (e != ERR_OK) {
         return e;
+    }
+    if (q->revision != 0) {
+        e = check_revision(n, q->revision, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
     if (c->is_list && (q->sort != KV_SORT_KEY || q->descending || q->prepare)) {
         return err_format(errmsg, ERR_INVALID,
@@ -394,7 +399,9 @@ enum err kv_ranges_step(struct node *n, const struct machine_query *query, share
             errmsg, ERR_EXPIRED,
             "cannot continue the range: the cursor is at another offset. Read the range again");
     }
-    e = e != ERR_OK ? e : advance_cursor(n, c, out, &stays_open, errmsg);
+    if (e == ERR_OK) {
+        e = advance_cursor(n, c, out, &stays_open, errmsg);
+    }
     *read = (struct kv_range_read){.cursor = c->id, .offset = read->offset};
     if (e != ERR_OK || !stays_open) {
         free_cursor(n, c);

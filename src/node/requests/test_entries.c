@@ -45,7 +45,9 @@ enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos
     struct entry e;
     node_test_entry_encode(command, &body);
     enum err err = entry_decode(buffer_bytes(&body), &e);
-    err = err == ERR_OK ? batch_propose_entry(n, &e, NULL, at) : err;
+    if (err == ERR_OK) {
+        err = batch_propose_entry(n, &e, NULL, at);
+    }
     buffer_close(&body);
     return err == ERR_OK ? ERR_OK : ERR_BUSY;
 }

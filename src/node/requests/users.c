@@ -328,7 +328,10 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
             return users_authorize(n, &user, q, errmsg);
         }
     }
-    return e != ERR_OK ? e : err_format(errmsg, ERR_DENIED, "the user has been removed");
+    if (e != ERR_OK) {
+        return e;
+    }
+    return err_format(errmsg, ERR_DENIED, "the user has been removed");
 }
 
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,

@@ -92,7 +92,9 @@ void action_read_settings(struct test_request *a)
     struct errmsg errmsg = {""};
     read_path(a, path);
     enum err e = settings_file_load(path, &file, &errmsg);
-    e = e != ERR_OK ? e : settings_file_check_kind(path, &file, &errmsg);
+    if (e == ERR_OK) {
+        e = settings_file_check_kind(path, &file, &errmsg);
+    }
     test_request_reply(a, e, errmsg.text, file.values);
     settings_file_close(&file);
 }

@@ -379,14 +379,29 @@ enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct 
     snprintf(h->control_path, sizeof h->control_path, "%s/control", h->directory);
     struct address socket;
     enum err e = address_from_path(h->control_path, &socket, errmsg);
-    e = e != ERR_OK ? e : address_reserve(&h->peer, &h->reserved[0], errmsg);
-    e = e != ERR_OK ? e : address_reserve(&h->client, &h->reserved[1], errmsg);
-    e = e != ERR_OK ? e : address_reserve(&h->http, &h->reserved[2], errmsg);
-    e = e != ERR_OK ? e : target_real_http_open(h, errmsg);
-    if (e == ERR_OK && mkdir(h->directory, S_IRWXU) != 0) {
-        e = err_format(errmsg, ERR_IO, "cannot create %s: %s", h->directory, strerror(errno));
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    e = address_reserve(&h->peer, &h->reserved[0], errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = address_reserve(&h->client, &h->reserved[1], errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = address_reserve(&h->http, &h->reserved[2], errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = target_real_http_open(h, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (mkdir(h->directory, S_IRWXU) != 0) {
+        return err_format(errmsg, ERR_IO, "cannot create %s: %s", h->directory, strerror(errno));
+    }
+    return ERR_OK;
 }
 
 void host_close(struct host *h)

@@ -344,7 +344,9 @@ enum err proxy_open(struct loop *loop, const struct address *target,
     link_rules_init(&p->rules, quality, seed);
     const struct address here = {.host = "127.0.0.1"};
     enum err e = address_resolve_numeric(target, &p->target);
-    e = e != ERR_OK ? e : listener_open(loop, &here, on_accept, p, log, &p->listener, errmsg);
+    if (e == ERR_OK) {
+        e = listener_open(loop, &here, on_accept, p, log, &p->listener, errmsg);
+    }
     if (e != ERR_OK) {
         free(p);
         return e;

@@ -380,11 +380,17 @@ static enum err open_resources(struct target_real *t, struct errmsg *errmsg)
     for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
         e = host_open(&t->hosts[i], t, i + 1, errmsg);
     }
-    e = e != ERR_OK ? e : open_proxies(t, t->options->seed + t->stage->opened++, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = open_proxies(t, t->options->seed + t->stage->opened++, errmsg);
     for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
         e = target_real_write_config(&t->hosts[i], errmsg);
     }
-    return e != ERR_OK ? e : write_logs(t, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return write_logs(t, errmsg);
 }
 
 static enum err real_open(struct stage *stage, const struct target_options *options,

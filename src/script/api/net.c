@@ -283,7 +283,9 @@ static int core_socket_receive(lua_State *L)
     size_t size = 0;
     struct errmsg errmsg;
     enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
-    e = e != ERR_OK ? e : get_port(L)->receive(s->handle, data, &size, &errmsg);
+    if (e == ERR_OK) {
+        e = get_port(L)->receive(s->handle, data, &size, &errmsg);
+    }
     if (e == ERR_BUSY) {
         return await_ready(L, s, SOCKET_RECEIVE);
     }

@@ -170,7 +170,9 @@ static int add_packed(lua_State *L)
         keys[i] = bytes_of_string(luaL_checkstring(L, -1));
     }
     enum err e = protobuf_encode_packed(&encoder, s->field, elements, keys);
-    e = e != ERR_OK ? e : protobuf_encoder_finish(&encoder, &s->spool);
+    if (e == ERR_OK) {
+        e = protobuf_encoder_finish(&encoder, &s->spool);
+    }
     protobuf_encoder_close(&encoder);
     lua_pushboolean(L, true);
     return return_result(L, e);
