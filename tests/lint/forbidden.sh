@@ -41,6 +41,14 @@ report "include base/hash_table.h, which uses a keyed hash function" "$(
     git grep -n '<uthash.h>' -- src ':!src/base/hash_table.h' || true
 )"
 
+# A chained step, which may span lines, is "e != ERR_OK ? e : f()" or "e == ERR_OK ? f() : e".
+ok='(?:ERR|EXIT)_OK\b[^;?{}]*\?\s*'
+call='[^;:]*\w\('
+report "return early or use goto instead of chaining steps with ?:" "$(
+    grep -rPzo --include='*.[ch]' \
+        "\b(\w+)\s+(?:!=\s+$ok\1\s*:$call|==\s+$ok${call}[^;]*:\s*\1;)" src | tr '\0' '\n'
+)"
+
 # The patterns are written so that this file does not match itself.
 report "host-specific paths" "$(
     git grep -nIE '(^|[^a-zA-Z0-9_.~-])/(wor[k]|far[m]|hom[e]|roo[t]|Use[r]s)/' -- . || true
