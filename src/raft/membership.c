@@ -114,7 +114,7 @@ static void apply_config(struct raft *r)
 static void push_config(struct raft *r, raft_index index, const struct raft_members *m)
 {
     ARRAY_MAKE_ROOM(r->configs, r->configs_count, r->configs_capacity, CAPACITY_MIN);
-    r->configs[r->configs_count++] = (struct config){.index = index, .members = *m};
+    r->configs[r->configs_count++] = (struct raft_config){.index = index, .members = *m};
 }
 
 void membership_init(struct raft *r, const struct raft_members *m, raft_index index)

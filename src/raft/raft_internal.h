@@ -37,12 +37,12 @@ struct peer {
 };
 
 /* Cluster configuration and the index of its log entry (thesis §4.1). */
-struct config {
+struct raft_config {
     raft_index index; /* For the initial configuration, this is 0 or the snapshot index. */
     struct raft_members members;
 };
 
-struct pending_read {
+struct raft_pending_read {
     uint64_t token;
     raft_index index; /* Index that must be applied before serving the read. */
     uint64_t round;   /* Earliest round that can confirm the read. */
@@ -118,13 +118,14 @@ struct raft {
         raft_id transfer_target;
         uint64_t transfer_due_us;
         bool transfer_sent; /* TimeoutNow was sent since the last heartbeat. */
-        struct pending_read *reads;
+        struct raft_pending_read *reads;
         uint32_t reads_count;
         uint32_t reads_capacity;
         uint64_t reads_round; /* the last round that was broadcast for reads */
     } lead;
 
-    struct config *configs; /* In log order. The last is active; only the first is committed. */
+    /* In log order. The last is active; only the first is committed. */
+    struct raft_config *configs;
     uint32_t configs_count;
     uint32_t configs_capacity;
     bool self_voter;

@@ -7,7 +7,7 @@
 
 enum { CAPACITY_MIN = 16 };
 
-static void enqueue_read(struct raft *r, struct pending_read read)
+static void enqueue_read(struct raft *r, struct raft_pending_read read)
 {
     ARRAY_MAKE_ROOM(r->lead.reads, r->lead.reads_count, r->lead.reads_capacity, CAPACITY_MIN);
     r->lead.reads[r->lead.reads_count++] = read;
@@ -29,8 +29,8 @@ void read_register(struct raft *r, uint64_t token, bool allow_lease)
     }
     /* Only a round that starts after the read has arrived proves that this node was still the
      * leader. */
-    enqueue_read(r,
-                 (struct pending_read){.token = token, .index = index, .round = r->lead.round + 1});
+    enqueue_read(
+        r, (struct raft_pending_read){.token = token, .index = index, .round = r->lead.round + 1});
     read_advance(r);
 }
 
@@ -38,7 +38,7 @@ static void complete_reads(struct raft *r, uint64_t confirmed)
 {
     uint32_t done = 0;
     while (done < r->lead.reads_count) {
-        const struct pending_read *read = &r->lead.reads[done];
+        const struct raft_pending_read *read = &r->lead.reads[done];
         if (read->round > confirmed || read->index > r->commit_index) {
             break; /* The queue is sorted by round and index. */
         }

@@ -62,7 +62,7 @@ bool script_host_call(struct script_host *host, const struct script_call *reques
         pthread_mutex_unlock(&box->lock);
         return false;
     }
-    struct call *call = call_new(request);
+    struct handler_call *call = call_new(request);
     STAILQ_INSERT_TAIL(&box->calls, call, waiting);
     unlock_and_wake(box);
     return true;

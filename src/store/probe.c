@@ -17,7 +17,7 @@ static enum err check_paths(struct store *s, struct errmsg *errmsg)
     return err;
 }
 
-void store_detect_lost_directory(struct store *s, struct outcome *outcome)
+void store_detect_lost_directory(struct store *s, struct store_job_outcome *outcome)
 {
     outcome->is_directory_lost =
         outcome->err == ERR_NOT_FOUND && check_paths(s, &outcome->errmsg) == ERR_NOT_FOUND;
@@ -54,7 +54,7 @@ static enum err check_snapshot(struct probe_job *p)
 {
     const struct fs_port *fs = p->store->options.fs;
     char name[SNAPSHOT_NAME_BYTES];
-    struct window v;
+    struct file_window v;
     snapshot_name(p->snapshot.last, name);
     enum err err = window_open(&v, fs, name, FS_READ);
     if (err != ERR_OK) {

@@ -69,7 +69,7 @@ static enum err compute_read_size(const struct wal *w, const struct wal_segment 
         return ERR_OK;
     }
     uint8_t header[RECORD_HEADER_BYTES];
-    struct record r;
+    struct segment_record r;
     enum err err = read_exact(w, file, name, s->offsets[at], header, sizeof header, errmsg);
     if (err != ERR_OK) {
         return err;
@@ -89,7 +89,7 @@ static enum err extract_entries(const struct wal *w, const struct wal_segment *s
     for (uint32_t i = 0; i < count; i++) {
         uint64_t offset = s->offsets[at + i] - s->offsets[at];
         uint64_t body = offset + RECORD_HEADER_BYTES;
-        struct record r;
+        struct segment_record r;
         if (body > block->size || !record_decode(s->header.salt, block->data + offset, &r) ||
             r.kind != RECORD_ENTRY || r.index != s->first_index + at + i ||
             r.body_bytes > block->size - body ||
@@ -162,7 +162,7 @@ enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_ma
 
 /* Opens a segment and checks its size. The caller must close v, even on failure. */
 static enum err open_segment(const struct wal *w, const struct wal_segment *s, const char *name,
-                             struct window *v, struct errmsg *errmsg)
+                             struct file_window *v, struct errmsg *errmsg)
 {
     enum err err = window_open(v, w->fs, name, FS_READ | FS_UNCACHED);
     if (err != ERR_OK) {
@@ -177,11 +177,11 @@ static enum err open_segment(const struct wal *w, const struct wal_segment *s, c
 }
 
 /* Verifies the segment header or the record at *at, and advances *at if it is valid. */
-static enum err verify_next(const struct wal_segment *s, struct window *v, uint64_t *at,
+static enum err verify_next(const struct wal_segment *s, struct file_window *v, uint64_t *at,
                             bool *valid)
 {
     if (*at > 0) {
-        struct record r;
+        struct segment_record r;
         enum err err = window_record(v, s->header.salt, *at, &r, valid);
         *at += *valid ? record_bytes(r.body_bytes) : 0;
         return err;
@@ -207,7 +207,7 @@ enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *by
     const uint64_t start = cursor->offset_bytes;
     const uint64_t limit = min_u64(s->end_bytes, start + VERIFY_STEP_BYTES);
     char name[SEGMENT_NAME_BYTES];
-    struct window v;
+    struct file_window v;
     segment_name(cursor->sequence, name);
     enum err err = open_segment(w, s, name, &v, errmsg);
     while (err == ERR_OK && cursor->offset_bytes < limit) {
@@ -228,7 +228,7 @@ enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *by
 enum err wal_check_active(struct wal *w, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
-    struct window v;
+    struct file_window v;
     segment_name(wal_active(w)->header.sequence, name);
     enum err err = open_segment(w, wal_active(w), name, &v, errmsg);
     window_close(&v);

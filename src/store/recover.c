@@ -28,7 +28,7 @@ static enum err read_error(const struct wal *w, enum err err, const char *name,
 
 /* Applies a record to the in-memory index. Returns false if it is inconsistent with earlier
  * records. */
-static bool apply_record(struct wal *w, const struct record *r, uint64_t at)
+static bool apply_record(struct wal *w, const struct segment_record *r, uint64_t at)
 {
     switch (r->kind) {
     case RECORD_ENTRY:
@@ -78,7 +78,8 @@ struct scan {
     uint64_t last_batch_at; /* Offset of the last batch, which may not have been synced. */
 };
 
-static bool in_sequence(const struct wal *w, const struct scan *scan, const struct record *r)
+static bool in_sequence(const struct wal *w, const struct scan *scan,
+                        const struct segment_record *r)
 {
     if (r->kind == RECORD_START) {
         return r->batch == w->batch + START_AHEAD && r->ends_batch;
@@ -86,15 +87,15 @@ static bool in_sequence(const struct wal *w, const struct scan *scan, const stru
     return r->batch == (scan->in_batch ? w->batch : w->batch + 1);
 }
 
-static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, struct scan *scan,
-                             struct errmsg *errmsg)
+static enum err scan_records(struct wal *w, struct file_window *v, uint64_t limit,
+                             struct scan *scan, struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
     *scan = (struct scan){.at = SEGMENT_HEADER_BYTES, .last_batch_at = SEGMENT_HEADER_BYTES};
     while (scan->at < limit) {
-        struct record r;
+        struct segment_record r;
         bool valid;
         enum err err = window_record(v, s->header.salt, scan->at, &r, &valid);
         if (err != ERR_OK) {
@@ -121,15 +122,16 @@ static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, st
 
 /* Searches past the end of the scan for valid record headers. Sets *batch to the highest batch
  * number found, or 0, and *where to its offset. */
-static enum err find_later_batch(const struct wal *w, struct window *v, const struct scan *scan,
-                                 uint64_t salt, uint64_t *batch, uint64_t *where)
+static enum err find_later_batch(const struct wal *w, struct file_window *v,
+                                 const struct scan *scan, uint64_t salt, uint64_t *batch,
+                                 uint64_t *where)
 {
     static const uint8_t zeros[4096];
     *batch = 0;
     for (uint64_t at = scan->at; at + RECORD_HEADER_BYTES <= v->file_bytes;
          at += RECORD_ALIGNMENT) {
         const uint8_t *data;
-        struct record r;
+        struct segment_record r;
         bool is_block = at % sizeof zeros == 0 && at + sizeof zeros <= v->file_bytes;
         enum err err = window_peek(v, at, is_block ? sizeof zeros : RECORD_HEADER_BYTES, &data);
         if (err != ERR_OK) {
@@ -149,8 +151,8 @@ static enum err find_later_batch(const struct wal *w, struct window *v, const st
 
 /* ---- one segment ---------------------------------------------------------------------------- */
 
-static enum err open_window(const struct wal *w, const char *name, unsigned flags, struct window *v,
-                            struct errmsg *errmsg)
+static enum err open_window(const struct wal *w, const char *name, unsigned flags,
+                            struct file_window *v, struct errmsg *errmsg)
 {
     enum err err = window_open(v, w->fs, name, flags);
     return err == ERR_OK ? ERR_OK : read_error(w, err, name, errmsg);
@@ -161,7 +163,7 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
 {
     char name[SEGMENT_NAME_BYTES];
     const char *path = w->fs->v->path(w->fs->ctx);
-    struct window v;
+    struct file_window v;
     const uint8_t *data = NULL;
     *header = (struct segment_header){0};
     segment_name(sequence, name);
@@ -251,7 +253,7 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
 {
     char name[SEGMENT_NAME_BYTES];
     segment_name(wal_active(w)->header.sequence, name);
-    struct window v;
+    struct file_window v;
     struct scan scan;
     enum err err = open_window(w, name, FS_READ, &v, errmsg);
     if (err == ERR_OK) {
@@ -268,7 +270,7 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
 
 /* ---- The last segment ------------------------------------------------------------------------ */
 
-static enum err rewrite(struct wal *w, struct window *v, uint64_t at, struct bytes content)
+static enum err rewrite(struct wal *w, struct file_window *v, uint64_t at, struct bytes content)
 {
     enum err err = w->fs->v->write(v->file, at, &content, 1);
     if (err != ERR_OK) {
@@ -282,14 +284,15 @@ static enum err rewrite(struct wal *w, struct window *v, uint64_t at, struct byt
  *
  * A start marker with an unused batch number then invalidates the rest of any torn batch. Like any
  * batch, the marker implies that earlier data is durable, so it must follow the sync. */
-static enum err make_durable(struct wal *w, struct window *v, const struct scan *scan,
+static enum err make_durable(struct wal *w, struct file_window *v, const struct scan *scan,
                              struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
     uint8_t mark[RECORD_HEADER_BYTES];
-    struct record r = {.kind = RECORD_START, .batch = w->batch + START_AHEAD, .ends_batch = true};
+    struct segment_record r = {
+        .kind = RECORD_START, .batch = w->batch + START_AHEAD, .ends_batch = true};
     record_encode(s->header.salt, &r, (struct bytes){0}, mark);
     uint64_t size = scan->at - scan->last_batch_at;
     const uint8_t *data = NULL;
@@ -365,7 +368,7 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
-    struct window v;
+    struct file_window v;
     struct scan scan;
     uint64_t later = 0, where = 0;
     enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &v, errmsg);
@@ -550,7 +553,7 @@ static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struc
 {
     char name[SEGMENT_NAME_BYTES];
     struct segment_header header;
-    struct window v;
+    struct file_window v;
     uint64_t bytes, batch, where;
     segment_name(sequence, name);
     enum err err = read_header(w, sequence, &header, &bytes, errmsg);

@@ -51,7 +51,7 @@ static bool is_in_step(const struct scan *scan)
 }
 
 /* Damage can hide that the previous entries were replaced, so a consecutive index proves nothing. */
-static bool continues_log(const struct scan *scan, const struct record *r)
+static bool continues_log(const struct scan *scan, const struct segment_record *r)
 {
     const struct store_pos last = salvage_last(scan->found);
     if (r->index != last.index + 1 || r->term < last.term) {
@@ -72,7 +72,7 @@ static void drop_conflicting_entries(struct salvage *s, struct store_pos entry)
     }
 }
 
-static void replay_entry(struct scan *scan, const struct record *r, struct bytes body)
+static void replay_entry(struct scan *scan, const struct segment_record *r, struct bytes body)
 {
     struct salvage *s = scan->found;
     drop_conflicting_entries(s, (struct store_pos){.index = r->index, .term = r->term});
@@ -84,7 +84,7 @@ static void replay_entry(struct scan *scan, const struct record *r, struct bytes
     s->reached_index = r->index;
 }
 
-static void replay_record(struct scan *scan, const struct record *r, struct bytes body)
+static void replay_record(struct scan *scan, const struct segment_record *r, struct bytes body)
 {
     struct salvage *s = scan->found;
     s->term = max_u64(s->term, r->term);
@@ -108,7 +108,7 @@ static void replay_segment(struct scan *scan, struct bytes file, uint64_t salt)
     uint64_t batch = 0, at = SEGMENT_HEADER_BYTES, valid_end = at;
     while (at + RECORD_HEADER_BYTES <= file.size) {
         const uint8_t *body = file.data + at + RECORD_HEADER_BYTES;
-        struct record r;
+        struct segment_record r;
         /* A record of an earlier batch is the remnant of a torn write. */
         if (!record_decode(salt, file.data + at, &r) || r.batch < batch ||
             record_bytes(r.body_bytes) > file.size - at || !record_body_matches(salt, &r, body)) {

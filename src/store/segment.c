@@ -85,7 +85,7 @@ static uint64_t header_checksum(uint64_t salt, const uint8_t *header)
                                 salt);
 }
 
-void record_encode(uint64_t salt, struct record *r, struct bytes body,
+void record_encode(uint64_t salt, struct segment_record *r, struct bytes body,
                    uint8_t out[RECORD_HEADER_BYTES])
 {
     ASSERT(body.size == r->body_bytes);
@@ -100,7 +100,7 @@ void record_encode(uint64_t salt, struct record *r, struct bytes body,
     put_u64(out, header_checksum(salt, out));
 }
 
-bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct record *out)
+bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct segment_record *out)
 {
     uint64_t word, check;
     get_u64(in + RECORD_WORD_AT, &word);
@@ -124,7 +124,7 @@ bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct 
     return true;
 }
 
-bool record_body_matches(uint64_t salt, const struct record *r, const uint8_t *body)
+bool record_body_matches(uint64_t salt, const struct segment_record *r, const uint8_t *body)
 {
     return r->body_check == XXH3_64bits_withSeed(body, r->body_bytes, salt);
 }

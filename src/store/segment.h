@@ -51,7 +51,7 @@ enum record_kind {
     RECORD_KIND_END,
 };
 
-struct record {
+struct segment_record {
     uint64_t batch;
     uint64_t index;
     uint64_t term;
@@ -62,11 +62,12 @@ struct record {
 };
 
 /* Encodes a record header and sets r->body_check. */
-void record_encode(uint64_t salt, struct record *r, struct bytes body,
+void record_encode(uint64_t salt, struct segment_record *r, struct bytes body,
                    uint8_t out[RECORD_HEADER_BYTES]);
 /* Decodes a record header. Returns false if it is invalid. Does not verify the body. */
-bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct record *out);
-bool record_body_matches(uint64_t salt, const struct record *r, const uint8_t *body);
+bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES],
+                   struct segment_record *out);
+bool record_body_matches(uint64_t salt, const struct segment_record *r, const uint8_t *body);
 
 /* Returns the on-disk size of a record, including its header and padding. */
 static inline uint64_t record_bytes(uint64_t body_bytes)

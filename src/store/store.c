@@ -78,7 +78,7 @@ void store_fail(struct store *s, enum err err, const struct errmsg *errmsg)
 }
 
 /* Handles the failure of a log operation. Unless it is fatal, the next poll retries it. */
-static void handle_error(struct store *s, const struct outcome *outcome)
+static void handle_error(struct store *s, const struct store_job_outcome *outcome)
 {
     if (outcome->is_directory_lost) {
         /* Memory may hold the only copy of the state, so the process must keep running. */

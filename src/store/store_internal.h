@@ -49,7 +49,7 @@ struct wal_summary {
 };
 
 /* Job result. */
-struct outcome {
+struct store_job_outcome {
     enum err err;
     struct errmsg errmsg;
     bool is_directory_lost; /* err is the result of store_detect_lost_directory(). */
@@ -65,7 +65,7 @@ struct batch_job {
     size_t done;    /* Result: number of writes completed. */
     uint64_t bytes; /* Result: their on-disk size. */
     bool published; /* The snapshot for the pending log restart has been renamed. */
-    struct outcome outcome;
+    struct store_job_outcome outcome;
 };
 
 struct maintenance_job {
@@ -76,7 +76,7 @@ struct maintenance_job {
     uint64_t reserve_bytes;
     uint64_t condemned_sequence;
     uint64_t free_bytes; /* Result. */
-    struct outcome outcome;
+    struct store_job_outcome outcome;
 };
 
 struct probe_job {
@@ -87,7 +87,7 @@ struct probe_job {
     bool syncs;                          /* The log has been idle since the previous probe. */
     uint64_t free_bytes, capacity_bytes; /* Results. */
     uint64_t free_inodes;
-    struct outcome outcome;
+    struct store_job_outcome outcome;
     uint64_t sequence; /* Result: the active segment, and whether it is still complete. */
     enum err segment_err;
     struct errmsg segment_errmsg;
@@ -153,7 +153,7 @@ struct save_job {
     enum err verdict; /* Result to report after SAVE_DISCARD or SAVE_NOTHING. */
     bool complete;    /* Result of SAVE_CHANGES and SAVE_WRITE. */
     bool published;   /* Result of SAVE_PUBLISH; false while waiting for the log. */
-    struct outcome outcome;
+    struct store_job_outcome outcome;
 };
 
 /* State of the incoming snapshot. */
@@ -174,7 +174,7 @@ struct receiver {
     struct store_receive *request; /* Request for the final chunk. */
     struct snapshot_reader reader;
     bool verified;
-    struct outcome outcome;
+    struct store_job_outcome outcome;
 
     struct snapshot_file *complete; /* store_incoming() */
 };
@@ -265,7 +265,7 @@ void damage_on_segment_read(struct store *s, uint64_t sequence, enum err err,
 
 /* Sets outcome->is_directory_lost if a job missed a file because the data directory is gone. Runs
  * on the disk thread. */
-void store_detect_lost_directory(struct store *s, struct outcome *outcome);
+void store_detect_lost_directory(struct store *s, struct store_job_outcome *outcome);
 
 /* ---- files.c ----------------------------------------------------------------------- */
 

@@ -93,7 +93,7 @@ struct batch {
     uint64_t salt;
     uint64_t bytes;
     uint8_t *last_at; /* header of the last record */
-    struct record last;
+    struct segment_record last;
     struct bytes last_body;
 };
 
@@ -118,7 +118,7 @@ static void add_staged(struct wal *w, const void *data, size_t size)
     add_chunk(w, at, size);
 }
 
-static void add_record(struct batch *b, struct record r, struct bytes body)
+static void add_record(struct batch *b, struct segment_record r, struct bytes body)
 {
     static const uint8_t zeroes[RECORD_ALIGNMENT];
     struct wal *w = b->w;
@@ -150,32 +150,33 @@ static void add_write(struct batch *b, const struct wal_write *write)
     const struct bytes none = {0};
     if (content->hard_state) {
         add_record(b,
-                   (struct record){
+                   (struct segment_record){
                        .kind = RECORD_HARD_STATE, .term = content->term, .index = content->vote},
                    none);
     }
     if (content->truncate_from > 0) {
-        add_record(b, (struct record){.kind = RECORD_TRUNCATE, .index = content->truncate_from},
-                   none);
+        add_record(
+            b, (struct segment_record){.kind = RECORD_TRUNCATE, .index = content->truncate_from},
+            none);
     }
     for (uint32_t i = 0; i < content->count; i++) {
         add_record(b,
-                   (struct record){.kind = RECORD_ENTRY,
-                                   .index = content->lo + i,
-                                   .term = content->entries[i].term},
+                   (struct segment_record){.kind = RECORD_ENTRY,
+                                           .index = content->lo + i,
+                                           .term = content->entries[i].term},
                    slice_bytes(content->entries[i].body));
     }
     if (write->base.index > 0) {
         add_record(b,
-                   (struct record){
+                   (struct segment_record){
                        .kind = RECORD_BASE, .index = write->base.index, .term = write->base.term},
                    none);
     }
     if (write->restart.index > 0) {
         add_record(b,
-                   (struct record){.kind = RECORD_RESTART,
-                                   .index = write->restart.index,
-                                   .term = write->restart.term},
+                   (struct segment_record){.kind = RECORD_RESTART,
+                                           .index = write->restart.index,
+                                           .term = write->restart.term},
                    none);
     }
 }

@@ -7,9 +7,10 @@
 /* Read size, unless a record is larger. */
 enum { WINDOW_BYTES = 1 << 20 };
 
-enum err window_open(struct window *v, const struct fs_port *fs, const char *name, unsigned flags)
+enum err window_open(struct file_window *v, const struct fs_port *fs, const char *name,
+                     unsigned flags)
 {
-    *v = (struct window){.fs = fs};
+    *v = (struct file_window){.fs = fs};
     enum err err = fs->v->open(fs->ctx, name, flags, &v->file);
     if (err == ERR_OK) {
         err = fs->v->size(v->file, &v->file_bytes);
@@ -20,16 +21,16 @@ enum err window_open(struct window *v, const struct fs_port *fs, const char *nam
     return err;
 }
 
-void window_close(struct window *v)
+void window_close(struct file_window *v)
 {
     if (v->file != NULL) {
         v->fs->v->close(v->file);
     }
     free(v->data);
-    *v = (struct window){0};
+    *v = (struct file_window){0};
 }
 
-enum err window_peek(struct window *v, uint64_t at, uint64_t size, const uint8_t **out)
+enum err window_peek(struct file_window *v, uint64_t at, uint64_t size, const uint8_t **out)
 {
     *out = NULL;
     if (at > v->file_bytes || size > v->file_bytes - at) {
@@ -53,7 +54,8 @@ enum err window_peek(struct window *v, uint64_t at, uint64_t size, const uint8_t
     return ERR_OK;
 }
 
-enum err window_record(struct window *v, uint64_t salt, uint64_t at, struct record *r, bool *valid)
+enum err window_record(struct file_window *v, uint64_t salt, uint64_t at, struct segment_record *r,
+                       bool *valid)
 {
     const uint8_t *data;
     *valid = false;

@@ -153,12 +153,12 @@ static void write_script(struct fixture *b, struct script *s)
                         next_byte(s));
             continue;
         }
-        struct record r = {.kind = (enum record_kind)(kind % RECORD_KIND_END),
-                           .ends_batch = (kind & 0x40) != 0,
-                           .batch = (kind & 0x80) != 0 ? perturb(s, batch) : batch,
-                           .index = perturb(s, index),
-                           .term = perturb(s, term),
-                           .body_bytes = next_byte(s)};
+        struct segment_record r = {.kind = (enum record_kind)(kind % RECORD_KIND_END),
+                                   .ends_batch = (kind & 0x40) != 0,
+                                   .batch = (kind & 0x80) != 0 ? perturb(s, batch) : batch,
+                                   .index = perturb(s, index),
+                                   .term = perturb(s, term),
+                                   .body_bytes = next_byte(s)};
         memset(body, i, sizeof body);
         uint8_t header[RECORD_HEADER_BYTES];
         record_encode(salt, &r, bytes_of(body, r.body_bytes), header);

@@ -45,14 +45,14 @@ static struct choice choose_file(struct faults *f, struct sim_fs *disk)
  * was synced. */
 static uint64_t find_window(const struct fs_port *fs, const char *name)
 {
-    struct window v;
+    struct file_window v;
     struct segment_header header;
     const uint8_t *data = NULL;
     uint64_t previous_at = SEGMENT_HEADER_BYTES, last_at = previous_at, batch = 0;
     bool valid = window_open(&v, fs, name, FS_READ) == ERR_OK &&
                  window_peek(&v, 0, SEGMENT_HEADER_BYTES, &data) == ERR_OK && data != NULL &&
                  segment_header_decode(data, &header) == ERR_OK;
-    struct record r;
+    struct segment_record r;
     for (uint64_t at = last_at;
          valid && window_record(&v, header.salt, at, &r, &valid) == ERR_OK && valid;
          at += record_bytes(r.body_bytes)) {

@@ -87,7 +87,7 @@ struct link_out {
     struct frame_queue queue;        /* frames that are urgent or fit in the send window */
     struct frame_queue backlog;      /* waiting for the window */
     struct frame_queue low_priority; /* sent only when the backlog is empty */
-    struct window window;
+    struct link_window window;
     uint32_t backoff_us;
     uint64_t down_since_us; /* start of the current outage, or 0 */
     struct errmsg error;    /* latest failure */

@@ -11,23 +11,23 @@ enum {
     UNUSED_US = 400000, /* An unused window shrinks, because the bandwidth may have changed. */
 };
 
-void window_init(struct window *w)
+void window_init(struct link_window *w)
 {
-    *w = (struct window){.size_bytes = WINDOW_MIN_BYTES, .base_us = UINT64_MAX};
+    *w = (struct link_window){.size_bytes = WINDOW_MIN_BYTES, .base_us = UINT64_MAX};
 }
 
-bool window_is_open(const struct window *w)
+bool window_is_open(const struct link_window *w)
 {
     return w->sent_bytes - w->acknowledged_bytes < w->size_bytes;
 }
 
-bool window_needs_ping(const struct window *w)
+bool window_needs_ping(const struct link_window *w)
 {
     return w->sent_bytes - w->pinged_bytes >= w->size_bytes / PINGS_PER_WINDOW &&
            w->pings_count < WINDOW_PINGS_MAX;
 }
 
-void window_record_ping(struct window *w, uint64_t now_us)
+void window_record_ping(struct link_window *w, uint64_t now_us)
 {
     ASSERT(w->pings_count < WINDOW_PINGS_MAX);
     w->pinged_bytes = w->sent_bytes;
@@ -39,7 +39,7 @@ void window_record_ping(struct window *w, uint64_t now_us)
 
 /* Tracks the minimum round-trip time. A longer time becomes the new baseline if shrinking the
  * window cannot reduce it. */
-static void update_base(struct window *w, uint64_t took_us)
+static void update_base(struct link_window *w, uint64_t took_us)
 {
     if (took_us < w->base_us || w->size_bytes == WINDOW_MIN_BYTES) {
         w->base_us = took_us;
@@ -47,7 +47,7 @@ static void update_base(struct window *w, uint64_t took_us)
 }
 
 /* Scales the window toward the acceptable delay, by at most half of its size per round trip. */
-static uint64_t compute_size(const struct window *w, uint64_t flight_bytes, uint64_t took_us)
+static uint64_t compute_size(const struct link_window *w, uint64_t flight_bytes, uint64_t took_us)
 {
     uint64_t acceptable_us = w->base_us + w->base_us / 2 + QUEUE_DELAY_US;
     uint64_t ideal_bytes = flight_bytes * acceptable_us / (took_us + 1);
@@ -57,7 +57,7 @@ static uint64_t compute_size(const struct window *w, uint64_t flight_bytes, uint
     return min_u64(w->size_bytes, max_u64(ideal_bytes, flight_bytes / 2));
 }
 
-uint64_t window_record_pong(struct window *w, uint64_t now_us)
+uint64_t window_record_pong(struct link_window *w, uint64_t now_us)
 {
     ASSERT(w->pings_count > 0);
     const struct window_ping ping = w->pings[0];

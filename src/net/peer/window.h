@@ -18,7 +18,7 @@ struct window_ping {
     uint64_t flight_bytes; /* Bytes in flight when the ping was sent. */
 };
 
-struct window {
+struct link_window {
     uint64_t size_bytes;
     uint64_t sent_bytes, pinged_bytes, acknowledged_bytes; /* Stream offsets. */
     uint64_t base_us; /* Round-trip time without queuing, or UINT64_MAX if unknown. */
@@ -27,14 +27,14 @@ struct window {
     struct window_ping pings[WINDOW_PINGS_MAX]; /* Unanswered pings, oldest first. */
 };
 
-void window_init(struct window *w);
+void window_init(struct link_window *w);
 /* Returns true if another frame or fragment may be sent. Add its size to sent_bytes. */
-bool window_is_open(const struct window *w);
+bool window_is_open(const struct link_window *w);
 /* Returns true if enough data has been sent since the last ping to send another. */
-bool window_needs_ping(const struct window *w);
+bool window_needs_ping(const struct link_window *w);
 /* Records a ping. There must be fewer than WINDOW_PINGS_MAX unanswered pings. */
-void window_record_ping(struct window *w, uint64_t now_us);
+void window_record_ping(struct link_window *w, uint64_t now_us);
 /* Records the reply to the oldest ping, which must exist, and returns that ping's send time. */
-uint64_t window_record_pong(struct window *w, uint64_t now_us);
+uint64_t window_record_pong(struct link_window *w, uint64_t now_us);
 
 #endif

@@ -24,7 +24,7 @@ struct waiting_call {
 };
 STAILQ_HEAD(waiting_calls, waiting_call);
 
-struct stream {
+struct output_stream {
     int fd; /* -1 after EOF */
     struct event *readable;
     struct buffer buffered;
@@ -43,7 +43,7 @@ struct subprocess {
     struct call_label label;
     struct watched_call watched; /* the start, or the exit after SIGKILL */
     bool is_leased;              /* runs under a lease, or is a cleanup command */
-    struct stream streams[PROCESS_STREAMS];
+    struct output_stream streams[PROCESS_STREAMS];
     int input; /* -1: closed */
     struct event *writable;
     struct buffer unwritten;

@@ -70,7 +70,7 @@ static void fail_calls(struct subprocess *r, struct waiting_calls *calls, enum e
 
 /* ---- stdout and stderr ----------------------------------------------------------------------- */
 
-static void close_stream(struct stream *s)
+static void close_stream(struct output_stream *s)
 {
     if (s->fd >= 0) {
         event_free(s->readable);
@@ -81,7 +81,7 @@ static void close_stream(struct stream *s)
 
 /* Reads until the buffer is full or the pipe is empty. After the child exits, an empty pipe counts
  * as EOF even if another process holds the write end. */
-static void fill_stream(struct subprocess *r, struct stream *s)
+static void fill_stream(struct subprocess *r, struct output_stream *s)
 {
     while (s->fd >= 0 && s->buffered.size < PROCESS_UNREAD_MAX) {
         size_t space = PROCESS_UNREAD_MAX - s->buffered.size;
@@ -100,7 +100,7 @@ static void fill_stream(struct subprocess *r, struct stream *s)
 }
 
 /* Completes the pending read if data or EOF is available. */
-static void complete_read(struct subprocess *r, struct stream *s)
+static void complete_read(struct subprocess *r, struct output_stream *s)
 {
     if (s->call == 0) {
         return;
@@ -141,7 +141,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 
 void subprocess_read(struct subprocess *r, uint64_t call, struct process_read what)
 {
-    struct stream *s = &r->streams[what.stream];
+    struct output_stream *s = &r->streams[what.stream];
     if (s->call != 0) {
         reply_error(r, s->call, ERR_CANCELED, "superseded by another read");
     }
@@ -152,7 +152,7 @@ void subprocess_read(struct subprocess *r, uint64_t call, struct process_read wh
 
 void subprocess_close_output(struct subprocess *r)
 {
-    struct stream *s = &r->streams[PROCESS_STDOUT];
+    struct output_stream *s = &r->streams[PROCESS_STDOUT];
     close_stream(s);
     s->begin += s->buffered.size;
     buffer_consume(&s->buffered, s->buffered.size);
@@ -609,7 +609,7 @@ static struct subprocess *new_subprocess(struct processes *all, uint64_t call, u
         r->writable = new_event(r, r->input, EV_WRITE, on_writable);
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        struct stream *s = &r->streams[i];
+        struct output_stream *s = &r->streams[i];
         s->fd = spawned->output[i];
         if (s->fd >= 0) {
             s->readable = new_event(r, s->fd, EV_READ, on_readable);

@@ -24,15 +24,15 @@
  * function. */
 static const char anchors_key;
 
-struct call *call_new(const struct script_call *request)
+struct handler_call *call_new(const struct script_call *request)
 {
-    struct call *call = NEW(struct call);
+    struct handler_call *call = NEW(struct handler_call);
     call->request = *request;
     call->request.payload = slice_ref(request->payload);
     return call;
 }
 
-void call_free(struct call *call)
+void call_free(struct handler_call *call)
 {
     slice_close(&call->request.payload);
     free(call);
@@ -165,9 +165,9 @@ void handlers_drop_all(struct app *app)
         }
         handler = next;
     }
-    struct call *call = LIST_FIRST(&host->calls);
+    struct handler_call *call = LIST_FIRST(&host->calls);
     while (call != NULL) {
-        struct call *next = LIST_NEXT(call, link);
+        struct handler_call *next = LIST_NEXT(call, link);
         if (call->task->app == app) {
             LIST_REMOVE(call, link);
             deadline_clear(&host->deadlines, &call->deadline);
@@ -180,7 +180,8 @@ void handlers_drop_all(struct app *app)
 /* ---- replies --------------------------------------------------------------------------------- */
 
 /* Sends the reply to the caller via the node and frees the call. */
-static void send_reply(struct call *call, enum err err, const char *message, struct bytes result)
+static void send_reply(struct handler_call *call, enum err err, const char *message,
+                       struct bytes result)
 {
     struct script_host *host = call->host;
     struct buffer params = {0};
@@ -213,7 +214,7 @@ static void record_error(lua_State *L, int index, struct completion *e)
         text = lua_tostring(L, -1);
     }
     /* The runtime's own handlers implement RPC methods, whose callers need the code. */
-    const struct call *call = e->task->owner;
+    const struct handler_call *call = e->task->owner;
     bool keeps_code = text != NULL && code != ERR_OK && e->task->outcome == TASK_RETURNED &&
                       inspect_owns_topic(call->request.topic);
     e->err = err_format(&e->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
@@ -264,7 +265,7 @@ static int save_outcome(lua_State *L)
 
 static void on_call_finished(struct task *task)
 {
-    struct call *call = task->owner;
+    struct handler_call *call = task->owner;
     struct completion e = {.task = task, .err = ERR_TOO_LARGE};
     if (!app_protect(task->app, save_outcome, &e)) {
         err_format(&e.errmsg, ERR_TOO_LARGE, "not enough memory for the result");
@@ -280,17 +281,18 @@ static void on_call_finished(struct task *task)
 
 static void on_deadline(struct deadline *d)
 {
-    struct call *call = (struct call *)((char *)d - offsetof(struct call, deadline));
+    struct handler_call *call =
+        (struct handler_call *)((char *)d - offsetof(struct handler_call, deadline));
     task_cancel(call->task, ERR_TIMEOUT, "caller timed out", task_unwind_deadline(call->task));
 }
 
 struct spawn_args {
     struct handler *handler;
-    struct call *call;
+    struct handler_call *call;
 };
 
 /* Stack: [-0, +1]. */
-static void push_payload(lua_State *L, const struct call *call)
+static void push_payload(lua_State *L, const struct handler_call *call)
 {
     if (call->request.payload.size == 0 ||
         value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
@@ -301,7 +303,7 @@ static void push_payload(lua_State *L, const struct call *call)
 /* Runs under app_protect(). */
 static int spawn_console_task(lua_State *L)
 {
-    struct call *call = lua_touserdata(L, 1);
+    struct handler_call *call = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
     console_push(L);
     push_payload(L, call);
@@ -316,7 +318,7 @@ static int spawn_console_task(lua_State *L)
 static int spawn_handler_task(lua_State *L)
 {
     const struct spawn_args *s = lua_touserdata(L, 1);
-    struct call *call = s->call;
+    struct handler_call *call = s->call;
     char where[TASK_WHERE_MAX];
     luaL_checkstack(L, 8, NULL);
     snprintf(where, sizeof where, "handler %.100s", s->handler->topic);
@@ -339,7 +341,7 @@ static int spawn_handler_task(lua_State *L)
     return 0;
 }
 
-static void run_inspection(struct call *call)
+static void run_inspection(struct handler_call *call)
 {
     struct buffer result = {0};
     struct errmsg errmsg = {""};
@@ -362,7 +364,7 @@ static bool admit_call(const struct handler *handler)
     return false;
 }
 
-static void start_call(struct script_host *host, struct call *call)
+static void start_call(struct script_host *host, struct handler_call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);
     call->host = host;
@@ -397,7 +399,7 @@ static void start_call(struct script_host *host, struct call *call)
 
 void calls_start_queued(struct script_host *host, struct call_items *items)
 {
-    struct call *call;
+    struct handler_call *call;
     while ((call = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, waiting);
         start_call(host, call);
@@ -406,7 +408,7 @@ void calls_start_queued(struct script_host *host, struct call_items *items)
 
 void calls_close(struct script_host *host)
 {
-    struct call *call;
+    struct handler_call *call;
     while ((call = STAILQ_FIRST(&host->inbox.calls)) != NULL) {
         STAILQ_REMOVE_HEAD(&host->inbox.calls, waiting);
         call_free(call);

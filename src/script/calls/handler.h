@@ -18,15 +18,15 @@ struct task;
 #define HANDLER_TYPE "moonkeeper.handler"
 
 /* A queued or running call. */
-struct call {
-    STAILQ_ENTRY(call) waiting; /* in the inbox */
-    LIST_ENTRY(call) link;      /* in host->calls while running */
+struct handler_call {
+    STAILQ_ENTRY(handler_call) waiting; /* in the inbox */
+    LIST_ENTRY(handler_call) link;      /* in host->calls while running */
     struct script_host *host;
     struct script_call request; /* holds a reference to the payload */
     struct task *task;
     struct deadline deadline;
 };
-LIST_HEAD(call_list, call);
+LIST_HEAD(call_list, handler_call);
 
 struct handler {
     struct app *app; /* NULL after removal */
@@ -46,8 +46,8 @@ void handler_remove(lua_State *L, struct handler *handler);
 void handlers_drop_all(struct app *app);
 
 /* Allocates a call and acquires a reference to the payload. [any thread] */
-struct call *call_new(const struct script_call *request);
-void call_free(struct call *call);
+struct handler_call *call_new(const struct script_call *request);
+void call_free(struct handler_call *call);
 /* Starts the calls received from the inbox. */
 void calls_start_queued(struct script_host *host, struct call_items *items);
 /* Drops the calls that are still in the inbox, without replying. */

@@ -44,8 +44,8 @@ void commit_item_free(struct commit_item *item);
 struct eval;
 STAILQ_HEAD(eval_items, eval);
 
-struct call;
-STAILQ_HEAD(call_items, call);
+struct handler_call;
+STAILQ_HEAD(call_items, handler_call);
 struct served;
 STAILQ_HEAD(served_items, served);
 

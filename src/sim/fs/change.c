@@ -5,9 +5,9 @@
 #include "base/alloc.h"
 #include "sim/fs/internal.h"
 
-struct change *sim_fs_change_add(struct sim_fs *fs, struct change content)
+struct fs_change *sim_fs_change_add(struct sim_fs *fs, struct fs_change content)
 {
-    struct change *c = NEW(struct change);
+    struct fs_change *c = NEW(struct fs_change);
     *c = content;
     c->operation = fs->operations;
     c->synced_by = NEVER;
@@ -16,7 +16,7 @@ struct change *sim_fs_change_add(struct sim_fs *fs, struct change content)
     return c;
 }
 
-void sim_fs_change_free(struct sim_fs *fs, struct change *c)
+void sim_fs_change_free(struct sim_fs *fs, struct fs_change *c)
 {
     TAILQ_REMOVE(&fs->changes, c, link);
     sim_fs_inode_unref(c->inode);
@@ -27,12 +27,12 @@ void sim_fs_change_free(struct sim_fs *fs, struct change *c)
     free(c);
 }
 
-bool sim_fs_change_is_data(const struct change *c)
+bool sim_fs_change_is_data(const struct fs_change *c)
 {
     return c->kind == CHANGE_WRITE || c->kind == CHANGE_SIZE;
 }
 
-void sim_fs_change_exchange(struct change *c, uint64_t at, uint64_t size)
+void sim_fs_change_exchange(struct fs_change *c, uint64_t at, uint64_t size)
 {
     if (c->data == NULL || size == 0) {
         return;
@@ -44,7 +44,7 @@ void sim_fs_change_exchange(struct change *c, uint64_t at, uint64_t size)
     free(here);
 }
 
-void sim_fs_change_undo(struct sim_fs *fs, struct change *c)
+void sim_fs_change_undo(struct sim_fs *fs, struct fs_change *c)
 {
     switch (c->kind) {
     case CHANGE_WRITE:
@@ -67,7 +67,7 @@ void sim_fs_change_undo(struct sim_fs *fs, struct change *c)
     }
 }
 
-void sim_fs_change_redo_part(struct change *c, uint64_t at, uint64_t size)
+void sim_fs_change_redo_part(struct fs_change *c, uint64_t at, uint64_t size)
 {
     sim_fs_change_exchange(c, at, size);
     uint64_t end = c->offset + at + size;
@@ -76,7 +76,7 @@ void sim_fs_change_redo_part(struct change *c, uint64_t at, uint64_t size)
     }
 }
 
-void sim_fs_change_redo(struct change *c)
+void sim_fs_change_redo(struct fs_change *c)
 {
     sim_fs_change_redo_part(c, 0, c->length);
     if (c->kind == CHANGE_SIZE) {
@@ -85,9 +85,9 @@ void sim_fs_change_redo(struct change *c)
 }
 
 /* Updates older undo records so that reverting them cannot overwrite bytes that are now durable. */
-static void protect_durable_range(struct sim_fs *fs, const struct change *durable)
+static void protect_durable_range(struct sim_fs *fs, const struct fs_change *durable)
 {
-    struct change *c;
+    struct fs_change *c;
     TAILQ_FOREACH (c, &fs->changes, link) {
         if (c == durable) {
             return;
@@ -113,7 +113,7 @@ static void protect_durable_range(struct sim_fs *fs, const struct change *durabl
     }
 }
 
-void sim_fs_change_make_durable(struct sim_fs *fs, struct change *c)
+void sim_fs_change_make_durable(struct sim_fs *fs, struct fs_change *c)
 {
     if (sim_fs_change_is_data(c)) {
         protect_durable_range(fs, c);

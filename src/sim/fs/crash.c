@@ -24,9 +24,9 @@ void sim_fs_crash_process(struct sim_fs *fs)
     invalidate_handles(fs);
 }
 
-static const struct change *first_name_change(const struct sim_fs *fs)
+static const struct fs_change *first_name_change(const struct sim_fs *fs)
 {
-    const struct change *c;
+    const struct fs_change *c;
     TAILQ_FOREACH (c, &fs->changes, link) {
         if (!sim_fs_change_is_data(c)) {
             return c;
@@ -39,7 +39,7 @@ static const struct change *first_name_change(const struct sim_fs *fs)
 static void crash_names(struct sim_fs *fs, const char *dir)
 {
     uint64_t count = 0;
-    struct change *c, *previous;
+    struct fs_change *c, *previous;
     TAILQ_FOREACH (c, &fs->changes, link) {
         count += !sim_fs_change_is_data(c) && sim_fs_in_dir(c->from, dir);
     }
@@ -57,7 +57,7 @@ static void crash_names(struct sim_fs *fs, const char *dir)
     }
 }
 
-static void tear_write(struct sim_fs *fs, struct change *c)
+static void tear_write(struct sim_fs *fs, struct fs_change *c)
 {
     if (c->kind == CHANGE_SIZE) {
         sim_fs_change_redo(c);
@@ -80,7 +80,7 @@ static void tear_write(struct sim_fs *fs, struct change *c)
 
 static void crash_data(struct sim_fs *fs)
 {
-    struct change *c;
+    struct fs_change *c;
     TAILQ_FOREACH_REVERSE(c, &fs->changes, change_list, link)
     {
         sim_fs_change_undo(fs, c);
@@ -116,7 +116,7 @@ static void drop_orphans(struct sim_fs *fs)
 void sim_fs_crash_host(struct sim_fs *fs)
 {
     sim_fs_job_interrupt(fs);
-    const struct change *c;
+    const struct fs_change *c;
     while ((c = first_name_change(fs)) != NULL) {
         size_t length = sim_fs_dir_length(c->from);
         char *dir = alloc_string(length > 0 ? c->from : ".");

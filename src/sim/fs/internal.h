@@ -43,8 +43,8 @@ struct fs_file {
 };
 
 /* Undo record of an unsynced change. */
-struct change {
-    TAILQ_ENTRY(change) link;
+struct fs_change {
+    TAILQ_ENTRY(fs_change) link;
     enum { CHANGE_WRITE, CHANGE_SIZE, CHANGE_CREATE, CHANGE_RENAME, CHANGE_REMOVE } kind;
     uint64_t operation;
     uint64_t synced_by;  /* operation in the running job that synced this change, or NEVER */
@@ -69,7 +69,7 @@ struct sim_fs {
     struct name *names; /* sorted */
     size_t names_count;
     LIST_HEAD(, fs_file) files;
-    TAILQ_HEAD(change_list, change) changes; /* oldest first */
+    TAILQ_HEAD(change_list, fs_change) changes; /* oldest first */
     uint64_t epoch;
     uint64_t operations;
     uint64_t syncs; /* successful syncs */
@@ -130,26 +130,26 @@ bool sim_fs_dir_exists(const struct sim_fs *fs, const char *name);
 /* ---- changes -------------------------------------------------------------------------------- */
 
 /* Appends an undo record. Takes ownership of its buffers and acquires a reference to its inode. */
-struct change *sim_fs_change_add(struct sim_fs *fs, struct change content);
-void sim_fs_change_free(struct sim_fs *fs, struct change *c);
+struct fs_change *sim_fs_change_add(struct sim_fs *fs, struct fs_change content);
+void sim_fs_change_free(struct sim_fs *fs, struct fs_change *c);
 /* Returns true for a content or size change, false for a directory change. */
-bool sim_fs_change_is_data(const struct change *c);
+bool sim_fs_change_is_data(const struct fs_change *c);
 
 /* Swaps [at, at + size) of the saved bytes with the file contents. */
-void sim_fs_change_exchange(struct change *c, uint64_t at, uint64_t size);
+void sim_fs_change_exchange(struct fs_change *c, uint64_t at, uint64_t size);
 /* Undoes a change. Changes must be undone in reverse order. */
-void sim_fs_change_undo(struct sim_fs *fs, struct change *c);
+void sim_fs_change_undo(struct sim_fs *fs, struct fs_change *c);
 /* Reapply an undone data change, either fully or for [at, at + size). */
-void sim_fs_change_redo(struct change *c);
-void sim_fs_change_redo_part(struct change *c, uint64_t at, uint64_t size);
+void sim_fs_change_redo(struct fs_change *c);
+void sim_fs_change_redo_part(struct fs_change *c, uint64_t at, uint64_t size);
 /* Makes the change permanent and frees its undo record. */
-void sim_fs_change_make_durable(struct sim_fs *fs, struct change *c);
+void sim_fs_change_make_durable(struct sim_fs *fs, struct fs_change *c);
 
 /* ---- running job ----------------------------------------------------------------------------- */
 
 /* Marks a change as synced. Within a job, it becomes durable only if the job reaches this
  * operation. */
-void sim_fs_job_synced(struct sim_fs *fs, struct change *c);
+void sim_fs_job_synced(struct sim_fs *fs, struct fs_change *c);
 /* Rolls the running job, if any, back to a random point. */
 void sim_fs_job_interrupt(struct sim_fs *fs);
 

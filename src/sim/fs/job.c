@@ -6,7 +6,7 @@
 /* Makes a change durable if it was synced by an operation numbered `upto` or lower. */
 static void commit_synced(struct sim_fs *fs, uint64_t upto)
 {
-    struct change *c, *next;
+    struct fs_change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
         if (c->synced_by <= upto) {
@@ -40,7 +40,7 @@ void sim_fs_job_keep(struct sim_fs *fs)
     }
 }
 
-void sim_fs_job_synced(struct sim_fs *fs, struct change *c)
+void sim_fs_job_synced(struct sim_fs *fs, struct fs_change *c)
 {
     if (c->synced_by != NEVER) {
         return;
@@ -53,9 +53,9 @@ void sim_fs_job_synced(struct sim_fs *fs, struct change *c)
 }
 
 /* Returns the job's last write that can be torn, or NULL. */
-static const struct change *last_write(const struct sim_fs *fs)
+static const struct fs_change *last_write(const struct sim_fs *fs)
 {
-    const struct change *c;
+    const struct fs_change *c;
     TAILQ_FOREACH_REVERSE(c, &fs->changes, change_list, link)
     {
         if (c->operation <= fs->job_start) {
@@ -83,7 +83,7 @@ void sim_fs_job_interrupt(struct sim_fs *fs)
     }
     uint64_t upto = tear ? last_write(fs)->operation - 1
                          : rng_range(&fs->rng, fs->job_start, fs->operations + 1);
-    struct change *c, *previous;
+    struct fs_change *c, *previous;
     for (c = TAILQ_LAST(&fs->changes, change_list); c != NULL; c = previous) {
         previous = TAILQ_PREV(c, change_list, link);
         if (c->operation <= upto) {

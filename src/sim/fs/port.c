@@ -37,7 +37,8 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
         struct inode *inode = NEW(struct inode);
         sim_fs_name_add_take(fs, name, sim_fs_inode_ref(inode));
         sim_fs_change_add(
-            fs, (struct change){.kind = CHANGE_CREATE, .inode = inode, .from = alloc_string(name)});
+            fs,
+            (struct fs_change){.kind = CHANGE_CREATE, .inode = inode, .from = alloc_string(name)});
         found = sim_fs_name_find(fs, name);
     }
     if (found->inode == NULL) {
@@ -93,12 +94,12 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
     struct inode *inode = file->inode;
     uint64_t end = offset + size;
     uint64_t new_size = inode->size > end ? inode->size : end;
-    struct change content = {.kind = CHANGE_WRITE,
-                             .inode = inode,
-                             .offset = offset,
-                             .length = size,
-                             .old_size = inode->size,
-                             .new_size = new_size};
+    struct fs_change content = {.kind = CHANGE_WRITE,
+                                .inode = inode,
+                                .offset = offset,
+                                .length = size,
+                                .old_size = inode->size,
+                                .new_size = new_size};
     bool differs = !sim_fs_all_zero(data, size) || !sim_fs_inode_is_hole(inode, offset, size);
     if (differs) {
         content.data = alloc_bytes(size);
@@ -149,7 +150,7 @@ static enum err fs_sync(struct fs_file *file)
         return err;
     }
     sim_fs_begin_operation(fs, SIM_FS_SYNC, &err, &partly);
-    struct change *c, *next;
+    struct fs_change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
         if (c->inode != file->inode || !sim_fs_change_is_data(c) || c->lost) {
@@ -181,11 +182,11 @@ static enum err resize(struct fs_file *file, uint64_t size, bool shrink)
         file->fs->fault_stats.no_space++;
         return ERR_NO_SPACE;
     }
-    struct change content = {.kind = CHANGE_SIZE,
-                             .inode = inode,
-                             .offset = size,
-                             .old_size = inode->size,
-                             .new_size = size};
+    struct fs_change content = {.kind = CHANGE_SIZE,
+                                .inode = inode,
+                                .offset = size,
+                                .old_size = inode->size,
+                                .new_size = size};
     if (size < inode->size && !sim_fs_inode_is_hole(inode, size, inode->size - size)) {
         content.length = inode->size - size;
         content.data = alloc_zeroed(1, content.length);
@@ -236,7 +237,7 @@ static enum err fs_rename(void *ctx, const char *from, const char *to)
     if (sim_fs_name_find(fs, from) == NULL) {
         return ERR_NOT_FOUND;
     }
-    struct change content = {
+    struct fs_change content = {
         .kind = CHANGE_RENAME, .from = alloc_string(from), .to = alloc_string(to)};
     if (sim_fs_name_find(fs, to) != NULL) {
         content.displaced = sim_fs_name_take(fs, to);
@@ -258,7 +259,7 @@ static enum err fs_remove(void *ctx, const char *name)
         return ERR_NOT_FOUND;
     }
     ASSERT(found->inode != NULL);
-    struct change content = {
+    struct fs_change content = {
         .kind = CHANGE_REMOVE, .inode = found->inode, .from = alloc_string(name)};
     sim_fs_change_add(fs, content);
     sim_fs_inode_unref(sim_fs_name_take(fs, name));
@@ -278,7 +279,7 @@ static enum err fs_make_dir(void *ctx, const char *name)
         return found->inode == NULL ? ERR_OK : ERR_EXISTS;
     }
     sim_fs_name_add_take(fs, name, NULL);
-    sim_fs_change_add(fs, (struct change){.kind = CHANGE_CREATE, .from = alloc_string(name)});
+    sim_fs_change_add(fs, (struct fs_change){.kind = CHANGE_CREATE, .from = alloc_string(name)});
     return ERR_OK;
 }
 
@@ -290,7 +291,7 @@ static enum err fs_sync_dir(void *ctx, const char *dir)
     if (!sim_fs_begin_operation(fs, SIM_FS_SYNC_DIR, &err, &partly)) {
         return err;
     }
-    struct change *c, *next;
+    struct fs_change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
         if (!sim_fs_change_is_data(c) && sim_fs_in_dir(c->from, dir)) {

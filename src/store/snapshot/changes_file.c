@@ -137,7 +137,7 @@ void changes_writer_discard(struct changes_writer *w)
 /* ---- Reading --------------------------------------------------------------------------------- */
 
 /* Reads the frame at *at and advances *at. */
-static enum err read_frame(struct window *v, uint64_t *at, struct bytes *body)
+static enum err read_frame(struct file_window *v, uint64_t *at, struct bytes *body)
 {
     const uint8_t *data;
     uint64_t check, size;
@@ -175,7 +175,7 @@ enum err store_read_changes(struct store *s, enum err (*piece)(void *ctx, struct
                             void *ctx, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
-    struct window v;
+    struct file_window v;
     struct bytes body = {0};
     uint64_t at = 0, count = 0;
     enum err err = window_open(&v, fs, NAME, FS_READ);

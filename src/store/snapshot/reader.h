@@ -14,7 +14,7 @@ enum { SNAPSHOT_READER_NAME_BYTES = 256 };
 struct snapshot_reader {
     const char *path; /* Directory path, for messages. */
     char name[SNAPSHOT_READER_NAME_BYTES];
-    struct window window;
+    struct file_window window;
     struct snapshot_header header;
     uint8_t *meta;
     uint64_t at; /* Offset of the next block. */

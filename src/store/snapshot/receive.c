@@ -199,7 +199,7 @@ static void chunk_done(struct executor_job *job)
     }
     if (chunk->end && chunk->err == ERR_OK) {
         r->request = chunk;
-        r->outcome = (struct outcome){.err = ERR_OK};
+        r->outcome = (struct store_job_outcome){.err = ERR_OK};
         executor_submit(s->options.disk, &r->job);
         return;
     }

@@ -99,7 +99,7 @@ static void continue_after_changes(struct save_job *j)
         log_warn(j->store->options.log, "cannot save the key history; a restart will shorten it",
                  log_text("reason", j->outcome.errmsg.text));
     }
-    j->outcome = (struct outcome){.err = ERR_OK};
+    j->outcome = (struct store_job_outcome){.err = ERR_OK};
     j->complete = false;
     j->step = j->request->root != NULL ? SAVE_WRITE : SAVE_NOTHING;
 }
@@ -161,7 +161,7 @@ void store_save(struct store *s, struct store_save *save)
     ASSERT(!store_saving(s));
     j->request = save;
     j->canceled = false;
-    j->outcome = (struct outcome){.err = ERR_OK};
+    j->outcome = (struct store_job_outcome){.err = ERR_OK};
     j->overwrites = s->damage.in_snapshot && store_snapshot(s)->last.index == save->last.index;
     j->verdict = is_superseded_by(j, store_snapshot(s)->last.index) ? ERR_EXISTS : ERR_OK;
     j->step = j->verdict == ERR_OK && save->root != NULL ? SAVE_WRITE : SAVE_NOTHING;

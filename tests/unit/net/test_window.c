@@ -7,7 +7,7 @@
 enum { MS = 1000, SECOND = 1000000, FRAGMENT_BYTES = 8192 };
 
 struct model {
-    struct window window;
+    struct link_window window;
     uint64_t now_us, idle_us; /* idle_us: when the link has transmitted everything */
     uint64_t pongs_us[WINDOW_PINGS_MAX];
     uint64_t pings, pongs;

@@ -354,7 +354,8 @@ static void forged_records_in_bodies_are_ignored(void **state)
     rig_must_open(&r);
     uint8_t fake[8 * RECORD_HEADER_BYTES];
     for (size_t i = 0; i < 8; i++) {
-        struct record record = {.kind = RECORD_ENTRY, .batch = 1000 + i, .index = 2, .term = 1};
+        struct segment_record record = {
+            .kind = RECORD_ENTRY, .batch = 1000 + i, .index = 2, .term = 1};
         record_encode(0, &record, (struct bytes){0}, fake + i * RECORD_HEADER_BYTES);
     }
     struct store_entry e = {.term = 1, .body = slice_copy(bytes_of(fake, sizeof fake))};
@@ -381,7 +382,7 @@ static void later_batch_is_found_after_empty_blocks(void **state)
     struct buffer whole = read_file(&r, FIRST);
     assert_int_equal(segment_header_decode(whole.data, &header), ERR_OK);
     uint8_t later[RECORD_HEADER_BYTES];
-    record_encode(header.salt, &(struct record){.kind = RECORD_START, .batch = 100},
+    record_encode(header.salt, &(struct segment_record){.kind = RECORD_START, .batch = 100},
                   (struct bytes){0}, later);
     for (uint64_t at = BOUNDARY - sizeof later; at <= BOUNDARY + sizeof later;
          at += RECORD_ALIGNMENT) {
@@ -399,7 +400,7 @@ static void records_are_bound_to_segment_salt(void **state)
     (void)state;
     struct rig r;
     struct segment_header first, second;
-    struct record record;
+    struct segment_record record;
     write_three_segments(&r);
     struct buffer a = read_file(&r, FIRST), b = read_file(&r, SECOND);
     assert_int_equal(segment_header_decode(a.data, &first), ERR_OK);
