@@ -175,7 +175,7 @@ add_executable(moonkeeper src/cli/main.c)
 target_compile_options(moonkeeper PRIVATE ${hardening_options})
 target_link_libraries(moonkeeper PRIVATE mk_cli)
 if(MK_PORTABLE)
-    target_sources(moonkeeper PRIVATE conf/portable/arc4random.c)
+    target_sources(moonkeeper PRIVATE conf/packaging/portable/arc4random.c)
 endif()
 set_target_properties(moonkeeper PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
 
@@ -206,7 +206,7 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES lua/moonkeeper.luacheckrc DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper)
 install(CODE "set(source_dir \"${CMAKE_SOURCE_DIR}\")
               set(doc_dir \"${CMAKE_INSTALL_DOCDIR}\")")
-install(SCRIPT conf/install_manual.cmake)
+install(SCRIPT conf/packaging/install_manual.cmake)
 # The units contain the path of the binary, which `cmake --install --prefix` can still change.
 foreach(unit moonkeeper.service moonkeeper-runner@.service)
     install(CODE "get_filename_component(prefix \"\${CMAKE_INSTALL_PREFIX}/\" ABSOLUTE)

@@ -136,7 +136,7 @@ apt_get() {
     return "$apt_status"
 }
 
-# has_dependency KIND NAME...: runs a probe of conf/dependencies.txt.
+# has_dependency KIND NAME...: runs a probe of conf/packaging/dependencies.txt.
 has_dependency() {
     kind=$1
     shift
@@ -161,7 +161,7 @@ require_packages() {
         if ! has_dependency $probe; then
             for_apt="$for_apt ${apt##*|}" for_dnf="$for_dnf $dnf" for_pacman="$for_pacman $pacman"
         fi
-    done <conf/dependencies.txt
+    done <conf/packaging/dependencies.txt
     [ -n "$for_apt" ] || return 0
     log "./do $subcommand: packages are missing; install them as root with one of these commands:"
     log "    apt-get install$for_apt"
@@ -502,7 +502,7 @@ package_portable() {
     build_preset portable
     cmake --build build-portable --parallel "$(jobs)" >&2
     # shellcheck disable=SC2086
-    exec conf/portable/build.sh build-portable "$version" $linked_packages libmsgpack-dev
+    exec conf/packaging/portable/build.sh build-portable "$version" $linked_packages libmsgpack-dev
 }
 
 # Builds from a copy of the sources because dpkg-buildpackage requires debian/ at the top level.
@@ -526,7 +526,7 @@ do_package() {
     rm -rf "$dir"
     mkdir -p "$tree"
     cp -R CMakeLists.txt CMakePresets.json ./*.md LICENSE src lua scripts conf tests "$tree"
-    mv "$tree/conf/debian" "$tree/debian"
+    mv "$tree/conf/packaging/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"
     sed "s/@MAINTAINER@/$maintainer/" "$tree/debian/control.in" >"$tree/debian/control"
     printf 'moonkeeper (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \

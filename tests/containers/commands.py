@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs `dev`, `init` and `join` from the image, as conf/container/README.md describes."""
+"""Runs `dev`, `init` and `join` from the image, as conf/packaging/container/README.md describes."""
 import pathlib
 import re
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Follows the instructions for the Compose file in conf/container/README.md."""
+"""Follows the instructions for the Compose file in conf/packaging/container/README.md."""
 import json
 import os
 import shutil
@@ -28,10 +28,10 @@ def ask_dashboard(path, secret, method="GET"):
 class Compose(EngineTest):
     def setUp(self):
         super().setUp()
-        shutil.copytree(SOURCE / "conf/container", "conf/container")
-        shutil.move("hooks.lua", "conf/container")
-        sh(example("cd conf/container"))
-        os.chdir("conf/container")
+        shutil.copytree(SOURCE / "conf/packaging/container", "conf/packaging/container")
+        shutil.move("hooks.lua", "conf/packaging/container")
+        sh(example("cd conf/packaging/container"))
+        os.chdir("conf/packaging/container")
         eventually(on("n1", "status"))
 
     def log_in(self):

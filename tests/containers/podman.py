@@ -50,7 +50,7 @@ def eventually(script, pattern=""):
 
 def example(text):
     """Returns the code block of the page on containers that contains the text."""
-    page = (SOURCE / "conf/container/README.md").read_text()
+    page = (SOURCE / "conf/packaging/container/README.md").read_text()
     (block,) = (block for block in re.findall(r"(?m)(?:^    .*\n)+", page) if text in block)
     return textwrap.dedent(block).strip()
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the image with the configuration, names and restrictions of conf/container/kubernetes.yaml."""
+"""Runs the image with the configuration, names and restrictions of conf/packaging/container/kubernetes.yaml."""
 import contextlib
 import itertools
 import os
@@ -31,7 +31,9 @@ class Pods(EngineTest):
     def setUp(self):
         super().setUp()
         sh("podman network create --subnet 10.77.0.0/24 pods; mkdir config bootstrap join")
-        manifest = yaml.safe_load_all((SOURCE / "conf/container/kubernetes.yaml").read_text())
+        manifest = yaml.safe_load_all(
+            (SOURCE / "conf/packaging/container/kubernetes.yaml").read_text()
+        )
         config = next(item for item in manifest if item["kind"] == "ConfigMap")
         pathlib.Path("config/node.lua").write_text(config["data"]["node.lua"])
         pathlib.Path("bootstrap/secret").write_text(os.urandom(32).hex())

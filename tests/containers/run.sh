@@ -4,7 +4,7 @@ set -eu
 cd "$(dirname "$0")/../.."
 engine=tests/containers/engine.sh
 ./do build
-$engine --online podman build --network=host -f conf/container/Containerfile -t moonkeeper .
+$engine --online podman build --network=host -f conf/packaging/container/Containerfile -t moonkeeper .
 $engine --online podman image prune --force
 status=0
 for name in compose commands pods recipe; do

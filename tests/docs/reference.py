@@ -9,7 +9,7 @@ Generated text is enclosed in "<!-- KIND: NAME -->" and "<!-- end -->". KIND sel
     metrics     the metrics declared in a C file
     commands    the commands and queries of a built-in state machine
 
-Also generates conf/COMMANDS.md, the declarations of the events and of moonkeeper.core for the Lua
+Also generates conf/reference/COMMANDS.md, the declarations of the events and of moonkeeper.core for the Lua
 language server, and the signatures that `moonkeeper lint` checks.
 
 With --check, fails if a page is out of date instead of rewriting it."""
@@ -25,9 +25,9 @@ WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 PAGES = [
     *sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)),
-    os.path.join("conf", "REFERENCE.md"),
+    os.path.join("conf", "reference", "REFERENCE.md"),
 ]
-COMMANDS = os.path.join(ROOT, "conf", "COMMANDS.md")
+COMMANDS = os.path.join(ROOT, "conf", "reference", "COMMANDS.md")
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 TEST_DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "test.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")

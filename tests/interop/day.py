@@ -58,7 +58,7 @@ def build_rule_test(samples):
         "promql_expr_test": [query],
     }
     return {
-        "rule_files": [str(ROOT / "conf" / "prometheus" / "alerts.yml")],
+        "rule_files": [str(ROOT / "conf/integrations/prometheus/alerts.yml")],
         "evaluation_interval": f"{SCRAPE_SECONDS}s",
         "tests": [test],
     }

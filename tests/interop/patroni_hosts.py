@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests the files in conf/patroni on three hosts that each run moonkeeper, Patroni and
+"""Tests the files in conf/integrations/patroni on three hosts that each run moonkeeper, Patroni and
 PostgreSQL.
 
 No failure of the primary's host may lose an acknowledged write or let two servers accept
@@ -26,13 +26,13 @@ from command import BINARY, environment, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from postgres import AS_POSTGRES, BIN, OURS, Server, send, streaming  # noqa: E402
 
-CONF = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "conf", "patroni")
+CONF = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../conf/integrations/patroni")
 ROUNDS = int(os.environ.get("MK_PATRONI_ROUNDS", 0))
 TTL = 20  # Patroni's minimum
 
 
 def render_config(name, changes):
-    """Returns a file from conf/patroni with its placeholders replaced."""
+    """Returns a file from conf/integrations/patroni with its placeholders replaced."""
     with open(os.path.join(CONF, name), encoding="utf-8") as file:
         text = file.read()
     for old, new in changes.items():

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the metrics and the alert rules in conf/prometheus with promtool."""
+"""Checks the metrics and the alert rules in conf/integrations/prometheus with promtool."""
 import collections
 import json
 import pathlib
@@ -15,7 +15,7 @@ sys.path.insert(0, str(ROOT / "tests" / "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
-CONF = ROOT / "conf" / "prometheus"
+CONF = ROOT / "conf/integrations/prometheus"
 RULES = (CONF / "alerts.yml").read_text()
 # Every bundled script that exports metrics, and a script with a subscription and several hooks.
 APPS = """
@@ -63,7 +63,7 @@ class Prometheus(unittest.TestCase):
         )
 
     def test_rules_use_declared_problem_codes(self):
-        declared = (ROOT / "conf" / "REFERENCE.md").read_text()
+        declared = (ROOT / "conf/reference/REFERENCE.md").read_text()
         for code in "|".join(re.findall(r'code[=!~]+"([^"]+)"', RULES)).split("|"):
             self.assertIn(f"- `{code}`", declared)
 

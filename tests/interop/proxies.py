@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs nginx and HAProxy, with the files in conf/proxy, in front of three hosts. Requires root."""
+"""Runs nginx and HAProxy, with the files in conf/integrations/proxy, in front of three hosts. Requires root."""
 import contextlib
 import http.client
 import os
@@ -73,7 +73,7 @@ class Proxies(unittest.TestCase):
         return done.stdout
 
     def install(self, source, name):
-        text = (ROOT / "conf" / "proxy" / source).read_text()
+        text = (ROOT / "conf/integrations/proxy" / source).read_text()
         (self.directory / name).write_text(
             text.replace("/etc/moonkeeper/members.pem", str(self.certificates))
         )

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Emulates the pods of conf/container/kubernetes.yaml with namespaces, and follows the procedures
-in conf/container/README.md. No container engine is involved. Requires root."""
+"""Emulates the pods of conf/packaging/container/kubernetes.yaml with namespaces, and follows the procedures
+in conf/packaging/container/README.md. No container engine is involved. Requires root."""
 import datetime
 import os
 import pathlib
@@ -27,7 +27,7 @@ TIMEOUT = 30
 USAGE = 2
 OBJECTS = {
     (item["kind"], item["metadata"]["name"]): item
-    for item in yaml.safe_load_all((ROOT / "conf" / "container" / "kubernetes.yaml").read_text())
+    for item in yaml.safe_load_all((ROOT / "conf/packaging/container/kubernetes.yaml").read_text())
 }
 SET = OBJECTS["StatefulSet", "moonkeeper"]
 POD = SET["spec"]["template"]["spec"]

@@ -76,7 +76,7 @@ class OtherSystems(unittest.TestCase):
     def test_every_package_of_the_default_suite_has_a_probe(self):
         output = run_do("test", {"apt-get": "false", "dpkg-query": "false"}).stderr
         needed = re.search(r"(?:installing|missing packages): (.*)", output)[1].split()
-        table = (DO.parent / "conf/dependencies.txt").read_text()
+        table = (DO.parent / "conf/packaging/dependencies.txt").read_text()
         self.assertCountEqual(re.findall(r"(?m)^(?:\S+\|)?(\w\S+)", table), needed)
 
 

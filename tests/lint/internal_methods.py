@@ -44,7 +44,7 @@ class InternalMethods(unittest.TestCase):
         self.assertEqual(removed("0.9.0", methods("query hooks")), [])
 
     def test_marks_of_the_generated_reference_are_understood(self):
-        names = set(list_items(pathlib.Path(ROOT, "conf", "REFERENCE.md").read_text()))
+        names = set(list_items(pathlib.Path(ROOT, "conf/reference/REFERENCE.md").read_text()))
         self.assertIn("propose (methods)", names)
         self.assertIn("app_check (methods)", select_internal(names))
 

@@ -21,8 +21,11 @@ from reference import ROOT, take_type  # noqa: E402
 UNSTABLE = r"mk\.unstable|/dashboard/"
 # The prefix of the name of an internal RPC method.
 INTERNAL = "internal "
+# These Git pathspecs match conf/reference/, and also conf/, where the pages were before 0.9.
+COMMANDS_PAGE = "conf/*COMMANDS.md"
+REFERENCE_PAGE = "conf/*REFERENCE.md"
 # tests/real/cli/automation.py compares the documented fields with the output.
-JSON_PAGE = "conf/JSON.md"
+JSON_PAGE = "conf/*JSON.md"
 JSON_BASELINE = pathlib.Path(ROOT, "tests/lint/json_fields.txt")
 
 
@@ -146,10 +149,10 @@ def list_declarations(text):
 
 
 SOURCES = {
-    list_commands: ["conf/COMMANDS.md"],
+    list_commands: [COMMANDS_PAGE],
     list_aliases: ["lua/moonkeeper/cli"],
-    list_variables: ["conf/COMMANDS.md", "conf/REFERENCE.md", "lua/reference", "scripts/*.md"],
-    list_items: ["conf/REFERENCE.md", "lua/reference"],
+    list_variables: [COMMANDS_PAGE, REFERENCE_PAGE, "lua/reference", "scripts/*.md"],
+    list_items: [REFERENCE_PAGE, "lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
     list_json_fields: [JSON_PAGE, "scripts/cron.md"],
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],

@@ -22,7 +22,7 @@ def list_variables():
 
 
 def main():
-    commands = (ROOT / "conf/COMMANDS.md").read_text()
+    commands = (ROOT / "conf/reference/COMMANDS.md").read_text()
     flags = set(re.findall(r"(?m)^- `(?:-\w, )?--([\w-]+) ", commands))
     parser = (ROOT / "src/cli/args.c").read_text()
     table = re.search(r"flags_without_variable\[\] = \{([^}]*)", parser)[1]

@@ -48,7 +48,7 @@ class RoleTest(HostsTest):
             inventory += f"{x.name} moonkeeper_address={x.host} ansible_ssh_executable={ssh}\n"
         (self.directory / "inventory").write_text(inventory)
         settings = {
-            "ROLES_PATH": SOURCE / "conf/ansible",
+            "ROLES_PATH": SOURCE / "conf/integrations/ansible",
             "PIPELINING": 1,
             "SSH_TRANSFER_METHOD": "piped",
             "SSH_ARGS": "",

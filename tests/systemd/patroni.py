@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Follows conf/patroni/README.md on one host, and then runs the tests in tests/interop against the etcd and
-Patroni packages of that host's Debian release."""
+"""Follows conf/integrations/patroni/README.md on one host, and then runs the tests in tests/interop
+against the etcd and Patroni packages of that host's Debian release."""
 import os
 import shutil
 import sys
@@ -18,7 +18,7 @@ systemctl reload moonkeeper
 version=$(ls /usr/lib/postgresql)
 pg_dropcluster --stop "$version" main
 moonkeeper users add patroni --write /service/ >/etc/patroni/token
-cd /usr/share/doc/moonkeeper/conf/patroni
+cd /usr/share/doc/moonkeeper/conf/integrations/patroni
 sed -e "s|postgresql/17|postgresql/$version|" \
     -e "s/password: mk_\.\.\./password: $(sed 's/@.*//' /etc/patroni/token)/" \
     -e 's/password: \.\.\./password: secret/' patroni.yml >/etc/patroni/patroni.yml

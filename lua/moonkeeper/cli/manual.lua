@@ -1,4 +1,5 @@
--- moonkeeper manual: generates the manual page and conf/COMMANDS.md from the declarations of the subcommands.
+-- moonkeeper manual: generates the manual page and conf/reference/COMMANDS.md from the declarations of the
+-- subcommands.
 local cli = require "moonkeeper.cli"
 
 local COLUMNS = 100

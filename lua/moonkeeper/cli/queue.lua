@@ -78,7 +78,7 @@ end
 function Queue:check(result, err)
   if is_missing(err) then
     local template = "Run moonkeeper apps deploy NAME bundled:NAME --config FILE. "
-      .. "For a local test, run moonkeeper dev -c conf/NAME.lua"
+      .. "For a local test, run moonkeeper dev -c conf/examples/NAME.lua"
     local hint = template:gsub("NAME", self.script)
     cli.fail("not_found", ('no app has defined the queue "%s"'):format(self.name), hint)
   end

@@ -596,7 +596,7 @@ class Offline(unittest.TestCase):
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
         for name in names:
             self.assertIn(f"bundled:{name}: ok", done.stdout)
-            conf = os.path.join(root, "conf", name + ".lua")
+            conf = os.path.join(root, "conf/examples", name + ".lua")
             if os.path.exists(conf):
                 checked = moonkeeper("lint", "-c", conf)
                 self.assertEqual((checked.returncode, checked.stderr), (OK, ""))

@@ -405,7 +405,7 @@ $ tasks submit mail --prefix=none
 > propose mk.jobs submit {kind=mail queue=none} {id=ID timeout_ms=5000}
 error (not_found): no app has defined the queue "none"
   hint: Run moonkeeper apps deploy tasks bundled:tasks --config FILE. For a local test, run moonkeeper dev -c
-    conf/tasks.lua
+    conf/examples/tasks.lua
 exit 1
 $ tasks submit mail --retries=x
 usage: invalid --retries "x": must be an integer between 0 and 999999999

@@ -1,0 +1,13 @@
+-- Node n1 of a cluster on loopback. Usage: moonkeeper start -c conf/cluster/n1.lua
+return {
+  cluster = "example",
+  id = "n1",
+  data_dir = "data/example/n1",
+  http = "127.0.0.1:7119",
+  members = {
+    { id = "n1", client = "127.0.0.1:7117", peer = "127.0.0.1:7118" },
+    { id = "n2", client = "127.0.0.1:7127", peer = "127.0.0.1:7128" },
+    { id = "n3", client = "127.0.0.1:7137", peer = "127.0.0.1:7138" },
+  },
+  apps = { { script = "conf/cluster/hooks.lua" } },
+}
