@@ -22,6 +22,7 @@ import time
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 STEPS = pathlib.Path("tests/release/steps.txt")
 RESULTS = pathlib.Path("tests/release/results.jsonl")
+RELEASES = pathlib.Path("tests/releases.txt")
 LOGS = pathlib.Path("build/release-check")
 EXIT_INTERRUPTED = 130
 SECONDS_MAX = 30 * 60
@@ -51,23 +52,22 @@ def find_area(path):
 
 
 class Tree:
-    """The files of the current commit. Exits if the checkout differs from it."""
+    """The files of a commit."""
 
-    def __init__(self):
-        # Untracked files count, because the build finds its sources by their names.
-        changes = git("status", "--porcelain", "--untracked-files=normal", "--", f":!{RESULTS}")
-        if changes:
-            sys.exit(
-                f"cannot check a release with uncommitted changes; commit or remove them:\n{changes}"
-            )
-        self.commit = git("rev-parse", "--short=12", "HEAD")
-        project = pathlib.Path("CMakeLists.txt").read_text()
-        self.series = re.search(r"project\(\w+ VERSION (\d+\.\d+)", project)[1]
+    def __init__(self, commit):
+        self.commit = git("rev-parse", "--short=12", commit)
+        self.series = re.search(r"project\(\w+ VERSION (\d+\.\d+)", self.read("CMakeLists.txt"))[1]
         self.areas = {}  # By area, the mode, hash and path of each file.
-        for entry in git("ls-tree", "-rz", "HEAD").rstrip("\0").split("\0"):
+        for entry in git("ls-tree", "-rz", commit).rstrip("\0").split("\0"):
             path = entry.partition("\t")[2]
             if path != str(RESULTS):
                 self.areas.setdefault(find_area(path), []).append(entry)
+
+    def read(self, path):
+        """Returns the text of a file, which is empty if the file does not exist."""
+        if not git("ls-tree", self.commit, path):
+            return ""
+        return git("show", f"{self.commit}:{path}")
 
     def digest(self, areas, command=""):
         entries = [self.areas.get(area) for area in sorted(areas)]
@@ -76,6 +76,17 @@ class Tree:
     def draw_seed(self):
         """Returns a first seed that depends only on the product, and lies beyond the fixed seeds."""
         return 10**6 + int(self.digest({"product"}), 16) % 10**9
+
+
+def read_checkout():
+    """Returns the Tree of the current commit. Exits if the checkout differs from it."""
+    # Untracked files count, because the build finds its sources by their names.
+    changes = git("status", "--porcelain", "--untracked-files=normal", "--", f":!{RESULTS}")
+    if changes:
+        sys.exit(
+            f"cannot check a release with uncommitted changes; commit or remove them:\n{changes}"
+        )
+    return Tree("HEAD")
 
 
 class Step:
@@ -187,9 +198,9 @@ def run_command(command, log, **variables):
             process.wait()
 
 
-def read_results():
+def parse_results(text):
     runs = []
-    for number, line in enumerate(RESULTS.read_text().splitlines() if RESULTS.exists() else [], 1):
+    for number, line in enumerate(text.splitlines(), 1):
         try:
             runs.append(json.loads(line))
         except ValueError:
@@ -207,10 +218,10 @@ def write_results(steps):
     temporary.replace(RESULTS)
 
 
-def read_steps(tree):
-    """Returns the steps by name, in the order of the file."""
-    runs = read_results()
-    lines = STEPS.read_text().replace("\\\n", "").splitlines()
+def read_steps(tree, results):
+    """Returns the steps by name, in the order of the file. `results` is the text of RESULTS."""
+    runs = parse_results(results)
+    lines = tree.read(STEPS).replace("\\\n", "").splitlines()
     steps = [Step(line, tree, runs) for line in lines if line and not line.startswith("#")]
     return {step.name: step for step in steps}
 
@@ -225,10 +236,22 @@ def run_steps(selected, steps, tree):
         for step in selected:
             step.run()
             # The results may be committed during a run, so the commit itself can change.
-            if Tree().areas != tree.areas:
+            if read_checkout().areas != tree.areas:
                 sys.exit(f"cannot record {step.name}: the files have changed; run the check again")
             write_results(steps)
             print(f"      {step.outcome()}", flush=True)
+
+
+def describe_last_release(tree):
+    """Names the newest release whose own commit records a pass of every step."""
+    for version, commit in reversed(re.findall(r"(?m)^([\d.]+) (\w+)$", tree.read(RELEASES))):
+        if subprocess.run(["git", "cat-file", "-e", commit], capture_output=True).returncode:
+            return f"last release that passed: unknown; this clone lacks the commit of {version}"
+        release = Tree(commit)
+        steps = read_steps(release, release.read(RESULTS)).values()
+        if {step.outcome() for step in steps} == {"passed"}:
+            return f"last release that passed: {version}, commit {release.commit}"
+    return "last release that passed: none"
 
 
 def print_summary(steps, title):
@@ -252,15 +275,19 @@ def main():
     parser.add_argument(
         "names", nargs="*", metavar="STEP", help="run only these steps, even if they have a result"
     )
-    parser.add_argument("--status", action="store_true", help="only print the summary")
+    parser.add_argument(
+        "--status",
+        action="store_true",
+        help="only print the summary, and the last release that passed",
+    )
     parser.add_argument(
         "--series", action="store_true", help="use the list of steps that run once per series"
     )
     arguments = parser.parse_args()
 
     os.chdir(ROOT)
-    tree = Tree()
-    steps = read_steps(tree)
+    tree = read_checkout()
+    steps = read_steps(tree, RESULTS.read_text() if RESULTS.exists() else "")
     listed = [step for step in steps.values() if step.is_for_series == arguments.series]
     for name in arguments.names:
         if name not in steps:
@@ -282,6 +309,8 @@ def main():
         status = EXIT_INTERRUPTED
     subject = f"series {tree.series}" if arguments.series else tree.commit
     print_summary(listed, f"release check of {subject}")
+    if arguments.status:
+        print(describe_last_release(tree))
     return status
 
 

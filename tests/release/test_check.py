@@ -90,6 +90,44 @@ class Runner(unittest.TestCase):
         self.shell(f"{COMMIT} -a && rm -r build/*")
         self.assertIn("3 passed, 0 failed, 0 not run", self.check(runs="c", status=0))
 
+    def pin_release(self, version):
+        """Commits the results, adds that commit to releases.txt, and returns it."""
+        self.edit()
+        commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=self.root, text=True)
+        with (self.root / "tests/releases.txt").open("a") as releases:
+            releases.write(f"{version} {commit}")
+        self.edit("src/a.c")
+        return commit[:12]
+
+    def assert_last_release(self, text):
+        output = self.check("--status", runs="", status=1)
+        self.assertIn(f"last release that passed: {text}\n", output)
+
+    def test_status_names_the_last_release_that_passed(self):
+        self.assert_last_release("none")
+        self.check("--series", runs="s", status=0)
+        self.check(runs="abc", status=0)
+        self.assertNotIn("1.2.0", self.check("--status", runs="", status=0))
+        first = f"1.2.0, commit {self.pin_release('1.2.0')}"
+        self.assert_last_release(first)
+
+        # A release with a failed step, and one without the steps of its series.
+        self.check(b="false", runs="abc", status=1)
+        self.pin_release("1.2.1")
+        self.set_version("1.3.0")
+        self.check(runs="abc", status=0)
+        self.pin_release("1.3.0")
+        self.assert_last_release(first)
+
+        self.check("--series", runs="s", status=0)
+        self.check(runs="abc", status=0)
+        self.assert_last_release(f"1.3.1, commit {self.pin_release('1.3.1')}")
+
+    def test_status_reports_a_release_whose_commit_is_missing(self):
+        (self.root / "tests/releases.txt").write_text(f"1.1.0 {'1' * 40}\n")
+        self.edit()
+        self.assert_last_release("unknown; this clone lacks the commit of 1.1.0")
+
     def test_steps_of_a_series_run_once(self):
         self.check("--series", runs="s", status=0)
         self.set_version("1.2.1")
