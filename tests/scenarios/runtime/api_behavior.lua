@@ -571,6 +571,7 @@ t.it("the headers and query parameters of a request are sorted by name", functio
   local core, sent = fakes.extend("moonkeeper.core", {}), nil
   function core.http_request(_, url, headers)
     sent = { url, headers }
+    return nil, core.error("timeout", "no response")
   end
   fakes.reverse_pairs()
   local fields = { a = 1, b = 2 }
