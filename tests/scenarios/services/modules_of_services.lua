@@ -105,8 +105,8 @@ true {e/b@50 e/a@0} {}
 true nil
 > box:summarize((box:sorted())) return last_ops[3].value, box:is_pending "a"
 {count=2 details={} event=summary events={{id=b text=b time_ms=999930} {id=a text=a time_ms=2000000}}
-    id=summary-2-3 observed_by=n1 observed_ms=1000000 state=pending term=2 text=2 events, most recent: a}
-    false
+    id=summary-2-3 observed_by=n1 observed_ms=1000000 position=2 state=pending term=2 text=2 events, most
+    recent: a} false
 > local many = {}
 >> for i = 1, 120 do many[i] = { key = "k", version = i, value = { count = 2, events = { 1, 2, 3 } } } end
 >> box:summarize(many)
@@ -286,7 +286,7 @@ t.describe("notify.collector", function()
       retry_max_ms = 300,
       window_ms = 5000,
       events = { "leader_elected", "member_added", "singleton_failover", "quorum_lost" },
-    }, { events = "e/", trimmed = "trimmed" })
+    }, { events = "e/", trimmed = "trimmed" }, { quorum_lost = true })
     return node
   end
 
@@ -327,22 +327,22 @@ t.describe("notify.collector", function()
   end)
 
   t.it(
-    "delivers an urgent event directly until the node is ready, and at most once per window",
+    "delivers a loss of the quorum directly while it is true, and at most once per window",
     function()
       local node = start_collector()
       node.fire("quorum_lost", { term = 1 }, 700)
-      node.status = { ready = true }
-      mk.task.sleep(300)
+      node.fire("quorum_regained", { term = 1 }, 300)
       node.http_status = 200
       for _ = 1, 3 do
-        node.fire("quorum_lost", { term = 2 }, 3000)
+        node.fire("quorum_lost", { term = 2 }, 1500)
+        node.fire("quorum_regained", { term = 2 }, 500)
       end
-      t.eq(node.posts, { 0, 100, 300, 600, 1000, 7000 })
+      t.eq(node.posts, { 0, 100, 300, 600, 1000, 6000 })
       t.eq(recorded(node), {
         "quorum_lost-1-n1-0 pending",
         "quorum_lost-2-n1-1000 accepted",
-        "quorum_lost-2-n1-4000 pending",
-        "quorum_lost-2-n1-7000 accepted",
+        "quorum_lost-2-n1-3000 pending",
+        "quorum_lost-2-n1-5000 accepted",
       })
     end
   )
