@@ -59,7 +59,7 @@ t.it(
   LONG
 )
 
-t.it("a drain names the disk that keeps a node from seeing it [slow]", function()
+t.it("a drain names the disk that keeps a node from seeing it", function()
   local workers = { { name = "w", argv = { "w" } } }
   local c <close> = t.cluster { scripts = { "bundled:worker" }, config = { workers = workers } }
   c:program("w", {})
