@@ -30,6 +30,7 @@ from grpc_client import DATA, prefixed  # noqa: E402
 
 KEYS = [b"bench/%06d" % i for i in range(100)]
 WATCHED = {"key": b"watched/", "range_end": b"watched0"}
+LEASE_ID = 1
 REQUESTS = {
     "put": ("Put", {"key": b"written", "value": VALUE}),
     "get": ("Range", {"key": KEYS[0]}),
@@ -41,7 +42,9 @@ REQUESTS = {
         },
     ),
     "range": ("Range", {"key": b"bench/", "range_end": b"bench0"}),
+    "renew": ("LeaseKeepAlive", {"ID": LEASE_ID}),
 }
+JSON_PATHS = {"LeaseKeepAlive": "/v3/lease/keepalive"}
 
 
 def cpu_seconds(pids):
@@ -65,6 +68,7 @@ class Target:
             client.call(
                 "Txn", success=[{"request_put": {"key": key, "value": VALUE}} for key in KEYS]
             )
+            client.call("LeaseGrant", ID=LEASE_ID, TTL=86400)
 
     def load(self, name, o):
         """Returns requests per second and CPU microseconds per request. Fails if requests fail."""
@@ -74,7 +78,7 @@ class Target:
             flags = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
             o.body.write_bytes(prefixed(encode(request_type, request)))
         else:
-            flags, path = ["--h1"], "/v3/kv/" + method.lower()
+            flags, path = ["--h1"], JSON_PATHS.get(method, "/v3/kv/" + method.lower())
             o.body.write_text(json.dumps(convert(request_type, request, TO_JSON)))
         command = ["h2load", *flags, "-d", o.body, f"http://127.0.0.1:{self.port}{path}"]
         _, response_bytes = run_h2load([*command, "-n", "1"])
