@@ -80,11 +80,13 @@ function clock.start()
   end)
 end
 
--- Returns a *stamp*: the current moment by the wall clock, in cluster time and as a Raft term.
-function clock.stamp()
+-- Returns a *stamp*: a moment by the wall clock, in cluster time and as a Raft term. The moment is the
+-- present, or lies age_ms back within the current term.
+function clock.stamp(age_ms)
+  age_ms = age_ms or 0
   return {
-    wall_ms = mk.time.wall_ms(),
-    cluster_ms = mk.time.cluster_time_ms(),
+    wall_ms = mk.time.wall_ms() - age_ms,
+    cluster_ms = mk.time.cluster_time_ms() - age_ms,
     term = mk.raft.status().term,
   }
 end

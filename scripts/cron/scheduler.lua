@@ -47,15 +47,16 @@ local encode = mk.msgpack.encode
 
 -- ---- one job -------------------------------------------------------------------------------------
 
--- Returns a copy of the stored cursor that applies to the job's current schedule.
-local function load_cursor(record, options)
+-- Returns a copy of the stored cursor that applies to the job's current schedule. The schedule has been
+-- known for at least held_ms.
+local function load_cursor(record, options, held_ms)
   local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
   local is_same = cursor.schedule == options.schedule and cursor.tz == options.tz
   if not is_same or cursor.revivals ~= record.revivals then
     cursor.schedule = options.schedule
     cursor.tz = options.tz
     cursor.revivals = record.revivals
-    cursor.deployed = clock.stamp() -- A new schedule does not apply retroactively.
+    cursor.deployed = clock.stamp(held_ms) -- A new schedule does not apply retroactively.
     cursor.considered_ms = cursor.deployed.wall_ms
   end
   return cursor
@@ -100,12 +101,17 @@ local function find_pause(record, cursor)
   return record.pause
 end
 
+---@class cron.Hold What a job has seen while it could not trust the clock, in monotonic time.
+---@field since_ms integer First step with the current settings.
+---@field paused_ms integer? Last step at which the job was paused.
+
 ---@class cron.Job
 ---@field scheduler cron.Scheduler
 ---@field name string
 ---@field wake mk.TaskEvent
 ---@field options table? Settings from which `schedule` was parsed.
 ---@field schedule table?
+---@field hold cron.Hold?
 ---@field stranded_ms integer? Time since which the job has had a run that no node accepts.
 local Job = {}
 Job.__index = Job
@@ -151,11 +157,25 @@ local function find_delay(now_ms)
   return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
 end
 
+-- Notes a step that can decide nothing. The times that it would have recorded are derived later.
+function Job:note_hold(record)
+  self.hold = self.hold or { since_ms = mk.time.now_ms() }
+  if record.pause then
+    self.hold.paused_ms = mk.time.now_ms()
+  end
+end
+
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
-  local cursor = load_cursor(record, options)
+  local hold = self.hold or { since_ms = mk.time.now_ms() }
+  local cursor = load_cursor(record, options, mk.time.now_ms() - hold.since_ms)
   local change = { cursor = cursor, slots = {} }
   local pause = find_pause(record, cursor)
+  -- While the clock is disputed, the end of a pause is recorded by the earliest clock of any voter.
+  if pause and pause.until_ms and hold.paused_ms then
+    local paused_ms = now_ms - (mk.time.now_ms() - hold.paused_ms)
+    pause = { user = pause.user, until_ms = math.max(pause.until_ms, paused_ms) }
+  end
   -- A job that was deployed while the clock was ahead has no slots until that time comes. An operator repairs
   -- this by pausing and resuming the job, which resets the time of the deployment.
   if pause and is_before_deployment(cursor, now_ms) then
@@ -202,22 +222,27 @@ function Job:step()
   local options = scheduler.configured[self.name]
   local record, stranded = mk.unstable.queue.kind(scheduler.queue, self.name)
   if not options or not record or record.is_removed then
-    return nil
-  end
-  -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then woken.
-  if not scheduler.clock:is_trusted() then
+    self.hold = nil
     return nil
   end
   if options ~= self.options then
     self.schedule = mk.cron.parse(options.schedule, { tz = options.tz })
     self.options = options
+    self.hold = nil
+  end
+  -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then woken.
+  if not scheduler.clock:is_trusted() then
+    self:note_hold(record)
+    return nil
   end
   local now_ms = mk.time.wall_ms()
   -- Nothing is scheduled while the other voters contradict this clock.
   if mk.unstable.cluster.is_time_wrong(now_ms) then
+    self:note_hold(record)
     return RETRY_MS
   end
   local cursor = self:advance(options, record, stranded, now_ms)
+  self.hold = nil
   if is_before_deployment(cursor, mk.time.wall_ms()) then
     return AHEAD_MS
   end

@@ -177,4 +177,35 @@ t.describe("a leader whose only peer contradicts its clock [slow]", function()
     t.eq(#c:programs "job", 1)
     t.eq(c:node(1):status().term, term)
   end)
+
+  local DAILY = { jobs = { { name = "a", schedule = "@daily", argv = { "job" } } } }
+
+  for deployed_ms, runs in pairs { [-10000] = 1, [3000] = 0 } do
+    t.it(("counts the slots of a job from its deployment at %d ms"):format(deployed_ms), function()
+      local c <close> = start()
+      c:program("job", { run_ms = 10 })
+      cut_power(c, MIDNIGHT_MS - 15000, MIDNIGHT_MS - 8 * HOUR)
+      c:run_for(MIDNIGHT_MS + deployed_ms - c:node(1):eval "mk.time.wall_ms()")
+      t.ok(find_problem(c, "leader_clock_disputed"))
+      t.ok(c:deploy("cron", "bundled:cron", { config = DAILY, trial_ms = 0, wait = false }))
+      c:run_for(35000)
+      t.eq(#c:programs "job", runs)
+    end)
+  end
+
+  for resumed_ms, runs in pairs { [-5000] = 1, [5000] = 0 } do
+    t.it(("skips only the slots of a pause that ends at %d ms"):format(resumed_ms), function()
+      local c <close> = start()
+      c:program("job", { run_ms = 10 })
+      t.ok(c:deploy("cron", "bundled:cron", { config = DAILY, trial_ms = 0 }))
+      c:run_for(2000)
+      t.ok(c:propose("mk.jobs", "pause", { queue = "cron", kind = "a" }))
+      cut_power(c, MIDNIGHT_MS - 15000, MIDNIGHT_MS - 8 * HOUR)
+      c:run_for(MIDNIGHT_MS + resumed_ms - c:node(1):eval "mk.time.wall_ms()")
+      t.ok(find_problem(c, "leader_clock_disputed"))
+      t.ok(c:propose("mk.jobs", "resume", { queue = "cron", kind = "a" }))
+      c:run_for(35000)
+      t.eq(#c:programs "job", runs)
+    end)
+  end
 end)
