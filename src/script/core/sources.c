@@ -165,10 +165,21 @@ enum err sources_read(struct sources *sources, const char *path, struct bytes *o
     return e;
 }
 
+/* The library's code is recognized by this prefix of its chunk names. A script with such a path,
+ * as in an app that is named "moonkeeper", therefore gets a chunk name that begins with "./". */
+static bool is_library_path(const char *path)
+{
+    static const char prefix[] = "moonkeeper/";
+    return strncmp(path, prefix, sizeof prefix - 1) == 0;
+}
+
 bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
                   bool *is_from_spec)
 {
     const struct source_file *file = find_file(sources, path);
+    if (file == NULL && strncmp(path, "./", 2) == 0 && is_library_path(path + 2)) {
+        file = find_file(sources, path + 2);
+    }
     if (file == NULL || file->err != ERR_OK) {
         return false;
     }
@@ -186,7 +197,8 @@ int sources_compile(lua_State *L, const char *path, struct bytes text)
         }
     }
     const char *code = start < text.size ? (const char *)text.data + start : "";
-    int status = luaL_loadbufferx(L, code, text.size - start, lua_pushfstring(L, "@%s", path), "t");
+    const char *name = lua_pushfstring(L, "@%s%s", is_library_path(path) ? "./" : "", path);
+    int status = luaL_loadbufferx(L, code, text.size - start, name, "t");
     lua_remove(L, -2);
     return status;
 }
