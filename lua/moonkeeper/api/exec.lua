@@ -433,8 +433,8 @@ end
 
 -- Ownership ---------------------------------------------------------------------------------------
 
--- Stops all processes of an owner concurrently.
-local function stop_all(owner)
+-- Stops all processes of an owner concurrently, and returns them.
+local function stop_processes(owner)
   local stopping = {}
   local numbered = names.sorted_keys(running[owner] or {})
   for i, number in ipairs(numbered) do
@@ -453,9 +453,17 @@ local function stop_all(owner)
   for _, p in ipairs(stopping) do
     p:stop()
   end
-  for _, p in ipairs(stopping) do
+  return stopping
+end
+
+local function wait_for_output(processes)
+  for _, p in ipairs(processes) do
     wait_until_logged(p)
   end
+end
+
+local function stop_all(owner)
+  wait_for_output(stop_processes(owner))
 end
 
 local after_removal -- the function that was passed to mk.on_remove
@@ -493,9 +501,30 @@ end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
 
+local function has_pending_on_output(processes)
+  for _, p in ipairs(processes) do
+    for _, logged in pairs(p.logged) do
+      if p.on_output and not logged.is_set then
+        return true
+      end
+    end
+  end
+  return false
+end
+
+-- The remaining calls of on_output are work of the task. A task that succeeds waits for such work between
+-- two deferred functions, where their time limit does not apply. Any other task waits in the second one.
 local function stop_with_current_task(owner)
   task.defer(function()
-    stop_all(owner)
+    local stopped = stop_processes(owner)
+    if not has_pending_on_output(stopped) then
+      return wait_for_output(stopped)
+    end
+    local work = core.spawn_work(wait_for_output, stopped)
+    task.defer(function()
+      core.wait_task(work)
+      wait_for_output(stopped) -- The work may have been canceled.
+    end)
   end)
 end
 

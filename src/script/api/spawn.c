@@ -36,7 +36,7 @@ static int spawn_child(lua_State *L, enum task_role role)
     struct task *parent = api_spawn_parent(L);
     /* Nothing waits for the task that calls on_output, so its work goes to the program's starter. */
     if (parent != NULL && parent->producer_id != 0 && role == TASK_WORK) {
-        struct task *producer = task_find(parent->app, parent->producer_id);
+        struct task *producer = task_find_outer(parent);
         parent = producer != NULL ? producer : parent;
     }
     spawn(L, role, parent, inherited_label(parent));

@@ -440,7 +440,7 @@ static int core_note_unfinished(lua_State *L)
 {
     const struct app *app = thread_app(L);
     if (app->host->shutting_down || app->phase == APP_STOPPING) {
-        for (struct task *task = app->host->current; task != NULL; task = task->parent) {
+        for (struct task *task = app->host->current; task != NULL; task = task_find_outer(task)) {
             task->ending.is_interrupted = true;
         }
     }

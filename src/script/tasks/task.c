@@ -437,10 +437,15 @@ struct task *task_find(const struct app *app, uint64_t id)
     return task != NULL && task->state < TASK_ENDING ? task : NULL;
 }
 
+struct task *task_find_outer(const struct task *task)
+{
+    return task->parent != NULL ? task->parent : task_find(task->app, task->producer_id);
+}
+
 struct task *task_find_enclosing(struct task *task, enum task_trait trait)
 {
     while (task != NULL && !task_has(task, trait)) {
-        task = task->parent;
+        task = task_find_outer(task);
     }
     return task;
 }

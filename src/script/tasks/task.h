@@ -298,7 +298,10 @@ bool task_is_deferred_block(const struct task *task);
 
 /* Returns the app's task with this ID unless its code has finished, or NULL. */
 struct task *task_find(const struct app *app, uint64_t id);
-/* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
+/* Returns the task on whose behalf this one runs, or NULL. That is its parent or, if it calls on_output,
+ * the task that has started the program. */
+struct task *task_find_outer(const struct task *task);
+/* Returns the task itself or the nearest outer task with the trait, or NULL. task may be NULL. */
 struct task *task_find_enclosing(struct task *task, enum task_trait trait);
 
 /* Makes a held task runnable. Does nothing for other tasks. */

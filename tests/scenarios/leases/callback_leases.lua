@@ -208,6 +208,64 @@ t.it("a timer of on_output has the leases of the work after the output has ended
   t.ok(c:programs("work")[1].env.MOONKEEPER_FENCE)
 end)
 
+for name, registration in pairs {
+  timer = "mk.timer.every(100, fn)",
+  ["timer in a block"] = "mk.task.with_timeout(1000, mk.timer.every, 100, fn)",
+  hook = "mk.on('my.tick', fn)",
+} do
+  t.it(("a %s of on_output ends with the work [slow]"):format(name), function()
+    local source = [[
+      local function fn() note "called" end
+      mk.timer.every(100, function() mk.emit "my.tick" end)
+      mk.while_leader("w", function()
+        mk.exec.run({ "server" }, { on_output = function() %s end })
+      end)]]
+    local c <close> = app.start(source:format(registration), PROGRAMS, 3)
+    local former = c:wait_leader().id
+    t.ok(c:transfer())
+    c:run_for(1000)
+    local count = #c:events { name = "my.note", node = former }
+    c:run_for(1000)
+    t.ok(count > 0)
+    t.eq(#c:events { name = "my.note", node = former }, count)
+  end)
+end
+
+-- Each body passes the output of a program to store(), which takes 8 s.
+for name, body in pairs {
+  ["a timer"] = "mk.exec.run(TALK, { on_output = function() mk.timer.after(1, store) end })",
+  ["a lock"] = "mk.exec.run(TALK, { on_output = function() mk.lock.with('l', store) end })",
+  ["an awaited process"] = "mk.exec.spawn(TALK, { on_output = store }):wait()",
+  ["a stopped process"] = "mk.exec.spawn({ 'server' }, { on_output = store }) mk.task.sleep(100)",
+} do
+  t.it(("a run is not done while on_output works, with %s [slow]"):format(name), function()
+    local source = [[
+      local TALK = { "talk" }
+      local function store() mk.task.sleep(8000) assert(mk.kv.set("stored", true)) end
+      mk.queue("q"):define("job", { run = function() %s end })]]
+    local programs = { talk = { stdout = "text\n", run_ms = 10 }, server = PROGRAMS.server }
+    local c <close> = app.start(source:format(body), programs)
+    local id = c:node(1):eval "assert(mk.queue('q'):submit 'job')"
+    c:run_for(6000)
+    c:stop(1)
+    c:restart(1)
+    c:run_until(function()
+      return c:node(1):eval("mk.queue('q'):get(...).state == 'done'", id)
+    end, 60000, "the run is done")
+    t.eq(c:node(1):eval "mk.kv.get 'stored'", true)
+  end)
+end
+
+t.it("an app that has the name of the library keeps its leases [slow]", function()
+  local c <close> = t.cluster {}
+  c:program("server", PROGRAMS.server)
+  c:program("work", PROGRAMS.work)
+  c:start()
+  t.ok(c:deploy("moonkeeper", "tests/scenarios/scripts/output_program.lua", { trial_ms = 0 }))
+  c:run_for(2000)
+  t.ok(c:programs("work")[1].env.MOONKEEPER_FENCE)
+end)
+
 for _, work_name in ipairs { "singleton", "lock.with" } do
   t.it(("a queue that %s defines stops with it [slow]"):format(work_name), function()
     local body = [[
