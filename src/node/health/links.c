@@ -95,9 +95,9 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
 
 /* ---- releases ------------------------------------------------------------------------------- */
 
-/* Releases 0.6 and 0.7 have the same handshake and cluster version, so only their status tells them
+/* Two releases can have the same handshake and cluster version, so only their status tells them
  * apart. An older peer stays connected: it applies the log correctly, and the quorum may need it. */
-#define PREVIOUS_SERIES "0.7"
+#define PREVIOUS_SERIES "0.8"
 
 enum { RELEASE_TIMEOUT_US = 60000000 };
 
