@@ -1087,12 +1087,12 @@ end
 
 t.it("a service that fails to stop stays until the order is repeated [slow]", function()
   local hosts <close>, c, net = start()
-  hosts.busy[1] = MOUNT
+  hosts:set_busy(1, MOUNT)
   request_move(c)
   c:run_for(3000)
   t.eq(net:count_periods(UNIT), 2)
   expect_failed_drain(c, 1, "srv.mount has not stopped")
-  hosts.busy[1] = nil
+  hosts:set_busy(1, nil)
   c:run_for(TTL_MS + 2000)
   t.ok(net:find(UNIT, 1))
   t.eq(
@@ -1106,12 +1106,13 @@ end, LONG)
 for _, repair in ipairs { "start", "stop" } do
   t.it("a service that can neither stop nor start waits for a repair [slow]: " .. repair, function()
     local hosts <close>, c, net = start()
-    hosts.busy[1], hosts.is_broken[1] = MOUNT, true
+    hosts:set_busy(1, MOUNT)
+    hosts.is_broken[1] = true
     expect_failed_drain(c, 1, "srv.mount")
     c:run_for(TTL_MS + 2000)
     t.match(net:problems(1), "can neither stop nor start it: srv.mount has not stopped; starting")
     t.eq(net:count_periods(MOUNT), 1)
-    hosts.busy[1] = nil
+    hosts:set_busy(1, nil)
     if repair == "stop" then
       request_move(c)
     else
@@ -1137,7 +1138,7 @@ t.it("a drain kills a slow unit, and prefer does not bypass a failed stop [slow]
   local hosts <close>, c, net = start { stop_ms = 1000 }
   hosts.stop_ms[UNIT] = 60000
   t.ok(c:drain(1))
-  hosts.busy[2] = MOUNT
+  hosts:set_busy(2, MOUNT)
   expect_failed_drain(c, 2, "srv.mount")
   t.ok(c:undrain(2))
   t.ok(c:undrain(1))
@@ -1149,12 +1150,12 @@ end, LONG)
 t.it("a service that fails to stop for a preferred node stays, with a warning [slow]", function()
   local hosts <close>, c, net = start()
   t.ok(c:drain(1))
-  hosts.busy[2] = MOUNT
+  hosts:set_busy(2, MOUNT)
   t.ok(c:undrain(1))
   c:run_for(TTL_MS + 12000)
   t.eq({ net:count_periods(MOUNT), net:count_periods(UNIT) }, { 2, 3 })
   t.match(net:problems(2), "although the preferred node n1 is ready, .*srv.mount has not stopped")
-  hosts.busy[2] = nil
+  hosts:set_busy(2, nil)
   request_move(c)
   hosts:wait_running(1, PARTS, 6000)
 end, LONG)

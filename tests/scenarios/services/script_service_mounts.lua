@@ -29,7 +29,7 @@ local function start(changes)
   hosts.c:start()
   t.ok(deploy(hosts.c, changes, 0))
   hosts:wait_running(1, PARTS, 6000)
-  hosts.busy[1] = MOUNT
+  hosts:set_busy(1, MOUNT)
   return hosts, hosts.c, hosts.net
 end
 
@@ -136,7 +136,7 @@ t.it("a restart does not bypass a drain that has failed [slow]", function()
   t.ok(not c:drain(1, 5000))
   restart_node(c)
   expect_stay(hosts)
-  hosts.busy[1] = nil
+  hosts:set_busy(1, nil)
   t.ok(c:drain(1))
   hosts:wait_running(2, PARTS, 100)
 end, LONG)
@@ -194,7 +194,7 @@ end, LONG)
 t.it("after a shutdown, the service waits for ttl_ms, and the unmount is retried [slow]", function()
   local hosts <close>, c, net = start()
   c:stop(1)
-  hosts.busy[1] = nil
+  hosts:set_busy(1, nil)
   c:run_for(TTL_MS - 1000)
   t.eq(net:count_periods(UNIT), 1)
   hosts:wait_running(2, PARTS, 2000)
@@ -202,7 +202,8 @@ end, LONG)
 
 t.it("a mount on a standby blocks neither a deployment nor a restart [slow]", function()
   local hosts <close>, c, net = start()
-  hosts.busy = { [3] = MOUNT }
+  hosts:set_busy(1, nil)
+  hosts:set_busy(3, MOUNT)
   hosts:start_unit(3, MOUNT)
   t.ok(deploy(c, { nodes = { "n2" } }))
   t.ok(net:find(UNIT, 2))

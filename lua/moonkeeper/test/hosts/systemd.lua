@@ -54,6 +54,7 @@ local JOBS = {
 ---@field detached table<string, true> The lease units that have a marker file, by the same key.
 ---@field kept table<string, true> Those whose cleanup command is disabled by the second marker file.
 ---@field guards table<integer, table<string, true>> The guarded units of each node.
+---@field busy table<integer, string> The unit that fails to stop on each node; see set_busy().
 ---@field last_pid integer
 ---@field log string[] Lines such as "n1 starts web.service".
 local Systemd = {}
@@ -100,7 +101,7 @@ function Systemd:stop_unit(node, unit, delay_ms)
   return true
 end
 
--- Makes the lease unit kill its running units at a new time.
+-- Makes the lease unit kill its running units at a new time. A busy unit survives that.
 function Systemd:set_deadline(node, lease, until_ms)
   lease.until_ms = until_ms
   if self.detached[node .. lease.name] then
@@ -108,10 +109,26 @@ function Systemd:set_deadline(node, lease, until_ms)
   end
   for _, unit in ipairs(lease.units) do
     local period = self.net:find(unit, node)
-    if period then
+    if period and self.busy[node] == unit then
+      period.until_ms = period.stops_ms
+    elseif period then
       period.until_ms = math.min(period.stops_ms, until_ms)
     end
   end
+end
+
+function Systemd:apply_deadlines(node)
+  for _, lease in pairs(self.leases) do
+    if self:runs_lease(node, lease) then
+      self:set_deadline(node, lease, lease.until_ms)
+    end
+  end
+end
+
+-- Makes a unit fail to stop, like a mount that is in use. With nil, all units of the node can stop again.
+function Systemd:set_busy(node, unit)
+  self.busy[node] = unit
+  self:apply_deadlines(node)
 end
 
 function Systemd:end_lease(node, name)
@@ -179,12 +196,7 @@ function Systemd:run_job(node, job, unit)
     return {}
   end
   self:start_unit(node, unit)
-  -- The unit has started without a deadline, and now gets that of its lease unit.
-  for _, lease in pairs(self.leases) do
-    if self:runs_lease(node, lease) then
-      self:set_deadline(node, lease, lease.until_ms)
-    end
-  end
+  self:apply_deadlines(node) -- The unit has started without a deadline.
   return { run_ms = self.start_ms }
 end
 
@@ -351,7 +363,6 @@ end
 --
 --   properties   by node and unit, properties that override the model's
 --   is_broken    by node, true if no unit can start
---   busy         by node, a unit that fails to stop
 --   cannot_stop  a node on which stopping fails
 --   ignores_watchdogs   a node with ServiceWatchdogs=no
 --   read_only    a node on which guards cannot be written
