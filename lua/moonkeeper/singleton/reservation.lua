@@ -5,8 +5,8 @@
 -- therefore delays the other nodes by at most TTL_MS.
 --
 -- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
--- one lasts for the singleton's TTL, even if the node exits, and the node never declines it. It also names
--- the `app`, and describes what `remains` of the work.
+-- one has the singleton's TTL, is also renewed while the node shuts down, and outlasts the node's exit. The
+-- node never declines it. It also names the `app`, and describes what `remains` of the work.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
@@ -43,11 +43,21 @@ function reservation.is_kept(name)
   return reservation.is_own(name) and reservation.get(name).is_kept == true
 end
 
+local function needs_renewal(value)
+  if value.is_kept and core.is_node_stopping() then
+    return true
+  end
+  return holder.is_app_restarting() or core.is_deploying_settings()
+end
+
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
-local function renew_during_restart(lease_id)
+-- Until a kept singleton has resumed, another restart can begin.
+local function renew_during_restart(name, value, lease_id)
   core.sleep(RENEW_MS)
-  while holder.is_app_restarting() or core.is_deploying_settings() do
-    core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
+  while needs_renewal(value) or reservation.is_kept(name) do
+    if needs_renewal(value) then
+      core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
+    end
     core.sleep(RENEW_MS)
   end
 end
@@ -66,7 +76,7 @@ local function write(name, value, terms)
     { lease = lease.id, reserve = true, timeout_ms = WRITE_MS }
   )
   if value.node == me then
-    core.start_daemon(renew_during_restart, lease.id)
+    core.start_daemon(renew_during_restart, name, value, lease.id)
   end
   return written ~= nil
 end

@@ -100,6 +100,21 @@ t.it("a service stays if it also has to be killed after stop_ms [slow]", functio
   expect_stay(hosts)
 end, LONG)
 
+-- Gives n1 a service in another app that takes longer than TTL_MS to stop.
+local function add_slow_service(hosts)
+  local config = { services = { { name = "web", units = { "web.service" }, nodes = { "n1" } } } }
+  t.ok(hosts.c:deploy("web", "bundled:service", { config = config, trial_ms = 0 }))
+  hosts:wait_running(1, { "web.service" }, 6000)
+  hosts.stop_ms["web.service"] = 2 * TTL_MS
+end
+
+t.it("a service stays if other work delays the restart of its node [slow]", function()
+  local hosts <close>, c = start()
+  add_slow_service(hosts)
+  restart_node(c)
+  expect_stay(hosts)
+end, LONG)
+
 t.it("a service stays if it is stopped again before its units have started [slow]", function()
   local hosts <close>, c = start()
   hosts.show_ms = 500
