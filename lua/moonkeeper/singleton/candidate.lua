@@ -126,7 +126,7 @@ local function claim_and_hold(self, lease, predecessor)
     return
   end
   self.is_resuming = reservation.is_kept(self.name)
-  if not self.is_resuming then -- Otherwise, the reservation is needed until the tenure begins.
+  if not self.is_resuming then -- Otherwise, the reservation is needed until the function is called.
     reservation.remove(self.name)
   end
   self.moved_by = reserved and reserved.moved_by
@@ -143,9 +143,6 @@ local function claim_and_hold(self, lease, predecessor)
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
   if state.find_reason_to_release(self) then
     return
-  end
-  if self.is_resuming then
-    reservation.remove(self.name)
   end
   tenure.hold(self, lease, claim.index, predecessor)
 end

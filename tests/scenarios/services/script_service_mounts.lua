@@ -127,6 +127,48 @@ t.it("a service stays if it is stopped again before its units have started [slow
   expect_stay(hosts)
 end, LONG)
 
+local function order_restart(c)
+  give_order(c, {})
+end
+
+local SECOND_RESTARTS = { { "an order", order_restart }, table.unpack(RESTARTS) }
+
+local function get_token(c)
+  return c:query("kv", "get", { key = "lock/singleton/service/db/holder" }).version
+end
+
+-- Restarts the service, and returns while its next tenure is waiting to record its start.
+local function delay_resumption(c)
+  local token = get_token(c)
+  c:inject { fault = "lose_request", call = "set", subject = "db/start=" }
+  order_restart(c)
+  c:run_until(function()
+    return (get_token(c) or 0) > token
+  end, TTL_MS, "n1 claims the service again")
+end
+
+for _, restart in ipairs(SECOND_RESTARTS) do
+  t.it("a service stays if it is stopped right after its claim [slow]: " .. restart[1], function()
+    local hosts <close>, c = start()
+    delay_resumption(c)
+    restart[2](c)
+    expect_stay(hosts)
+  end, LONG)
+end
+
+t.it("a service stays if a slow restart of its node begins before it resumes [slow]", function()
+  local hosts <close>, c = start()
+  add_slow_service(hosts)
+  c:inject { fault = "lose_request", call = "set", subject = "db/holder$" }
+  order_restart(c)
+  c:run_until(function()
+    return not get_token(c)
+  end, TTL_MS)
+  c:run_for(1500) -- The first renewal of the reservation was due before the shutdown.
+  restart_node(c)
+  expect_stay(hosts)
+end, LONG)
+
 -- An election has this effect on a write.
 local LOST_WRITES = {
   { "the reservation [slow]", { fault = "lose_request", call = "set", subject = "db/next$" } },

@@ -67,7 +67,7 @@ local me = core.info().id
 ---@field is_retried boolean? True if the failed work restarts on this node at once.
 ---@field is_recorded boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
----@field is_kept boolean? True once tenure.keep() has reserved the singleton.
+---@field is_kept boolean? True while the singleton is kept, by this tenure or by the previous one.
 ---@field is_guarded boolean? True during tenure.guard_handovers().
 ---@field handover singleton.Handover? The handover for which guarded work is stopping.
 ---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
@@ -443,6 +443,11 @@ local function run_function(self, held, where)
     local _, failure, text = supervise(where, function()
       held.task = core.current()
       starts.record(self, held)
+      -- From here on, the function can keep the singleton again. Nothing may wait before it is called.
+      if held.is_kept then
+        held.is_kept = false
+        reservation.remove(self.name)
+      end
       held.working_since_ms = core.now_ms()
       local result, err = callback.call(self.fn, held, self)
       if not result and err then
@@ -468,6 +473,7 @@ local function begin_tenure(self, lease, token, predecessor)
     key = keys.path(self.name, "holder"),
     singleton = self,
     predecessor = predecessor,
+    is_kept = self.is_resuming,
     working_since_ms = core.now_ms(),
     starting_since_ms = core.now_ms(),
   }, Held)
