@@ -198,6 +198,19 @@ t.it("a restart does not bypass a drain that has failed [slow]", function()
   hosts:wait_running(2, PARTS, 100)
 end, LONG)
 
+t.it("a move that is waiting for its target does not take over a restart [slow]", function()
+  local hosts <close>, c = start()
+  if c:leader().id ~= 1 then
+    t.ok(c:transfer(1))
+  end
+  c:delay(1, 2, 100, 100)
+  c:run_for(3000) -- n2 is now ready to take the service.
+  local move = { token = get_token(c), node = "n2" }
+  t.ok(c:propose("kv", "set", { key = "mk.control/singleton/service/db", value = move }))
+  order_restart(c)
+  expect_stay(hosts)
+end, LONG)
+
 t.it("a deployment that prefers another host does not move the service [slow]", function()
   local hosts <close>, c = start()
   t.ok(deploy(c, { prefer = { "n2" }, stop_ms = 5000 }))

@@ -198,8 +198,12 @@ end
 -- Releases the singleton, unless its work is guarded and fails to stop. `successor` is optional.
 ---@param handover singleton.Handover
 local function attempt_handover(self, held, handover, successor)
+  -- A restart that has begun during the search for a successor has named this node, and must keep it.
+  if held.lease.stop_error then
+    return
+  end
   held.successor = successor or held.successor
-  if not held.is_guarded or held.lease.stop_error then
+  if not held.is_guarded then
     return state.release(self, handover.reason)
   end
   held.handover = handover
