@@ -191,7 +191,12 @@ local function list_kept()
   return mk.unstable.singleton.list_kept "service/"
 end
 
--- Returns an error message unless `entry`, which may be nil, starts a kept service here with all its mounts.
+local function describe_failed_stop(name, mount)
+  return ("cannot stop the service %s on %s: %s has not stopped"):format(name, me, mount)
+end
+
+-- Returns an error message unless `entry`, which may be nil, can start a kept service here with all its
+-- mounts. This also applies to a deployment with --trial 0.
 local function find_abandoned_mount(name, mounts, entry)
   local units = {}
   if entry and mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels } then
@@ -199,8 +204,13 @@ local function find_abandoned_mount(name, mounts, entry)
   end
   for i = #mounts, 1, -1 do
     if not parts.covers(units, { units = { mounts[i] } }) then
-      return ("cannot stop the service %s on %s: %s has not stopped"):format(name, me, mounts[i])
+      return describe_failed_stop(name, mounts[i])
     end
+  end
+  local states = systemd.observe(entry)
+  local reason = check.find_setup_error(entry, states)
+  if reason then
+    return ("%s, and %s"):format(describe_failed_stop(name, mounts[#mounts]), reason)
   end
 end
 
@@ -287,6 +297,15 @@ local function reject_if_abandoned(group, trial)
       if reason then
         return trial:fail(reason)
       end
+    end
+  end
+end
+
+-- Extends the trial, which can otherwise end before admit() has inspected the units of a kept service.
+local function find_unchecked_service()
+  for _, name in ipairs(mk.unstable.sorted_keys(list_kept())) do
+    if groups[name] and not groups[name].is_valid then
+      return ("the service %s has yet to be checked on %s"):format(name, me)
     end
   end
 end
@@ -398,11 +417,13 @@ function rollout.restore()
   end
 end
 
---- Answers other nodes. `by_name` is the table in which the caller maintains this node's groups.
+--- Answers other nodes and the trial. `by_name` is the table in which the caller maintains this node's
+--- groups.
 function rollout.listen(by_name)
   groups = by_name
   mk.cluster.handle(VALIDATE_TOPIC, find_error)
   mk.cluster.handle(VERDICT_TOPIC, are_all_valid)
+  mk.health.on_trial_end(find_unchecked_service)
 end
 
 return rollout

@@ -6,6 +6,7 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 local MOUNT, UNIT = "srv.mount", "db.service"
+local MISSING = "missing.service" -- is not installed on n1
 local PARTS = { MOUNT, UNIT }
 local TTL_MS = 10000
 local LONG = { timeout_ms = 300000 }
@@ -26,6 +27,7 @@ end
 -- Returns hosts on which n1 runs the service, and cannot unmount its file system.
 local function start(changes)
   local hosts = Hosts.new {}
+  hosts.properties[1][MISSING] = { LoadState = "not-found" }
   hosts.c:start()
   t.ok(deploy(hosts.c, changes, 0))
   hosts:wait_running(1, PARTS, 6000)
@@ -222,6 +224,11 @@ local REJECTED = {
   { "excludes the host, even without a trial [long]", { nodes = { "n2", "n3" } }, trial_ms = 0 },
   { "renames the service [slow]", { name = "other", prefer = { "n2" } } },
   { "omits the mount [long]", { units = { UNIT } } },
+  {
+    "adds a unit that the host lacks, even without a trial [slow]",
+    { units = { MOUNT, UNIT, MISSING } },
+    trial_ms = 0,
+  },
 }
 
 for _, case in ipairs(REJECTED) do
@@ -236,6 +243,7 @@ end
 for _, case in ipairs(REJECTED) do
   t.it("a deployment that restarts the app fails if it " .. case[1], function()
     local hosts <close>, c = start()
+    hosts.show_ms = 300 -- longer than a deployment without a trial
     local opts = { config = settings(case[2]), trial_ms = case.trial_ms or 1000 }
     local _, err = c:deploy("service", "../../../scripts/service.lua", opts)
     t.match(tostring(err), "cannot stop the service db on n1: srv.mount has not stopped")
