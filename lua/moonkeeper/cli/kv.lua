@@ -9,7 +9,7 @@ local DELETE_BATCH_KEYS = 1000
 local FENCE_FLAG = {
   "fence",
   "LOCK:TOKEN",
-  "fail if LOCK has a newer holder; omit LOCK: for $MOONKEEPER_FENCE",
+  "fail if a newer token holds LOCK or was used as LOCK:TOKEN; prefer $MOONKEEPER_FENCE alone",
 }
 local FORCE_FLAG =
   { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
