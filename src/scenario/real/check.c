@@ -313,6 +313,8 @@ static void stop_all(struct real_check *c)
     c->pending = 1;
     c->next = on_all_stopped;
     for (uint32_t i = 0; i < c->target->nodes; i++) {
+        /* A removed node can exit while its status is being read. The host reports other exits. */
+        c->was_running[i] &= c->target->hosts[i].state == HOST_UP;
         if (c->was_running[i]) {
             host_stop(&c->target->hosts[i], on_stopped, begin_step(c, i + 1));
         }
