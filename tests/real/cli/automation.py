@@ -30,6 +30,7 @@ FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
       { name = "b", argv = { "sleep", "601" }, env = { KEY = { from_file = "DIRECTORY/secret" } } } } }""",
+    "one_worker.lua": 'return { workers = { { name = "a", argv = { "sleep", "600" } } } }',
     "template.lua": 'return { templates = { { destination = "/none", template = "text" } } }',
     "secret": "first",
     "config.lua": "return { a = 1 }",
@@ -128,6 +129,8 @@ sets apps remove app
 acts apps rollback app
 sets apps deploy app app.lua --trial 0 --config config.lua
 sets apps rollback app 1
+sets apps deploy app bundled:worker --config workers.lua --trial 0
+sets apps deploy app bundled:worker --config one_worker.lua --trial 0
 sets apps remove app --purge
 fails apps rollback app
 reads subscriptions list
