@@ -25,7 +25,7 @@ INTERNAL = "internal "
 COMMANDS_PAGE = "conf/*COMMANDS.md"
 REFERENCE_PAGE = "conf/*REFERENCE.md"
 # tests/real/cli/automation.py compares the documented fields with the output.
-JSON_PAGE = "conf/*JSON.md"
+JSON_PAGES = ["conf/reference/JSON.md", "scripts/cron.md"]
 JSON_BASELINE = pathlib.Path(ROOT, "tests/lint/json_fields.txt")
 
 
@@ -91,8 +91,9 @@ def list_json_fields(text):
 
 
 def list_current_json_fields():
-    pages = SOURCES[list_json_fields]
-    return set(list_json_fields("".join(pathlib.Path(ROOT, page).read_text() for page in pages)))
+    return set(
+        list_json_fields("".join(pathlib.Path(ROOT, page).read_text() for page in JSON_PAGES))
+    )
 
 
 def check_json_baseline():
@@ -154,7 +155,7 @@ SOURCES = {
     list_variables: [COMMANDS_PAGE, REFERENCE_PAGE, "lua/reference", "scripts/*.md"],
     list_items: [REFERENCE_PAGE, "lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
-    list_json_fields: [JSON_PAGE, "scripts/cron.md"],
+    list_json_fields: [*JSON_PAGES, "conf/JSON.md"],
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
 }
 
