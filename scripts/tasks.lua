@@ -59,7 +59,7 @@ local schema = {
     max = 100,
     default = "tasks",
     check = function(prefix)
-      -- Nodes protect the keys with this prefix, so no other application uses them.
+      -- Nodes protect the keys with this prefix, so no other app uses them.
       if not prefix:find "^tasks" then
         return 'must begin with "tasks"'
       end

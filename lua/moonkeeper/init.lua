@@ -80,7 +80,7 @@ for _, level in ipairs { "debug", "info", "warn", "error" } do
   end
 end
 
--- These modules are loaded on first use, because most applications do not need them.
+-- These modules are loaded on first use, because most apps do not need them.
 function mk.singleton(name, fn, opts)
   return require "moonkeeper.singleton"(name, fn, opts)
 end

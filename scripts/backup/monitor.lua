@@ -53,7 +53,7 @@ local function find_problem(last, schedule, topic)
     return {
       after_ms = OVERDUE_MS,
       cause = ("the leader %s is not taking backups"):format(leader),
-      remedy = "Check that the leader runs this application, and see its log",
+      remedy = "Check that the leader runs this app, and see its log",
     }
   end
 end

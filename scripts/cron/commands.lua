@@ -131,7 +131,7 @@ local function load_jobs(path)
     end
   end
   if not jobs[1] then
-    cli.fail("not_found", path .. ": no application defines jobs")
+    cli.fail("not_found", path .. ": no app defines jobs")
   end
   return jobs
 end

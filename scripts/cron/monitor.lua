@@ -326,7 +326,7 @@ end
 local function describe_scheduling(kind, job)
   local cursor = kind.record.cursor or {}
   local now_ms = mk.unstable.cluster.median_wall_ms()
-  local remedy = "Check that the leader runs this application with the same jobs, and see its log"
+  local remedy = "Check that the leader runs this app with the same jobs, and see its log"
   if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
     remedy = (
       "The clock shows a time before the deployment at %s. Correct the clock or, if it was wrong "

@@ -21,7 +21,7 @@ struct daemon_reload {
     struct daemon_reload_options options;
     struct mailbox *replies; /* from the script host */
     uint32_t pending;        /* Reloads that the host has not answered yet. */
-    bool suspended;          /* All applications are unloaded, or being unloaded. */
+    bool suspended;          /* All apps are unloaded, or being unloaded. */
 };
 
 static void free_request(struct reload_request *a)

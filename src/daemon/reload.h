@@ -1,4 +1,4 @@
-/* Reloads scripts on SIGHUP or the "reload" RPC. Rereads the configuration, applies application
+/* Reloads scripts on SIGHUP or the "reload" RPC. Rereads the configuration, applies app
  * changes (see script/apps/reload.h) and reports settings that require a restart. */
 #ifndef MK_DAEMON_RELOAD_H
 #define MK_DAEMON_RELOAD_H
@@ -26,8 +26,8 @@ void daemon_reload_free(struct daemon_reload *r);
 /* Starts a reload. Replies with {apps = {{app, generation, outcome, error}, ...}, restart =
  * {setting, ...}}. call is NULL for SIGHUP. Errors are always logged. */
 void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool force);
-/* Suspends or resumes scripts. Suspending unloads all applications and rejects reloads; resuming
- * loads the configured applications again. Call this function in every round, because the change is
+/* Suspends or resumes scripts. Suspending unloads all apps and rejects reloads; resuming
+ * loads the configured apps again. Call this function in every round, because the change is
  * deferred while a reload is in progress. */
 void daemon_reload_suspend(struct daemon_reload *r, bool suspended);
 

@@ -110,7 +110,7 @@ static uint64_t run_host(void *ctx, uint64_t now_us)
     return script_host_run(s->host);
 }
 
-/* Lists the applications of config, which may be NULL, and returns their count. */
+/* Lists the apps of config, which may be NULL, and returns their count. */
 static uint32_t list_apps(const struct config *config, struct script_app out[CONFIG_APPS_MAX])
 {
     uint32_t count = config != NULL ? config->apps_count : 0;
@@ -127,7 +127,7 @@ static uint32_t list_apps(const struct config *config, struct script_app out[CON
     return count;
 }
 
-/* Load errors are not fatal; the application is marked as failed, and the manager retries it. */
+/* Load errors are not fatal; the app is marked as failed, and the manager retries it. */
 static void load_apps(struct daemon_scripts *s, const struct daemon_scripts_options *o)
 {
     struct script_app apps[CONFIG_APPS_MAX];

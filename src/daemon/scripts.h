@@ -17,14 +17,14 @@ struct daemon_scripts_options {
     struct log *log;
     struct guardian_page *page;
     uint32_t sockets_max;                /* for mk.net */
-    bool suspended;                      /* Load no applications until the next reload. */
+    bool suspended;                      /* Load no apps until the next reload. */
     const struct address *http_override; /* for tests: daemon_test.http; NULL: none */
     /* For tests: receives the events that scripts cause, such as "error", on the loop. May be NULL. */
     void (*on_event)(void *ctx, const char *name, raft_term term, struct bytes fields);
     void *ctx;
 };
 
-/* Compiles all configured applications. Sets *out to NULL on failure. Errors: same as
+/* Compiles all configured apps. Sets *out to NULL on failure. Errors: same as
  * script_host_load() and processes_open(). */
 enum err daemon_scripts_open(const struct daemon_scripts_options *options,
                              struct daemon_scripts **out, struct errmsg *errmsg);
@@ -34,7 +34,7 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
 /* Returns true once every main chunk has yielded, finished or failed. The loop is
  * woken when this happens. */
 bool daemon_scripts_loaded(const struct daemon_scripts *s);
-/* Replaces the local applications with those in config. If config is NULL, stops all applications,
+/* Replaces the local apps with those in config. If config is NULL, stops all apps,
  * including deployed ones, until the next reload. done runs on the script thread. */
 void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config, bool force,
                            void (*done)(void *ctx, enum err err, const char *message,
@@ -49,7 +49,7 @@ void daemon_scripts_stop(struct daemon_scripts *s);
 /* Call after freeing the node. Accepts NULL. */
 void daemon_scripts_close(struct daemon_scripts *s);
 
-/* Returns true if the data directory holds a last good copy of the application. */
+/* Returns true if the data directory holds a last good copy of the app. */
 bool daemon_scripts_has_saved_app(const char *data_dir, const char *name);
 
 #endif

@@ -1,5 +1,5 @@
 /* Metered string.find, match, gmatch and gsub (see pattern.h). State machines always use them;
- * applications use them when Lua's matcher could be too slow. */
+ * apps use them when Lua's matcher could be too slow. */
 #ifndef MK_LUA_STRING_PATTERN_H
 #define MK_LUA_STRING_PATTERN_H
 

@@ -124,7 +124,7 @@ void blocked_calls_end(struct blocked_calls *all, struct watched_call *call, boo
 static void report(const struct call_label *label, struct problems *out)
 {
     if (problems_find(out, PROBLEM_CALL_BLOCKED, label->app) == NULL) {
-        problems_add(out, PROBLEM_CALL_BLOCKED, label->app, "application \"%s\" is blocked in %s",
+        problems_add(out, PROBLEM_CALL_BLOCKED, label->app, "app \"%s\" is blocked in %s",
                      label->app, label->text);
     }
 }

@@ -36,7 +36,7 @@ enum { TARGET_NODES_MAX = 32, TARGET_SCRIPTS_MAX = 16 };
 /* ---- cluster options ------------------------------------------------------------------------- */
 
 struct target_script {
-    char *name;           /* application name */
+    char *name;           /* app name */
     char *path;           /* relative to the working directory */
     struct buffer config; /* mk.config as a MessagePack map; may be empty */
     char *lua_path;       /* same as the apps[].lua_path setting; may be NULL */

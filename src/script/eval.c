@@ -182,7 +182,7 @@ static struct app *resolve_app(struct script_host *host, struct eval *e)
         return app_find(host, EVAL_APP);
     }
     if (app == NULL) {
-        e->err = err_format(&e->errmsg, ERR_NOT_FOUND, "unknown application '%s'", e->app);
+        e->err = err_format(&e->errmsg, ERR_NOT_FOUND, "unknown app '%s'", e->app);
     }
     return app;
 }

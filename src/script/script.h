@@ -1,4 +1,4 @@
-/* The script host runs application scripts and their hooks, tasks and timers. This header is its
+/* The script host runs app scripts and their hooks, tasks and timers. This header is its
  * interface to the node; see lua/REFERENCE.md for the Lua API.
  *
  * A host is a single-threaded object that owns no thread, clock or socket. It is driven through
@@ -203,7 +203,7 @@ void script_host_free(struct script_host *host);
  * would limit their time after the script thread has ended. Accepts NULL. */
 void script_host_kill(struct script_host *host);
 
-/* ---- applications -------------------------------------------------------------------------- */
+/* ---- apps ---------------------------------------------------------------------------------- */
 
 enum script_app_kind {
     SCRIPT_APP_LOCAL,    /* listed in the node's configuration */
@@ -291,7 +291,7 @@ struct script_reload {
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
 };
-/* Reloads applications. Each old generation runs until its replacement is ready; see reload.h.
+/* Reloads apps. Each old generation runs until its replacement is ready; see reload.h.
  * Copies *reload. [any thread] */
 void script_host_reload(struct script_host *host, const struct script_reload *reload);
 

@@ -1,4 +1,4 @@
--- mk.config: access to application settings and schema validation.
+-- mk.config: access to app settings and schema validation.
 --
 -- A running app adopts a changed configuration only if it is valid and the script's handler accepts it.
 --
@@ -297,7 +297,7 @@ local has_handler = false
 -- `policy` lets `apps deploy` predict the effect of fn; see moonkeeper.cli.apps.work_changes.
 local function register(fn, policy)
   if has_handler then
-    error("an application can call mk.config.on_change or reconcile only once", 3)
+    error("an app can call mk.config.on_change or reconcile only once", 3)
   end
   has_handler = true
   core.on_reconfigure(function(values)

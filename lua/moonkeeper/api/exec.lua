@@ -485,7 +485,7 @@ end
 --   is_same_script  The new instance has the same script path, which is not a removal either.
 -- holder.stop_all() stops the work under the app's leases, and waits until they are released.
 --
--- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
+-- At shutdown, processes owned by the app keep running until the node exits, so that shutdown hooks
 -- can use them.
 core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
   if is_shutdown then

@@ -1,4 +1,4 @@
--- mk.health: problems that an application reports, directly or through a periodic check.
+-- mk.health: problems that an app reports, directly or through a periodic check.
 --
 -- A monitor calls a check function, which returns problems by key. Each result replaces the previous one. A
 -- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled

@@ -228,7 +228,7 @@ local function check_published(queue, name)
   end
   return {
     cause = queue.hooks.describe { kind = name } .. " is not being scheduled by the leader",
-    remedy = "Check that all nodes run this application with the same jobs",
+    remedy = "Check that all nodes run this app with the same jobs",
     after_ms = UNPUBLISHED_MS,
   }
 end

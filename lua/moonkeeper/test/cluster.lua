@@ -186,7 +186,7 @@ function Cluster:wipe(id)
 end
 
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
--- application, or nil and an error.
+-- app, or nil and an error.
 function Cluster:reload(id, opts)
   opts = deployment.locate_scripts(check.options("reload", opts) or {})
   local node = self:node(id)

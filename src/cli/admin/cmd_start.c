@@ -202,7 +202,7 @@ static void open_log(struct start *s)
 
 /* ---- running -------------------------------------------------------------------------------- */
 
-/* Rereads the application list so that a restarted node runs the currently configured scripts.
+/* Rereads the app list so that a restarted node runs the currently configured scripts.
  * Other settings keep the values that they had when the guardian started. */
 static void refresh_apps(struct start *s)
 {

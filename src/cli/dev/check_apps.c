@@ -19,7 +19,7 @@ static void report_error(const struct cli *cli, enum err e, const char *path, co
                          struct bytes line)
 {
     struct buffer text = {0};
-    buffer_add_format(&text, "%s: application %s: %.*s", path, app, (int)line.size,
+    buffer_add_format(&text, "%s: app %s: %.*s", path, app, (int)line.size,
                       (const char *)line.data);
     cli_fail(cli, e, buffer_text(&text), NULL);
     buffer_close(&text);

@@ -24,8 +24,8 @@ int check_bundle(const struct cli *cli);
 void check_report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
                          const char *lines);
 
-/* Reports all errors in the applications configured in path. Appends a line to notes for each
- * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and
+/* Reports all errors in the apps configured in path. Appends a line to notes for each
+ * app whose settings could not be checked. Returns EXIT_USAGE for invalid settings and
  * EXIT_ERROR for script errors. is_strict sets script_app.lint_strictly. */
 int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes);

@@ -19,7 +19,7 @@ struct local_options {
     uint16_t base_port;       /* first client port, +10 per node */
     const char *data_dir;     /* NULL: use a temporary directory */
     const char *config;       /* base configuration file, or NULL */
-    char *const *scripts;     /* application scripts */
+    char *const *scripts;     /* app scripts */
     const char *const *names; /* app name of each script; NULL for the default names */
     unsigned scripts_count;
     const struct app_settings *settings; /* settings of the only script, or NULL */

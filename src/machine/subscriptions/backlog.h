@@ -26,7 +26,7 @@ enum {
 /* Copy of a stored subscription. Modifications take effect with subscription_save(). */
 struct subscription {
     char name[SUBSCRIPTION_NAME_BYTES_MAX + 1];
-    char app[SUBSCRIPTION_APP_BYTES_MAX + 1]; /* application that may acknowledge changes */
+    char app[SUBSCRIPTION_APP_BYTES_MAX + 1]; /* app that may acknowledge changes */
     uint8_t prefix[SUBSCRIPTION_PREFIX_BYTES_MAX];
     size_t prefix_bytes;
     uint64_t id; /* log index at which the subscription was created */

@@ -70,7 +70,7 @@ struct subscriptions_request {
 bool subscriptions_can_handle(const struct subscriptions_request *request);
 /* Runs a subscription request and appends its result, or nil on failure. Commands are exempt from
  * the quota. Errors: INVALID, NOT_FOUND, FENCED (no token, or wrong ID), CONFLICT (wrong
- * application), TOO_LARGE, QUOTA_EXCEEDED (too many subscriptions). */
+ * app), TOO_LARGE, QUOTA_EXCEEDED (too many subscriptions). */
 enum err subscriptions_handle(struct subscriptions *all,
                               const struct subscriptions_request *request, struct buffer *result,
                               struct errmsg *errmsg);

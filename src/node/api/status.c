@@ -231,7 +231,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     map_end(map);
 }
 
-/* Writes the application list from script_host_apps(). */
+/* Writes the app list from script_host_apps(). */
 static void put_apps(struct node *n, struct buffer *out)
 {
     struct slice apps = {0};

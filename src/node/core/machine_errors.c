@@ -99,8 +99,8 @@ void machine_errors_check_health(struct node *n, struct problems *out)
             char subject[sizeof r->app + sizeof r->machine];
             snprintf(subject, sizeof subject, "%s/%s", r->app, r->machine);
             problems_add(out, PROBLEM_MACHINE_ERROR, subject,
-                         "state machine %s of application \"%s\" has failed: %s", r->machine,
-                         r->app, r->error.text);
+                         "state machine %s of app \"%s\" has failed: %s", r->machine, r->app,
+                         r->error.text);
         }
     }
 }

@@ -162,6 +162,6 @@ void health_check_scripts(struct node *n, struct problems *out)
         script_host_running_app(n->scripts, app);
         problems_add(out, PROBLEM_SCRIPTS_BLOCKED, "",
                      "script thread has been blocked for %" PRIu64 " s%s%s", blocked_us / 1000000,
-                     app[0] != 0 ? " by application " : "", app);
+                     app[0] != 0 ? " by app " : "", app);
     }
 }

@@ -97,10 +97,10 @@ static int health_report(lua_State *L)
     remove_report(app, subject);
     if (!has_room(app, code)) {
         return report_fail(L, ERR_TOO_LARGE,
-                           "cannot report the problem: the application already has 256 problems");
+                           "cannot report the problem: the app already has 256 problems");
     }
     struct problem *problem =
-        problems_add(&app->reports, code, subject, "application \"%s\": %s", app->name, cause);
+        problems_add(&app->reports, code, subject, "app \"%s\": %s", app->name, cause);
     problem->severity = is_warning ? SEVERITY_WARNING : SEVERITY_ERROR;
     problem_set_remedy(problem, "%s", remedy);
     lua_pushboolean(L, true);

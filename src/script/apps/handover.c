@@ -270,7 +270,7 @@ static void replace_app(struct handover *h)
 
 static void emit_reload_event(const struct handover *h)
 {
-    log_info(h->host->options.log, h->staged == NULL ? "application stopped" : "application loaded",
+    log_info(h->host->options.log, h->staged == NULL ? "app stopped" : "app loaded",
              log_text("app", h->name), log_u64("generation", h->generation));
     struct buffer fields = {0};
     write_map(&fields, 2);
@@ -402,7 +402,7 @@ static void finish_reconfiguration(struct handover *h)
     slice_close(&h->old->config);
     h->old->config = slice_copy(h->spec->config);
     keep_generation(h, "reconfigured");
-    log_info(h->host->options.log, "application reconfigured", log_text("app", h->name));
+    log_info(h->host->options.log, "app reconfigured", log_text("app", h->name));
     emit_config_change(h, keys_count, buffer_bytes(&keys));
     buffer_close(&keys);
 }

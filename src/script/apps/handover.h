@@ -14,7 +14,7 @@ enum handover_phase {
     PHASE_DONE
 };
 
-/* Reload state of one application. */
+/* Reload state of one app. */
 struct handover {
     struct script_host *host;
     const struct reload *reload;

@@ -179,7 +179,7 @@ enum err script_host_load(struct script_host *host, const struct script_app *spe
                           struct errmsg *errmsg)
 {
     if (app_find(host, spec->name) != NULL) {
-        return err_format(errmsg, ERR_EXISTS, "application '%s' already exists", spec->name);
+        return err_format(errmsg, ERR_EXISTS, "app '%s' already exists", spec->name);
     }
     struct app *app;
     enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
@@ -203,7 +203,7 @@ void app_add_failed(struct script_host *host, const struct script_app *spec, con
         err = script_host_load(host, &placeholder, &errmsg);
     }
     if (err != ERR_OK) {
-        log_error(host->options.log, "cannot load application", log_text("app", spec->name),
+        log_error(host->options.log, "cannot load app", log_text("app", spec->name),
                   log_text("err", reason));
         return;
     }

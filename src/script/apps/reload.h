@@ -1,4 +1,4 @@
-/* Hot reload of applications (script_host_reload).
+/* Hot reload of apps (script_host_reload).
  *
  * Each app is replaced independently. The new generation is a separate app that joins the host's
  * list only when it is activated. The phases are:

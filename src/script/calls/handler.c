@@ -123,8 +123,7 @@ struct handler *handler_add(lua_State *L, const char *topic)
         luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
     }
     if (other != NULL) {
-        luaL_error(L, "application '%s' already handles topic '%s' on this node", other->app->name,
-                   topic);
+        luaL_error(L, "app '%s' already handles topic '%s' on this node", other->app->name, topic);
     }
     struct handler *handler = lua_newuserdatauv(L, sizeof *handler, 1);
     *handler = (struct handler){.work_id = exclusive_id_for_callback(L, -2)};

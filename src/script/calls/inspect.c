@@ -48,7 +48,7 @@ static enum err list_tasks(struct script_host *host, struct reader *params, stru
     }
     const struct app *app = app_find(host, name);
     if (app == NULL) {
-        return err_format(errmsg, ERR_NOT_FOUND, "unknown application \"%s\"", name);
+        return err_format(errmsg, ERR_NOT_FOUND, "unknown app \"%s\"", name);
     }
     struct buffer tasks = {0};
     uint32_t count = 0;

@@ -60,14 +60,14 @@ enum yield_kind {
     YIELD_KILL,    /* CPU budget exceeded; the task is never resumed */
 };
 
-/* The state of an application's main chunk. */
+/* The state of an app's main chunk. */
 enum app_state {
     APP_STARTING,
     APP_RUNNING, /* main chunk has blocked or returned */
     APP_FAILED,
 };
 
-/* A reload replaces one generation of an application with the next; see reload.h. */
+/* A reload replaces one generation of an app with the next; see reload.h. */
 enum app_phase {
     APP_LIVE,
     APP_PAUSED,   /* old generation; only while_leader hooks may start */

@@ -297,9 +297,9 @@ static enum err resolve_conflicts(const struct app *app, const struct metric_spe
     for (const struct metric *m = (*family)->series; m != NULL; m = m->hh.next) {
         if (strcmp(m->usage->app, app->name) != 0 || m->app_serial == app->serial) {
             return err_format(errmsg, ERR_EXISTS,
-                              "metric '%s' is already registered as a %s%s by application '%s'",
-                              spec->name, kinds[(*family)->kind],
-                              same_kind ? " with different buckets" : "", m->usage->app);
+                              "metric '%s' is already registered as a %s%s by app '%s'", spec->name,
+                              kinds[(*family)->kind], same_kind ? " with different buckets" : "",
+                              m->usage->app);
         }
     }
     while (*family != NULL) {

@@ -142,7 +142,7 @@ void dead_tasks_check_health(const struct app *app, struct problems *out)
         snprintf(subject, sizeof subject, "%s/%s:%d", app->name, dead->origin.file,
                  dead->origin.line);
         problems_add(out, PROBLEM_TASK_DIED, subject,
-                     "application \"%s\": the task started at %s:%d has died: %s", app->name,
+                     "app \"%s\": the task started at %s:%d has died: %s", app->name,
                      dead->origin.file, dead->origin.line, dead->message);
     }
 }

@@ -160,8 +160,8 @@ static struct hook_label label_hook(const struct hook *hook)
     struct hook_label label;
     snprintf(label.subject, sizeof label.subject, "%s/%s/%s", hook->app->name, hook->event,
              hook->name);
-    snprintf(label.text, sizeof label.text, "application \"%s\": the %s hook at %s:%d",
-             hook->app->name, hook->event, hook->origin.file, hook->origin.line);
+    snprintf(label.text, sizeof label.text, "app \"%s\": the %s hook at %s:%d", hook->app->name,
+             hook->event, hook->origin.file, hook->origin.line);
     return label;
 }
 
@@ -344,8 +344,8 @@ static struct hook_label label_gap(const struct script_host *host, const struct 
     }
     struct hook_label label;
     snprintf(label.subject, sizeof label.subject, "%s/commit/%s", gap->app, gap->hook);
-    snprintf(label.text, sizeof label.text, "application \"%s\": the former commit hook \"%s\"",
-             gap->app, gap->hook);
+    snprintf(label.text, sizeof label.text, "app \"%s\": the former commit hook \"%s\"", gap->app,
+             gap->hook);
     return label;
 }
 
@@ -377,7 +377,7 @@ static void report_returned_error(const struct hook *hook, struct problems *out)
     const struct hook_label label = label_hook(hook);
     struct problem *problem =
         problems_add(out, PROBLEM_APP_REPORT, label.subject,
-                     "application \"%s\": the function of the leader-only work %s has ended with "
+                     "app \"%s\": the function of the leader-only work %s has ended with "
                      "the error %s, and is not called again",
                      hook->app->name, hook->name, err_name(lead_returned_code(hook)));
     problem->severity = SEVERITY_WARNING;
@@ -397,9 +397,8 @@ static void report_callbacks(const struct script_host *host, struct problems *ou
                      p->origin.line);
         }
         if (is_callback_reported(p) && problems_find(out, PROBLEM_HOOK_FAILING, subject) == NULL) {
-            problems_add(out, PROBLEM_HOOK_FAILING, subject,
-                         "application \"%s\": the function at %s:%d %s", p->app->name,
-                         p->origin.file, p->origin.line, p->cause);
+            problems_add(out, PROBLEM_HOOK_FAILING, subject, "app \"%s\": the function at %s:%d %s",
+                         p->app->name, p->origin.file, p->origin.line, p->cause);
         }
     }
 }

@@ -228,21 +228,19 @@ static void app_check_health(const struct app *app, struct problems *out)
     bool affects_readiness = app->kind == SCRIPT_APP_LOCAL && !app->is_exhausted;
     if (app->failure != NULL) {
         struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,
-                                               "application \"%s\" failed: %s", name, app->failure);
+                                               "app \"%s\" failed: %s", name, app->failure);
         problem->severity = affects_readiness ? SEVERITY_CRITICAL : SEVERITY_ERROR;
     } else if (app->state == APP_STARTING && affects_readiness) {
-        problems_add(out, PROBLEM_APP_STARTING, name, "application \"%s\" is starting", name);
+        problems_add(out, PROBLEM_APP_STARTING, name, "app \"%s\" is starting", name);
     } else if (app->last_error[0] != 0 &&
                host_now_us(app->host) - app->last_error_us < ERROR_SHOWN_US) {
-        problems_add(out, PROBLEM_SCRIPT_ERROR, name,
-                     "application \"%s\": %s (total errors: %" PRIu64 ")", name, app->last_error,
-                     app->errors);
+        problems_add(out, PROBLEM_SCRIPT_ERROR, name, "app \"%s\": %s (total errors: %" PRIu64 ")",
+                     name, app->last_error, app->errors);
     }
     if (app->reload_error != NULL) {
         problems_add(out, PROBLEM_RELOAD_FAILED, name,
-                     "cannot reload application \"%s\", generation %" PRIu32
-                     " is still running: %s",
-                     name, app->generation, app->reload_error);
+                     "cannot reload app \"%s\", generation %" PRIu32 " is still running: %s", name,
+                     app->generation, app->reload_error);
     }
     memory_pressure_check_health(app, out);
     overuse_check_health(app, out);

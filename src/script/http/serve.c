@@ -61,8 +61,8 @@ enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint
             continue; /* keep the old generation's route in case the reload fails */
         }
         if (r->app != app) {
-            return err_format(errmsg, ERR_EXISTS, "application '%s' already handles %s %s",
-                              r->app->name, r->method, r->pattern);
+            return err_format(errmsg, ERR_EXISTS, "app '%s' already handles %s %s", r->app->name,
+                              r->method, r->pattern);
         }
         *replaced = r->id;
         route_free(r);

@@ -60,5 +60,5 @@ void app_mark_exhausted(struct app *app, const char *reason, const struct task_l
     app->is_exhausted = true;
     app->failure = alloc_string(text); /* It cannot contain a secret. */
     const struct log_field fields[] = {log_text("app", app->name), log_text("reason", text)};
-    report_log(app, LOG_LEVEL_ERROR, bytes_of_string("restarting the application"), fields, 2);
+    report_log(app, LOG_LEVEL_ERROR, bytes_of_string("restarting the app"), fields, 2);
 }

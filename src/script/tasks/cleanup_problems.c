@@ -39,9 +39,9 @@ static void list_failure(const struct script_host *host,
     int app_bytes = (int)strcspn(label, "/");
     const char *command = label + app_bytes + (label[app_bytes] == '/');
     problem_set_remedy(problems_add(list, PROBLEM_CLEANUP_FAILED, label,
-                                    "application \"%.*s\": cleanup command `%s` failed%s%s",
-                                    app_bytes, label, command,
-                                    has_cause ? ": " : " or was interrupted", failure->cause),
+                                    "app \"%.*s\": cleanup command `%s` failed%s%s", app_bytes,
+                                    label, command, has_cause ? ": " : " or was interrupted",
+                                    failure->cause),
                        "Unless the work runs on %s again, perform the cleanup there manually. Then "
                        "run moonkeeper cleanups clear %s",
                        host->node_id, host->node_id);
@@ -179,7 +179,7 @@ static void list_interruption(const struct app *app, const struct task_location 
         return;
     }
     problems_add(list, PROBLEM_CLEANUP_INTERRUPTED, subject,
-                 "application \"%s\": the deferred function at %s:%d was interrupted or skipped; "
+                 "app \"%s\": the deferred function at %s:%d was interrupted or skipped; "
                  "use mk.exec.defer for cleanup that must run",
                  app->name, at->file, at->line);
     app->host->unpublished = true;

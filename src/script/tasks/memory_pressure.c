@@ -171,7 +171,7 @@ void memory_pressure_check_health(const struct app *app, struct problems *out)
 {
     if (app->pressure.is_high && !app->is_exhausted) {
         problems_add(out, PROBLEM_APP_MEMORY_LOW, app->name,
-                     "application \"%s\" uses most of its %zu MiB of memory", app->name,
+                     "app \"%s\" uses most of its %zu MiB of memory", app->name,
                      app->memory.limit_bytes >> 20);
     }
 }

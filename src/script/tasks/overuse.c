@@ -58,8 +58,7 @@ void overuse_log_line(struct app *app, enum log_level level, struct bytes messag
     if (limit->last_suppressed > 0) {
         const struct log_field notice[] = {log_text("app", app->name),
                                            log_u64("lines", limit->last_suppressed)};
-        report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the application"),
-                   notice, 2);
+        report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the app"), notice, 2);
     }
     size_t size_bytes = message.size;
     for (size_t i = 0; i < fields_count; i++) {
@@ -169,11 +168,11 @@ void overuse_check_health(const struct app *app, struct problems *out)
     char suffix[LOCATION_SUFFIX_BYTES];
     if (now_us < o->limit_warning.until_us) {
         problems_add(out, PROBLEM_APP_LIMIT, app->name,
-                     "application \"%s\" has reached its limit of %" PRIu64 " %s%s", app->name,
-                     o->limit, o->resource, location_suffix(&o->limit_warning.at, suffix));
+                     "app \"%s\" has reached its limit of %" PRIu64 " %s%s", app->name, o->limit,
+                     o->resource, location_suffix(&o->limit_warning.at, suffix));
     }
     if (now_us < o->busy_warning.until_us) {
-        problems_add(out, PROBLEM_APP_BUSY, app->name, "application \"%s\" has %s%s", app->name,
-                     o->excess, location_suffix(&o->busy_warning.at, suffix));
+        problems_add(out, PROBLEM_APP_BUSY, app->name, "app \"%s\" has %s%s", app->name, o->excess,
+                     location_suffix(&o->busy_warning.at, suffix));
     }
 }

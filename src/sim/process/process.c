@@ -41,7 +41,7 @@ static void start_node(struct sim_process *p, struct node *n)
     sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_ROUND});
 }
 
-/* Returns false if an application fails to load. */
+/* Returns false if an app fails to load. */
 static bool open_scripts(struct sim_process *p)
 {
     struct errmsg errmsg = {{0}};

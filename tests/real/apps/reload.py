@@ -48,7 +48,7 @@ end, { grace_ms = 5000 })
 """
 
 
-# The same child process, owned by the application instead of a task.
+# The same child process, owned by the app instead of a task.
 APP_CHILD = """
 local mk = require "moonkeeper"
 local p = assert(mk.exec.spawn({ "sh", "-c", [[
@@ -58,7 +58,7 @@ local p = assert(mk.exec.spawn({ "sh", "-c", [[
 
 class Reload(unittest.TestCase):
     def start(self, text, election_ms=SHORT_ELECTION_MS):
-        """Starts a cluster with the given script source, or without an application if it is
+        """Starts a cluster with the given script source, or without an app if it is
         None."""
         self.cluster = Cluster(BINARY, n=1, election_ms=election_ms)
         self.addCleanup(self.cluster.__exit__, None, None, None)
@@ -108,7 +108,7 @@ class Reload(unittest.TestCase):
         os.kill(node.guardian_pid(), signal.SIGHUP)
         self.wait_log(node, "this is two")
         self.assertIn('generation=2 saved="from one"', self.log(node))
-        self.wait_log(node, "application loaded")
+        self.wait_log(node, "app loaded")
         self.write(SCRIPT.replace("GEN", "three"))
         os.kill(pid, signal.SIGHUP)
         self.wait_log(node, 'generation=3 saved="from two"')
@@ -150,7 +150,7 @@ class Reload(unittest.TestCase):
         self.assertEqual(reply["restart"], ["heartbeat_ms"])
         self.assertIn("setting changed; restart required", self.log(node))
 
-    def test_reload_starts_the_first_application(self):
+    def test_reload_starts_the_first_app(self):
         node = self.start(None)
         self.assertIn("n1 runs no apps", self.cli(node, "apps", "reload").stdout)
         self.write(FIRST)
@@ -196,7 +196,7 @@ class Reload(unittest.TestCase):
         self.assertRegex(done.stdout, r"(?m)^n1 +app +failed +1$")
         self.assertRegex(
             done.stderr,
-            r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running',
+            r'app "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running',
         )
         self.assertRegex(
             self.log(node), r"where=reload err=.*app.lua:2: attempt .*generation 1 is still running"
@@ -205,7 +205,7 @@ class Reload(unittest.TestCase):
         status = self.cli(node, "status").stdout
         self.assertRegex(
             status,
-            r'n1: cannot reload application "app", generation 1 is still running: \S*app.lua:2:',
+            r'n1: cannot reload app "app", generation 1 is still running: \S*app.lua:2:',
         )
         self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
@@ -219,7 +219,7 @@ class Reload(unittest.TestCase):
             done.stderr, r"(?s)reload: n1: .*n1\.lua:.*cannot restart until the file is valid"
         )
 
-    def test_failed_new_application_is_reported_until_fixed(self):
+    def test_failed_new_app_is_reported_until_fixed(self):
         node = self.start(None)
         wait_until(lambda: self.ready(node) == 200, TIMEOUT, "the node to be ready")
         self.write(
@@ -229,9 +229,7 @@ class Reload(unittest.TestCase):
         self.cluster.set_apps(app)
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 1)
         self.assertEqual(self.ready(node), 503)
-        self.assertRegex(
-            self.cli(node, "status").stdout, r'application "app" failed: config: .*ulr'
-        )
+        self.assertRegex(self.cli(node, "status").stdout, r'app "app" failed: config: .*ulr')
         self.assertEqual(self.failed_gauge(node), "1")
         self.cluster.set_apps(app.replace("ulr", "url"))
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
@@ -249,7 +247,7 @@ class Reload(unittest.TestCase):
         self.write("local = 1")
         node.kill(guardian=True)
         node.start()
-        alert = r'application "app" runs its last good source.*app.lua:1:'
+        alert = r'app "app" runs its last good source.*app.lua:1:'
         wait_until(lambda: re.search(alert, self.cli(node, "status").stdout), 60, "the alert")
         wait_until(lambda: self.log(node).count("this is one") == 2, 60, "the saved copy to run")
         self.assertEqual(self.cli(node, "kv", "put", "k", "v", "--timeout", "10s").returncode, 0)
@@ -275,7 +273,7 @@ class Reload(unittest.TestCase):
 
         def wait_reloads(count):
             wait_until(
-                lambda: self.log(node).count("application loaded") == count,
+                lambda: self.log(node).count("app loaded") == count,
                 TIMEOUT,
                 f"{count} reloads",
             )
@@ -323,7 +321,7 @@ class Reload(unittest.TestCase):
         self.reload_with(node, "", "d")
         self.wait_lines(expected)
 
-    def test_application_children_stop_gracefully(self):
+    def test_app_children_stop_gracefully(self):
         node = self.start_programs()
         self.reload_with(node, APP_CHILD, "a")
         self.wait_lines(["begin a"])

@@ -210,8 +210,7 @@ class Start(unittest.TestCase):
         config = self.config(apps='{ { script = "bundled:cron", config = %s } }' % jobs)
         self.assert_fails(
             USAGE,
-            "application cron: config: unknown key 'jobs[1].scedule';"
-            " did you mean 'schedule'?\n",
+            "app cron: config: unknown key 'jobs[1].scedule';" " did you mean 'schedule'?\n",
             "jobs[1].argv must have at least 1 element",
             config=config,
             flags=["--check"],
@@ -463,7 +462,7 @@ class Offline(unittest.TestCase):
             lint(
                 ERROR,
                 needs_settings,
-                "application a: ",
+                "app a: ",
                 "a.lua:2: unknown field mk.no_such",
                 flags=["-c", config],
             )

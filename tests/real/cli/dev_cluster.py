@@ -187,7 +187,7 @@ class Dev(unittest.TestCase):
             status = moonkeeper("status", "-e", f"127.0.0.1:{self.port}", "-o", "json").stdout
             return [app["app"] for app in json.loads(status)["nodes"][0]["apps"]]
 
-        wait_until(lambda: apps() == ["demo", "extra"], 20, "both applications")
+        wait_until(lambda: apps() == ["demo", "extra"], 20, "both apps")
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
 

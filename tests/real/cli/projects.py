@@ -171,7 +171,7 @@ class Lint(InDirectory):
         schema = 'require("moonkeeper").config.declare { n = { type = "integer" } }'
         self.write({"p/main.lua": schema, "p/settings.lua": "return { n = 'x' }"})
         self.expect(0, ["lint", "p"], "p: ok\n")
-        self.expect(2, ["lint", "p", "-c", "p/settings.lua"], "application p: config: n")
+        self.expect(2, ["lint", "p", "-c", "p/settings.lua"], "app p: config: n")
 
 
 @suite("default")

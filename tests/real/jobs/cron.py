@@ -270,7 +270,7 @@ class Cron(unittest.TestCase):
         )
         message = "config: unknown key 'jobs[1].schedul'; did you mean 'schedule'?"
         wait_until(
-            lambda: f'application "cron" failed: {message}'
+            lambda: f'app "cron" failed: {message}'
             in moonkeeper("status", "-e", f"127.0.0.1:{node.client}").stdout,
             10,
             "the error in the status",

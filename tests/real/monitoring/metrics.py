@@ -268,7 +268,7 @@ class FailedScripts(unittest.TestCase):
         status, text = get(node, "/readyz")
         self.assertEqual(status, 503)
         self.assertRegex(
-            text, r'(?m)^application "app" failed: \S*app.lua:2: attempt to perform arithmetic'
+            text, r'(?m)^app "app" failed: \S*app.lua:2: attempt to perform arithmetic'
         )
         self.assertEqual(get(node, "/livez")[0], 200)
         self.assertIn("app.lua:2:", get(node, "/status")[1])
@@ -276,11 +276,11 @@ class FailedScripts(unittest.TestCase):
         for subcommand, exit_code in ("status", 1), ("apps hooks", 0):
             done = self.cli(node, *subcommand.split())
             self.assertEqual(done.returncode, exit_code, done.stderr)
-            self.assertRegex(done.stdout, r'n1: application "app" failed: \S*app.lua:2:')
+            self.assertRegex(done.stdout, r'n1: app "app" failed: \S*app.lua:2:')
 
     def test_identical_failures_are_merged(self):
         node = self.start("error('no such thing')\n", n=3)
-        summary = r'(?m)^n1, n2, n3: application "app" failed: \S*app.lua:1: no such thing$'
+        summary = r'(?m)^n1, n2, n3: app "app" failed: \S*app.lua:1: no such thing$'
         wait_until(
             lambda: re.search(summary, self.cli(node, "status").stdout),
             10,
@@ -296,7 +296,7 @@ class FailedScripts(unittest.TestCase):
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
         self.assertRegex(
             self.cli(node, "status").stdout,
-            r'n1: application "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)',
+            r'n1: app "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)',
         )
         self.assertRegex(
             self.cli(node, "apps", "hooks").stdout,

@@ -12,7 +12,7 @@ from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
-# The spinning hook runs first and shares its application with the neighbor hook and the timer. It
+# The spinning hook runs first and shares its app with the neighbor hook and the timer. It
 # is registered again each time, because ten failures would disable it.
 SCRIPT = """
 local mk = require "moonkeeper"

@@ -200,8 +200,7 @@ t.describe("while the holder of removed work is cut off [slow]", function()
     t.eq(#list_runs "kept", 2)
     for _, node in ipairs { first, leader } do
       t.eq(list_reports(node), {
-        'warning: application "app": singleton new waits until singleton old has ended on n'
-          .. second,
+        'warning: app "app": singleton new waits until singleton old has ended on n' .. second,
       })
     end
     t.ok(c:wait_rollout "app")

@@ -247,13 +247,13 @@ n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
 n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
 
 cluster c: 3 of 3 nodes reachable, quorum is 2
-application "a" differs between nodes: version 1 (h1) on n1; missing on n2
+app "a" differs between nodes: version 1 (h1) on n1; missing on n2
   hint: This is expected during a rollout. To follow it, run moonkeeper apps list
-application "b" differs between nodes: local (h2) on n1, n3; local (h3) on n2
+app "b" differs between nodes: local (h2) on n1, n3; local (h3) on n2
   hint: To run the same app on every node, use moonkeeper apps deploy instead of node.lua
-note: application "a" has failed on 1 unauthenticated request
+note: app "a" has failed on 1 unauthenticated request
   hint: To see the errors, run moonkeeper apps logs a
-note: application "b" has failed on 3 unauthenticated requests
+note: app "b" has failed on 3 unauthenticated requests
   hint: To see the errors, run moonkeeper apps logs b
 ]]
   end)
@@ -650,8 +650,8 @@ n1|d|unchanged<good>|-
 NODE|APP|OUTCOME|>GENERATION
 n2|a|failed<bad>|1
 n2|b|failed<bad>|-
-error (invalid): application "a": broken; generation 1 is still running
-error (invalid): application "b" is not running: missing
+error (invalid): app "a": broken; generation 1 is still running
+error (invalid): app "b" is not running: missing
 ! n3 was not reloaded, because n2 failed.
 exit 1
 ]]

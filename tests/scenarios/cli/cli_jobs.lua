@@ -324,7 +324,7 @@ $ cron simulate --limit=x
 usage: --limit must be a non-negative integer, got "x"
 exit 2
 $ cron simulate --config=none
-error (not_found): none: no application defines jobs
+error (not_found): none: no app defines jobs
 exit 1
 $ cron simulate --config=broken
 error (invalid): broken: apps[1].config.jobs[1]: cron expression 'x': found 1 field, expected 5: minute, hour,

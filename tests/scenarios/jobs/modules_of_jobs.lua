@@ -92,8 +92,8 @@ check(
   "reports a leader that takes no backups",
   [=[
 > m.start("last", mk.cron.parse "* * * * *") return node.check()
-{backup={after_ms=5000 cause=the leader n2 is not taking backups remedy=Check that the leader runs this
-    application, and see its log}}
+{backup={after_ms=5000 cause=the leader n2 is not taking backups remedy=Check that the leader runs this app,
+    and see its log}}
 > node.answers = { n2 = true } return node.check()
 {}
 > node.answers, node.keys.last = {}, { at_ms = NOW, file = "f" } return node.check()

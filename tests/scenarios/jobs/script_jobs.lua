@@ -71,7 +71,7 @@ local function metric(c, id, series)
   return c:node(id):metrics()["moonkeeper_script_" .. series]
 end
 
--- Stops all applications on the leader and returns the ID of a follower.
+-- Stops all apps on the leader and returns the ID of a follower.
 local function unload_leader(c)
   local id = c:wait_leader().id
   t.ok(

@@ -186,12 +186,12 @@ info: singleton released {reason=too slow singleton=a}
 history: singleton_released info n1 released the singleton a: too slow
 > set("check", "raise") state(6)
 {state=unhealthy}
-problem app/singleton/a error: application "app": singleton a is not running on any node; on this node, the
-    health check raised an error: check failed (at tests/scenarios/scripts/singleton_states.lua:12). Make sure
-    that the cluster has a quorum and that one node passes the health check
-problem app/singleton_health/a warning: application "app": this node cannot hold singleton a: the health check
-    raised an error: check failed (at tests/scenarios/scripts/singleton_states.lua:12). Repair the host, or
-    exclude it with `nodes`
+problem app/singleton/a error: app "app": singleton a is not running on any node; on this node, the health
+    check raised an error: check failed (at tests/scenarios/scripts/singleton_states.lua:12). Make sure that
+    the cluster has a quorum and that one node passes the health check
+problem app/singleton_health/a warning: app "app": this node cannot hold singleton a: the health check raised
+    an error: check failed (at tests/scenarios/scripts/singleton_states.lua:12). Repair the host, or exclude
+    it with `nodes`
 > c:allow_errors "work failed" set("work", "fail") delete "check" state(3.2)
 {holder=n1 state=running}
 info: singleton health changed {healthy=true singleton=a}
@@ -203,10 +203,10 @@ history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released error n1 released the singleton a: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7)
 history: singleton_acquired info n1 acquired the singleton a
-problem app warning: application "app": singleton a: work failed (at
-    tests/scenarios/scripts/singleton_states.lua:7) (total errors: 1). Run moonkeeper apps logs to see the
-    traceback. This warning ends two minutes after the last error
-problem app/singleton_error/a warning: application "app": singleton a has failed on this node: work failed (at
+problem app warning: app "app": singleton a: work failed (at tests/scenarios/scripts/singleton_states.lua:7)
+    (total errors: 1). Run moonkeeper apps logs to see the traceback. This warning ends two minutes after the
+    last error
+problem app/singleton_error/a warning: app "app": singleton a has failed on this node: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7). See moonkeeper apps logs, repair the host, and then run
     moonkeeper singletons reset a
 problem app/singleton/a is gone
@@ -223,11 +223,11 @@ history: singleton_released error n1 released the singleton a: work failed (at
 history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released error n1 released the singleton a: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7)
-problem app warning: application "app": singleton a: work failed (at
-    tests/scenarios/scripts/singleton_states.lua:7) (total errors: 3). Run moonkeeper apps logs to see the
-    traceback. This warning ends two minutes after the last error
-problem app/singleton/a error: application "app": singleton a is not working on any node; it has failed on n1:
-    work failed (at tests/scenarios/scripts/singleton_states.lua:7). Repair one of its hosts; it is retried
+problem app warning: app "app": singleton a: work failed (at tests/scenarios/scripts/singleton_states.lua:7)
+    (total errors: 3). Run moonkeeper apps logs to see the traceback. This warning ends two minutes after the
+    last error
+problem app/singleton/a error: app "app": singleton a is not working on any node; it has failed on n1: work
+    failed (at tests/scenarios/scripts/singleton_states.lua:7). Repair one of its hosts; it is retried
     automatically. See moonkeeper events for all attempts, and moonkeeper apps logs for their output
 > set("work", "resign") state(4)
 {holder=n1 state=running}

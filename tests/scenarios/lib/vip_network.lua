@@ -42,7 +42,7 @@ end
 function Network:problems(node)
   local causes = {}
   for _, problem in ipairs(t.ok(self.c:node(node):status()).problems) do
-    causes[#causes + 1] = problem.cause:gsub('^application "%l+": ', "")
+    causes[#causes + 1] = problem.cause:gsub('^app "%l+": ', "")
   end
   return table.concat(causes, "\n")
 end

@@ -202,7 +202,7 @@ t.describe("a script's problem", function()
         severity = "error",
         impact = "work",
         subject = "eval/job",
-        cause = 'application "eval": failed',
+        cause = 'app "eval": failed',
         remedy = "Retry",
       },
     })

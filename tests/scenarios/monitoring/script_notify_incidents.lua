@@ -45,7 +45,7 @@ t.it("a message names the cluster and the node", function()
   set_problem(c, 1, "error")
   t.eq(sent_after(c, 5000), OPEN)
   local cluster = c:node(1):eval "return mk.info().cluster"
-  t.eq(notices.received(c)[1].text, ('[%s] n1: error: application "app": broken'):format(cluster))
+  t.eq(notices.received(c)[1].text, ('[%s] n1: error: app "app": broken'):format(cluster))
   t.match(c:http_requests(notices.URL)[1].body, '"node":"n1"')
 end)
 

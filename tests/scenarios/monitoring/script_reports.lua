@@ -22,9 +22,9 @@ warn: cron: failed {attempt=1 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_failed_attempts_total{name="j"} 1
 metric cron_last_duration_seconds{name="j"} 2
-problem app/j warning: application "app": job j did not succeed on n1 (failed): exited with code 3. See
-    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
-    deployment caused the failure, run moonkeeper apps rollback app
+problem app/j warning: app "app": job j did not succeed on n1 (failed): exited with code 3. See moonkeeper
+    cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused
+    the failure, run moonkeeper apps rollback app
 > wait(10) fields(record "j", "counts queued") show(record "j".cursor.next_ms)
 {counts={failed=1} queued=0}
 1700000160000
@@ -33,18 +33,18 @@ warn: cron: failed {attempt=2 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_failed_attempts_total{name="j"} 2
 metric cron_runs_total{name="j",outcome="failed"} 1
-problem app/j error: application "app": job j did not succeed on n1 (failed): exited with code 3. See
-    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
-    deployment caused the failure, run moonkeeper apps rollback app
+problem app/j error: app "app": job j did not succeed on n1 (failed): exited with code 3. See moonkeeper cron
+    history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused the
+    failure, run moonkeeper apps rollback app
 > c:program("j", { run_ms = 70000 }) wait(110)
 46s run: j j 1
 warn: cron: skipped {attempt=0 job=j slot=2023-11-14T22:17:00Z}
 history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an earlier run had not finished
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="skipped"} 1
-problem app/j error: application "app": job j is behind schedule because its run 2023-11-14T22:16:00Z is still
-    in progress on n1. See moonkeeper cron history j --prefix own. If the run hangs, use moonkeeper cron
-    cancel j --prefix own, and set timeout_ms
+problem app/j error: app "app": job j is behind schedule because its run 2023-11-14T22:16:00Z is still in
+    progress on n1. See moonkeeper cron history j --prefix own. If the run hangs, use moonkeeper cron cancel j
+    --prefix own, and set timeout_ms
 > wait(10)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -62,9 +62,9 @@ metric cron_failed_attempts_total{name="j"} 3
 metric cron_last_duration_seconds{name="j"} 60
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="killed"} 1
-problem app/j warning: application "app": job j did not succeed on n1 (killed): the next run was due. See
-    moonkeeper cron history j --prefix own. If the run hangs, use moonkeeper cron cancel j --prefix own, and
-    set timeout_ms
+problem app/j warning: app "app": job j did not succeed on n1 (killed): the next run was due. See moonkeeper
+    cron history j --prefix own. If the run hangs, use moonkeeper cron cancel j --prefix own, and set
+    timeout_ms
 > job.timeout_ms, job.schedule = 3000, "@yearly" start { prefix = "own", jobs = { job } } wait(70)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:19:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -81,8 +81,8 @@ history: run_failed error job j did not succeed on n1: exceeded the time limit o
 metric cron_failed_attempts_total{name="j"} 4
 metric cron_last_duration_seconds{name="j"} 3
 metric cron_runs_total{name="j",outcome="timeout"} 1
-problem app/j error: application "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000
-    ms. See moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
+problem app/j error: app "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000 ms. See
+    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
     deployment caused the failure, run moonkeeper apps rollback app
 > job.argv = { "missing" } start { prefix = "own", jobs = { job } } request() wait(1)
 warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
@@ -92,10 +92,10 @@ history: run_failed error job j did not succeed on n1: not_found: cannot run mis
 metric cron_failed_attempts_total{name="j"} 5
 metric cron_last_duration_seconds{name="j"} 0
 metric cron_runs_total{name="j",outcome="failed"} 2
-problem app/j error: application "app": job j did not succeed on n1 (failed): not_found: cannot run missing:
-    the scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j --prefix
-    own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused the failure, run
-    moonkeeper apps rollback app
+problem app/j error: app "app": job j did not succeed on n1 (failed): not_found: cannot run missing: the
+    scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j --prefix own.
+    To try again, use moonkeeper cron run j --prefix own. If a deployment caused the failure, run moonkeeper
+    apps rollback app
 > start { prefix = "own", jobs = {} } wait(1) show(record "j".is_removed)
 true
 metric cron_failed_attempts_total{name="j"} is gone
@@ -141,9 +141,9 @@ warn: cron: clock moved backward; resuming from the current time {before=2023-11
     clock=2023-11-14T22:14:06Z job=j}
 > c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
 warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1}
-problem app/j error: application "app": job j is overdue: no run has succeeded since it was due. See
-    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
-    run moonkeeper apps rollback app
+problem app/j error: app "app": job j is overdue: no run has succeeded since it was due. See moonkeeper cron
+    history j. To try again, use moonkeeper cron run j. If a deployment caused the failure, run moonkeeper
+    apps rollback app
 > c:set_wall(nil, 1700000040000 + 2 * 3600000) wait(11)
 6s run: j 2023-11-15T00:00:00Z
 warn: cron: clock moved backward {seconds=165630}
@@ -168,24 +168,24 @@ config: tz: invalid time zone name '../x'; expected a name such as Europe/Berlin
 error: backup: failed {reason=moonkeeper backup: not_found: cannot run sh: the scenario has no such program
     (c:program("sh", { ... })) retry_in_ms=60000}
 metric backup_failed_total 1
-problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup:
-    not_found: cannot run sh: the scenario has no such program (c:program("sh", { ... })). Check the upload
-    command and the leader's backup directory (permissions, free space)
+problem app/backup error: app "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup: not_found:
+    cannot run sh: the scenario has no such program (c:program("sh", { ... })). Check the upload command and
+    the leader's backup directory (permissions, free space)
 > c:program("sh", { run_ms = 1000, code = 1, stderr = "full\n" }) is_quiet.sh = true wait(61)
 info: full {program=moonkeeper backup stream=output}
 error: backup: failed {reason=moonkeeper backup failed (1); for its output, run moonkeeper apps logs app
     retry_in_ms=120000}
 metric backup_failed_total 2
 metric backup_last_duration_seconds 1
-problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup failed
-    (1); for its output, run moonkeeper apps logs app. Check the upload command and the leader's backup
-    directory (permissions, free space)
+problem app/backup error: app "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup failed (1); for
+    its output, run moonkeeper apps logs app. Check the upload command and the leader's backup directory
+    (permissions, free space)
 > c:program("sh", {}) wait(123)
 error: backup: failed {reason=moonkeeper backup timed out retry_in_ms=240000}
 metric backup_failed_total 3
 metric backup_last_duration_seconds 2
-problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup timed
-    out. Check the upload command and the leader's backup directory (permissions, free space)
+problem app/backup error: app "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup timed out. Check
+    the upload command and the leader's backup directory (permissions, free space)
 > c:program("sh", { run_ms = 1000, stdout = "d/file\n" }) c:program("up", { run_ms = 1000 })
 >> is_quiet.sh = false
 >> wait(243)
@@ -203,8 +203,8 @@ problem app/backup is gone
 error: backup: failed {reason=up failed (2) retry_in_ms=60000}
 metric backup_failed_total 4
 metric backup_last_duration_seconds 0
-problem app/backup error: application "app": no backup since 2023-11-14T22:21:03Z: up failed (2). Check the
-    upload command and the leader's backup directory (permissions, free space)
+problem app/backup error: app "app": no backup since 2023-11-14T22:21:03Z: up failed (2). Check the upload
+    command and the leader's backup directory (permissions, free space)
 ]=]
 )
 
@@ -255,8 +255,8 @@ metric tasks_failed_attempts_total{kind="bad",queue="tasks"} 3
 metric tasks_failed_total 1
 metric tasks_retained_failures{kind="bad",queue="tasks"} 1
 metric tasks_runs_total{kind="bad",outcome="failed"} 1
-problem app/failed/tasks/bad warning: application "app": 1 task of kind bad failed, most recently: exited with
-    code 3. See moonkeeper tasks list --state failed --kind bad, and retry or purge the tasks
+problem app/failed/tasks/bad warning: app "app": 1 task of kind bad failed, most recently: exited with code 3.
+    See moonkeeper tasks list --state failed --kind bad, and retry or purge the tasks
 > submit({ kind = "ok", timeout_ms = 100 }, 3)
 {attempt=1 error=exceeded the time limit of 100 ms failures=1 output=out err signal=TERM state=failed}
 0s run: ok ""
@@ -268,8 +268,8 @@ metric tasks_failed_total 2
 metric tasks_last_duration_seconds{kind="ok"} 0
 metric tasks_retained_failures{kind="ok",queue="tasks"} 1
 metric tasks_runs_total{kind="ok",outcome="failed"} 1
-problem app/failed/tasks/ok warning: application "app": 1 task of kind ok failed, most recently: exceeded the
-    time limit of 100 ms. See moonkeeper tasks list --state failed --kind ok, and retry or purge the tasks
+problem app/failed/tasks/ok warning: app "app": 1 task of kind ok failed, most recently: exceeded the time
+    limit of 100 ms. See moonkeeper tasks list --state failed --kind ok, and retry or purge the tasks
 > submit({ argv = { "missing" } }, 2)
 {attempt=1 error=not_found: cannot run missing: the scenario has no such program (c:program("missing", { ...
     })) failures=1 state=failed}
@@ -280,16 +280,15 @@ metric tasks_failed_attempts_total{kind="(none)",queue="tasks"} 1
 metric tasks_failed_total 3
 metric tasks_retained_failures{kind="(none)",queue="tasks"} 1
 metric tasks_runs_total{kind="(none)",outcome="failed"} 1
-problem app/failed/tasks/(none) warning: application "app": 1 task without a kind failed, most recently:
-    not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... })). See
-    moonkeeper tasks list --state failed --kind '(none)', and retry or purge the tasks
+problem app/failed/tasks/(none) warning: app "app": 1 task without a kind failed, most recently: not_found:
+    cannot run missing: the scenario has no such program (c:program("missing", { ... })). See moonkeeper tasks
+    list --state failed --kind '(none)', and retry or purge the tasks
 > submit({ kind = "ok", labels = { "gpu" } }, 9)
 {attempt=0 state=queued}
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 8
 metric tasks_queued{kind="ok",queue="tasks"} 1
-problem app/stranded/tasks/ok error: application "app": 1 task of kind ok in the queue cannot run on any
-    online node. Start a node with the required label and kind, or use moonkeeper tasks cancel --state queued
-    --kind ok
+problem app/stranded/tasks/ok error: app "app": 1 task of kind ok in the queue cannot run on any online node.
+    Start a node with the required label and kind, or use moonkeeper tasks cancel --state queued --kind ok
 > c:propose("mk.jobs", "cancel", { queue = "tasks", id = id }) wait(4)
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 0
 metric tasks_queued{kind="ok",queue="tasks"} 0
@@ -347,16 +346,16 @@ warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
 warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
 error: notify: giving up on event {id=b reason=status 400}
 metric notify_given_up_total 1
-problem app/delivery error: application "app": notifications cannot be delivered: status 400. Repair the
-    receiver, or correct its url, headers or argv
+problem app/delivery error: app "app": notifications cannot be delivered: status 400. Repair the receiver, or
+    correct its url, headers or argv
 > reply(400) add "c" add "d" wait(1) show(get "own/events/d".state, get "own/dead/c", get "own/dead/d".reason)
 rejected nil status 400
 0s POST http://hook/ c
 0s POST http://hook/ d
 error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400}
 metric notify_dead_letters_total 2
-problem app/dead_letters error: application "app": the receiver has rejected events permanently. Inspect and
-    then delete the keys under own/dead/
+problem app/dead_letters error: app "app": the receiver has rejected events permanently. Inspect and then
+    delete the keys under own/dead/
 problem app/delivery is gone
 > delete "own/dead/d" set("own/events/x", { id = "y" }) wait(1)
 warn: notify: ignoring invalid event record {key=own/events/x}
@@ -373,8 +372,8 @@ info: notify: event delivered {id=g text=g}
 0s POST http://hook/ h
 error: notify: event rejected permanently {id=h key=own/dead/h reason=status 400 suppressed=1}
 metric notify_dead_letters_total 3
-problem app/dead_letters error: application "app": the receiver has rejected events permanently. Inspect and
-    then delete the keys under own/dead/
+problem app/dead_letters error: app "app": the receiver has rejected events permanently. Inspect and then
+    delete the keys under own/dead/
 ]=]
 )
 
@@ -393,9 +392,9 @@ warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: ex
 info: oh {program=hook stream=output}
 warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3; for its output, run
     moonkeeper apps logs app retry_in_ms=2000 subscription=f}
-problem app/subscription:f warning: application "app": cannot deliver subscription f: the receiver did not
-    accept f-INDEX-1: exit code 3; for its output, run moonkeeper apps logs app. Fix the handler or the
-    service that it calls. The batch is retried.
+problem app/subscription:f warning: app "app": cannot deliver subscription f: the receiver did not accept
+    f-INDEX-1: exit code 3; for its output, run moonkeeper apps logs app. Fix the handler or the service that
+    it calls. The batch is retried.
 > c:program("hook", { run_ms = 1 }) wait(2)
 1s run: hook ""
 problem app/subscription:f is gone
@@ -414,17 +413,17 @@ observe(
 >> entry = { address = "10.9.0.1/24", interface = "eth0", check = { http = "http://app/" } }
 >> start { addresses = { entry } }
 >> wait(5)
-problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link
-    set dev eth0` failed with exit status 2: not permitted. Repair the service or the interface; under
-    systemd, install conf/systemd/vip.conf
+problem app/singleton_health/vip/10.9.0.1 warning: app "app": this node cannot hold 10.9.0.1: `ip link set dev
+    eth0` failed with exit status 2: not permitted. Repair the service or the interface; under systemd,
+    install conf/systemd/vip.conf
 > failing = "link show" wait(4)
 warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
-problem app/singleton/vip/10.9.0.1 error: application "app": singleton vip/10.9.0.1 is not running on any
-    node; on this node, `ip -oneline link show dev eth0` failed with exit status 2: not permitted. Make sure
-    that the cluster has a quorum and that one node passes the health check
-problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip
-    -oneline link show dev eth0` failed with exit status 2: not permitted. Repair the service or the
-    interface; under systemd, install conf/systemd/vip.conf
+problem app/singleton/vip/10.9.0.1 error: app "app": singleton vip/10.9.0.1 is not running on any node; on
+    this node, `ip -oneline link show dev eth0` failed with exit status 2: not permitted. Make sure that the
+    cluster has a quorum and that one node passes the health check
+problem app/singleton_health/vip/10.9.0.1 warning: app "app": this node cannot hold 10.9.0.1: `ip -oneline
+    link show dev eth0` failed with exit status 2: not permitted. Repair the service or the interface; under
+    systemd, install conf/systemd/vip.conf
 > failing, entry.check = "none", { argv = { "probe" } }
 >> is_quiet.probe = true
 >> c:program("probe", { run_ms = 1, code = 1 })
@@ -432,17 +431,16 @@ problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node 
 >> start { addresses = { entry } }
 >> wait(5)
 warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
-problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `probe`
-    failed with exit status 1. Repair the service or the interface; under systemd, install
-    conf/systemd/vip.conf
+problem app/singleton_health/vip/10.9.0.1 warning: app "app": this node cannot hold 10.9.0.1: `probe` failed
+    with exit status 1. Repair the service or the interface; under systemd, install conf/systemd/vip.conf
 problem app/singleton/vip/10.9.0.1 is gone
 > c:program("probe", { run_ms = 1 }) wait(4)
 info: singleton health changed {healthy=true singleton=vip/10.9.0.1}
 info: singleton acquired {singleton=vip/10.9.0.1}
 info: vip: address assigned {address=10.9.0.1/24 interface=eth0}
 history: singleton_acquired info n1 acquired the singleton vip/10.9.0.1
-problem app/10.9.0.1 error: application "app": cannot announce 10.9.0.1: `moonkeeper announce` failed with
-    exit status 1. Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf
+problem app/10.9.0.1 error: app "app": cannot announce 10.9.0.1: `moonkeeper announce` failed with exit status
+    1. Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf
 problem app/singleton_health/vip/10.9.0.1 is gone
 > c:program("sh", { run_ms = 1 }) is_quiet.sh = false wait(9)
 1s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0

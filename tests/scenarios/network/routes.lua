@@ -95,7 +95,7 @@ t.describe("a route", function()
       ["/status"] = "path /status is reserved",
       ["/kv/mine"] = "path /kv/mine is reserved",
       ["/"] = "path / is reserved",
-      ["/any"] = "application 'routes' already handles %* /any",
+      ["/any"] = "app 'routes' already handles %* /any",
       ["any"] = "must start with a slash",
       ["/:"] = "must be followed by a name",
       ["/*a/b"] = "must be the last segment",
@@ -217,7 +217,7 @@ t.describe("a streaming response", function()
 end)
 
 t.describe("routes", function()
-  t.it("are removed with their application", function(mode)
+  t.it("are removed with their app", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function()
       return node:http("GET", "/any").status == 200

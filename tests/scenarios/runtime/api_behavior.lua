@@ -92,13 +92,13 @@ observe(
 >>   end, { interval_ms = 60000, prefix = "problem" })]] }
 > set("problem", "late") wait(2)
 > wait(2)
-problem app/key error: application "app": late. Fix it
+problem app/key error: app "app": late. Fix it
 > set("problem", "unknown") wait(2)
 > delete "problem" wait(0.5)
 problem app/key is gone
 > set("problem", "late") wait(2)
 > set("problem", "now") wait(0.5)
-problem app/key error: application "app": now. Fix it
+problem app/key error: app "app": now. Fix it
 ]=]
 )
 
@@ -128,15 +128,15 @@ info: delete {key=a/1 last=true}
 warn: subscription handler failed {err=not now retry_in_ms=2000 subscription=s}
 info: delete {key=a/1 last=true}
 warn: subscription handler failed {err=not now retry_in_ms=3000 subscription=s}
-problem app/subscription:s warning: application "app": cannot deliver subscription s: not now. Fix the handler
-    or the service that it calls. The batch is retried.
+problem app/subscription:s warning: app "app": cannot deliver subscription s: not now. Fix the handler or the
+    service that it calls. The batch is retried.
 > delete "fail" wait(4)
 info: delete {key=a/1 last=true}
 info: set {key=a/3 last=true}
 problem app/subscription:s is gone
 > c:propose("kv", "unsubscribe", { name = "s" }) set("a/4", 1) wait(10)
-problem app/subscription:s warning: application "app": cannot deliver subscription s: not_found: subscription
-    s does not exist. Remove the subscription from the application, or restart the application.
+problem app/subscription:s warning: app "app": cannot deliver subscription s: not_found: subscription s does
+    not exist. Remove the subscription from the app, or restart the app.
 > c:propose("kv", "subscribe", { name = "s", prefix = "a/", app = "app", max_bytes = 9999, on_full = "drop" })
 >> set("a/5", 1)
 >> wait(4)

@@ -1,4 +1,4 @@
--- Needs a module that is found only on the lua_path of its application.
+-- Needs a module that is found only on the lua_path of its app.
 local mk = require "moonkeeper"
 local greeting = require "greeting"
 

@@ -246,7 +246,7 @@ function ops.channel(_, count, capacity)
 end
 
 -- A timer created inside a scope or a while_leader block belongs to it and runs in its context. Other timers
--- belong to the application; their number is capped because they could be created faster than they
+-- belong to the app; their number is capped because they could be created faster than they
 -- finish.
 local pending = 0
 

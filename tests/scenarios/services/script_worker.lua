@@ -517,7 +517,7 @@ t.it("a preferred node that is not a member is one warning until it is corrected
   local workers = { worker("a", { prefer = prefer }), worker("b", { prefer = prefer }) }
   local c <close> = start(workers, { a = {}, b = {} }, 1)
   c:run_for(2000)
-  t.eq(problems(c, 1), 'application "worker": singleton worker/a prefers m2, which is not a member')
+  t.eq(problems(c, 1), 'app "worker": singleton worker/a prefers m2, which is not a member')
   prefer[2] = nil
   t.ok(c:reload(1, { scripts = { "bundled:worker" }, config = { workers = workers } }))
   c:run_for(2000)

@@ -30,8 +30,7 @@ static void blocked_script_thread_ends_readiness(void **state)
     assert_null(problems_find_critical(&n->health.problems));
     assert_true(cluster_run(c, 3 * SECOND));
     assert_int_equal(problems_find_critical(&n->health.problems)->code, PROBLEM_SCRIPTS_BLOCKED);
-    assert_non_null(
-        strstr(problems_find_critical(&n->health.problems)->cause, "by application billing"));
+    assert_non_null(strstr(problems_find_critical(&n->health.problems)->cause, "by app billing"));
     script_host_run(n->scripts);
     assert_true(cluster_run(c, SECOND));
     assert_null(problems_find_critical(&n->health.problems));

@@ -1,4 +1,4 @@
-/* Tests script_check_app(), which validates an application's configuration without a node. */
+/* Tests script_check_app(), which validates an app's configuration without a node. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

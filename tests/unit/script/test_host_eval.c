@@ -90,7 +90,7 @@ static void eval_takes_arguments_and_shares_app_globals(void **state)
     eval(&f, &a, "nobody", "1");
     settle(&f);
     assert_int_equal(a.err, ERR_NOT_FOUND);
-    assert_non_null(strstr(a.message, "unknown application 'nobody'"));
+    assert_non_null(strstr(a.message, "unknown app 'nobody'"));
     buffer_close(&a.results);
     fixture_close(&f);
 }

@@ -403,7 +403,7 @@ static void host_shutdown_leaks_no_process(void **state)
     struct rig rig;
     run_script(&rig, "say('pid ' .. spawn({ 'sleep', '100' }).pid)\n");
     pid_t pid = pid_after(&rig, "pid ");
-    assert_int_equal(kill(pid, 0), 0); /* The process belongs to the application. */
+    assert_int_equal(kill(pid, 0), 0); /* The process belongs to the app. */
     rig_close(&rig);
     assert_int_equal(kill(pid, 0), -1);
     assert_int_equal(errno, ESRCH);

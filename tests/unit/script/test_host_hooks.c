@@ -699,7 +699,7 @@ static void hook_list_is_encoded_only_after_a_change(void **state)
     }
 }
 
-/* Asserts the state of the only application, and its error text unless error_part is NULL. */
+/* Asserts the state of the only app, and its error text unless error_part is NULL. */
 static void assert_app(struct fixture *f, const char *expected, const char *error_part)
 {
     struct slice apps = script_host_apps(f->host);

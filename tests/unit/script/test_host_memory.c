@@ -1,5 +1,5 @@
 /* Fails each allocation of a Lua state in turn. The host must not crash or leak (checked under
- * AddressSanitizer), and other applications must keep running. */
+ * AddressSanitizer), and other apps must keep running. */
 #include "host_fixture.h"
 
 static const char *const script =

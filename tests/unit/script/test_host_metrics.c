@@ -146,8 +146,8 @@ static void invalid_metrics_are_rejected(void **state)
     assert_logged(&f, "label must not contain NUL bytes");
     assert_logged(&f, "unknown option 'helpp'");
     assert_logged(&f, "option buckets must be a list of ascending numbers");
-    assert_logged(&f, "metric 'taken' is already registered as a gauge by application 'first'");
-    assert_logged(&f, "metric 'mine' is already registered as a gauge by application 'app'");
+    assert_logged(&f, "metric 'taken' is already registered as a gauge by app 'first'");
+    assert_logged(&f, "metric 'mine' is already registered as a gauge by app 'app'");
     assert_logged(&f, "counter increment must not be negative");
     assert_logged(&f, "moonkeeper.counter expected");
     fixture_close(&f);

@@ -62,7 +62,7 @@ static void reload_apps(struct fixture *f, struct replies *a, const struct scrip
                      .apps = apps, .apps_count = count, .force = true, .done = on_done, .ctx = a});
 }
 
-/* Reloads the only application and runs the host until it is idle. */
+/* Reloads the only app and runs the host until it is idle. */
 static void reload_with(struct fixture *f, struct replies *a, const char *source)
 {
     const struct script_app app = {.name = "app", .path = "test.lua", .source = source};

@@ -303,10 +303,7 @@ function Consumer:run()
       error(err, 0)
     end
     if err.code ~= "fenced" then
-      self:report(
-        tostring(err),
-        "Remove the subscription from the application, or restart the application."
-      )
+      self:report(tostring(err), "Remove the subscription from the app, or restart the app.")
       self:await_recreation()
     end
   end

@@ -39,7 +39,7 @@ local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
 local claiming = {} -- leases whose holder.claim() is in progress, by ID
-local app_stop -- set to {at_ms, err, is_restart} when the application begins to stop
+local app_stop -- set to {at_ms, err, is_restart} when the app begins to stop
 
 local function lost_error(lease)
   return core.error("fenced", lease.description .. " was lost")
@@ -219,7 +219,7 @@ function holder.run(lease, fn, ...)
   if lease.work then
     error("cannot run a second function under the same lease", 2)
   end
-  -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
+  -- A lease that is requested after the app has begun to stop, for example by a shutdown hook, can
   -- still be used.
   local err
   if app_stop and lease.granted_ms < app_stop.at_ms then
@@ -260,12 +260,12 @@ function holder.is_app_stopping()
   return app_stop ~= nil
 end
 
--- Returns true if the application is stopping and a new generation will replace it on this node.
+-- Returns true if the app is stopping and a new generation will replace it on this node.
 function holder.is_app_restarting()
   return app_stop ~= nil and app_stop.is_restart
 end
 
--- Stops the work under all of the application's leases and waits until those leases are released.
+-- Stops the work under all of the app's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
   app_stop = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
   -- No work can start under these, because a candidate checks is_app_stopping() after its claim.

@@ -72,7 +72,7 @@ local function spawn_app_loop(name)
   local participant = require("moonkeeper.apps.manager.participant").new(instance)
   instances[name] = instance
   participants[name] = participant
-  loop.spawn("application " .. name, function()
+  loop.spawn("app " .. name, function()
     if instance:app() then
       serve_restart(instance)
     end

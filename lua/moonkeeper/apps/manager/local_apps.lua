@@ -32,11 +32,7 @@ local records ---@type table<string, local_apps.Record>? By app name. Nil until 
 local function read_saved_copy(name)
   local saved, err = kept_files.read(host.SAVED_APPS_DIR .. name, core.msgpack.decode)
   if err and err.code ~= "not_found" then
-    core.log(
-      "warn",
-      "cannot read the saved copy of the application",
-      { name = name, err = tostring(err) }
-    )
+    core.log("warn", "cannot read the saved copy of the app", { name = name, err = tostring(err) })
   end
   local is_valid = type(saved) == "table" and type(saved.path) == "string"
   if not is_valid or outdated.has_source(saved) then
@@ -55,7 +51,7 @@ local function write_saved_copy(name, record)
   host.set_problem(
     "history_not_saved",
     "app/" .. name,
-    err and ('cannot save the fallback copy of application "%s": %s'):format(name, err)
+    err and ('cannot save the fallback copy of app "%s": %s'):format(name, err)
   )
   if err then
     return record.rewrite:postpone()
@@ -190,7 +186,7 @@ local function report_fallback(name, record)
   local app = host.app(name)
   local cause
   if app and app.kind == "fallback" then
-    cause = ('application "%s" runs its last good source, because the current one failed: %s'):format(
+    cause = ('app "%s" runs its last good source, because the current one failed: %s'):format(
       name,
       record.failure
     )

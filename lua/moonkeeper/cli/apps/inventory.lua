@@ -139,12 +139,7 @@ function inventory.print_differences(cluster)
   for _, name in ipairs(names) do
     local variants = list_variants(cluster, name, deployed[name])
     if #variants > 1 then
-      cli.alert(
-        "warn",
-        'application "%s" differs between nodes: %s',
-        name,
-        table.concat(variants, "; ")
-      )
+      cli.alert("warn", 'app "%s" differs between nodes: %s', name, table.concat(variants, "; "))
       if deployed[name] then
         cli.printf "  hint: This is expected during a rollout. To follow it, run moonkeeper apps list"
       else
@@ -167,7 +162,7 @@ function inventory.print_anonymous_errors(cluster)
     end
     if count > 0 then
       cli.printf(
-        'note: application "%s" has failed on %d unauthenticated %s',
+        'note: app "%s" has failed on %d unauthenticated %s',
         name,
         count,
         count == 1 and "request" or "requests"

@@ -27,13 +27,9 @@ end
 
 local function describe_failure(app)
   if not is_running(app) then
-    return ('application "%s" is not running: %s'):format(app.app, app.error)
+    return ('app "%s" is not running: %s'):format(app.app, app.error)
   end
-  return ('application "%s": %s; generation %d is still running'):format(
-    app.app,
-    app.error,
-    app.generation
-  )
+  return ('app "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
 end
 
 -- Reloads the contacted node. Returns the outcomes of its apps, and an error if those of the deployed apps
