@@ -124,7 +124,7 @@ class Site(unittest.TestCase):
         )
 
     def test_wide_tables_and_code_do_not_widen_the_page(self):
-        for page in "index.html", "conf/REFERENCE.html", "lua/reference/kv.html":
+        for page in "index.html", "conf/reference/REFERENCE.html", "lua/reference/kv.html":
             self.show(page, WIDTHS[1])
             self.assertEqual(
                 self.browser.evaluate("document.documentElement.scrollWidth"), WIDTHS[1], page
