@@ -112,6 +112,8 @@ reads users list
 sets users remove ann
 acts snapshot save
 fails test app.lua
+acts apps new project
+fails apps new project
 sets apps deploy app app.lua --trial 0
 reads apps deploy app app.lua --dry-run
 reads apps list
