@@ -80,15 +80,21 @@ function clock.start()
   end)
 end
 
--- Returns a *stamp*: a moment by the wall clock, in cluster time and as a Raft term. The moment is the
--- present, or lies age_ms back within the current term.
-function clock.stamp(age_ms)
-  age_ms = age_ms or 0
+-- Returns a *stamp*: the current moment by the wall clock, in cluster time and as a Raft term. A stamp that
+-- was taken with a doubtful wall clock also has the field is_provisional.
+function clock.stamp()
   return {
-    wall_ms = mk.time.wall_ms() - age_ms,
-    cluster_ms = mk.time.cluster_time_ms() - age_ms,
+    wall_ms = mk.time.wall_ms(),
+    cluster_ms = mk.time.cluster_time_ms(),
     term = mk.raft.status().term,
   }
+end
+
+-- Returns a provisional stamp with its time by the current wall clock. Cluster time stands still between
+-- leaders, so the result can be late by that much, but is never early.
+function clock.confirm(stamp)
+  local age_ms = mk.time.cluster_time_ms() - stamp.cluster_ms
+  return { wall_ms = mk.time.wall_ms() - age_ms, cluster_ms = stamp.cluster_ms, term = stamp.term }
 end
 
 -- Returns an upper bound on the time that has passed since a stamp, without using the wall clock:

@@ -30,7 +30,7 @@ local encode = mk.msgpack.encode
 ---@field schedule string Schedule to which the cursor applies.
 ---@field tz string Time zone of that schedule.
 ---@field revivals integer? Number of times that the job has been removed and added again.
----@field deployed table? When those three fields last changed: { wall_ms, cluster_ms, term }.
+---@field deployed table? When those three fields last changed: a stamp of cron.clock.
 ---@field considered_ms integer Time up to which slots have been decided.
 ---@field next_ms integer? First slot after that time.
 ---@field processed table[] Spans whose slots must not be decided again, even after a step of the clock.
@@ -47,16 +47,20 @@ local encode = mk.msgpack.encode
 
 -- ---- one job -------------------------------------------------------------------------------------
 
--- Returns a copy of the stored cursor that applies to the job's current schedule. The schedule has been
--- known for at least held_ms.
-local function load_cursor(record, options, held_ms)
-  local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
+local function has_new_schedule(record, options)
+  local cursor = record.cursor or {}
   local is_same = cursor.schedule == options.schedule and cursor.tz == options.tz
-  if not is_same or cursor.revivals ~= record.revivals then
+  return not is_same or cursor.revivals ~= record.revivals
+end
+
+-- Returns a copy of the stored cursor that applies to the job's current schedule.
+local function load_cursor(record, options)
+  local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
+  if has_new_schedule(record, options) then
     cursor.schedule = options.schedule
     cursor.tz = options.tz
     cursor.revivals = record.revivals
-    cursor.deployed = clock.stamp(held_ms) -- A new schedule does not apply retroactively.
+    cursor.deployed = clock.stamp() -- A new schedule does not apply retroactively.
     cursor.considered_ms = cursor.deployed.wall_ms
   end
   return cursor
@@ -101,17 +105,13 @@ local function find_pause(record, cursor)
   return record.pause
 end
 
----@class cron.Hold What a job has seen while it could not trust the clock, in monotonic time.
----@field since_ms integer First step with the current settings.
----@field paused_ms integer? Last step at which the job was paused.
-
 ---@class cron.Job
 ---@field scheduler cron.Scheduler
 ---@field name string
 ---@field wake mk.TaskEvent
 ---@field options table? Settings from which `schedule` was parsed.
 ---@field schedule table?
----@field hold cron.Hold?
+---@field paused_ms integer? Last monotonic time at which the job was paused and the clock was in doubt.
 ---@field stranded_ms integer? Time since which the job has had a run that no node accepts.
 local Job = {}
 Job.__index = Job
@@ -157,23 +157,31 @@ local function find_delay(now_ms)
   return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
 end
 
--- Notes a step that can decide nothing. The times that it would have recorded are derived later.
-function Job:note_hold(record)
-  self.hold = self.hold or { since_ms = mk.time.now_ms() }
+-- Takes the place of advance() while the clock is in doubt. A new schedule is recorded even then, so that
+-- any later leader knows from when it applies.
+function Job:hold(options, record)
   if record.pause then
-    self.hold.paused_ms = mk.time.now_ms()
+    self.paused_ms = mk.time.now_ms()
+  end
+  if has_new_schedule(record, options) then
+    local cursor = load_cursor(record, options)
+    cursor.deployed.is_provisional = true
+    self:commit({ cursor = cursor, slots = {} }, record)
   end
 end
 
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
-  local hold = self.hold or { since_ms = mk.time.now_ms() }
-  local cursor = load_cursor(record, options, mk.time.now_ms() - hold.since_ms)
+  local cursor = load_cursor(record, options)
+  if cursor.deployed and cursor.deployed.is_provisional then
+    cursor.deployed = clock.confirm(cursor.deployed)
+    cursor.considered_ms = cursor.deployed.wall_ms
+  end
   local change = { cursor = cursor, slots = {} }
   local pause = find_pause(record, cursor)
   -- While the clock is disputed, the end of a pause is recorded by the earliest clock of any voter.
-  if pause and pause.until_ms and hold.paused_ms then
-    local paused_ms = now_ms - (mk.time.now_ms() - hold.paused_ms)
+  if pause and pause.until_ms and self.paused_ms then
+    local paused_ms = now_ms - (mk.time.now_ms() - self.paused_ms)
     pause = { user = pause.user, until_ms = math.max(pause.until_ms, paused_ms) }
   end
   -- A job that was deployed while the clock was ahead has no slots until that time comes. An operator repairs
@@ -222,27 +230,25 @@ function Job:step()
   local options = scheduler.configured[self.name]
   local record, stranded = mk.unstable.queue.kind(scheduler.queue, self.name)
   if not options or not record or record.is_removed then
-    self.hold = nil
     return nil
   end
   if options ~= self.options then
     self.schedule = mk.cron.parse(options.schedule, { tz = options.tz })
     self.options = options
-    self.hold = nil
   end
   -- After a forward step of more than a day, the clock is distrusted for a minute. The job is then woken.
   if not scheduler.clock:is_trusted() then
-    self:note_hold(record)
+    self:hold(options, record)
     return nil
   end
   local now_ms = mk.time.wall_ms()
   -- Nothing is scheduled while the other voters contradict this clock.
   if mk.unstable.cluster.is_time_wrong(now_ms) then
-    self:note_hold(record)
+    self:hold(options, record)
     return RETRY_MS
   end
   local cursor = self:advance(options, record, stranded, now_ms)
-  self.hold = nil
+  self.paused_ms = nil
   if is_before_deployment(cursor, mk.time.wall_ms()) then
     return AHEAD_MS
   end

@@ -193,6 +193,18 @@ t.describe("a leader whose only peer contradicts its clock [slow]", function()
     end)
   end
 
+  t.it("leaves the slots since a deployment to its successor", function()
+    local c <close> = start()
+    c:program("job", { run_ms = 10 })
+    cut_power(c, MIDNIGHT_MS + 3 * HOUR, MIDNIGHT_MS - 15000)
+    t.ok(c:deploy("cron", "bundled:cron", { config = DAILY, trial_ms = 0, wait = false }))
+    c:run_for(MIDNIGHT_MS + 3000 - c:node(2):eval "mk.time.wall_ms()")
+    t.ok(find_problem(c, "leader_clock_disputed"))
+    c:restart(3)
+    c:run_for(20000)
+    t.eq(#c:programs "job", 1)
+  end)
+
   for resumed_ms, runs in pairs { [-5000] = 1, [5000] = 0 } do
     t.it(("skips only the slots of a pause that ends at %d ms"):format(resumed_ms), function()
       local c <close> = start()
