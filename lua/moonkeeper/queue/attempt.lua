@@ -13,6 +13,7 @@
 --
 -- An ending is the reason why an attempt ends, such as { outcome = "timeout", error = ... }. README.md
 -- defines the other terms.
+local Retry = require "moonkeeper.util.retry_request"
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -140,6 +141,9 @@ local function call_function(self, input)
     input.args,
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
+  if getmetatable(result) == Retry then -- The function also serves a subscription.
+    result, err = nil, tostring(result)
+  end
   if not result and err then
     return { outcome = "failed", error = describe_error(self, err) }, err
   end

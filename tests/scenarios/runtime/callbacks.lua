@@ -414,6 +414,15 @@ t.it("a retry within mk.task.map keeps the batch without an error [slow]", funct
   t.eq({ errors(c), t.ok(c:node(1):status()).subscriptions[1].lag }, { "", 1 })
 end)
 
+t.it("a queued function that asks for a retry has failed [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "mk.queue('q'):define('job', function() return mk.kv.retry 'down' end)"))
+  c:run_for(1000)
+  local id = t.ok(c:propose("mk.jobs", "submit", { queue = "q", kind = "job" })).id
+  c:run_for(1000)
+  t.eq(c:node(1):eval("mk.queue('q'):get(...).state", id), "failed")
+end)
+
 t.it("the check of a setting accepts it by returning false and a second value [slow]", function()
   local c <close> = start()
   local use = [[mk.config.declare {
