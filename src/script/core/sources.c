@@ -12,6 +12,7 @@
 
 #include "base/alloc.h"
 #include "base/text.h"
+#include "lua/embed.h"
 #include "port/files.h"
 #include "script/core/app.h"
 #include "script/core/host.h"
@@ -197,7 +198,8 @@ int sources_compile(lua_State *L, const char *path, struct bytes text)
         }
     }
     const char *code = start < text.size ? (const char *)text.data + start : "";
-    const char *name = lua_pushfstring(L, "@%s%s", is_library_path(path) ? "./" : "", path);
+    const bool is_ambiguous = is_library_path(path) && !bytes_equal(text, embed_find(path));
+    const char *name = lua_pushfstring(L, "@%s%s", is_ambiguous ? "./" : "", path);
     int status = luaL_loadbufferx(L, code, text.size - start, name, "t");
     lua_remove(L, -2);
     return status;
