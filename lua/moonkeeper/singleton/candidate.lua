@@ -126,7 +126,9 @@ local function claim_and_hold(self, lease, predecessor)
     return
   end
   self.is_resuming = reservation.is_kept(self.name)
-  if not self.is_resuming then -- Otherwise, the reservation is needed until the function is called.
+  if self.is_resuming then
+    reservation.adopt(self.name)
+  else
     reservation.remove(self.name)
   end
   self.moved_by = reserved and reserved.moved_by

@@ -6,7 +6,8 @@
 --
 -- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
 -- one has the singleton's TTL, is also renewed while the node shuts down, and outlasts the node's exit. The
--- node never declines it. It also names the `app`, and describes what `remains` of the work.
+-- node never declines it, and renews it from its next claim until the work has resumed or failed. It also
+-- names the `app` and its own `lease`, and describes what `remains` of the work.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
@@ -52,10 +53,10 @@ end
 
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
 -- Until a kept singleton has resumed, another restart can begin.
-local function renew_during_restart(name, value, lease_id)
+local function renew(name, value, lease_id)
   core.sleep(RENEW_MS)
   while needs_renewal(value) or reservation.is_kept(name) do
-    if needs_renewal(value) then
+    if needs_renewal(value) or keys.get(name, "holder") == me then
       core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
     end
     core.sleep(RENEW_MS)
@@ -68,6 +69,9 @@ local function write(name, value, terms)
   if not lease then
     return false
   end
+  if value.is_kept then
+    value.lease = lease.id
+  end
   -- The option `reserve` lets the write use the reserve of the storage quota, which is unrelated to
   -- reservations.
   local written = kv.set(
@@ -76,7 +80,7 @@ local function write(name, value, terms)
     { lease = lease.id, reserve = true, timeout_ms = WRITE_MS }
   )
   if value.node == me then
-    core.start_daemon(renew_during_restart, name, value, lease.id)
+    core.start_daemon(renew, name, value, lease.id)
   end
   return written ~= nil
 end
@@ -102,6 +106,12 @@ function reservation.keep(name, ttl_ms, moved_by, remains)
     core.sleep(RETRY_MS)
   end
   return true
+end
+
+--- Takes over the renewal of a kept reservation, which an earlier process or generation may have written.
+function reservation.adopt(name)
+  local value = reservation.get(name)
+  core.start_daemon(renew, name, value, value.lease)
 end
 
 --- Returns what remains of each singleton that this app has kept on this node, even if the app no longer has

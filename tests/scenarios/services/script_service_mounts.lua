@@ -278,6 +278,38 @@ t.it("after a shutdown, the service waits for ttl_ms, and the unmount is retried
   hosts:wait_running(2, PARTS, 2000)
 end, LONG)
 
+-- The quorum guard stops the service before n3 exits. n1 claims it again, but does not start it.
+for _, leader in ipairs { 1, 3 } do
+  t.it("a service stays if its node is the last to shut down [slow]: leader n" .. leader, function()
+    local hosts <close>, c = start()
+    if c:leader().id ~= leader then
+      t.ok(c:transfer(leader))
+    end
+    hosts.show_ms = 50
+    c:stop(2)
+    c:run_for(6000)
+    c:stop(3)
+    c:stop(1)
+    t.ok(c:restart(2))
+    t.ok(c:restart(3))
+    c:run_for(TTL_MS // 3)
+    t.ok(c:restart(1))
+    expect_stay(hosts)
+  end, LONG)
+end
+
+t.it("a service remains kept for as long as it waits to resume [slow]", function()
+  local hosts <close>, c = start()
+  c:stop(1)
+  t.ok(
+    c:propose("kv", "set", { key = "lock/singleton/unit/" .. UNIT .. "/owner", value = "other" })
+  )
+  t.ok(c:restart(1))
+  c:run_for(2 * TTL_MS)
+  t.ok(c:query("kv", "get", { key = "lock/singleton/service/db/next" }).value)
+  t.eq(hosts.net:count_periods(UNIT), 1)
+end, LONG)
+
 t.it("a mount on a standby blocks neither a deployment nor a restart [slow]", function()
   local hosts <close>, c, net = start()
   hosts:set_busy(1, nil)

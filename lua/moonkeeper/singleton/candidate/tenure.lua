@@ -67,7 +67,7 @@ local me = core.info().id
 ---@field is_retried boolean? True if the failed work restarts on this node at once.
 ---@field is_recorded boolean? True once the event history has the release.
 ---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
----@field is_kept boolean? True while the singleton is kept, by this tenure or by the previous one.
+---@field is_kept boolean? True once this tenure has kept the singleton.
 ---@field is_guarded boolean? True during tenure.guard_handovers().
 ---@field handover singleton.Handover? The handover for which guarded work is stopping.
 ---@field stop_failure { version: integer, reason: string }? The last handover whose stop has failed.
@@ -115,10 +115,19 @@ function tenure.set_pid(held, pid)
   held.pid = pid
 end
 
+-- Gives up the reservation with which this node has kept the singleton. It must last until the work resumes,
+-- because a stop before that may find no quorum to write another one.
+local function end_resumption(self)
+  if self.is_resuming then
+    self.is_resuming = false
+    reservation.remove(self.name)
+  end
+end
+
 -- Records whether the work is still starting or is up, as declared by its function.
 function tenure.set_starting(held, is_starting, detail)
   if not is_starting then
-    held.singleton.is_resuming = false
+    end_resumption(held.singleton)
     held.working_since_ms = held.working_since_ms or core.now_ms()
   elseif held.working_since_ms then
     held.starting_since_ms = core.now_ms()
@@ -160,7 +169,7 @@ function tenure.guard_handovers(held, stop)
   })
   held.is_guarded = true
   if self.is_resuming then
-    self.is_resuming = false
+    end_resumption(self)
     state.update(self)
   end
   while true do
@@ -191,7 +200,10 @@ function tenure.keep(held, find_remains)
     return nil
   end
   local remains = find_remains()
-  held.is_kept = remains and reservation.keep(self.name, self.ttl_ms, self.moved_by, remains)
+  if not remains then
+    return end_resumption(self)
+  end
+  held.is_kept = reservation.keep(self.name, self.ttl_ms, self.moved_by, remains)
   return held.is_kept and remains or nil
 end
 
@@ -327,6 +339,7 @@ local function record_failure(self, held)
   if not reason then
     return
   end
+  end_resumption(self)
   -- `self.failures` determines the backoff. It restarts after a minute without a failure, and after a
   -- tenure that was not futile. A relapse is a second failure on this node within 10 minutes.
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
@@ -379,7 +392,7 @@ local function before_release(self, held)
     return report.loss(self, held.token, lease)
   end
   report.release(self, held.token, lease.stop_error.message)
-  if held.is_kept then
+  if held.is_kept or self.is_resuming then
     return
   end
   if held.successor then
@@ -447,11 +460,6 @@ local function run_function(self, held, where)
     local _, failure, text = supervise(where, function()
       held.task = core.current()
       starts.record(self, held)
-      -- From here on, the function can keep the singleton again. Nothing may wait before it is called.
-      if held.is_kept then
-        held.is_kept = false
-        reservation.remove(self.name)
-      end
       held.working_since_ms = core.now_ms()
       local result, err = callback.call(self.fn, held, self)
       if not result and err then
@@ -477,7 +485,6 @@ local function begin_tenure(self, lease, token, predecessor)
     key = keys.path(self.name, "holder"),
     singleton = self,
     predecessor = predecessor,
-    is_kept = self.is_resuming,
     working_since_ms = core.now_ms(),
     starting_since_ms = core.now_ms(),
   }, Held)
