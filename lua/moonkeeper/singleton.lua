@@ -382,7 +382,7 @@ Singleton.has_fallback = candidate.has_fallback
 
 -- Returns this node's view: the holder and its key, the monotonic time of the last failure here, and whether
 -- the node is pausing, comes last because of a failure, may fill a vacancy, and has yet to resume work for
--- which it has kept the singleton.
+-- which it has kept the singleton. `check_failure` is set if the node is unhealthy after a failed check.
 function Singleton:state()
   return {
     key = keys.path(self.name, "holder"),
@@ -391,6 +391,7 @@ function Singleton:state()
     is_backing_off = self.backoff_reason ~= nil,
     is_avoided = failures.penalty(self, core.info().id) > 0,
     is_eligible = candidate.is_eligible(self),
+    check_failure = self.has_passed == false and not self.healthy and self.check_failure or nil,
     is_kept = self.is_resuming or reservation.is_kept(self.name),
   }
 end

@@ -340,6 +340,7 @@ local function watch_group(group)
     return
   end
   group.inspected:wait()
+  mk.task.spawn(rollout.watch_kept, group)
   orders.loaded:wait()
   guards.update(list_managed_units)
   maintenance.watch(group)

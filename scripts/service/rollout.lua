@@ -195,7 +195,7 @@ local function describe_failed_stop(name, mount)
   return ("cannot stop the service %s on %s: %s has not stopped"):format(name, me, mount)
 end
 
--- Returns an error message unless `entry`, which may be nil, can start a kept service here with all its
+-- Returns an error message unless `entry`, which may be nil, places a kept service here with all its
 -- mounts. This also applies to a deployment with --trial 0.
 local function find_abandoned_mount(name, mounts, entry)
   local units = {}
@@ -206,11 +206,6 @@ local function find_abandoned_mount(name, mounts, entry)
     if not parts.covers(units, { units = { mounts[i] } }) then
       return describe_failed_stop(name, mounts[i])
     end
-  end
-  local states = systemd.observe(entry)
-  local reason = check.find_setup_error(entry, states)
-  if reason then
-    return ("%s, and %s"):format(describe_failed_stop(name, mounts[#mounts]), reason)
   end
 end
 
@@ -301,11 +296,30 @@ local function reject_if_abandoned(group, trial)
   end
 end
 
--- Extends the trial, which can otherwise end before admit() has inspected the units of a kept service.
-local function find_unchecked_service()
+--- Rejects the version on trial, even with --trial 0, if this host has kept the group and is unhealthy for
+--- it. Runs until the group is no longer kept or the trial has ended.
+function rollout.watch_kept(group)
+  while parts.is_kept(group) do
+    local trial = mk.health.trial()
+    if not trial or trial.version ~= group.version then
+      return
+    end
+    local failure = mk.unstable.singleton.state(group.singleton).check_failure
+    local mounts = failure and list_kept()[group.name]
+    if mounts then
+      trial:fail(("%s, and %s"):format(describe_failed_stop(group.name, mounts[#mounts]), failure))
+    end
+    mk.task.sleep(POLL_MS)
+  end
+end
+
+-- Extends the trial until each kept service is eligible on this host. The wait is limited, because the
+-- reservation of a service that the host does not claim expires.
+local function find_ineligible_service()
   for _, name in ipairs(mk.unstable.sorted_keys(list_kept())) do
-    if groups[name] and not groups[name].is_valid then
-      return ("the service %s has yet to be checked on %s"):format(name, me)
+    local group = groups[name]
+    if group and not mk.unstable.singleton.state(group.singleton).is_eligible then
+      return ("the service %s cannot start again on %s yet"):format(name, me)
     end
   end
 end
@@ -423,7 +437,7 @@ function rollout.listen(by_name)
   groups = by_name
   mk.cluster.handle(VALIDATE_TOPIC, find_error)
   mk.cluster.handle(VERDICT_TOPIC, are_all_valid)
-  mk.health.on_trial_end(find_unchecked_service)
+  mk.health.on_trial_end(find_ineligible_service)
 end
 
 return rollout

@@ -7,6 +7,7 @@ t.requires "sim"
 
 local MOUNT, UNIT = "srv.mount", "db.service"
 local MISSING = "missing.service" -- is not installed on n1
+local UNPLUGGED = { address = "10.1.0.100/24", interface = "eth1" } -- has no carrier on n1
 local PARTS = { MOUNT, UNIT }
 local TTL_MS = 10000
 local LONG = { timeout_ms = 300000 }
@@ -28,6 +29,7 @@ end
 local function start(changes)
   local hosts = Hosts.new {}
   hosts.properties[1][MISSING] = { LoadState = "not-found" }
+  hosts.net.link_down[1] = UNPLUGGED.interface
   hosts.c:start()
   t.ok(deploy(hosts.c, changes, 0))
   hosts:wait_running(1, PARTS, 6000)
@@ -227,6 +229,16 @@ local REJECTED = {
   {
     "adds a unit that the host lacks, even without a trial [slow]",
     { units = { MOUNT, UNIT, MISSING } },
+    trial_ms = 0,
+  },
+  {
+    "needs a link that is down, in a trial that outlasts ttl_ms [slow]",
+    { addresses = { UNPLUGGED } },
+    trial_ms = 2 * TTL_MS,
+  },
+  {
+    "needs a link that is down, even without a trial [slow]",
+    { addresses = { UNPLUGGED } },
     trial_ms = 0,
   },
 }
