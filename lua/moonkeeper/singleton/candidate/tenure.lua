@@ -196,7 +196,10 @@ function tenure.keep(held, find_remains)
   local self = held.singleton
   local is_restart = held.successor and held.successor.node == me
   local is_healthy = held.failure == nil and self.healthy and held:is_valid()
-  if not is_healthy or not (is_restart or state.is_stopped(self)) then
+  local is_removed = holder.is_app_stopping()
+    and not holder.is_app_restarting()
+    and not core.is_node_stopping()
+  if not is_healthy or is_removed or not (is_restart or state.is_stopped(self)) then
     return nil
   end
   local remains = find_remains()
