@@ -232,8 +232,8 @@ function unstable.singleton.keep(singleton, find_remains)
   return singleton:keep(find_remains)
 end
 
---- Returns those values for the singletons whose names begin with `prefix`, by the rest of the name, while
---- the other nodes are waiting for this one.
+--- Returns { node, app, remains } for the kept singletons whose names begin with `prefix`, by the rest of the
+--- name. `remains` is the result of find_remains().
 function unstable.singleton.list_kept(prefix)
   return require("moonkeeper.singleton.reservation").list_kept(prefix)
 end

@@ -100,15 +100,40 @@ function parts.find_unmanaged_owner(group)
   end
 end
 
+--- Returns the services that any host has kept, by name. `remains` lists the mounts of each.
+function parts.list_kept()
+  return mk.unstable.singleton.list_kept "service/"
+end
+
+-- Returns true if a unit of the group is a mount for which another service is kept. Such a mount has no lock,
+-- but is in use until that service resumes, or until its lease unit has retried the unmount.
+local function has_kept_mount(group)
+  if not group.has_units or parts.is_kept(group) then
+    return false
+  end
+  for _, kept in pairs(parts.list_kept()) do
+    for _, mount in ipairs(kept.remains) do
+      if parts.covers(group.units, { units = { mount } }) then
+        return true
+      end
+    end
+  end
+  return false
+end
+
 --- Locks all parts under the singleton's lease, except those that are pinned to this host, and calls
 --- on_wait() whenever one is in use. Returns false if the lease must be given up, because the outcome is
---- unknown or the group is unmanaged elsewhere.
+--- unknown, a mount has just been kept, or the group is unmanaged elsewhere.
 function parts.lock(group, held, on_wait)
   local locks = parts.list_locks(group)
   if locks[held.key] then
     return true -- In bundled:vip, the key of the singleton is already the lock of the only part.
   end
   for failures = 1, math.maxinteger do
+    while has_kept_mount(group) do
+      on_wait()
+      mk.task.sleep(RETRY_MAX_MS)
+    end
     if orders.find_obstacle(group) then
       return false
     end
@@ -126,7 +151,7 @@ function parts.lock(group, held, on_wait)
     end
     local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
     if locked or err.code ~= "conflict" then
-      return locked ~= nil
+      return locked ~= nil and not has_kept_mount(group) -- The previous owner may just have kept it.
     end
     on_wait()
     mk.task.sleep(mk.unstable.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))

@@ -188,7 +188,13 @@ end
 
 -- Returns the mounts that this host has failed to unmount, by the name of the service that it has kept.
 local function list_kept()
-  return mk.unstable.singleton.list_kept "service/"
+  local mounts = {}
+  for name, kept in pairs(parts.list_kept()) do
+    if kept.node == me and kept.app == APP then
+      mounts[name] = kept.remains
+    end
+  end
+  return mounts
 end
 
 local function describe_failed_stop(name, mount)

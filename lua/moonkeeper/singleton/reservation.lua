@@ -114,16 +114,16 @@ function reservation.adopt(name)
   core.start_daemon(renew, name, value, value.lease)
 end
 
---- Returns what remains of each singleton that this app has kept on this node, even if the app no longer has
---- that singleton. Covers the names that begin with `prefix`, which the keys of the result omit.
+--- Returns the reservation of each singleton that a node has kept, even if its app no longer has that
+--- singleton. Covers the names that begin with `prefix`, which the keys of the result omit.
 function reservation.list_kept(prefix)
   local kept = {}
   local path = keys.PREFIX .. prefix
   for _, item in ipairs(kv.list(path, { read = "local" }) or {}) do
     local name = item.key:match("^(.*)/next$", #path + 1)
     local value = item.value
-    if name and type(value) == "table" and value.node == me and value.app == core.info().app then
-      kept[name] = value.remains
+    if name and type(value) == "table" and value.is_kept then
+      kept[name] = value
     end
   end
   return kept

@@ -343,3 +343,35 @@ t.it("the removal of the app does not keep a service, and retries the unmount [s
     return not net:find(MOUNT, 1)
   end, 2000, "the cleanup unmounts the file system")
 end, LONG)
+
+-- Frees the mount on n1 after a while, and checks that n2 mounts it only after n1 has unmounted it.
+local function expect_late_move(hosts)
+  hosts.c:run_for(TTL_MS // 4)
+  hosts:set_busy(1, nil)
+  hosts:wait_running(2, PARTS, 3 * TTL_MS)
+end
+
+for _, script in ipairs { "bundled:service", "../../../scripts/service.lua" } do
+  t.it("a rollback to another name waits for a retry of the unmount [slow]: " .. script, function()
+    local hosts <close>, c = start()
+    hosts:set_busy(1, nil)
+    t.ok(deploy(c, { name = "other", nodes = { "n2" } }))
+    hosts:set_busy(1, MOUNT)
+    local failing = { nodes = { "n1" }, check = { http = "http://nowhere/" }, start_ms = 2000 }
+    local _, err = c:deploy("service", script, { config = settings(failing), trial_ms = 1000 })
+    t.match(tostring(err), "the HTTP check failed")
+    expect_late_move(hosts)
+  end, LONG)
+end
+
+t.it(
+  "a service that is renamed during a shutdown waits for a retry of the unmount [slow]",
+  function()
+    local hosts <close>, c = start()
+    c:stop(1)
+    local config = settings { name = "other" }
+    t.ok(c:deploy("service", "bundled:service", { config = config, trial_ms = 0, wait = false }))
+    expect_late_move(hosts)
+  end,
+  LONG
+)
