@@ -99,6 +99,7 @@ local RELEASE_POLL_MS = 100
 ---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field is_adopted boolean? Whether the holder has taken over detached parts, whose check has yet to pass.
 ---@field failed_stop table? From a failed stop until the units have stayed up again: { reason, start_error }.
+---@field was_kept boolean? Whether the node had kept the group when the latest tenure began.
 ---@field may_be_mounted boolean? Whether a stop has failed, in this tenure or before the node kept the group.
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.

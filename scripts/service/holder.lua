@@ -295,7 +295,10 @@ local function keep_if_mounted(group)
     return
   end
   -- The cleanup command would fail until the lease expires, and delay the next start for that long.
-  systemd.skip_cleanup(group)
+  -- A rollback cannot be refused, however, so it keeps the cleanup unless the mount has been kept before.
+  if group.was_kept or not rollout.is_rejected(group.version) then
+    systemd.skip_cleanup(group)
+  end
   mk.history.record(
     "unmount_failed",
     ("%s stays on this host, because %s has not stopped"):format(group.title, mounts[#mounts]),
@@ -692,7 +695,8 @@ function holder.run(group, held)
   group.singleton:set_starting(true)
   group.phase = "starting"
   monitor.track_lease(group, held.lease)
-  group.may_be_mounted = group.has_units and parts.is_kept(group)
+  group.was_kept = group.has_units and parts.is_kept(group)
+  group.may_be_mounted = group.was_kept
   mk.task.defer(function()
     if group.may_be_mounted then
       mk.task.scope(keep_if_mounted, group)

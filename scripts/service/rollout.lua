@@ -44,8 +44,8 @@ local is_validating = false -- The app already has the next version, but the gro
 
 local adopted = {} ---@type service.AdoptedPart[] for stage 3, in start order
 
--- Asks until it gets an answer. An app that is not deployed has no version, and is never rejected.
-local function is_rejected(version)
+--- Asks until it gets an answer. An app that is not deployed has no version, and is never rejected.
+function rollout.is_rejected(version)
   while version and mk.info().app_version do
     local rejected, err = mk.unstable.health.is_rejected(version)
     if not err then
@@ -90,7 +90,7 @@ end
 --- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels the task,
 --- but a group can also be part of both versions.
 function rollout.wait_if_rejected(group)
-  if not is_rejected(group.version) then
+  if not rollout.is_rejected(group.version) then
     return
   end
   while is_validating or mk.info().app_version == group.version do
@@ -431,7 +431,7 @@ end
 --- units, the drop-in files that let them start only on a holder, must have been removed.
 function rollout.restore()
   for _, part in ipairs(take_released_parts()) do
-    if was_running(part) and is_rejected(part.version) then
+    if was_running(part) and rollout.is_rejected(part.version) then
       restore_part(part)
     end
   end

@@ -351,16 +351,40 @@ local function expect_late_move(hosts)
   hosts:wait_running(2, PARTS, 3 * TTL_MS)
 end
 
-for _, script in ipairs { "bundled:service", "../../../scripts/service.lua" } do
+-- A deployment of the second one restarts the app.
+local SCRIPTS = { "bundled:service", "../../../scripts/service.lua" }
+
+for _, script in ipairs(SCRIPTS) do
   t.it("a rollback to another name waits for a retry of the unmount [slow]: " .. script, function()
     local hosts <close>, c = start()
     hosts:set_busy(1, nil)
     t.ok(deploy(c, { name = "other", nodes = { "n2" } }))
     hosts:set_busy(1, MOUNT)
-    local failing = { nodes = { "n1" }, check = { http = "http://nowhere/" }, start_ms = 2000 }
-    local _, err = c:deploy("service", script, { config = settings(failing), trial_ms = 1000 })
-    t.match(tostring(err), "the HTTP check failed")
+    local opts = { config = settings { nodes = { "n1" } }, trial_ms = 6 * TTL_MS, wait = false }
+    t.ok(c:deploy("service", script, opts))
+    hosts:wait_running(1, PARTS, TTL_MS)
+    c:run_for(2000)
+    t.ok(c:rollback "service")
+    -- A node of release 0.8 waits only for the lock.
+    c:run_for(TTL_MS // 3)
+    t.ok(c:query("kv", "get", { key = "lock/singleton/unit/" .. MOUNT .. "/owner" }).value)
     expect_late_move(hosts)
+  end, LONG)
+end
+
+for _, script in ipairs(SCRIPTS) do
+  t.it("a service stays if its mount becomes busy before a rollback [slow]: " .. script, function()
+    local hosts <close>, c, net = start()
+    hosts:set_busy(1, nil)
+    local opts = { config = settings { stop_ms = 5000 }, trial_ms = 6 * TTL_MS, wait = false }
+    t.ok(c:deploy("service", script, opts))
+    wait_restarted(hosts)
+    c:run_for(2000)
+    hosts:set_busy(1, MOUNT)
+    t.ok(c:rollback "service")
+    c:run_for(3 * TTL_MS)
+    t.eq(net:count_periods(MOUNT), 2)
+    t.ok(net:find(UNIT, 1))
   end, LONG)
 end
 
