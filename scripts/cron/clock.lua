@@ -80,8 +80,7 @@ function clock.start()
   end)
 end
 
--- Returns a *stamp*: the current moment by the wall clock, in cluster time and as a Raft term. A stamp that
--- was taken with a doubtful wall clock also has the field is_provisional.
+-- Returns a *stamp*: the current moment by the wall clock, in cluster time and as a Raft term.
 function clock.stamp()
   return {
     wall_ms = mk.time.wall_ms(),
@@ -90,9 +89,9 @@ function clock.stamp()
   }
 end
 
--- Returns a provisional stamp with its time by the current wall clock. Cluster time stands still between
--- leaders, so the result can be late by that much, but is never early.
-function clock.confirm(stamp)
+-- Dates a stamp by the current wall clock instead of the doubtful one with which it was taken. Cluster time
+-- stands still between leaders, so the result can be late by that much, but is never early.
+function clock.correct(stamp)
   local age_ms = mk.time.cluster_time_ms() - stamp.cluster_ms
   return { wall_ms = mk.time.wall_ms() - age_ms, cluster_ms = stamp.cluster_ms, term = stamp.term }
 end

@@ -327,8 +327,7 @@ local function describe_scheduling(kind, job)
   local cursor = kind.record.cursor or {}
   local now_ms = mk.unstable.cluster.median_wall_ms()
   local remedy = "Check that the leader runs this app with the same jobs, and see its log"
-  local is_dated = cursor.deployed and not cursor.deployed.is_provisional
-  if is_dated and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
+  if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
     remedy = (
       "The clock shows a time before the deployment at %s. Correct the clock or, if it was wrong "
       .. "then, pause and resume the job"

@@ -35,6 +35,8 @@ local encode = mk.msgpack.encode
 ---@field next_ms integer? First slot after that time.
 ---@field processed table[] Spans whose slots must not be decided again, even after a step of the clock.
 ---@field pause_version integer? Version of the last ended pause whose slots have been skipped.
+---@field pending table? The next schedule, from Job:hold(): { schedule, tz, revivals, stamp }.
+---@field resumed table? The end of a pause, from Job:hold(): { version, stamp }.
 
 ---@class cron.Change
 ---@field cursor cron.Cursor The new cursor.
@@ -47,22 +49,32 @@ local encode = mk.msgpack.encode
 
 -- ---- one job -------------------------------------------------------------------------------------
 
-local function has_new_schedule(record, options)
-  local cursor = record.cursor or {}
-  local is_same = cursor.schedule == options.schedule and cursor.tz == options.tz
-  return not is_same or cursor.revivals ~= record.revivals
+local function copy_cursor(record)
+  return mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
+end
+
+-- Returns true if a cursor, or its field `pending`, applies to the job's current schedule.
+local function is_current(cursor, record, options)
+  return cursor ~= nil
+    and cursor.schedule == options.schedule
+    and cursor.tz == options.tz
+    and cursor.revivals == record.revivals
 end
 
 -- Returns a copy of the stored cursor that applies to the job's current schedule.
 local function load_cursor(record, options)
-  local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
-  if has_new_schedule(record, options) then
+  local cursor = copy_cursor(record)
+  if not is_current(cursor, record, options) then
     cursor.schedule = options.schedule
     cursor.tz = options.tz
     cursor.revivals = record.revivals
     cursor.deployed = clock.stamp() -- A new schedule does not apply retroactively.
+    if is_current(cursor.pending, record, options) then
+      cursor.deployed = clock.correct(cursor.pending.stamp)
+    end
     cursor.considered_ms = cursor.deployed.wall_ms
   end
+  cursor.pending = nil
   return cursor
 end
 
@@ -99,10 +111,14 @@ end
 -- the cursor has recorded it, because no leader may have been scheduling the job while it lasted.
 local function find_pause(record, cursor)
   local ended = record.ended_pause
-  if not record.pause and ended and ended.version ~= cursor.pause_version then
-    return ended
+  if record.pause or not ended or ended.version == cursor.pause_version then
+    return record.pause
   end
-  return record.pause
+  -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any voter.
+  if cursor.resumed and cursor.resumed.version == ended.version then
+    return { user = ended.user, until_ms = clock.correct(cursor.resumed.stamp).wall_ms }
+  end
+  return ended
 end
 
 ---@class cron.Job
@@ -111,7 +127,7 @@ end
 ---@field wake mk.TaskEvent
 ---@field options table? Settings from which `schedule` was parsed.
 ---@field schedule table?
----@field paused_ms integer? Last monotonic time at which the job was paused and the clock was in doubt.
+---@field was_paused boolean? True if the previous step was a hold() of the paused job.
 ---@field stranded_ms integer? Time since which the job has had a run that no node accepts.
 local Job = {}
 Job.__index = Job
@@ -121,7 +137,9 @@ function Job:commit(change, record)
   local scheduler = self.scheduler
   change.version = record.cursor_version
   change.fence = scheduler.lead
-  change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
+  if not change.cursor.pending then
+    change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
+  end
   scheduler.commands:send(true) -- Waits while COMMANDS_MAX commands are pending.
   local _ <close> = setmetatable({}, {
     __close = function()
@@ -157,33 +175,35 @@ local function find_delay(now_ms)
   return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
 end
 
--- Takes the place of advance() while the clock is in doubt. A new schedule is recorded even then, so that
--- any later leader knows from when it applies.
+-- Takes the place of advance() while the clock is in doubt. It records the moment of a deployment and of the
+-- end of a pause, which any later leader can then date by its own clock.
 function Job:hold(options, record)
-  if record.pause then
-    self.paused_ms = mk.time.now_ms()
+  local cursor = copy_cursor(record)
+  local stored = encode(cursor)
+  if
+    not is_current(cursor, record, options) and not is_current(cursor.pending, record, options)
+  then
+    cursor.pending = {
+      schedule = options.schedule,
+      tz = options.tz,
+      revivals = record.revivals,
+      stamp = clock.stamp(),
+    }
   end
-  if has_new_schedule(record, options) then
-    local cursor = load_cursor(record, options)
-    cursor.deployed.is_provisional = true
+  if self.was_paused and record.ended_pause and not record.pause then
+    cursor.resumed = { version = record.ended_pause.version, stamp = clock.stamp() }
+  end
+  if encode(cursor) ~= stored then
     self:commit({ cursor = cursor, slots = {} }, record)
   end
+  self.was_paused = record.pause ~= nil
 end
 
 -- Records a decision for each slot that has become due, and returns the cursor.
 function Job:advance(options, record, stranded, now_ms)
   local cursor = load_cursor(record, options)
-  if cursor.deployed and cursor.deployed.is_provisional then
-    cursor.deployed = clock.confirm(cursor.deployed)
-    cursor.considered_ms = cursor.deployed.wall_ms
-  end
   local change = { cursor = cursor, slots = {} }
   local pause = find_pause(record, cursor)
-  -- While the clock is disputed, the end of a pause is recorded by the earliest clock of any voter.
-  if pause and pause.until_ms and self.paused_ms then
-    local paused_ms = now_ms - (mk.time.now_ms() - self.paused_ms)
-    pause = { user = pause.user, until_ms = math.max(pause.until_ms, paused_ms) }
-  end
   -- A job that was deployed while the clock was ahead has no slots until that time comes. An operator repairs
   -- this by pausing and resuming the job, which resets the time of the deployment.
   if pause and is_before_deployment(cursor, now_ms) then
@@ -215,6 +235,7 @@ function Job:advance(options, record, stranded, now_ms)
   end
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
+  cursor.resumed = nil
   if self:has_waited_too_long(options, stranded) and is_current_run_expired(record, now_ms) then
     change.expire = true
   end
@@ -248,7 +269,7 @@ function Job:step()
     return RETRY_MS
   end
   local cursor = self:advance(options, record, stranded, now_ms)
-  self.paused_ms = nil
+  self.was_paused = false
   if is_before_deployment(cursor, mk.time.wall_ms()) then
     return AHEAD_MS
   end
