@@ -1,3 +1,9 @@
+/* loop_round() waits in libevent, which runs the callbacks of sockets and timers. There are two
+ * kinds of timers:
+ *
+ * - The loop has one deadline, which loop_round() checks after each wait. The node sets it to the
+ *   time of its next election or heartbeat; see node/node.c.
+ * - Other modules create a loop_timer, which is a libevent timer that fires in on_timer(). */
 #include "os/loop.h"
 
 #include <stdatomic.h>

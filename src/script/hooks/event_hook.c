@@ -1,4 +1,5 @@
-/* An event, such as an election, becomes a call of a Lua function in three steps:
+/* An event becomes a call of a Lua function in three steps. The node's events, such as
+ * `leader_elected`, come from node/events/hook_events.c.
  *
  * 1. hooks_deliver() finds the hooks that want the event, and marks them as due.
  * 2. The event waits in the queue of each hook, because a hook handles one event at a time.
