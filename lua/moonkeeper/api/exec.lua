@@ -331,15 +331,23 @@ local function set_on_exit(event)
   })
 end
 
--- Starts read_stream(p, ...) in a daemon task, which has the leases of the process if it calls on_output.
-local function start_reader(read_stream, p, ...)
+local function call_and_set(event, fn, ...)
+  local _ <close> = set_on_exit(event)
+  fn(...)
+end
+
+-- Starts read_stream(p, ...) in a daemon task, and sets the event `done` when that task has ended. If it calls
+-- on_output, it has the leases of the process, and its end includes the deferred functions of on_output.
+local function start_reader(done, read_stream, p, ...)
   if not p.on_output then
-    return core.start_daemon(read_stream, p, ...)
+    return core.start_daemon(call_and_set, done, read_stream, p, ...)
   end
-  holds.add_heir(core.start_daemon(function(...)
+  local reader = core.start_daemon(function(...)
     core.set_work_id(p.work_id, p.starter)
     read_stream(p, ...)
-  end, ...))
+  end, ...)
+  holds.add_heir(reader)
+  core.start_daemon(call_and_set, done, core.wait_task, reader)
 end
 
 -- Logs the lines of a text. Returns an incomplete last line, unless the stream has ended.
@@ -366,7 +374,6 @@ end
 
 -- Logs each line of a stream until EOF. Runs as a daemon task.
 local function log_lines(p, stream)
-  local _ <close> = set_on_exit(p.logged[stream])
   local unread = ""
   repeat
     local data = retry_while_busy(read, p, stream)
@@ -679,7 +686,7 @@ local function start(argv, opts, output)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
       p.logged[stream] = task.event()
-      start_reader(log_lines, p, stream)
+      start_reader(p.logged[stream], log_lines, p, stream)
     end
   end
   register(p, owner)
@@ -714,7 +721,7 @@ end
 -- Running to completion ---------------------------------------------------------------------------
 
 -- Captures up to max bytes of a stream and discards the rest.
-local function collect(p, stream, max, result, done)
+local function collect(p, stream, max, result)
   local chunks = {}
   local size = 0
   local data = retry_while_busy(read, p, stream)
@@ -729,7 +736,6 @@ local function collect(p, stream, max, result, done)
     data = retry_while_busy(read, p, stream)
   end
   result[stream] = table.concat(chunks)
-  done:set()
 end
 
 -- Writes the input and closes stdin. Errors are ignored because the process may exit early.
@@ -757,7 +763,7 @@ local function await_result(p, opts)
     if kind == "capture" then
       local done = task.event()
       collected[#collected + 1] = done
-      start_reader(collect, p, stream, opts.max_bytes or OUTPUT_MAX, result, done)
+      start_reader(done, collect, p, stream, opts.max_bytes or OUTPUT_MAX, result)
     end
   end
   if opts.stdin then

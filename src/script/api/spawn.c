@@ -34,10 +34,14 @@ static struct task *spawn(lua_State *L, enum task_role role, struct task *parent
 static int spawn_child(lua_State *L, enum task_role role)
 {
     struct task *parent = api_spawn_parent(L);
-    /* Nothing waits for the task that calls on_output, so its work goes to the program's starter. */
-    if (parent != NULL && parent->producer_id != 0 && role == TASK_WORK) {
+    /* The task that calls on_output waits for nothing, so its work goes to the program's starter. That
+     * can be another such task. */
+    while (role == TASK_WORK && parent != NULL && parent->producer_id != 0) {
         struct task *producer = task_find_outer(parent);
-        parent = producer != NULL ? producer : parent;
+        if (producer == NULL) {
+            break;
+        }
+        parent = producer;
     }
     spawn(L, role, parent, inherited_label(parent));
     api_task_observer_on_spawn(L);

@@ -231,17 +231,23 @@ for name, registration in pairs {
   end)
 end
 
--- Each body passes the output of a program to store(), which takes 8 s.
+-- Each body passes the output of a program to store(), which ends after 8 s.
 for name, body in pairs {
   ["a timer"] = "mk.exec.run(TALK, { on_output = function() mk.timer.after(1, store) end })",
   ["a lock"] = "mk.exec.run(TALK, { on_output = function() mk.lock.with('l', store) end })",
+  ["a deferred function"] = [[mk.exec.run(TALK, { on_output = function()
+    mk.task.sleep(4000)
+    mk.task.defer(function() store(4000) end)
+  end })]],
+  ["nested processes"] = [[local function talk(fn) mk.exec.spawn(TALK, { on_output = fn }):wait() end
+    talk(function() talk(function() talk(function() store() end) end) end)]],
   ["an awaited process"] = "mk.exec.spawn(TALK, { on_output = store }):wait()",
   ["a stopped process"] = "mk.exec.spawn({ 'server' }, { on_output = store }) mk.task.sleep(100)",
 } do
   t.it(("a run is not done while on_output works, with %s [slow]"):format(name), function()
     local source = [[
       local TALK = { "talk" }
-      local function store() mk.task.sleep(8000) assert(mk.kv.set("stored", true)) end
+      local function store(ms) mk.task.sleep(tonumber(ms) or 8000) assert(mk.kv.set("stored", true)) end
       mk.queue("q"):define("job", { run = function() %s end })]]
     local programs = { talk = { stdout = "text\n", run_ms = 10 }, server = PROGRAMS.server }
     local c <close> = app.start(source:format(body), programs)
