@@ -341,6 +341,9 @@ static int handle_returned_error(lua_State *L, struct task *task)
 static int on_function_done(lua_State *L, int status, lua_KContext ctx)
 {
     const bool has_returned = status == LUA_OK || status == LUA_YIELD;
+    if (has_returned && task_has(thread_app(L)->host->current, TRAIT_RAISES_RESULT)) {
+        failure_convert_retry(L, 2);
+    }
     if (has_returned && lua_gettop(L) >= 3 && !lua_toboolean(L, 2) && lua_toboolean(L, 3)) {
         luaL_checkstack(L, 4, "results");
         status = handle_returned_error(L, thread_app(L)->host->current);

@@ -31,8 +31,19 @@ bool failure_is_tolerated(enum err code)
     return code == ERR_CONFLICT || code == ERR_EXISTS;
 }
 
+void failure_convert_retry(lua_State *L, int first)
+{
+    luaL_checkstack(L, 2, "results");
+    if (lua_gettop(L) >= first && luaL_getmetafield(L, first, "is_retry") != LUA_TNIL) {
+        lua_settop(L, first);
+        lua_pushnil(L);
+        lua_insert(L, first);
+    }
+}
+
 int failure_check_results(lua_State *L)
 {
+    failure_convert_retry(L, 1);
     if (!lua_toboolean(L, 1) && lua_toboolean(L, 2) && !failure_is_tolerated(report_code(L, 2))) {
         lua_settop(L, 2);
         return lua_error(L);

@@ -33,6 +33,9 @@ bool failure_is_tolerated(enum err code);
 /* A Lua function that returns its arguments, which are the results of a callback. If they are nil or
  * false and an error that is not tolerated, it raises the error instead. */
 int failure_check_results(lua_State *L);
+/* If the results that begin at index `first` are a value of mk.kv.retry(), replaces them with nil and
+ * that value. Raises: out of memory. */
+void failure_convert_retry(lua_State *L, int first);
 
 /* Marks the start of a callback that the task calls directly, and that therefore has no owner of its
  * own. Until the next call, an uncaught error in a task that the callback has started sets

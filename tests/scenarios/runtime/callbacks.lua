@@ -414,6 +414,20 @@ t.it("a retry within mk.task.map keeps the batch without an error [slow]", funct
   t.eq({ errors(c), t.ok(c:node(1):status()).subscriptions[1].lag }, { "", 1 })
 end)
 
+for name, registration in pairs {
+  ["a commit hook"] = "mk.on('commit', fn, { cmd = 'set' })",
+  follow = "mk.kv.follow('k', fn)",
+} do
+  t.it(name .. " that asks for a retry has failed [slow]", function()
+    local c <close> = start()
+    t.ok(deploy(c, "local function fn() return mk.kv.retry 'down' end " .. registration))
+    c:run_for(1000)
+    write(c)
+    c:run_for(12000)
+    t.eq(errors(c), "hook_failing")
+  end)
+end
+
 t.it("a queued function that asks for a retry has failed [slow]", function()
   local c <close> = start()
   t.ok(deploy(c, "mk.queue('q'):define('job', function() return mk.kv.retry 'down' end)"))

@@ -59,7 +59,7 @@ function subscription.retry(reason)
   if reason == nil then
     error("retry(reason): reason is required", 2)
   end
-  return setmetatable({ reason = tostring(reason) }, Retry)
+  return setmetatable({ message = tostring(reason) }, Retry)
 end
 
 -- Raises an error if a version that has not passed its trial would change the prefix of a subscription.
@@ -187,7 +187,9 @@ function Consumer:call_handler(items)
     end
   end
   local result, err = self.handler(changes, self.lead)
-  if getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
+  if getmetatable(result) == Retry then
+    return result
+  elseif getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
     return err
   end
   core.check_results(result, err)
