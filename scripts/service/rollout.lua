@@ -186,40 +186,43 @@ function rollout.validate(entries)
   end
 end
 
--- Returns the mounts that this host has failed to unmount, by the name of the service that it has kept.
+-- Returns the reservations of this app's kept services by name. Every node judges a version by all of them,
+-- because the node that has kept a service may be restarting.
 local function list_kept()
-  local mounts = {}
+  local own = {}
   for name, kept in pairs(parts.list_kept()) do
-    if kept.node == me and kept.app == APP then
-      mounts[name] = kept.remains
+    if kept.app == APP then
+      own[name] = kept
     end
   end
-  return mounts
+  return own
 end
 
-local function describe_failed_stop(name, mount)
-  return ("cannot stop the service %s on %s: %s has not stopped"):format(name, me, mount)
+local function describe_failed_stop(name, node, mount)
+  return ("cannot stop the service %s on %s: %s has not stopped"):format(name, node, mount)
 end
 
--- Returns an error message unless `entry`, which may be nil, places a kept service here with all its
+-- Returns an error message unless `entry`, which may be nil, places a kept service on its host with all its
 -- mounts. This also applies to a deployment with --trial 0.
-local function find_abandoned_mount(name, mounts, entry)
+local function find_abandoned_mount(name, kept, entry)
   local units = {}
-  if entry and mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels } then
+  if
+    entry and mk.unstable.job.allows({ nodes = entry.nodes, labels = entry.labels }, kept.node)
+  then
     units = entry.units or {}
   end
-  for i = #mounts, 1, -1 do
-    if not parts.covers(units, { units = { mounts[i] } }) then
-      return describe_failed_stop(name, mounts[i])
+  for i = #kept.remains, 1, -1 do
+    if not parts.covers(units, { units = { kept.remains[i] } }) then
+      return describe_failed_stop(name, kept.node, kept.remains[i])
     end
   end
 end
 
 --- Raises an error if the reconciler has stopped a group that has failed to unmount, and is not going to
---- start it here with its mounts. The reconciler then restores the previous entries.
+--- start it on that host with its mounts. The reconciler then restores the previous entries.
 function rollout.validate_stop(group)
-  local mounts = group.has_units and list_kept()[group.name]
-  local reason = mounts and find_abandoned_mount(group.name, mounts, next_entries[group.name])
+  local kept = group.has_units and list_kept()[group.name]
+  local reason = kept and find_abandoned_mount(group.name, kept, next_entries[group.name])
   if reason then
     error(reason, 0)
   end
@@ -311,19 +314,21 @@ function rollout.watch_kept(group)
       return
     end
     local failure = mk.unstable.singleton.state(group.singleton).check_failure
-    local mounts = failure and list_kept()[group.name]
-    if mounts then
-      trial:fail(("%s, and %s"):format(describe_failed_stop(group.name, mounts[#mounts]), failure))
+    local kept = failure and list_kept()[group.name]
+    if kept then
+      local mount = kept.remains[#kept.remains]
+      trial:fail(("%s, and %s"):format(describe_failed_stop(group.name, me, mount), failure))
     end
     mk.task.sleep(POLL_MS)
   end
 end
 
--- Extends the trial until each kept service is eligible on this host. The wait is limited, because the
--- reservation of a service that the host does not claim expires.
+-- Extends the trial until each service that this host has kept is eligible here. The wait is limited, because
+-- the reservation of a service that the host does not claim expires.
 local function find_ineligible_service()
-  for _, name in ipairs(mk.unstable.sorted_keys(list_kept())) do
-    local group = groups[name]
+  local kept = list_kept()
+  for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
+    local group = kept[name].node == me and groups[name]
     if group and not mk.unstable.singleton.state(group.singleton).is_eligible then
       return ("the service %s cannot start again on %s yet"):format(name, me)
     end

@@ -388,14 +388,44 @@ for _, script in ipairs(SCRIPTS) do
   end, LONG)
 end
 
-t.it(
-  "a service that is renamed during a shutdown waits for a retry of the unmount [slow]",
-  function()
-    local hosts <close>, c = start()
-    c:stop(1)
-    local config = settings { name = "other" }
-    t.ok(c:deploy("service", "bundled:service", { config = config, trial_ms = 0, wait = false }))
-    expect_late_move(hosts)
-  end,
-  LONG
-)
+local ABANDONING = {
+  { "excludes the host", { nodes = { "n2", "n3" } } },
+  { "renames the service", { name = "other" } },
+}
+
+for _, script in ipairs(SCRIPTS) do
+  for _, case in ipairs(ABANDONING) do
+    local name = ("a deployment during a shutdown fails if it %s [slow]: %s"):format(
+      case[1],
+      script
+    )
+    t.it(name, function()
+      local hosts <close>, c = start()
+      c:stop(1)
+      local _, err = c:deploy("service", script, { config = settings(case[2]), trial_ms = 0 })
+      t.match(tostring(err), "cannot stop the service db on n1: srv.mount has not stopped")
+      t.ok(c:restart(1))
+      expect_stay(hosts)
+    end, LONG)
+  end
+end
+
+t.it("a deployment during a shutdown succeeds if the service can stay [slow]", function()
+  local hosts <close>, c = start()
+  c:stop(1)
+  local opts = { config = settings { nodes = { "n1", "n2" } }, trial_ms = 1000, wait = false }
+  t.ok(c:deploy("service", "bundled:service", opts))
+  c:run_for(TTL_MS // 3)
+  t.ok(c:restart(1))
+  t.eq(t.ok(c:wait_rollout "service"), 2)
+  expect_stay(hosts)
+end, LONG)
+
+t.it("a service of another app waits for a retry of the unmount [slow]", function()
+  local hosts <close>, c = start()
+  c:stop(1)
+  local config = settings { name = "other" }
+  t.ok(c:deploy("other", "bundled:service", { config = config, trial_ms = 0, wait = false }))
+  t.ok(c:propose("mk.apps", "remove", { name = "service" }))
+  expect_late_move(hosts)
+end, LONG)
