@@ -104,6 +104,7 @@ local RELEASE_POLL_MS = 100
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
+---@field eviction_error string? Why the latest attempt to stop them has failed.
 ---@field is_unreadable boolean? Whether may_be_detached is unknown, because reading its file keeps failing.
 --- Written by service.rollout:
 ---@field version integer? The deployed version that has created the group.

@@ -319,14 +319,17 @@ local function are_orders_current(group)
   return true
 end
 
--- Returns true if all parts have stopped.
 local function stop_parts(group)
-  if group.has_units and not parts.stop_units(group, group.states) then
-    return false
+  if group.has_units then
+    local ok, reason = parts.stop_units(group, group.states)
+    if not ok then
+      return nil, reason
+    end
   end
   for _, vip in ipairs(group.addresses) do
-    if not interface.remove(vip) then
-      return false
+    local ok, reason = interface.remove(vip)
+    if not ok then
+      return nil, reason
     end
   end
   return true
@@ -340,9 +343,11 @@ local function evict(group)
   -- While this is set, service.orders keeps this host from taking the singleton, and service.group no longer
   -- counts the units as unmanaged here.
   group.is_evicting = true
-  if stop_parts(group) then
-    remove_file(group)
+  local ok, reason = stop_parts(group)
+  if ok then
+    ok, reason = remove_file(group)
   end
+  group.eviction_error = not ok and reason or nil
   group.is_evicting = false
 end
 
@@ -396,6 +401,9 @@ function maintenance.watch(group)
       claim_timer = nil
     elseif not claim_timer then
       claim_timer = { ordered_ms = mk.time.now_ms() }
+    end
+    if state ~= "returning" and state ~= "orphaned" then
+      group.eviction_error = nil
     end
     if state == "orphaned" then
       evict(group)

@@ -52,7 +52,15 @@ end
 
 local function find_problem(group)
   local pin = orders.get_pin(group)
-  if orders.has_other_parts(group) then
+  if group.eviction_error and group.may_be_detached then
+    return {
+      cause = ("the maintenance of %s cannot end, because it has not stopped on this node: %s"):format(
+        group.title,
+        group.eviction_error
+      ),
+      remedy = "Find what keeps its units active, such as a process in a mount. The stop is retried",
+    }
+  elseif orders.has_other_parts(group) then
     return {
       cause = ("the parts of %s have changed while it is unmanaged"):format(group.title),
       remedy = "Restore them in the configuration: " .. tostring(pin.parts),

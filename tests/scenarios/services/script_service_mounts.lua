@@ -429,3 +429,22 @@ t.it("a service of another app waits for a retry of the unmount [slow]", functio
   t.ok(c:propose("mk.apps", "remove", { name = "service" }))
   expect_late_move(hosts)
 end, LONG)
+
+t.it("a maintenance that cannot end because of a busy mount is reported [slow]", function()
+  local hosts <close>, c, net = start()
+  t.ok(hosts:order("db", { state = "unmanaged" }))
+  c:run_until(function()
+    return net:problems(2):find "is unmanaged on n1"
+  end, TTL_MS)
+  c:drain(1, 3000)
+  c:stop(1)
+  t.ok(c:restart(1))
+  t.ok(hosts:order("db", {}))
+  c:run_until(function()
+    return net:problems(1):find "the maintenance of the service db cannot end"
+  end, 3 * TTL_MS, "n1 reports the failed stop")
+  t.eq(net:count_periods(MOUNT), 1)
+  expect_late_move(hosts)
+  c:run_for(2000)
+  t.eq(net:problems(1), "")
+end, LONG)
