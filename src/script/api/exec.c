@@ -237,10 +237,13 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     struct task *task = thread_app(L)->host->current;
+    const uint64_t *id = lua_touserdata(L, 3);
+    if (task_must_unwind(task)) { /* Without the handle, no Lua code could stop the process. */
+        process_fail(task->app->host, *id, ERR_CANCELED);
+    }
     const bool has_timed_out = task_wake_reason(L) == WAKE_TIME;
     int results = request_result(L);
     if (results == 2) {
-        uint64_t *id = lua_touserdata(L, 3);
         process_fail(task->app->host, *id, has_timed_out ? ERR_TIMEOUT : task->reply_err);
         return 2;
     }

@@ -320,8 +320,7 @@ static int core_socket_close(lua_State *L)
         script_socket_abort(s);
     } else if (s != NULL) {
         /* A deferred function closes deliberately, unlike a <close> variable of a canceled task. */
-        script_socket_close(s, task == NULL || task->closing ||
-                                   (task->canceled != ERR_OK && !task_is_in_deferred(task)));
+        script_socket_close(s, task == NULL || task->closing || task_must_unwind(task));
     }
     return 0;
 }

@@ -139,7 +139,7 @@ static int core_park(lua_State *L)
 {
     uint64_t until_us = api_opt_deadline_us(L, 1);
     struct task *task = thread_app(L)->host->current;
-    if (task->canceled != ERR_OK && !task_is_in_deferred(task)) {
+    if (task_must_unwind(task)) {
         lua_pushliteral(L, "canceled");
         return 1;
     }

@@ -255,10 +255,15 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
+bool task_must_unwind(const struct task *task)
+{
+    return task->canceled != ERR_OK && !task_is_in_deferred(task);
+}
+
 void task_check_canceled(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
-    if (task != NULL && task->canceled != ERR_OK && !task_is_in_deferred(task)) {
+    if (task != NULL && task_must_unwind(task)) {
         task->notice = NOTICE_RAISED;
         report_raise(L, ERR_CANCELED, task->cancel_reason);
     }

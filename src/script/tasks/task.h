@@ -253,6 +253,8 @@ void task_join_wait(struct task *self, struct task *other, bool handles_error);
 bool task_is_waiting_for(const struct task *waiter, struct task *task);
 /* Adds self to a wait queue until it wakes. Call before task_wait(). */
 void task_enqueue_waiter(struct task *self, struct task_list *list);
+/* Returns true if the task was canceled and has not reached its deferred functions. */
+bool task_must_unwind(const struct task *task);
 /* Raises an error if the current task was canceled. Stack: [-0, +0]. */
 void task_check_canceled(lua_State *L);
 /* Must be called before a protected call returns an error to a script. Raises the cancellation

@@ -283,3 +283,24 @@ t.it("wait returns an error if the stopping app has abandoned the process", func
   c:run_for(2000)
   t.eq(c:events({ name = "job.waited" })[1].payload, { code = "canceled" })
 end, { modes = { "sim" } })
+
+t.it("a program whose start is canceled does not run beside the deferred functions", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("job", { run_ms = 3000 })
+  c:program("undo", { run_ms = 1000 })
+  c:start()
+  t.ok(c:wait_leader():eval [[
+    local task = mk.task.spawn(function()
+      mk.task.defer(function() mk.exec.run { "undo" } end)
+      mk.exec.run { "job" }
+    end)
+    mk.task.sleep(0)
+    task:cancel()
+    task:wait()
+    return true
+  ]])
+  local undo = t.ok(c:programs("undo")[1])
+  for _, job in ipairs(c:programs "job") do
+    t.lt(job.ended_ms, undo.started_ms + 100)
+  end
+end, { modes = { "sim" }, seeds = 5 })
