@@ -33,17 +33,24 @@ static bool is_every_node_drained(const struct job_model *m)
     return true;
 }
 
-/* A process that has only just started may be about to fail. */
-static bool is_worker_up(const struct job_model *m, const char *name)
+/* Returns the latest run of a worker if it has not ended, or NULL. */
+static const struct sim_run *find_running(const struct job_model *m, const char *name)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
     for (uint64_t i = sim_programs_runs(programs); i-- > 0;) {
         const struct sim_run *run = sim_programs_run(programs, i);
         if (strcmp(run->name, name) == 0) {
-            return !run->ended && now_us(m) - run->started_us >= SECOND;
+            return run->ended ? NULL : run;
         }
     }
-    return false;
+    return NULL;
+}
+
+/* A process that has only just started may be about to fail. */
+static bool is_worker_up(const struct job_model *m, const char *name)
+{
+    const struct sim_run *run = find_running(m, name);
+    return run != NULL && now_us(m) - run->started_us >= SECOND;
 }
 
 /* Returns true if the latest finished run of the flaky job has used up its retries. */
@@ -160,6 +167,9 @@ void reports_poll(struct reports *r, const struct job_model *m)
         return;
     }
     for (uint32_t i = 0; i < JOB_WORKERS; i++) {
+        if (find_running(m, JOB_WORKER_NAMES[i]) != NULL) {
+            continue; /* If it fails within a second, the error is due again at once. */
+        }
         char subject[JOB_TEXT_MAX];
         snprintf(subject, sizeof subject, "worker/singleton/worker/%s", JOB_WORKER_NAMES[i]);
         require_error(m, &problems, subject, r->worker_up_us[i] + WORKER_REPORT_US);
