@@ -164,7 +164,8 @@ end
 local function commit(c, args)
   -- This is the source of the state machine mk.apps, which must be loaded before it can take a command.
   local source = core.request("cluster_prepare_deploy", c.number)
-  local opts = { idempotency_key = ("deploy %s %s"):format(args.name, core.now_ms()) }
+  c.deploy_count = c.deploy_count + 1
+  local opts = { idempotency_key = "deploy " .. c.deploy_count }
   local result, err
   run_until_with_quorum(c, function()
     local leader = find_leader(c)

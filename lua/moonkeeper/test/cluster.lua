@@ -54,6 +54,7 @@ end
 ---@field mock_names table<string, string> The normalized form of each URL of a mock (mocks.lua).
 ---@field monitors test.Monitor[] (monitor.lua)
 ---@field deployed table<string, test.Deployment> The last deployment of each app (apps.lua).
+---@field deploy_count integer Number of deployments that have been proposed (apps.lua).
 ---@field users table<string, true> By name (users.lua).
 ---@field settings table? The option `settings` of the last c:explore (explore.lua).
 ---@field network servers.Network? (servers.lua)
@@ -106,6 +107,7 @@ function Cluster.new(options, mode)
     mock_names = {},
     monitors = {},
     deployed = {},
+    deploy_count = 0,
     users = {},
   }, Cluster)
   for id = 1, c.hosts do
