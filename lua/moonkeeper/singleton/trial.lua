@@ -33,9 +33,9 @@ function trial.is_down(self, is_first)
   if not outage then
     return false
   end
-  -- A failure under a higher version than the running one belongs to a version that was rejected.
+  -- A failure under another version says nothing about this one, which may have corrected it.
   local has_failed = failure.reason
-    and stored.count(failure.app_version) <= (core.info().app_version or 0)
+    and stored.count(failure.app_version) == (core.info().app_version or 0)
   return not is_first or outage.is_error or has_failed
 end
 

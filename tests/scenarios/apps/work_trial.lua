@@ -218,6 +218,24 @@ t.it("the failures of a rejected version do not blame a host under the next one 
   end
 end, LONG)
 
+t.it("the failures of a rejected version do not excuse a later one [slow]", function()
+  local c <close> = start(1)
+  local broken = { worker("a", { argv = { "exits" } }) }
+  t.ok(deploy(c, { worker "a" }))
+  expect_rejection("has failed", deploy(c, broken))
+  t.ok(deploy(c, { worker("a", { env = { V = "3" } }) }, 0))
+  expect_rejection("has failed", deploy(c, broken))
+end, LONG)
+
+t.it("a scenario can deploy twice within a millisecond [slow]", function()
+  local c <close> = start(1)
+  for version = 1, 10 do
+    local workers = { worker("a", { env = { V = tostring(version) } }) }
+    t.eq(deploy(c, workers, 0), version)
+    t.eq(deploy(c, workers, 0), version) -- An unchanged deployment takes almost no time.
+  end
+end, { seeds = 10 })
+
 t.it("the check of a worker has the worker's environment", function()
   local c <close> = start(1)
   c:program("check", function(_, _, process)
