@@ -165,7 +165,7 @@ static void request_votes(struct raft *r, bool prevote)
 }
 
 /* Returns true if the duration of the election must not depend on the election timeout: the leader
- * has exited, the cluster is new, or the election has been waiting for a link that is now up. */
+ * has exited or has just stepped down, the cluster is new, or a link has just come up. */
 static bool is_election_urgent(const struct raft *r)
 {
     return r->exit_proof.node_id != 0 || r->trail.last == 0 || r->now_us < r->urgent_until_us;
@@ -181,10 +181,14 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
     r->resend_due_us = is_election_urgent(r) ? r->now_us + r->resend_interval_us : UINT64_MAX;
 }
 
-/* Returns true if this node has stepped down for lack of a quorum, and has not campaigned since. */
-static bool has_just_lost_quorum(const struct raft *r)
+void election_after_quorum_loss(struct raft *r)
 {
-    return r->abandoned_term != 0 && r->abandoned_term == r->term && r->attempt == 0;
+    /* The former leader may be the only node that can win when the outage ends. It has the longest
+     * log, and its delayed heartbeats can renew the promises to it. A pre-vote disturbs nobody. */
+    if (r->options.prevote) {
+        r->urgent_until_us = r->now_us + r->options.election_min_us;
+        election_schedule(r, 0);
+    }
 }
 
 void election_peer_reachable(struct raft *r)
@@ -197,10 +201,6 @@ void election_peer_reachable(struct raft *r)
         r->urgent_until_us = r->now_us + r->options.election_min_us;
         request_votes(r, true);
         schedule_resend(r, RESEND_MIN_US);
-    } else if (r->role == RAFT_FOLLOWER && r->options.prevote && has_just_lost_quorum(r)) {
-        /* The former leader has the longest log, so it may be the only node that can win. */
-        r->urgent_until_us = r->now_us + r->options.election_min_us;
-        election_schedule(r, 0);
     }
 }
 

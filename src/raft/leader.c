@@ -337,8 +337,8 @@ static bool check_quorum(struct raft *r)
     }
     r->lead.quorum_due_us = UINT64_MAX;
     if (r->options.check_quorum) {
-        r->abandoned_term = r->term;
         raft_become_follower(r, r->term, RAFT_STEP_DOWN_QUORUM_LOST);
+        election_after_quorum_loss(r);
         return false;
     }
     return true;

@@ -91,9 +91,8 @@ struct raft {
     bool is_due_early;      /* election_due_us is a staggered start, not a full timeout. */
     uint64_t resend_due_us; /* Candidate: when to repeat its vote requests, or UINT64_MAX. */
     uint64_t resend_interval_us;
-    uint64_t urgent_until_us; /* Elections are urgent until then, because a link has come up. */
+    uint64_t urgent_until_us; /* Elections are urgent until then; see is_election_urgent(). */
     uint32_t attempt;         /* Campaigns since the last known leader. */
-    raft_term abandoned_term; /* Last term that this node led until it lost its quorum, or 0. */
     bool transfer_campaign;
     raft_id transfer_from;
     struct raft_exit_proof exit_proof; /* Attached to this election's vote requests. */
@@ -177,6 +176,8 @@ void election_reset_timer(struct raft *r);
 void election_start_timer(struct raft *r);
 /* Schedules an early campaign, staggered by node ID. */
 void election_schedule_staggered(struct raft *r);
+/* Schedules an immediate pre-vote of a leader that has stepped down for lack of a quorum. */
+void election_after_quorum_loss(struct raft *r);
 /* Schedules the first election of a new cluster when a peer connects. */
 void election_peer_reachable(struct raft *r);
 /* Schedules a campaign in wait_us, or later if a promise requires it. */
