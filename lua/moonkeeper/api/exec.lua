@@ -336,7 +336,7 @@ local function call_and_set(event, fn, ...)
   fn(...)
 end
 
--- Starts read_stream(p, ...) in a daemon task, and sets the event `done` when that task has ended. If it calls
+-- Starts read_stream(p, ...) in a daemon task, and sets the event `done` when that task ends. If it calls
 -- on_output, it has the leases of the process, and its end includes the deferred functions of on_output.
 local function start_reader(done, read_stream, p, ...)
   if not p.on_output then
