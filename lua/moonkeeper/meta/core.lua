@@ -651,10 +651,11 @@ function core.process_signal(...) end
 
 -- process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
 -- cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path, start_ms, keeper}) ->
--- process, pid, owned_by_task | nil, err A keeper owns the process in place of the current task.
--- input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
--- process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child
--- processes. A start that takes longer than start_ms fails with `timeout`. (src/script/api/exec.c)
+-- process, pid, owned_by_task | nil, err A keeper owns the process together with the current task, and
+-- provides its leadership. input, stdout and stderr enable the corresponding pipes. The process is
+-- killed at until_ms unless process_set_deadline extends the deadline. stop_signal and stop_ms apply
+-- to leftover child processes. A start that takes longer than start_ms fails with `timeout`.
+-- (src/script/api/exec.c)
 ---@return any ...
 function core.process_start(...) end
 

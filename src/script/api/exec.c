@@ -415,11 +415,22 @@ static void set_label(const struct app *app, struct process_spec *spec)
     }
 }
 
+static struct task *get_keeper_option(lua_State *L)
+{
+    struct task *keeper = NULL;
+    if (lua_getfield(L, 2, "keeper") != LUA_TNIL) {
+        keeper = luaL_checkudata(L, -1, TASK_TYPE);
+        luaL_argcheck(L, keeper->state != TASK_ENDED, 2, "the keeper has ended");
+    }
+    lua_pop(L, 1);
+    return keeper;
+}
+
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
  *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path,
  *                      start_ms, keeper})
  *   -> process, pid, owned_by_task | nil, err
- * A keeper owns the process in place of the current task.
+ * A keeper owns the process together with the current task, and provides its leadership.
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes.
  * A start that takes longer than start_ms fails with `timeout`. */
@@ -428,13 +439,10 @@ static int core_process_start(lua_State *L)
     luaL_checktype(L, 2, LUA_TTABLE);
     lua_settop(L, 2);
     const struct process_port *port = get_process_port(L);
-    struct task *task = task_require_waitable(L);
-    struct script_host *host = task->app->host;
-    if (lua_getfield(L, 2, "keeper") != LUA_TNIL) {
-        task = luaL_checkudata(L, -1, TASK_TYPE);
-        luaL_argcheck(L, task->state != TASK_ENDED, 2, "the keeper has ended");
-    }
-    lua_pop(L, 1);
+    struct task *caller = task_require_waitable(L);
+    struct script_host *host = caller->app->host;
+    struct task *keeper = get_keeper_option(L);
+    struct task *task = keeper != NULL ? keeper : caller;
     if (port == NULL) {
         return luaL_error(L, "process execution is not available in this context");
     }
@@ -487,7 +495,7 @@ static int core_process_start(lua_State *L)
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
     *id = new_id;
-    process_add(task->app, get_process_owner(task), new_id, &spec);
+    process_add(task->app, get_process_owner(caller), keeper, new_id, &spec);
     port->start(port->ctx, call, *id, &spec);
     return request_await(L, start_until_us, on_started);
 }

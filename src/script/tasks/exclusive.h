@@ -5,8 +5,8 @@
  * programs under its leases. A monitor, hook, route or command that it registers is no descendant, and
  * can outlive it. Each task therefore carries `work_id`, the ID of the exclusive work that it stems from.
  *
- * A task outside of that work gives its programs to a keeper, which is a helper within the work. The work
- * stops and awaits them like those of any child. Once it is ending, it accepts no keeper. */
+ * A task outside of that work shares its programs with a keeper, which is a helper within the work. The
+ * work stops and awaits them like those of any child. Once it is ending, it accepts no keeper. */
 #ifndef MK_SCRIPT_TASKS_EXCLUSIVE_H
 #define MK_SCRIPT_TASKS_EXCLUSIVE_H
 

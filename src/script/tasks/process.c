@@ -8,10 +8,11 @@
 #include "script/tasks/span.h"
 #include "script/tasks/task.h"
 
-void process_add(struct app *app, struct task *owner, uint64_t id, const struct process_spec *spec)
+void process_add(struct app *app, struct task *owner, struct task *keeper, uint64_t id,
+                 const struct process_spec *spec)
 {
     struct process *p = NEW(struct process);
-    *p = (struct process){.id = id, .app = app, .owner = owner};
+    *p = (struct process){.id = id, .app = app, .owner = owner, .keeper = keeper};
     if (spec->cleanup.timeout_us == 0) {
         p->scopes = spec->scopes;
     }
@@ -47,7 +48,8 @@ bool process_exists_under(const struct task *ancestor)
 {
     const struct process *p;
     LIST_FOREACH (p, &ancestor->app->host->processes, link) {
-        for (const struct task *task = p->owner; task != NULL; task = task->parent) {
+        const struct task *task = p->keeper != NULL ? p->keeper : p->owner;
+        for (; task != NULL; task = task->parent) {
             if (task == ancestor) {
                 return true;
             }
@@ -133,7 +135,7 @@ bool process_release_by_task(struct task *owner)
     bool all_exited = true;
     for (struct process *p = LIST_FIRST(&host->processes), *next; p != NULL; p = next) {
         next = LIST_NEXT(p, link);
-        if (p->owner == owner) {
+        if (p->owner == owner || p->keeper == owner) {
             all_exited &= release(host, p);
         }
     }
@@ -152,27 +154,20 @@ bool process_release_by_app(struct app *app)
     return all_exited;
 }
 
-/* Returns true if the owner has no other process. */
-static bool is_last(const struct script_host *host, const struct process *process)
-{
-    const struct process *p;
-    LIST_FOREACH (p, &host->processes, link) {
-        if (p != process && p->owner == process->owner) {
-            return false;
-        }
-    }
-    return true;
-}
-
 void process_on_released(struct script_host *host, uint64_t call)
 {
     struct process *p;
     LIST_FOREACH (p, &host->processes, link) {
         if (p->release == call) {
-            struct task *done = p->owner != NULL && is_last(host, p) ? p->owner : NULL;
+            struct task *owner = p->owner;
+            struct task *keeper = p->keeper;
             remove_process(p);
-            if (done != NULL) {
-                task_try_finish(done);
+            /* The end of a task can free its ancestors. A keeper has no children, so it comes last. */
+            if (owner != NULL) {
+                task_try_finish(owner);
+            }
+            if (keeper != NULL) {
+                task_try_finish(keeper);
             }
             return;
         }
@@ -185,6 +180,9 @@ void process_detach_task(const struct task *owner)
     LIST_FOREACH (p, &owner->app->host->processes, link) {
         if (p->owner == owner) {
             p->owner = NULL;
+        }
+        if (p->keeper == owner) {
+            p->keeper = NULL;
         }
     }
 }

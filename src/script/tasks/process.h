@@ -1,5 +1,6 @@
 /* Ownership of processes started by scripts through port/process.h. Each process belongs to a task
- * or app and is killed when its owner finishes.
+ * or app and is killed when its owner finishes. A process with a keeper (exclusive.h) has two owners,
+ * and is killed when the first one finishes.
  *
  * A task finishes only after its processes and their descendants have exited. Leadership transfers,
  * lock releases and reloads therefore wait for them too. */
@@ -21,6 +22,7 @@ struct process {
     uint64_t id;
     struct app *app;
     struct task *owner;           /* NULL if owned by the app */
+    struct task *keeper;          /* the second owner, or NULL */
     bool exited;                  /* the whole process tree has exited */
     uint64_t release;             /* ID of the pending release call, or 0 */
     struct process_scopes scopes; /* empty for a cleanup command */
@@ -33,8 +35,10 @@ LIST_HEAD(process_list, process);
  * for longer, but it cannot run any more code. */
 enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
-/* Registers a process under an unused ID. If owner is NULL, the app owns the process. */
-void process_add(struct app *app, struct task *owner, uint64_t id, const struct process_spec *spec);
+/* Registers a process under an unused ID. If owner is NULL, the app owns the process. The keeper
+ * may be NULL. */
+void process_add(struct app *app, struct task *owner, struct task *keeper, uint64_t id,
+                 const struct process_spec *spec);
 /* Returns the number of an app's processes that have not exited, in all of its generations. */
 uint32_t process_count_running(const struct app *app);
 /* Returns true if a process in the scope has been killed but has not exited yet. */
@@ -49,7 +53,7 @@ void process_mark_exited(struct script_host *host, uint64_t id, int status);
 void process_fail(struct script_host *host, uint64_t id, enum err err);
 /* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
 void process_release(struct script_host *host, uint64_t id);
-/* Completes a release call, which may allow the owner to finish. Ignores unknown call IDs. */
+/* Completes a release call, which may allow the owners to finish. Ignores unknown call IDs. */
 void process_on_released(struct script_host *host, uint64_t release);
 /* Release all processes of a task or app. Return true if all have already exited. */
 bool process_release_by_task(struct task *owner);

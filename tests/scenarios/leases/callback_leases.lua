@@ -156,6 +156,21 @@ t.it(
   end
 )
 
+t.it("the program of a callback is killed with the call [slow]", function()
+  local c <close> = app.start(
+    [[mk.singleton("s", function()
+      mk.health.monitor(function()
+        mk.exec.spawn({ "stubborn" }, { stop_ms = 60000 })
+      end, { interval_ms = 1000 })
+    end)]],
+    { stubborn = { ignores_stop = true } }
+  )
+  c:run_for(15000)
+  local runs = c:programs "stubborn"
+  t.eq(runs[1].signal, "KILL")
+  t.le(runs[1].ended_ms, runs[2].started_ms)
+end)
+
 t.it("a callback fails if the end of the work stops its program [slow]", function()
   local c <close> = app.start(
     [[mk.lock.with("l", function()
