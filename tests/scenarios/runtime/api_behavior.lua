@@ -161,8 +161,10 @@ t.it("a long line of output is split between characters", function()
   function core.log(_, line)
     table.insert(core.lines, #line > 9 and #line or line)
   end
+  local modules = { ["moonkeeper.core"] = core }
+  modules["moonkeeper.api.exec.process"] = fakes.require("moonkeeper.api.exec.process", modules)
   local process = fakes
-    .require("moonkeeper.api.exec", { ["moonkeeper.core"] = core })
+    .require("moonkeeper.api.exec", modules)
     .spawn({ "program" }, { stderr = "drop", tail_bytes = 8199 })
   process:wait()
   t.eq(process:tail():sub(1, 6), "...y\nz")
