@@ -170,6 +170,7 @@ end
 -- two deferred functions, where their time limit does not apply. Any other task waits in the second one.
 local function stop_with_current_task(owner)
   task.defer(function()
+    deferred[owner] = nil -- A later deferred function may start another program.
     local stopped = stop_processes(owner)
     if not has_pending_on_output(stopped) then
       return wait_for_output(stopped)

@@ -171,6 +171,21 @@ t.it("the program of a callback is killed with the call [slow]", function()
   t.le(runs[1].ended_ms, runs[2].started_ms)
 end)
 
+for name, template in pairs {
+  ["a task"] = "mk.task.spawn(%s)",
+  ["a callback"] = "mk.lock.with('l', function() mk.on('my.event', %s) mk.emit 'my.event' idle() end)",
+} do
+  t.it(("the last deferred function of %s stops its program gracefully"):format(name), function()
+    local fn = [[function()
+      mk.task.defer(function() mk.exec.spawn { "work" } end)
+      mk.exec.spawn { "server" }
+    end]]
+    local c <close> = app.start(template:format(fn), PROGRAMS)
+    c:run_for(500)
+    t.eq(c:programs("work")[1].code, 0)
+  end)
+end
+
 t.it("a callback fails if the end of the work stops its program [slow]", function()
   local c <close> = app.start(
     [[mk.lock.with("l", function()
