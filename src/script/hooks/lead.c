@@ -434,6 +434,8 @@ void lead_on_finished(struct hook *hook, const struct task *task)
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
                (task->canceled == ERR_OK || task->ending.fault == FAULT_DESCENDANT)) {
         handle_failure(hook, lead->on_error, task->stall_us);
+    } else {
+        lead->failed_us = 0; /* A tenure that was stopped does not await a retry. */
     }
 }
 

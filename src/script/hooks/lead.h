@@ -73,7 +73,7 @@ struct lead {
     uint64_t term;
     uint64_t blocked_us; /* start of the wait for cleanup without a known limit, or 0 */
     uint64_t retry_us;
-    uint64_t failed_us;       /* end of the last tenure that failed, or 0 */
+    uint64_t failed_us;       /* end of the last tenure that failed, or 0 after a stop */
     uint64_t failed_after_us; /* length of that tenure */
     uint64_t failed_stall_us; /* stall_us of its task */
     bool has_stopped;         /* LEAD_STOP has disabled the hook */

@@ -75,8 +75,9 @@ local function has_retry_failed_here(key)
   return has_failed_here(key) and last_tenures[key].failed_ms > streaks[key].since_ms
 end
 
+-- A streak outlasts planned stops and deployments, after which the work has no `failed_ms`.
 local function awaits_retry(key, work)
-  return has_failed_here(key) and not work.running_ms and not work.has_stopped
+  return has_failed_here(key) and work.failed_ms and not work.running_ms and not work.has_stopped
 end
 
 -- Work that has yet to start also loses by moving, because each transfer would delay it again.
