@@ -508,38 +508,37 @@ t.it("does not return to a drained node when the drain is repeated", function()
   t.ne(c:leader().id, leader.id)
 end)
 
--- In both cases, the failure is 10 s old while a deployment waits for the work "slow" to stop.
-for _, name in ipairs { "the same version", "an earlier version" } do
-  t.it(
-    ("that failed once in %s is no error while a deployment stops it [slow]"):format(name),
-    function()
-      local flaky =
-        [[mk.while_leader("flaky", function() mk.exec.run({ "flaky" }, { check = true }) end) ]]
-      local slow = [[mk.while_leader("slow", function()
-      mk.exec.run({ "slow" }, { stop_ms = 20000 })
-    end, { grace_ms = 20000 })]]
-      local function deploy_source(source, is_awaited)
-        local opts = { config = { source = source }, trial_ms = 0, wait = is_awaited }
-        t.ok(c:deploy("app", "tests/scenarios/scripts/source.lua", opts))
-      end
-      c = t.cluster { n = 1 }
-      c:allow_errors "flaky failed"
-      c:program("flaky", { run_ms = 10, code = 1 })
-      c:program("slow", { stop_ms = 15000 })
-      c:start()
-      deploy_source(name == "the same version" and flaky .. slow or flaky, true)
-      c:run_for(100)
-      c:program("flaky", {})
-      if name == "an earlier version" then
-        deploy_source(flaky .. slow, true)
-      end
-      c:run_for(2000)
-      t.eq({ #c:programs "flaky", #c:programs "slow" }, { 2, 1 })
-      deploy_source(flaky, false)
-      for _ = 1, 20 do
-        c:run_for(1000)
-        t.eq(find_error(), nil)
-      end
+local FLAKY = "mk.while_leader('flaky', function() mk.exec.run({ 'flaky' }, { check = true }) end)"
+local FLAKY_AND_SLOW = FLAKY
+  .. [[
+  local function work() mk.exec.run({ "slow" }, { stop_ms = 20000 }) end
+  mk.while_leader("slow", work, { grace_ms = 20000 })]]
+
+local function deploy_source(source, is_awaited)
+  local opts = { config = { source = source }, trial_ms = 0, wait = is_awaited }
+  t.ok(c:deploy("app", "tests/scenarios/scripts/source.lua", opts))
+end
+
+-- The failure becomes 10 s old while the last deployment waits for the work "slow" to stop.
+for name, first in pairs { ["this"] = FLAKY_AND_SLOW, ["an earlier"] = FLAKY } do
+  t.it(("that failed once in %s version is no error after a stop [slow]"):format(name), function()
+    c = t.cluster { n = 1 }
+    c:allow_errors "flaky failed"
+    c:program("flaky", { run_ms = 10, code = 1 })
+    c:program("slow", { stop_ms = 15000 })
+    c:start()
+    deploy_source(first, true)
+    c:run_for(100)
+    c:program("flaky", {})
+    if first == FLAKY then
+      deploy_source(FLAKY_AND_SLOW, true)
     end
-  )
+    c:run_for(2000)
+    t.eq({ #c:programs "flaky", #c:programs "slow" }, { 2, 1 })
+    deploy_source(FLAKY, false)
+    for _ = 1, 20 do
+      c:run_for(1000)
+      t.eq(find_error(), nil)
+    end
+  end)
 end
