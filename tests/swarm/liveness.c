@@ -234,6 +234,21 @@ static void start_delays(struct run *r)
     }
 }
 
+/* In a condition that is not tolerated, packet loss alone can stop the program on the leader. It must
+ * then end too, or that program could be restarting at the final check. */
+static void stop_delays(struct run *r)
+{
+    r->is_delaying = false;
+    if (r->is_tolerated) {
+        return;
+    }
+    for (uint32_t from = 0; from < cluster_nodes(r->cluster); from++) {
+        for (uint32_t to = 0; to < cluster_nodes(r->cluster); to++) {
+            sim_net_rule(cluster_net(r->cluster), from, to)->slow = 0;
+        }
+    }
+}
+
 /* ---- checks ---------------------------------------------------------------------------------- */
 
 static uint64_t count_runs(const struct run *r, const char *name, bool ended)
@@ -373,7 +388,7 @@ static void run_phases(struct run *r)
     await_work(r);
     start_delays(r);
     run_and_check(r, DELAYS_US);
-    r->is_delaying = false;
+    stop_delays(r);
     run_and_check(r, RECOVERY_US);
     check_work_is_running(r);
     check_jobs_have_run(r);
