@@ -157,8 +157,8 @@ class WithSandbox(HostsTest):
         second.eventually("moonkeeper status")
         for host in self.hosts.nodes:
             for line in host.journal("--unit=moonkeeper").splitlines():
-                # A node rejects a new member that connects before the node has learned of it.
-                if "cannot authenticate peer" not in line:
+                # During a join, a node rejects a member that it does not know yet. Both log that.
+                if not re.search("cannot authenticate peer|no link to peer", line):
                     self.assertNotRegex(line, "script error|denied")
 
 
