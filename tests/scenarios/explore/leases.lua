@@ -82,7 +82,7 @@ t.it(
     end)
     c:explore { for_ms = 5000 }
     operator:join()
-    wait_healthy(c, 30000)
+    wait_healthy(c, 30000, 2) -- The operator has drained two nodes.
     t.ok(c:drain(3))
     local running = {}
     for _, run in ipairs(c:programs "work") do

@@ -4,6 +4,8 @@ local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 local wait_healthy = require "lib.wait_healthy"
 
+local DRAINS = 3
+
 local function task_id(run)
   return run.arguments
 end
@@ -35,7 +37,7 @@ t.describe("tasks", function()
       end
     end)
     local operator = mk.task.spawn(function()
-      for _ = 1, 3 do
+      for _ = 1, DRAINS do
         local id = math.random(c.n)
         c:run_for(math.random(3000))
         c:drain(id, 3000)
@@ -74,7 +76,7 @@ t.describe("tasks", function()
     }
     -- A host that was broken is reported until a task succeeds there, or until this command.
     t.ok(tasks.command(c, "resume", { kind = "(none)" }))
-    wait_healthy(c, 60000)
+    wait_healthy(c, 60000, DRAINS)
     t.ok(c:drain(3))
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
 

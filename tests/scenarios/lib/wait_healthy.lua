@@ -19,24 +19,26 @@ local function count_elections(c)
   return count
 end
 
-local function find_problem(c)
+local function find_problem(c, drains)
+  local caused = count_elections(c) + (drains or 0)
   for _, node in ipairs(c:nodes()) do
     for _, problem in ipairs(t.ok(node:status()).problems) do
-      if problem.code ~= "clock_skew" and not elections.explain(problem, count_elections(c)) then
+      if problem.code ~= "clock_skew" and not elections.explain(problem, caused) then
         return ("%s: %s"):format(node, problem.cause)
       end
     end
   end
 end
 
-return function(c, timeout_ms)
+---@param drains integer? Number of drains by the test itself, each of which can cause an election.
+return function(c, timeout_ms, drains)
   local until_ms = c:now_ms() + timeout_ms
-  local problem = find_problem(c)
+  local problem = find_problem(c, drains)
   while problem do
     if c:now_ms() >= until_ms then
       t.fail("a problem outlasted its cause: " .. problem)
     end
     c:run_for(POLL_MS)
-    problem = find_problem(c)
+    problem = find_problem(c, drains)
   end
 end
