@@ -447,8 +447,9 @@ t.it("changes.lua resumes although its position cannot be read at first", functi
   for _, command in ipairs { "set", "delete" } do
     t.ok(c:propose("kv", command, { key = "config/a", value = command == "set" and 1 or nil }))
   end
+  local read_of_position = "changes.lua:14"
   local fault =
-    c:inject { fault = "host_error", at = "changes.lua:15", point = "before", for_ms = 500 }
+    c:inject { fault = "host_error", at = read_of_position, point = "before", for_ms = 500 }
   c:start(1)
   fault:wait()
   wait_for(c, "the deletion is recorded", function()
