@@ -240,6 +240,18 @@ t.describe("a leader that loses its quorum", function()
   end, { modes = { "sim" }, seeds = 5 })
 end)
 
+t.it("a reload is not reported as a regained quorum", function(mode)
+  local c <close> = notices.cluster(mode, config { events = { "quorum_regained" } })
+  c:http_server(notices.URL)
+  c:start()
+  local id = c:wait_leader().id
+  c:run_for(1000)
+  local count = #notices.received(c)
+  t.eq(t.ok(c:reload(id, { force = true }))[1].outcome, "reloaded")
+  c:run_for(1000)
+  t.eq(#notices.received(c), count)
+end, { modes = { "sim" } })
+
 t.describe("membership changes", function()
   t.it("are reported in order [slow]", function(mode)
     local events = { "member_added", "member_promoted", "member_removed" }
