@@ -18,15 +18,16 @@ static bool exceeds(const struct app *app, unsigned percent)
     return app->memory.used_bytes > app->memory.limit_bytes / 100 * percent;
 }
 
-/* A timer outlives the request that has started it. */
+/* A timer, a daemon or a singleton outlives the request that has started it, so it is the app's own
+ * work. Whatever the console starts remains an operator's experiment. */
 static bool serves_request(const struct task *task)
 {
-    for (const struct task *t = task; t != NULL; t = t->parent) {
-        if (task_has(t, TRAIT_TIMER)) {
-            return task->client == CLIENT_CONSOLE;
-        }
+    const struct task *root = task;
+    for (const struct task *t = task; t != NULL; t = task_find_outer(t)) {
+        root = t;
     }
-    return task->client != CLIENT_NONE;
+    return root->client == CLIENT_CONSOLE ||
+           (root->client != CLIENT_NONE && !task_has(root, TRAIT_SPAWNED));
 }
 
 static bool has_requests(const struct app *app)

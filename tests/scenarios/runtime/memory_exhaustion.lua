@@ -83,6 +83,16 @@ t.it("a request cannot restart an app by leaving no room for its work [slow]", f
   t.eq(generation(c), 1)
 end)
 
+t.it("a request cannot restart an app from on_output", function()
+  local c <close> = start "none"
+  c:program("talk", { stdout = "hello\n" })
+  t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
+  t.eq(c:node(1):http("POST", "/output").status, 200)
+  c:run_for(34000)
+  t.gt(#c:events { name = "error" }, 0)
+  t.eq(generation(c), 1)
+end)
+
 t.it("overlapping requests postpone a restart only for a while [slow]", function()
   local c <close> = start "array"
   c:run_until(function()
@@ -94,6 +104,16 @@ t.it("overlapping requests postpone a restart only for a while [slow]", function
   end, 55000)
   c:run_for(4000)
 end)
+
+for _, work in ipairs { "timer", "singleton" } do
+  t.it(("a leak in a %s that a request has started restarts the app"):format(work), function()
+    local c <close> = start "none"
+    t.eq(c:node(1):http("POST", "/start/" .. work).status, 200)
+    c:run_until(function()
+      return generation(c) == 2
+    end, 20000)
+  end)
+end
 
 t.it("an app that handles oversized allocations is not restarted", function()
   local c <close> = start "oversized"

@@ -79,6 +79,31 @@ mk.http.route("POST", "/hold", function()
   mk.task.sleep(2000)
   return { body = tostring(#list) }
 end)
+mk.http.route("POST", "/output", function()
+  mk.task.spawn(function()
+    mk.task.sleep(31000) -- A younger request would excuse any task.
+    mk.exec.run({ "talk" }, { on_output = leaks.temporary })
+  end)
+  return { status = 200 }
+end)
+
+local function leak_forever()
+  while true do
+    mk.task.sleep(100)
+    leaks.array()
+  end
+end
+
+mk.http.route("POST", "/start/timer", function()
+  mk.timer.after(0, function()
+    mk.task.spawn_daemon(leak_forever)
+  end)
+  return { status = 200 }
+end)
+mk.http.route("POST", "/start/singleton", function()
+  mk.singleton("leak", leak_forever)
+  return { status = 200 }
+end)
 
 mk.on_reload(function()
   error "the leak must not be handed over"
