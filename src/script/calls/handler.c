@@ -376,7 +376,7 @@ static void start_call(struct script_host *host, struct handler_call *call)
         return;
     } else if (handler != NULL) {
         struct spawn_args s = {.handler = handler, .call = call};
-        app_protect(handler->app, spawn_handler_task, &s);
+        app_protect_start(handler->app, spawn_handler_task, &s);
     } else if (inspect_owns_topic(call->request.topic)) {
         run_inspection(call);
         return;

@@ -32,23 +32,50 @@ struct app *app_find(const struct script_host *host, const char *name)
     return NULL;
 }
 
+static void log_failure(struct app *app, const char *message)
+{
+    if (log_limit_allows(&app->failures, host_now_us(app->host))) {
+        log_error(app->host->options.log, "cannot deliver event or reply to app",
+                  log_text("app", app->name), log_text("err", message),
+                  log_u64("suppressed", app->failures.last_suppressed));
+    }
+}
+
 bool app_protect(struct app *app, lua_CFunction fn, void *arg)
 {
     lua_State *L = app->main;
     lua_pushcfunction(L, fn);
     lua_pushlightuserdata(L, arg);
     int status = lua_pcall(L, 1, 0, 0);
-    if (status != LUA_OK && log_limit_allows(&app->failures, host_now_us(app->host))) {
+    if (status != LUA_OK) {
         enum err code = report_code(L, -1); /* must not allocate here */
-        const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
-                              : code != ERR_COUNT            ? err_message(code)
-                                                             : "unknown error";
-        log_error(app->host->options.log, "cannot deliver event or reply to app",
-                  log_text("app", app->name), log_text("err", message),
-                  log_u64("suppressed", app->failures.last_suppressed));
+        log_failure(app, lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
+                         : code != ERR_COUNT            ? err_message(code)
+                                                        : "unknown error");
     }
     lua_settop(L, 0);
     return status == LUA_OK;
+}
+
+static bool is_nearly_full(const struct memory *memory)
+{
+    enum { FREE_PERCENT_MIN = 2 };
+    return memory->used_bytes > memory->limit_bytes - memory->limit_bytes / 100 * FREE_PERCENT_MIN;
+}
+
+bool app_protect_start(struct app *app, lua_CFunction fn, void *arg)
+{
+    if (app->pressure.refuses_starts) {
+        log_failure(app, "not enough memory");
+        return false;
+    }
+    const bool has_started = app_protect(app, fn, arg);
+    if (!has_started && is_nearly_full(&app->memory)) {
+        /* The heap may be full only of the half-built argument of this start. */
+        lua_gc(app->main, LUA_GCCOLLECT);
+        app->pressure.refuses_starts = is_nearly_full(&app->memory);
+    }
+    return has_started;
 }
 
 int app_list_files(lua_State *L)

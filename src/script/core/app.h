@@ -14,6 +14,11 @@ struct app *app_find(const struct script_host *host, const char *name);
  * Results are discarded. If fn fails (usually for lack of memory), logs the error and returns
  * false. Must not be called from inside Lua. */
 bool app_protect(struct app *app, lua_CFunction fn, void *arg);
+/* Like app_protect(), for a function that starts a task for an event or a request. These arrive in
+ * batches, and each attempt in a full heap would block all apps for a full collection. If a start
+ * fails and live data fills the heap, later starts therefore fail at once, until a task of the app
+ * has run or the current run of the host has ended. */
+bool app_protect_start(struct app *app, lua_CFunction fn, void *arg);
 /* A Lua function that returns the text of each file that the app has read so far, by path. */
 int app_list_files(lua_State *L);
 

@@ -61,7 +61,7 @@ void hook_invoke(struct hook *hook, lua_CFunction start, void *arg)
 {
     struct script_host *host = hook->app->host;
     hook->calls++;
-    if (!app_protect(hook->app, start, arg)) {
+    if (!app_protect_start(hook->app, start, arg)) {
         hook->call_start_us = host_now_us(host);
         text_copy(hook->failures.message, sizeof hook->failures.message,
                   "cannot start the call; see the log");

@@ -389,7 +389,7 @@ void lead_dispatch(struct hook *hook)
     lead_observe_start(hook);
     hook->calls++;
     hook->call_start_us = host_now_us(host);
-    if (!app_protect(hook->app, start_tenure, hook)) {
+    if (!app_protect_start(hook->app, start_tenure, hook)) {
         hook->errors++;
         note_failure(hook, 0);
         retry_later(hook);

@@ -693,7 +693,7 @@ static void dispatch_request(struct script_host *host, struct served *s)
         budget_charge_set(&s->overhead, NULL, 0);
         s->app = s->route->app;
         s->timeout.fire = on_timeout;
-        app_protect(s->app, spawn_handler, s);
+        app_protect_start(s->app, spawn_handler, s);
         if (s->task != NULL) {
             deadline_set(&host->deadlines, &s->timeout, host_now_us(host) + s->route->timeout_us);
             s->route = NULL;

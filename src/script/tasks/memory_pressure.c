@@ -88,6 +88,7 @@ void memory_pressure_on_slice(const struct task *task)
         app->pressure.lacking_bytes = app->memory.lacking_bytes;
     }
     app->memory.lacking_bytes = 0;
+    app->pressure.refuses_starts = false; /* The task may have released memory. */
 }
 
 /* The second case covers an app that catches its errors, or that has no memory to report them. */
@@ -149,6 +150,7 @@ static void check_exhaustion(struct app *app)
 void memory_pressure_update(struct app *app)
 {
     struct memory_pressure *p = &app->pressure;
+    p->refuses_starts = false;
     if (!lua_gc(app->main, LUA_GCISRUNNING)) { /* after a memory error in sandbox/concat.c */
         lua_gc(app->main, LUA_GCRESTART);
     }

@@ -24,6 +24,7 @@ struct memory_pressure {
     uint64_t pressure_us; /* last time at which the heap was under pressure */
     size_t excused_bytes; /* size of the heap at that time, or 0 */
     struct task_location refused_at; /* latest line of background work that lacked memory */
+    bool refuses_starts;             /* see app_protect_start() */
     bool is_high;
     uint64_t step_us; /* time of the next forced step of the collector */
 };

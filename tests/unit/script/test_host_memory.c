@@ -1,6 +1,7 @@
 /* Fails each allocation of a Lua state in turn. The host must not crash or leak (checked under
  * AddressSanitizer), and other apps must keep running. */
 #include "host_fixture.h"
+#include "script/core/app.h"
 
 static const char *const script =
     "local mk = require 'moonkeeper'\n"
@@ -109,11 +110,82 @@ static void garbage_is_collected_before_it_reaches_limit(void **state)
     fixture_close(&f);
 }
 
+static uint32_t refusals;
+
+static void count_refusal(struct memory *memory, size_t held_bytes)
+{
+    (void)memory;
+    (void)held_bytes;
+    refusals++;
+}
+
+/* Loads an app with 200 hooks for "my.event". */
+static struct app *load_many_hooks(struct fixture *f)
+{
+    load(f, "local mk, calls = require 'moonkeeper', 0\n"
+            "for i = 1, 200 do\n"
+            "  mk.on('my.event', function()\n"
+            "    calls = calls + 1\n"
+            "    if calls == 200 then mk.log.info('all hooks ran') end\n"
+            "  end)\n"
+            "end");
+    return TAILQ_FIRST(&f->host->apps);
+}
+
+static void assert_hooks_run(struct fixture *f)
+{
+    post(f, "my.event", "n", 1);
+    settle(f);
+    assert_logged(f, "all hooks ran");
+}
+
+/* Each refusal costs a full collection, during which no other app runs. */
+static void full_heap_is_not_collected_for_each_hook(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    struct app *app = load_many_hooks(&f);
+    const size_t limit_bytes = app->memory.limit_bytes;
+    lua_gc(app->main, LUA_GCCOLLECT);
+    memory_set_limit(&app->memory, app->memory.used_bytes);
+    app->memory.on_refusal = count_refusal;
+    post(&f, "my.event", "n", 1);
+    settle(&f);
+    assert_in_range(refusals, 1, 10);
+
+    memory_set_limit(&app->memory, limit_bytes);
+    assert_hooks_run(&f);
+    fixture_close(&f);
+}
+
+static int build_endless_argument(lua_State *L)
+{
+    lua_newtable(L);
+    for (lua_Integer i = 1; i < LUA_MAXINTEGER; i++) {
+        lua_newuserdatauv(L, 100000, 0);
+        lua_rawseti(L, -2, i);
+    }
+    return 0;
+}
+
+static void oversized_argument_fails_only_its_own_start(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    assert_false(app_protect_start(load_many_hooks(&f), build_endless_argument, NULL));
+    assert_hooks_run(&f);
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(every_allocation_may_fail),
         cmocka_unit_test(garbage_is_collected_before_it_reaches_limit),
+        cmocka_unit_test(full_heap_is_not_collected_for_each_hook),
+        cmocka_unit_test(oversized_argument_fails_only_its_own_start),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
