@@ -66,6 +66,44 @@ t.describe("a journal", function()
     end
   )
 
+  t.it("evicts from the subject with the most records, and then by name", function()
+    local journal, message = Journal.new(), ("m"):rep(1500)
+    for i = 1, 40 do
+      for _, subject in ipairs { "c", "b", "a" } do
+        journal:add(record(subject .. i, i, { subject = subject, message = message }))
+      end
+    end
+    journal:add(record("c41", 41, { subject = "c", message = message }))
+    local evicted = {}
+    for i = 1, 8 do
+      journal:add(record("other" .. i, 50, { subject = "other", message = message }))
+      for _, id in ipairs { "a1", "b1", "c1", "c2" } do
+        if not journal:get(id) and not evicted[id] then
+          evicted[id] = true
+          evicted[#evicted + 1] = id
+        end
+      end
+    end
+    t.eq(table.concat(evicted, " "), "c1 a1 b1 c2")
+  end)
+
+  t.it("does not compare each new record with all others when it is full", function()
+    local journal, message = Journal.new(), ("m"):rep(1000)
+    local is_before, comparisons = Journal.is_before, 0
+    mk.task.defer(function()
+      Journal.is_before = is_before
+    end)
+    function Journal.is_before(a, b)
+      comparisons = comparisons + 1
+      return is_before(a, b)
+    end
+    for i = 1, 300 do
+      journal:add(record("r" .. i, i, { subject = "item" .. i, message = message }))
+    end
+    t.eq(journal:get "r1", nil)
+    t.le(comparisons, 600)
+  end)
+
   t.it("evicts the oldest record of the largest stream", function()
     local journal = Journal.new()
     for i, app in ipairs { "quiet", "x", "y", "y", "x", "z" } do

@@ -16,7 +16,9 @@ local SUBJECT_RECORDS = 32 -- In a full journal, a subject with more records dis
 ---@class history.Stream
 ---@field name string
 ---@field bytes integer
----@field entries table<string, history.Entry> By record ID.
+---@field entries history.Entry[] Oldest first, like the lists in `subjects`.
+---@field subjects table<string, history.Entry[]> The same entries by subject.
+---@field noisy table<string, true> Subjects with more than SUBJECT_RECORDS entries.
 
 ---@class history.Journal
 ---@field entries table<string, history.Entry> By record ID.
@@ -57,14 +59,45 @@ local function stream_name(record)
   return ("%s/%s/%s"):format(record.source, record.app or "", record.user or "")
 end
 
+local function subject_of(record)
+  return record.subject or ""
+end
+
+-- The search begins at the end, because most records arrive in order.
+local function insert_entry(list, entry)
+  local position = #list + 1
+  while position > 1 and Journal.is_before(entry.record, list[position - 1].record) do
+    position = position - 1
+  end
+  table.insert(list, position, entry)
+end
+
+local function remove_entry(list, entry)
+  for position, other in ipairs(list) do
+    if other == entry then
+      return table.remove(list, position)
+    end
+  end
+end
+
+-- Applies insert_entry or remove_entry to both lists of the stream that concern the entry.
+---@param stream history.Stream
+local function update_lists(stream, entry, change)
+  local subject = subject_of(entry.record)
+  local list = stream.subjects[subject] or {}
+  change(stream.entries, entry)
+  change(list, entry)
+  stream.subjects[subject] = #list > 0 and list or nil
+  stream.noisy[subject] = #list > SUBJECT_RECORDS or nil
+end
+
 ---@param self history.Journal
 local function remove(self, entry)
-  local id = entry.record.id
   local name = stream_name(entry.record)
   local stream = self.streams[name]
-  self.entries[id] = nil
+  self.entries[entry.record.id] = nil
   self.bytes = self.bytes - entry.bytes
-  stream.entries[id] = nil
+  update_lists(stream, entry, remove_entry)
   stream.bytes = stream.bytes - entry.bytes
   if stream.bytes == 0 then
     self.streams[name] = nil
@@ -81,19 +114,14 @@ end
 -- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt, because the
 -- timeline needs consecutive terms.
 local function find_noisy_subject(stream)
-  local counts = {}
-  for _, entry in pairs(stream.entries) do
-    if entry.record.source == "leader" then
-      return nil
-    end
-    local subject = entry.record.subject or ""
-    counts[subject] = (counts[subject] or 0) + 1
+  if stream.entries[1].record.source == "leader" then
+    return nil
   end
   local noisy
-  local most = SUBJECT_RECORDS
-  for subject, count in pairs(counts) do
-    local wins_tie = count == most and noisy and subject < noisy
-    if count > most or wins_tie then
+  local most = 0
+  for subject in pairs(stream.noisy) do
+    local count = #stream.subjects[subject]
+    if count > most or (count == most and subject < noisy) then
       noisy = subject
       most = count
     end
@@ -112,16 +140,8 @@ local function evict(self)
     end
   end
   local noisy = find_noisy_subject(largest)
-  local oldest
-  for _, entry in pairs(largest.entries) do
-    local subject = entry.record.subject or ""
-    if not noisy or subject == noisy then
-      if not oldest or Journal.is_before(entry.record, oldest.record) then
-        oldest = entry
-      end
-    end
-  end
-  remove(self, oldest)
+  local candidates = noisy and largest.subjects[noisy] or largest.entries
+  remove(self, candidates[1])
 end
 
 ---@param self history.Journal
@@ -136,11 +156,12 @@ local function add(self, record)
   end
   self.revision = self.revision + 1
   local entry = { record = record, bytes = #core.msgpack.encode(record), revision = self.revision }
-  local stream = self.streams[name] or { name = name, bytes = 0, entries = {} }
+  local stream = self.streams[name]
+    or { name = name, bytes = 0, entries = {}, subjects = {}, noisy = {} }
   self.streams[name] = stream
   self.entries[record.id] = entry
   self.bytes = self.bytes + entry.bytes
-  stream.entries[record.id] = entry
+  update_lists(stream, entry, insert_entry)
   stream.bytes = stream.bytes + entry.bytes
   while self.bytes > BYTES_MAX do
     evict(self)
@@ -184,22 +205,16 @@ function Journal:list(after)
   return core.call_atomic(list, self, after or 0)
 end
 
---- Searches the stream that `new` belongs to and returns the latest record for which matches(new, record) is
---- true, or nil.
+--- Searches the records that have the stream and the subject of `new`, and returns the latest one for which
+--- matches(new, record) is true, or nil.
 function Journal:find_latest(new, matches)
   local stream = self.streams[stream_name(new)]
-  if not stream then
-    return nil
-  end
-  local latest
-  for _, entry in pairs(stream.entries) do
-    if matches(new, entry.record) then
-      if not latest or Journal.is_before(latest, entry.record) then
-        latest = entry.record
-      end
+  local entries = stream and stream.subjects[subject_of(new)] or {}
+  for position = #entries, 1, -1 do
+    if matches(new, entries[position].record) then
+      return entries[position].record
     end
   end
-  return latest
 end
 
 return Journal
