@@ -174,7 +174,7 @@ add(
 )
 add(
     "singleton_for_each_item",
-    "memory",
+    "memory|CPU time limit",  # The speed of the host decides which limit comes first.
     'for i = 1, 5000 do mk.singleton("item" .. i, function() task.sleep(1e9) end) end',
 )
 add(
