@@ -4,6 +4,7 @@
 
 #include "script/core/app.h"
 #include "script/core/log_buffer.h"
+#include "script/core/manager_state.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/status.h"
 #include "script/tasks/span.h"
@@ -164,6 +165,10 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
     }
     if (strcmp(method, "log_level") == 0 && host->options.log != NULL) {
         return change_log_level(host->options.log, &params, out, errmsg);
+    }
+    /* The main chunk of the app manager registers the handlers of the remaining methods. */
+    if (host->manager != NULL && !host->manager->app->main_ended) {
+        return err_format(errmsg, ERR_BUSY, "%s is still starting; try again", host->node_id);
     }
     /* If event_history is enabled, the app manager handles this method. */
     if (strcmp(method, "events") == 0) {
