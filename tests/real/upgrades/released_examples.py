@@ -52,8 +52,10 @@ class Examples(unittest.TestCase):
 
     def find_failures(self, path):
         """Runs a scenario file, and returns the message of each failed scenario by name."""
+        # The command rejects a schedule that no scenario uses.
+        options = ONE_RUN if "c:explore" in path.read_text() else ("--seed", "1")
         result = subprocess.run(
-            [BINARY, "test", path.name, "--format", "junit", *ONE_RUN],
+            [BINARY, "test", path.name, "--format", "junit", *options],
             cwd=path.parent,
             env=environment(),
             capture_output=True,
