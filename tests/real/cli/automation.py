@@ -21,7 +21,8 @@ from released_names import list_current_json_fields  # noqa: E402
 
 TIMEOUT = 30
 APPS = """{ script = "bundled:cron", config = { jobs = {
-    { name = "job", schedule = "@yearly", argv = { "sleep", "600" } } } } },
+    { name = "job", schedule = "@yearly", argv = { "sleep", "600" } },
+    { name = "quick", schedule = "@yearly", argv = { "true" } } } } },
   { script = "bundled:tasks", config = { kinds = { ok = { argv = { "echo" } }, slow = { argv = { "sleep", "600" } } } } },
   { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" } } } } }"""
 BROKEN_SERVICE = """{ script = "bundled:service", config = { services = {
@@ -146,6 +147,8 @@ sets cron resume job
 acts cron run job
 sets cron cancel job
 reads cron history job
+acts cron run quick --wait
+reads cron history quick
 reads cron list
 sets cron purge job
 reads cron simulate --from 2030-01-01
