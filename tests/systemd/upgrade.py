@@ -178,7 +178,10 @@ class Upgrade(HostsTest):
             ):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
-            host.sh("dpkg --install /opt/old/moonkeeper_*.deb")
+            host.sh(
+                f"""dpkg --install /opt/old/moonkeeper_*.deb
+                install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf"""
+            )
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
             manual_apps.install(host)
@@ -386,8 +389,6 @@ class Upgrade(HostsTest):
         """Upgrades a host without draining it, while it runs a task and two cron jobs."""
         self.announce(f"upgrade {host.name}")
         work, config = self.work, host.sh("cat /etc/moonkeeper/node.lua")
-        # Release 0.8 cannot take scheduled backups with this drop-in, so its nodes add addresses as root.
-        host.sh(f"cp /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}")
         with work.hold("once", "retried", "long"):
             self.lead(host)  # A run starts on the leader.
             once, retried = (
@@ -418,7 +419,6 @@ class Upgrade(HostsTest):
     def downgrade(self, host):
         self.announce(f"downgrade {host.name}")
         self.lead(host)
-        host.sh(f"rm {DROP_INS}/vip.conf")
         host.sh(
             "cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS
         )
