@@ -87,6 +87,9 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     if (x->arrival != 0) {
         TAILQ_REMOVE(&p->fenced, x, fenced_link);
     }
+    if (x->leader_term != 0) {
+        TAILQ_REMOVE(&p->unforwarded, x, unforwarded_link);
+    }
     p->count--;
     p->renewals_count -= x->is_renewal;
     send_window_leave(&p->windows, x, node_now(n));

@@ -39,6 +39,7 @@ void proposals_init(struct node *n)
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
     TAILQ_INIT(&n->proposals.fenced);
+    TAILQ_INIT(&n->proposals.unforwarded);
     STAILQ_INIT(&n->proposals.forwarded);
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
     n->proposals.renewals_pool.capacity = n->options.pending_max;
@@ -278,6 +279,10 @@ void proposals_add(struct node *n, const struct proposal *q)
     if (q->is_fenced) {
         x->arrival = ++p->arrivals;
         TAILQ_INSERT_TAIL(&p->fenced, x, fenced_link);
+    }
+    if (!q->forward) {
+        x->leader_term = raft_current_term(n->raft);
+        TAILQ_INSERT_TAIL(&p->unforwarded, x, unforwarded_link);
     }
     const uint64_t now_us = node_now(n);
     wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
@@ -523,10 +528,29 @@ bool proposals_is_installing_kv(const struct node *n)
     return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
 }
 
+/* Fails the calls that were meant only for a leadership that has ended. If they were sent again, they
+ * could overwrite what a later leader has written. */
+static void fail_unforwarded(struct node *n)
+{
+    struct proposals *p = &n->proposals;
+    const raft_term leader_term = node_is_leader(n) ? raft_current_term(n->raft) : 0;
+    struct pending *x;
+    while ((x = TAILQ_FIRST(&p->unforwarded)) != NULL && x->leader_term != leader_term) {
+        if (x->slot.is_waiting) {
+            pending_reply_error(n, x, ERR_NOT_LEADER);
+        } else {
+            /* Of the calls that share an idempotency key, only the first counts the sends. */
+            const bool was_appended = pending_find(p, x->session, x->seq)->sends > 0;
+            pending_expire(n, x, was_appended ? ERR_OUTCOME_UNKNOWN : ERR_NOT_LEADER);
+        }
+    }
+}
+
 void proposals_leader_changed(struct node *n)
 {
     struct proposals *p = &n->proposals;
     p->blocked = false;
+    fail_unforwarded(n);
     requeue_sent(n);
     p->install_kv = p->kv_is_new = p->kv_is_undecided = false;
     p->install_index = 0;

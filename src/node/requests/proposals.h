@@ -21,6 +21,8 @@ struct pending {
     struct pending *next_same_key, *previous_same_key;
     TAILQ_ENTRY(pending) fenced_link;
     uint64_t arrival; /* See proposals.arrivals; 0 if the command has no fence. */
+    TAILQ_ENTRY(pending) unforwarded_link;
+    raft_term leader_term; /* The only term in which it may be sent; 0 if it may be forwarded. */
     enum entry_kind kind;
     bool keyed; /* session holds an idempotency key and seq is 0. */
     bool sent;  /* On the sent list. */
@@ -86,6 +88,7 @@ struct proposals {
     struct pending_list sent;   /* Appended or forwarded, oldest first. */
     struct pending_list fenced; /* All calls with a fence, oldest first. */
     uint64_t arrivals;          /* Counter that numbers the fenced and the forwarded commands. */
+    struct pending_list unforwarded; /* All calls with a leader_term, oldest first. */
     struct wheel deadlines;
     uint32_t count;                  /* Number of pending calls. */
     uint32_t renewals_count;         /* Number of those calls that are renewals. */
@@ -121,7 +124,7 @@ struct proposal {
     struct budget_account *account;        /* See struct node_caller. */
     const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
-    bool forward;
+    bool forward; /* If false, the call fails as soon as this node is not the leader. */
     bool is_fenced;
     bool batchable; /* May be delayed to share a disk write. */
     node_reply_fn reply;
