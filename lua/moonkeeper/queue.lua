@@ -7,7 +7,7 @@ local Attempt = require "moonkeeper.queue.attempt"
 local config = require "moonkeeper.api.config"
 local containers = require "moonkeeper.work.containers"
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.util.fence"
+local fence = require "moonkeeper.api.lease.fence"
 local health = require "moonkeeper.api.health"
 local job = require "moonkeeper.work.job"
 local Kinds = require "moonkeeper.queue.kinds"
@@ -236,10 +236,18 @@ end
 
 -- ---- submitting ----------------------------------------------------------------------------------
 
+-- `holder` is the option `fence` of mk.raft.propose.
+---@param self queue.Queue
+local function propose_fenced(self, command, args, holder)
+  return fence.propose({ fence = holder }, function(resolved)
+    return self.store:propose(command, args, resolved)
+  end)
+end
+
 function Queue:submit(kind, args, opts)
   names.check_options(opts, SUBMIT_OPTIONS, 2)
   local request = copy(opts)
-  local proposal = fence.resolve { fence = request.fence }
+  local holder = request.fence
   request.kind = kind
   request.args = args
   request.parent = self.parent
@@ -252,7 +260,7 @@ function Queue:submit(kind, args, opts)
     core.usage_error(conflict)
   end
   local until_ms = core.now_ms() + START_MS
-  local reply, err = self.store:propose("submit", request, proposal)
+  local reply, err = propose_fenced(self, "submit", request, holder)
   -- If the app has just started, or has yet to reach the leader, the state machine may not know the kind. The
   -- submission is then repeated with the kind's policy: at once the first time, and later after a delay.
   local definition
@@ -267,7 +275,7 @@ function Queue:submit(kind, args, opts)
       task.sleep(Store.RETRY_MS)
     end
     request.policy = definition.policy
-    reply, err = self.store:propose("submit", request, proposal)
+    reply, err = propose_fenced(self, "submit", request, holder)
   end
   if not reply then
     return nil, err
@@ -402,7 +410,7 @@ function Queue:advance(kind, change)
   local args = copy(change)
   args.kind = kind
   args.fence = nil
-  local reply, err = self.store:propose("advance", args, fence.resolve { fence = change.fence })
+  local reply, err = propose_fenced(self, "advance", args, change.fence)
   if not reply then
     return nil, err
   end

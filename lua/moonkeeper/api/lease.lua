@@ -481,6 +481,7 @@ function lease.grant(ttl_ms, opts)
   for name in pairs(options.propose) do
     proposal[name] = opts[name]
   end
+  proposal.fence = opts.fence or false -- A late grant overwrites nothing.
   exit_hash = exit_hash or core.request "exit_hash"
   local granted, err = raft.propose(
     "kv",

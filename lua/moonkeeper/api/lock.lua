@@ -370,7 +370,7 @@ local function acquire(name, opts, line)
     prefix = prefix,
     value = core.info().id,
     lease = ticket_lease.id,
-  }, { timeout_ms = time_left_ms(until_ms) })
+  }, { timeout_ms = time_left_ms(until_ms), fence = false })
   if not ticket then
     return nil, create_err
   end

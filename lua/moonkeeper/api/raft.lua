@@ -1,7 +1,7 @@
 -- mk.raft: proposals, queries and leadership control.
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
-local fence = require "moonkeeper.util.fence"
+local fence = require "moonkeeper.api.lease.fence"
 local names = require "moonkeeper.util.names"
 local options = require "moonkeeper.util.options"
 local request_timeout = require "moonkeeper.api.lease.request_timeout"
@@ -32,7 +32,9 @@ function raft.propose(machine, cmd, args, opts)
   end
   names.check_options(opts, options.propose, 2)
   local send = machine == "kv" and feedback.propose or core.request
-  return send("propose", machine, cmd, args, fence.resolve(request_timeout.apply(opts)))
+  return fence.propose(request_timeout.apply(opts), function(resolved)
+    return send("propose", machine, cmd, args, resolved)
+  end)
 end
 
 -- Runs a read-only query of a state machine. Returns its result, or nil and an error.

@@ -396,6 +396,15 @@ function core.is_declaring(...) end
 ---@return any ...
 function core.is_deploying_settings(...) end
 
+-- is_in_promotion() -> true in a hook whose event says that this node has become the leader
+-- (src/script/api/lead.c)
+---@return any ...
+function core.is_in_promotion(...) end
+
+-- is_lead_lost(lead) -> the result of lead_is_lost() (src/script/api/lead.c)
+---@return any ...
+function core.is_lead_lost(...) end
+
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
 function core.is_leader(...) end

@@ -19,7 +19,7 @@
 ---@field term integer Term of the entry.
 ---@field cluster_time_ms integer Cluster time, for durations and expiration.
 ---@field wall_ms integer Wall-clock time, for dates. It can be wrong or move backward.
----@field fence integer? Leadership token, if the command was proposed with `fence = lead`.
+---@field fence integer? Leadership token, if the command is fenced by leader-only work.
 ---@field user string? Authenticated user, unless the user is an administrator.
 ---@field admin string? Authenticated administrator (commands only).
 ---@field random fun(m: integer?, n: integer?): number Like `math.random`, with the same results on every node.

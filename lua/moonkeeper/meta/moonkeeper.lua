@@ -341,8 +341,8 @@ function mk.time.cluster_time_ms() end
 
 ---@class mk.ProposeOptions: mk.Options
 ---@field timeout_ms number? Time limit for the request. Default: 5000, or [longer under a lease](raft.md#request-timeouts).
----@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
----@field fence (mk.Holder|{token: integer, key: string})? The command fails with `fenced` if this holder has been replaced.
+---@field forward boolean? If false, the command fails as soon as this node is not the leader. Default: true, except [where only a leader should write](singletons.md#fencing).
+---@field fence (mk.Holder|{token: integer, key: string}|false)? The command fails with `fenced` if this holder has been replaced. Default: the holder of the [enclosing work](singletons.md#fencing).
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field idempotency_key string? Makes a repeated command take effect once. The cluster remembers the latest 100,000 keys for up to an hour.
 
@@ -926,7 +926,7 @@ function Queue:retry(id) end
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
 ---@field idempotency_key string? If the queue still has a task with the same kind and key, `submit` returns its ID and creates no new task.
 ---@field keep boolean? Retain the finished task as if it had an idempotency key, so that a busy queue does not delete it before you call `wait`.
----@field fence (mk.Holder|{token: integer, key: string})? As in `mk.raft.propose`.
+---@field fence (mk.Holder|{token: integer, key: string}|false)? As in `mk.raft.propose`.
 ---@field argv string[]? Overrides the setting of the kind.
 ---@field nodes string[]? Overrides the setting of the kind.
 ---@field labels string[]? Overrides the setting of the kind.

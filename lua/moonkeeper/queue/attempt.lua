@@ -17,6 +17,7 @@ local Retry = require "moonkeeper.util.retry_request"
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
+local fence = require "moonkeeper.api.lease.fence"
 local holder = require "moonkeeper.api.lease.holder"
 local program = require "moonkeeper.work.program"
 local task = require "moonkeeper.api.task"
@@ -397,6 +398,7 @@ function Attempt:execute()
   if not self.ending then
     -- In this role, the task keeps its errors from failing the other attempts under the same lease.
     self.work = core.spawn_as("run", run_to_ending, self, run_work)
+    fence.clear_context(self.work) -- The queue may have been defined within exclusive work.
     wait_for_work(self)
   end
   self:conclude()

@@ -65,7 +65,7 @@ end
 
 -- Writes a reservation under a new lease with the given terms. Returns true on success.
 local function write(name, value, terms)
-  local lease = raft.propose("kv", "lease_grant", terms, { timeout_ms = WRITE_MS })
+  local lease = raft.propose("kv", "lease_grant", terms, { timeout_ms = WRITE_MS, fence = false })
   if not lease then
     return false
   end
@@ -77,7 +77,7 @@ local function write(name, value, terms)
   local written = kv.set(
     keys.path(name, "next"),
     value,
-    { lease = lease.id, reserve = true, timeout_ms = WRITE_MS }
+    { lease = lease.id, reserve = true, timeout_ms = WRITE_MS, fence = false }
   )
   if value.node == me then
     core.start_daemon(renew, name, value, lease.id)

@@ -76,7 +76,7 @@ function starts.record(self, held)
   kv.set(
     keys.path(self.name, suffix_of(held.token)),
     { process = job.process_id(), app_version = self.app_version, due_ms = due_ms },
-    { reserve = true, timeout_ms = WRITE_MS }
+    { reserve = true, timeout_ms = WRITE_MS, fence = false }
   )
   core.spawn(function()
     task.sleep(stability.LONG_MS)

@@ -10,6 +10,7 @@
 #include "script/core/thread.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/lead_accounting.h"
+#include "script/tasks/failure.h"
 #include "script/tasks/lead_tasks.h"
 #include "script/tasks/task.h"
 #include "wire/fence.h"
@@ -97,6 +98,23 @@ static int lead_index(lua_State *L)
         lua_rawget(L, -2);
     }
     return 1;
+}
+
+/* is_lead_lost(lead) -> the result of lead_is_lost() */
+static int core_is_lead_lost(lua_State *L)
+{
+    lua_pushboolean(L, lead_is_lost(thread_app(L)->host, check_handle(L)->token));
+    return 1;
+}
+
+/* is_in_promotion() -> true in a hook whose event says that this node has become the leader, and then also
+ * whether that leadership has ended */
+static int core_is_in_promotion(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    lua_pushboolean(L, task != NULL && task->promotion_term != 0);
+    lua_pushboolean(L, task != NULL && failure_is_superseded(task));
+    return 2;
 }
 
 /* ---- cleaners (hooks/lead.h) ----------------------------------------------------------------- */
@@ -200,6 +218,8 @@ void api_lead_prepare(lua_State *L)
 void api_lead_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
+        {"is_lead_lost", core_is_lead_lost},
+        {"is_in_promotion", core_is_in_promotion},
         {"current_lead", core_current_lead},
         {"set_cleaner", core_set_cleaner},
         {"abandon_cleaner", core_abandon_cleaner},

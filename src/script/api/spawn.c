@@ -121,6 +121,7 @@ static int core_set_work_id(lua_State *L)
     const struct task *producer = luaL_testudata(L, 2, TASK_TYPE);
     task->work_id = (uint64_t)luaL_checkinteger(L, 1);
     task->producer_id = producer != NULL ? producer->id : 0;
+    task->promotion_term = producer != NULL ? producer->promotion_term : task->promotion_term;
     return 0;
 }
 

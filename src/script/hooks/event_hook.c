@@ -175,6 +175,9 @@ static int start_call(lua_State *L)
     hook_spawn_call(L, hook);
     hook->call->event_term = start->queued->event->term;
     hook->call->event_index = index;
+    if (states_is_promotion(start->queued->event)) {
+        hook->call->promotion_term = start->queued->event->term;
+    }
     span_begin_run(hook->call, &hook->origin);
     return 0;
 }

@@ -129,6 +129,9 @@ static enum call_outcome judge_call(const struct hook *hook, const struct task *
     if (hook->kind == HOOK_COMMIT && was_stopped_by_plan(task)) {
         return CALL_INTERRUPTED;
     }
+    if (task->outcome == TASK_FAILED && failure_is_superseded(task)) {
+        return CALL_INTERRUPTED;
+    }
     if (task->outcome == TASK_FAILED || task->outcome == TASK_WAS_KILLED || timed_out) {
         return CALL_FAILED;
     }

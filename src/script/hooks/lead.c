@@ -48,6 +48,14 @@ const char *lead_loss_reason(struct script_host *host, uint64_t token)
                                                                          : reason_lease_expired;
 }
 
+bool lead_is_lost(struct script_host *host, uint64_t token)
+{
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    return view.token != token ||
+           !is_lease_valid_at(&view, host_now_us(host) + 2 * margin_us(host));
+}
+
 bool lead_is_valid(struct script_host *host, uint64_t token)
 {
     return lead_stop_reason(host, token) == NULL;

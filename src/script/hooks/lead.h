@@ -128,6 +128,9 @@ enum lead_state lead_state(const struct hook *hook);
 const char *lead_state_name(enum lead_state state);
 /* Returns true if the token is current and the lease has not expired. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
+/* Returns true if the token is not current, or so little is left of the lease that the work is canceled.
+ * A transfer in progress is no loss. */
+bool lead_is_lost(struct script_host *host, uint64_t token);
 /* Returns the hook of a tenure whose fence is still valid, or NULL. */
 struct hook *lead_find_open_tenure(const struct script_host *host, uint64_t tenure);
 /* Ends the hook's tenure as if it had failed with LEAD_STEP_DOWN, but reports no script error. Work

@@ -23,6 +23,9 @@
 struct app;
 struct hook;
 
+/* Returns true for a promotion, which is an event that says that this node has become the leader. */
+bool states_is_promotion(const struct script_event *event);
+
 /* Updates the current events, which are kept in the order of their occurrence. Accepts any event. */
 void states_on_event(struct script_host *host, struct queued_event *queued);
 

@@ -41,7 +41,7 @@ static int on_error(lua_State *L)
             task_info_locate_task(task, &task->failed_at);
         }
         failure_before_unwind(L, task, 1);
-    } else if (!is_cancellation) {
+    } else if (!is_cancellation && !failure_is_superseded(task)) {
         /* A deferred function failed. The task keeps its first error, so report this error now
          * unless it only repeats the cancellation. */
         const char *traceback = lua_tostring(L, -1);

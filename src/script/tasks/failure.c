@@ -26,6 +26,17 @@ const char *failure_describe(const struct task *task, const char *message,
     return out;
 }
 
+bool failure_is_superseded(const struct task *task)
+{
+    if (task->promotion_term == 0) {
+        return false;
+    }
+    /* The reply that has caused the error can be newer than host->view. */
+    struct script_view view;
+    inbox_view(&task->app->host->inbox, &view);
+    return view.role != SCRIPT_LEADER || view.term != task->promotion_term;
+}
+
 bool failure_is_tolerated(enum err code)
 {
     return code == ERR_CONFLICT || code == ERR_EXISTS;
@@ -207,7 +218,7 @@ static struct task *find_final_task(struct task *task)
 static int report_early(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1), *final = find_final_task(task);
-    if (final == NULL || is_reported(L, final, 2)) {
+    if (final == NULL || is_reported(L, final, 2) || failure_is_superseded(task)) {
         return 0;
     }
     char text[FAILURE_TEXT_BYTES];
@@ -315,8 +326,30 @@ static void fail_call(const struct task *failed)
     }
 }
 
+static void dismiss_superseded(lua_State *L, struct task *task, int index)
+{
+    const int top = lua_gettop(L);
+    const struct task *owner = task_find_enclosing(task->parent, TRAIT_OWNER);
+    if (owner != NULL && owner->promotion_term != 0) {
+        fail_owner(L, task, index);
+    }
+    const struct log_field fields[] = {
+        log_text("app", task->app->name),
+        log_text("where", task->where),
+        log_text("err", report_text(L, index)),
+    };
+    report_log(task->app, LOG_LEVEL_WARN,
+               bytes_of_string("hook failed after its node had stopped leading"), fields,
+               sizeof fields / sizeof *fields);
+    lua_settop(L, top);
+}
+
 static void report_uncaught(lua_State *L, struct task *task, int index)
 {
+    if (task->outcome != TASK_WAS_KILLED && failure_is_superseded(task)) {
+        dismiss_superseded(L, task, index);
+        return;
+    }
     int top = lua_gettop(L);
     const char *message = task->kill_reason, *traceback = NULL;
     if (task->outcome != TASK_WAS_KILLED) {

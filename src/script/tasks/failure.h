@@ -7,7 +7,8 @@
  *    could have caught it. This excludes errors that a task raises in response to the cancellation,
  *    and those of deferred functions that fail after it.
  * 4. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
- *    canceled and fails with the same error.
+ *    canceled and fails with the same error. In a superseded call, the error is only logged, and fails
+ *    nothing outside of that call.
  *
  * core/role.c lists the scopes, owners and blocks. The creator of an owner acts on its failure, for example by
  * raising the error or by repeating the call, so that failure does not spread to an enclosing owner.
@@ -26,6 +27,10 @@
 enum { FAILURE_TEXT_BYTES = 1024 };
 const char *failure_describe(const struct task *task, const char *message,
                              char out[FAILURE_TEXT_BYTES]);
+
+/* Returns true if the task is part of a hook call for a promotion, and that leadership has ended. The
+ * writes of such a call fail by design. */
+bool failure_is_superseded(const struct task *task);
 
 /* Returns true for conflict and exists. To return them is not a failure, because a hook's conditional
  * write normally loses on all nodes but one. */

@@ -137,6 +137,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
                                  : spec->creator != NULL && spec->creator->starts_with_node;
     task->parent = spec->parent;
     task->grace_us = spec->parent != NULL ? spec->parent->grace_us : 0;
+    task->promotion_term = spec->parent != NULL ? spec->parent->promotion_term : 0;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     task->account = spec->parent != NULL ? spec->parent->account : spec->account;
     if (spec->creator != NULL) {

@@ -87,7 +87,10 @@ struct task {
     uint64_t call_key; /* hash of what that call is for; also inherited, or 0 */
     bool call_failed;  /* a task with the same call_id has had an uncaught error */
 
-    struct hook *lead;    /* owning while_leader hook, or NULL */
+    struct hook *lead; /* owning while_leader hook, or NULL */
+    /* In a hook call for a promotion (hooks/states.h) and its descendants, the term of that event;
+     * else 0. */
+    uint64_t promotion_term;
     uint64_t work_id;     /* see exclusive.h; 0 for none */
     uint64_t producer_id; /* if it calls on_output, the task that has started the program; else 0 */
     struct lead_cleaner cleaner;

@@ -418,7 +418,8 @@ t.it("a fenced write with an idempotency key stays rejected until its fence chan
       [[
     local function write(lock)
       local _, err = mk.raft.propose("kv", "set",
-        { key = "k", value = 1, fence = { name = "x", token = lock.token } }, { idempotency_key = "once" })
+        { key = "k", value = 1, fence = { name = "x", token = lock.token } },
+        { idempotency_key = "once", fence = false })
       return err and err.code or "ok"
     end
     local former = mk.lock.with("x", function(lock) return lock end)

@@ -245,7 +245,7 @@ invalid nil
 > mk.kv.count { to = "b" }, mk.kv.count { from = "b" }, select("#", mk.kv.list "a")
 1 1 1
 > mk.kv.set("a", 1, { fence = "token" })
-raises test:1: fence must be a holder or a copy of its token and key, as in { fence = lead }
+raises test:1: fence must be a holder, a copy of its token and key, or false
 > mk.kv.txn { success = { { op = "delete", key = "a" } } }
 raises test:1: txn: the operations must be a list, but have the key 'success'
 > mk.kv.watch(7)

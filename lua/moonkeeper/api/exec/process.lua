@@ -10,6 +10,7 @@
 -- *abandoned* if monitor() has ended without an exit status.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.api.lease.fence"
 local holds = require "moonkeeper.api.lease.holds"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
@@ -285,6 +286,7 @@ local function start_reader(done, read_stream, p, ...)
     read_stream(p, ...)
   end, ...)
   holds.add_heir(reader)
+  fence.share_context(reader)
   core.start_daemon(call_and_set, done, core.wait_task, reader)
 end
 

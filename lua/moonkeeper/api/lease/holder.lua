@@ -10,6 +10,7 @@ local budget = require "moonkeeper.api.lease.budget"
 local by_task = require "moonkeeper.api.lease.by_task"
 local cleanup = require "moonkeeper.api.lease.cleanup"
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.api.lease.fence"
 local holds = require "moonkeeper.api.lease.holds"
 
 local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
@@ -183,6 +184,7 @@ end
 local function start(lease, fn, ...)
   lease.work = core.spawn_as("lease", work, lease, fn, ...)
   by_task[lease.work] = lease
+  fence.enter_lease(lease.work, lease)
   lease.owner = lease.work
   lease.scope = core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
