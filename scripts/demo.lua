@@ -28,7 +28,7 @@ end, { machine = "kv", cmd = "set" })
 
 -- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
 -- cannot store a checkpoint. Returns nil and an error on failure.
-local function run_step(lead)
+local function run_step()
   local progress, err = mk.kv.get(PROGRESS)
   if err then
     return nil, err
@@ -42,13 +42,13 @@ local function run_step(lead)
   elseif result.code ~= 0 then
     return nil, "the program has failed"
   end
-  return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead })
+  return mk.kv.set(PROGRESS, { step = step, node = mk.info().id })
 end
 
 -- The job starts when the leader is ready and is canceled before the leader's lease can expire.
-mk.while_leader("job", function(lead)
+mk.while_leader("job", function()
   while true do
-    local done, err = run_step(lead)
+    local done, err = run_step()
     if not done then
       mk.log.warn("job: step failed", { err = tostring(err) })
       mk.task.sleep(RETRY_MS)

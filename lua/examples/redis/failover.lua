@@ -105,7 +105,7 @@ local function supervise(redis, held)
     if is_stored and read(SAFE_EPOCH) ~= held.token then
       local replica_count = redis:call("WAIT", 1, REPLICA_WAIT_MS) or 0
       if replica_count > 0 then
-        mk.kv.set(SAFE_EPOCH, held.token, { fence = held })
+        mk.kv.set(SAFE_EPOCH, held.token)
       end
     end
     -- This command blocks for BLOCK_MS, but fails at once if the server exits or is demoted.

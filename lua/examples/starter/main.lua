@@ -20,13 +20,13 @@ mk.on("commit", function(ev)
 end, { machine = "kv", cmd = "set" })
 
 -- Runs only on the leader, and is stopped before the next leader starts it. After an error, it runs again.
-mk.while_leader("count", function(holder)
+mk.while_leader("count", function()
   while true do
     -- The count is in a key, so the next leader continues from it. All apps share the keys.
     local count, err = mk.kv.get "starter/count"
     assert(not err, err)
-    -- The fence rejects a delayed write of a former leader.
-    assert(mk.kv.set("starter/count", (count or 0) + 1, { fence = holder }))
+    -- The cluster rejects a delayed write of a former leader.
+    assert(mk.kv.set("starter/count", (count or 0) + 1))
     mk.task.sleep(settings.interval_ms)
   end
 end)

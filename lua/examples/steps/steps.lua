@@ -53,7 +53,7 @@ local function save(job, version, progress, key)
   if key then
     table.insert(ops, { op = "delete", key = job.key })
   end
-  local conditions = { compare = { { key = job.key, version = version } }, fence = job.held }
+  local conditions = { compare = { { key = job.key, version = version } } }
   local _ <close> = setmetatable({}, {
     __close = function()
       mk.health.clear(job.key)
