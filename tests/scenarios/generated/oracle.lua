@@ -1,4 +1,4 @@
--- Checks the guarantees by what a user can see: programs, requests, locks and `status`. It never
+-- Checks the guarantees by what a user can see: programs, requests, keys, locks and `status`. It never
 -- looks at a script.
 local Network = require "lib.vip_network"
 local Systemd = require "moonkeeper.test.hosts.systemd"
@@ -75,6 +75,19 @@ function oracle.check_exclusion(c)
       container = nil
     end
   end
+end
+
+--- Checks that no write under "count/" was applied after the read of a later holder.
+function oracle.check_fencing(c)
+  c:wait_leader(DELIVERY_MAX_MS)
+  local count, page = 0, {}
+  repeat
+    page = t.ok(c:query("kv", "list", { prefix = "count/", after = page.next }))
+    for _, item in ipairs(page.items) do
+      t.eq(item.value, count, ("%s was written late"):format(item.key))
+      count = count + 1
+    end
+  until not page.next
 end
 
 -- ---- stalls --------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@
 --   timers      timers belong to the work;
 --   callbacks   the programs of callbacks run under the leases of the work;
 --   holder      holder:release() stops the work;
+--   fence       the default fence of a write is that of the work;
 --   cleanup     cleanup commands finish before the next holder starts;
 --   lock        the lock "work" is released when it is not needed;
 --   every_node  each node must deliver each change.
@@ -181,8 +182,15 @@ parts.CALLBACKS = {
   },
 }
 
-local WITH =
-  { lock = true, task = true, timers = true, callbacks = true, holder = true, cleanup = true }
+local function to_set(traits)
+  local set = {}
+  for trait in traits:gmatch "%S+" do
+    set[trait] = true
+  end
+  return set
+end
+
+local WITH = to_set "lock task timers callbacks holder fence cleanup"
 
 local function hold(call)
   return {
@@ -201,7 +209,7 @@ parts.LOCKS = {
   },
   {
     '$check mk.lock.with("work", function() return mk.lock.with(mk.info().id, $next) end)',
-    gives = WITH,
+    gives = to_set "lock task timers callbacks holder cleanup",
   },
   hold 'mk.lock.acquire "work"',
   hold 'mk.lock.acquire("work", { timeout_ms = $(500|8000) })',
@@ -229,7 +237,8 @@ parts.LOCKS = {
   { 'local lock = assert(mk.lock.acquire "work")\n$check $next(lock)' },
 }
 
-local SINGLETON = { timers = true, callbacks = true, holder = true, cleanup = true }
+local SINGLETON = to_set "timers callbacks holder fence cleanup"
+local LEADER = to_set "task timers callbacks holder fence"
 
 -- Top-level code that calls the chain exclusively.
 parts.EXCLUSIVE_CALLBACKS = {
@@ -246,12 +255,12 @@ parts.EXCLUSIVE_CALLBACKS = {
   },
   {
     'mk.while_leader("work", $next, { $(|grace_ms = 100|grace_ms = 9000|on_error = "step_down") })',
-    gives = { task = true, timers = true, callbacks = true, holder = true },
+    gives = LEADER,
     interrupts = true,
   },
   {
     'mk.kv.subscribe("work", "in/", function(_, lead) return $next(lead) end)',
-    gives = { task = true, timers = true, callbacks = true, holder = true },
+    gives = LEADER,
     interrupts = true,
   },
   {
@@ -274,6 +283,18 @@ local function run_with_requests(request)
   return { template:format(request) }
 end
 
+-- The value of each key is the number of keys before it, unless a write is applied late.
+local function run_with_appends(options)
+  local template = [[
+    local process = assert(mk.exec.spawn { "work" })
+    local count = assert(mk.kv.count "count/")
+    repeat
+      $check mk.kv.create("count/", count%s)
+      count = count + 1
+    until process:wait(200)]]
+  return { template:format(options), needs = "fence" }
+end
+
 parts.PROGRAMS = {
   { 'mk.exec.run({ "work" }, { check = true$(|, stop_ms = 100|, stop_ms = 30000) })' },
   { '$check assert(mk.exec.spawn { "work" }):wait()' },
@@ -287,7 +308,10 @@ parts.PROGRAMS = {
     'mk.task.defer(function() assert(os.execute "work") end)\n$check os.execute "work"',
     needs = "holder",
   },
-  run_with_requests '$check mk.kv.set("position", 1, { fence = arg })',
+  run_with_requests '$check mk.kv.set("position", 1$(|, { fence = arg }))',
+  run_with_appends "",
+  run_with_appends ", { timeout_ms = 60000 }",
+  run_with_appends ", { timeout_ms = 60000$(|, fence = arg) }",
   run_with_requests '$check mk.kv.txn({ { op = "delete", key = "position" } }, { fence = arg })',
   run_with_requests '$check $(mk.kv.list "in/"|mk.kv.count "in/"|mk.raft.barrier()|mk.cluster.labels())',
   run_with_requests '$check mk.lock.with("step", function() return true end)',
