@@ -215,7 +215,7 @@ local function keep_programs(caller)
     __close = function()
       keepers[caller] = nil
       for _, p in pairs(running[keeper] or {}) do
-        if not p.exited.is_set and not p.is_stopping then
+        if not p.exited.is_set and not p.stopping_ms then
           p.stop_error = process.describe_end_of_work("finish", p.program)
         end
       end

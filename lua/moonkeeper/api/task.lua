@@ -94,6 +94,7 @@ function task.with_timeout(ms, fn, ...)
   local timeout
   if not child:is_done() then
     timeout = core.error("timeout", core.explain_timeout(child, "timed out after " .. ms .. " ms"))
+    core.note_timeout(math.floor(ms))
     child:cancel "with_timeout"
     if not timed.finished and core.outcome(child) ~= "child_failed" then
       core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.

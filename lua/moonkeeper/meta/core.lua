@@ -396,8 +396,8 @@ function core.is_declaring(...) end
 ---@return any ...
 function core.is_deploying_settings(...) end
 
--- is_in_promotion() -> true in a hook whose event says that this node has become the leader
--- (src/script/api/lead.c)
+-- is_in_promotion() -> true in a hook whose event says that this node has become the leader, and then
+-- also whether that leadership has ended (src/script/api/lead.c)
 ---@return any ...
 function core.is_in_promotion(...) end
 
@@ -531,6 +531,11 @@ function core.next_exit(...) end
 -- next_index() -> index of the first commit not yet visible to scripts (src/script/api/hook.c)
 ---@return any ...
 function core.next_index(...) end
+
+-- note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
+-- after this time; see tasks/stalls.h (src/script/api/task.c)
+---@return any ...
+function core.note_timeout(...) end
 
 -- note_unfinished(): reports that some work of the current task has not finished. During a shutdown or
 -- a restart of the app, the enclosing run of a queue or call of a commit hook then counts as
@@ -905,7 +910,8 @@ function core.spawn_timer(...) end
 ---@return any ...
 function core.spawn_work(...) end
 
--- stall_ms(owner) -> longest time for which none of its tasks or processes ran (src/script/api/task.c)
+-- stall_ms(owner) -> the time for which it has been stalled, and the part of that in timeouts; see
+-- tasks/stalls.h (src/script/api/task.c)
 ---@return any ...
 function core.stall_ms(...) end
 

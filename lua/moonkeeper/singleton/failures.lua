@@ -22,7 +22,8 @@ local summarize = require "moonkeeper.util.summarize"
 ---@field app_version integer? Version of the app at that time.
 ---@field at_ms integer Wall-clock time of the failure.
 ---@field worked_ms integer Time for which the attempt had appeared to work.
----@field stall_ms integer Longest time for which none of its tasks or programs ran.
+---@field stall_ms integer Time for which it has only waited; see work.stability.
+---@field timeouts_ms integer? The part of that time in calls that timed out.
 ---@field stable_ms integer? Time for which the next attempt must last. Set if this one was futile.
 
 --- The fields of a singleton that this module maintains.
@@ -150,8 +151,12 @@ function failures.add(self, held, reason)
     at_ms = core.wall_ms(),
     app_version = core.info().app_version,
     worked_ms = math.floor(held.worked_ms or 0),
-    stall_ms = held.task and core.stall_ms(held.task) or 0,
+    stall_ms = 0,
+    timeouts_ms = 0,
   }
+  if held.task then
+    record.stall_ms, record.timeouts_ms = core.stall_ms(held.task)
+  end
   -- Find the preceding failed attempt on any node. This node's record may have been deleted since.
   local previous = find_latest(self, 0) or {}
   local own = self.own_failure

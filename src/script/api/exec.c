@@ -242,6 +242,9 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
         process_fail(task->app->host, *id, ERR_CANCELED);
     }
     const bool has_timed_out = task_wake_reason(L) == WAKE_TIME;
+    if (has_timed_out) {
+        stalls_note_timeout(task, task->waiting_since_us);
+    }
     int results = request_result(L);
     if (results == 2) {
         process_fail(task->app->host, *id, has_timed_out ? ERR_TIMEOUT : task->reply_err);

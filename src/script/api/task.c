@@ -565,11 +565,28 @@ static int core_blocked_ms(lua_State *L)
     return 1;
 }
 
-/* stall_ms(owner) -> longest time for which none of its tasks or processes ran */
+/* note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
+ * after this time; see tasks/stalls.h */
+static int core_note_timeout(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    const uint64_t now_us = host_now_us(host);
+    const uint64_t ms = min_u64((uint64_t)luaL_checkinteger(L, 1), now_us / 1000);
+    struct task *task = lua_isnoneornil(L, 2) ? host->current : check_task(L, 2);
+    if (task->state != TASK_ENDED) { /* Its ancestors may have been freed. */
+        stalls_note_timeout(task, now_us - ms * 1000);
+    }
+    return 0;
+}
+
+/* stall_ms(owner) -> the time for which it has been stalled, and the part of that in timeouts; see
+ * tasks/stalls.h */
 static int core_stall_ms(lua_State *L)
 {
-    lua_pushinteger(L, (lua_Integer)(check_task(L, 1)->stall_us / 1000));
-    return 1;
+    const struct task_stalls *stalls = &check_task(L, 1)->stalls;
+    lua_pushinteger(L, (lua_Integer)(stalls_total_us(stalls) / 1000));
+    lua_pushinteger(L, (lua_Integer)(stalls->timeouts_us / 1000));
+    return 2;
 }
 
 /* Task:is_done() -> boolean */
@@ -712,6 +729,7 @@ void api_task_add(lua_State *L)
         {"extend_for_deferred", core_extend_for_deferred},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
+        {"note_timeout", core_note_timeout},
         {"stall_ms", core_stall_ms},
         {"begin_call", core_begin_call},
         {"call_failed", core_call_failed},

@@ -135,10 +135,10 @@ static int host_app(lua_State *L)
 }
 
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
- * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for
- * each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
+ * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?,
+ * timeouts_ms?} for each while_leader hook. A predecessor is a tenure of a removed hook with the same name.
  * running_ms and done_ms are the age of a tenure that is in progress or has returned. The last
- * three describe a tenure that has failed during this leadership or has stopped the hook. */
+ * four describe a tenure that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);
@@ -169,7 +169,8 @@ static int host_leader_work(lua_State *L)
             (hook->lead.token == host->view.token || hook->lead.has_stopped)) {
             set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
             set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
-            set_u64(L, "stall_ms", hook->lead.failed_stall_us / 1000);
+            set_u64(L, "stall_ms", stalls_total_us(&hook->lead.failed_stalls) / 1000);
+            set_u64(L, "timeouts_ms", hook->lead.failed_stalls.timeouts_us / 1000);
         }
         lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
     }

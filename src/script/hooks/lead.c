@@ -314,12 +314,12 @@ static bool has_running_predecessor(const struct hook *hook)
 }
 
 /* The app manager decides whether another node should try (apps/leadership/rule.lua). */
-static void note_failure(struct hook *hook, uint64_t stall_us)
+static void note_failure(struct hook *hook, struct task_stalls stalls)
 {
     struct lead *lead = &hook->lead;
     lead->failed_us = host_now_us(hook->app->host);
     lead->failed_after_us = lead->failed_us - hook->call_start_us;
-    lead->failed_stall_us = stall_us;
+    lead->failed_stalls = stalls;
     manager_notify(hook->app->host);
 }
 
@@ -365,7 +365,7 @@ static bool wait_for_cleanup(struct hook *hook)
                     "cannot start the work: a cleanup command of an earlier run has not finished",
                     NULL, ++hook->errors);
     hook->call_start_us = now_us;
-    note_failure(hook, 0);
+    note_failure(hook, (struct task_stalls){0});
     retry_later(hook);
     return true;
 }
@@ -399,7 +399,7 @@ void lead_dispatch(struct hook *hook)
     hook->call_start_us = host_now_us(host);
     if (!app_protect_start(hook->app, start_tenure, hook)) {
         hook->errors++;
-        note_failure(hook, 0);
+        note_failure(hook, (struct task_stalls){0});
         retry_later(hook);
     }
 }
@@ -411,11 +411,11 @@ static void step_down(struct script_host *host)
     request_send(host, "step_down", &params);
 }
 
-static void handle_failure(struct hook *hook, enum lead_on_error action, uint64_t stall_us)
+static void handle_failure(struct hook *hook, enum lead_on_error action, struct task_stalls stalls)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
-    note_failure(hook, stall_us);
+    note_failure(hook, stalls);
     /* The app manager paces the elections for the apps that it manages. */
     bool is_managed = host->manager != NULL && hook->app->kind != SCRIPT_APP_EVAL;
     if (action == LEAD_STOP) {
@@ -435,13 +435,13 @@ void lead_on_finished(struct hook *hook, const struct task *task)
     lead->returned_code = task->ending.tolerated;
     if (lead->has_released) {
         if (hook->state == HOOK_ON) {
-            handle_failure(hook, LEAD_STEP_DOWN, 0);
+            handle_failure(hook, LEAD_STEP_DOWN, (struct task_stalls){0});
         }
     } else if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
                (task->canceled == ERR_OK || task->ending.fault == FAULT_DESCENDANT)) {
-        handle_failure(hook, lead->on_error, task->stall_us);
+        handle_failure(hook, lead->on_error, task->stalls);
     } else {
         lead->failed_us = 0; /* A tenure that was stopped does not await a retry. */
     }
@@ -457,7 +457,7 @@ void lead_release(struct hook *hook)
     lead_stop(hook, "the leadership was released");
     /* The manager would take a tenure that is still cleaning up for one that has recovered. */
     if (hook->call == NULL) {
-        handle_failure(hook, LEAD_STEP_DOWN, 0);
+        handle_failure(hook, LEAD_STEP_DOWN, (struct task_stalls){0});
     }
 }
 

@@ -22,6 +22,7 @@
 
 #include "base/err.h"
 #include "script/tasks/deadlines.h"
+#include "script/tasks/stalls.h"
 
 struct app;
 struct hook;
@@ -73,14 +74,14 @@ struct lead {
     uint64_t term;
     uint64_t blocked_us; /* start of the wait for cleanup without a known limit, or 0 */
     uint64_t retry_us;
-    uint64_t failed_us;       /* end of the last tenure that failed, or 0 after a stop */
-    uint64_t failed_after_us; /* length of that tenure */
-    uint64_t failed_stall_us; /* stall_us of its task */
-    bool has_stopped;         /* LEAD_STOP has disabled the hook */
-    bool has_released;        /* the last tenure has ended with holder:release */
-    enum err returned_code;   /* see lead_returned_code() */
-    struct deadline start;    /* settle or retry timer */
-    uint32_t tasks;           /* live tasks, which may outlive the callback */
+    uint64_t failed_us;               /* end of the last tenure that failed, or 0 after a stop */
+    uint64_t failed_after_us;         /* length of that tenure */
+    struct task_stalls failed_stalls; /* those of its task */
+    bool has_stopped;                 /* LEAD_STOP has disabled the hook */
+    bool has_released;                /* the last tenure has ended with holder:release */
+    enum err returned_code;           /* see lead_returned_code() */
+    struct deadline start;            /* settle or retry timer */
+    uint32_t tasks;                   /* live tasks, which may outlive the callback */
 };
 
 /* The userdata that a while_leader callback receives. Its methods are in api/lead.c. */

@@ -260,6 +260,9 @@ bool request_complete(struct script_host *host, uint64_t id, enum err err, char 
     if (err == ERR_MACHINE_ERROR) {
         report_machine_error(task, message);
     }
+    if (err == ERR_TIMEOUT || err == ERR_OUTCOME_UNKNOWN) {
+        stalls_note_request_timeout(task);
+    }
     task->request_id = 0;
     span_end_with_reply(&task->request, err, slice_bytes(result));
     free(task->reply_message);

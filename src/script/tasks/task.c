@@ -50,6 +50,7 @@ bool task_push(lua_State *L, struct task *task)
 static void on_alarm(struct deadline *d)
 {
     struct task *task = (struct task *)((char *)d - offsetof(struct task, alarm));
+    stalls_note_request_timeout(task);
     span_end(&task->request, "timeout");
     task_wake(task, WAKE_TIME);
 }
@@ -125,7 +126,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
     task->work_id = is_exclusive_work(task, spec) ? task->id : spec->work_id;
-    task->created_us = task->active_us = host_now_us(app->host);
+    task->created_us = task->stalls.active_us = host_now_us(app->host);
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;

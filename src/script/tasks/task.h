@@ -20,6 +20,7 @@
 #include "script/core/location.h"
 #include "script/core/role.h"
 #include "script/tasks/ending.h"
+#include "script/tasks/stalls.h"
 
 /* On whose behalf a task runs. Inherited from the creator. */
 enum task_client {
@@ -126,8 +127,7 @@ struct task {
 
     /* Waiting. */
     uint64_t waiting_since_us;
-    uint64_t active_us; /* when it or a descendant last ran */
-    uint64_t stall_us;  /* longest pause in which they had no process (owners only) */
+    struct task_stalls stalls;
     enum task_wake wake;
     uint64_t ticket; /* ID of the current or last wait */
     struct deadline alarm;

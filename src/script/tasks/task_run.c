@@ -396,19 +396,6 @@ static void warn_if_slow(struct task *task)
                fields, sizeof fields / sizeof *fields);
 }
 
-static void note_activity(struct task *task, uint64_t now_us)
-{
-    enum { STALL_MIN_US = 1000000 }; /* Keeps the search for processes off the hot path. */
-    for (; task != NULL; task = task->parent) {
-        uint64_t gap_us = now_us - task->active_us;
-        if (task_has(task, TRAIT_OWNER) && gap_us > STALL_MIN_US && gap_us > task->stall_us &&
-            !process_exists_under(task)) {
-            task->stall_us = gap_us;
-        }
-        task->active_us = now_us;
-    }
-}
-
 /* Returns the outcome of a task whose code has run to its end. */
 static enum task_outcome find_outcome(const struct task *task)
 {
@@ -443,7 +430,7 @@ void task_run(struct task *task, uint64_t now_us)
     if (task->lead != NULL) {
         lead_observe_slice(task);
     }
-    note_activity(task, now_us);
+    stalls_note_activity(task, now_us);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
     const size_t limit_bytes = app->memory.limit_bytes;
     app->memory.limit_bytes =

@@ -6,7 +6,7 @@
 --   collect()      captures a stream, for mk.exec.run only;
 --   write_input()  writes the option `stdin`, for mk.exec.run only.
 --
--- A process is running, then possibly stopping (`is_stopping`), and finally ended (`exited`). It is
+-- A process is running, then possibly stopping (`stopping_ms`), and finally ended (`exited`). It is
 -- *abandoned* if monitor() has ended without an exit status.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
@@ -38,7 +38,8 @@ local WARN_INTERVAL_MS = 10000
 ---@field user string?
 ---@field stop_signal string
 ---@field stop_ms number
----@field is_stopping boolean? True once the stop signal has been sent.
+---@field stopping_ms integer? When the stop signal was sent.
+---@field timed_out_ms integer? Length of the last wait for the process that has timed out.
 ---@field exited table Event that is set when the process has exited or is no longer monitored.
 ---@field status { code: integer?, signal: string?, leftovers: string? }? Exit status, if it is known.
 ---@field output table<string, "capture"|"log"|"drop"> Treatment of each stream.
@@ -93,6 +94,7 @@ end
 function Process:wait(ms)
   local _ <close> = label_wait(self)
   if not self.exited:wait(ms) then
+    self.timed_out_ms = math.floor(ms)
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
   if self.stop_error then
@@ -106,12 +108,22 @@ function Process:kill(signal)
   core.process_signal(self.handle, signal or "KILL")
 end
 
+-- A script may wait with a time limit only to do something else in between. The wait has been in vain only
+-- if the program then has to be stopped. So has the time that the program takes to stop.
+local function note_timeout(p)
+  if p.timed_out_ms and p.starter then
+    local stop_ms = p.stopping_ms and core.now_ms() - p.stopping_ms or 0
+    core.note_timeout(p.timed_out_ms + stop_ms, p.starter)
+  end
+end
+
 --- Sends the stop signal at most once, because many programs exit immediately after a second one.
 function process.request_stop(p)
-  if p.is_stopping then
+  if p.stopping_ms then
     return
   end
-  p.is_stopping = true
+  p.stopping_ms = core.now_ms()
+  note_timeout(p) -- The task may be killed before the program has exited.
   p:kill(p.stop_signal)
 end
 
@@ -237,6 +249,7 @@ function Process:read_line(ms)
     end
     local data, err = read(self, "stdout", left_ms)
     if err then
+      self.timed_out_ms = err.code == "timeout" and math.floor(ms) or nil
       return nil, err
     end
     self.unread = self.unread:sub(self.from) .. (data or "")
@@ -379,7 +392,10 @@ function process.monitor(p)
     else
       p.status = { signal = core.signal_name(-status) }
     end
-    if leftover_name and not p.is_stopping then
+    if p.stopping_ms or p.status.signal then
+      note_timeout(p)
+    end
+    if leftover_name and not p.stopping_ms then
       p.status.leftovers = report_leftovers(p, leftover_name)
     end
   end

@@ -1,0 +1,32 @@
+/* Measures for how long an owner (failure.h) has been stalled, by which work that never gets anywhere
+ * is recognized (lua/moonkeeper/work/stability.lua). That time is the sum of two parts:
+ *
+ *   - all the time that the owner or its descendants have spent in calls that timed out;
+ *   - the longest other pause, in which none of these tasks ran and none had a process. */
+#ifndef MK_SCRIPT_TASKS_STALLS_H
+#define MK_SCRIPT_TASKS_STALLS_H
+
+#include <stdint.h>
+
+struct task;
+
+struct task_stalls {
+    uint64_t active_us; /* when the task or a descendant last ran */
+    /* The remaining fields are zero, except in an owner. */
+    uint64_t pause_us;          /* longest pause */
+    uint64_t pause_end_us;      /* when it ended */
+    uint64_t previous_pause_us; /* longest pause before that one */
+    uint64_t timeouts_us;       /* total time in calls that timed out */
+    uint64_t timeouts_end_us;   /* when the last of them ended */
+};
+
+/* Records that the task is about to run. */
+void stalls_note_activity(struct task *task, uint64_t now_us);
+/* Records that a call of the task, which began at since_us, has just timed out. */
+void stalls_note_timeout(struct task *task, uint64_t since_us);
+/* Does the same for the request for which the task is waiting, unless a timeout is one of its ordinary
+ * results. */
+void stalls_note_request_timeout(struct task *task);
+uint64_t stalls_total_us(const struct task_stalls *stalls);
+
+#endif
