@@ -2,11 +2,13 @@
 -- belongs to the app. It can therefore outlive the function that has created it.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.api.lease.fence"
 local holds = require "moonkeeper.api.lease.holds"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 
 local REPEATS <const> = true
+local NAME_BYTES_MAX = 128
 
 local timer = {}
 
@@ -33,6 +35,7 @@ end
 
 function Timer:cancel()
   stop_watching(self)
+  self.is_canceled = true
   self.task:cancel("timer canceled")
 end
 
@@ -44,35 +47,90 @@ local function start(fn, repeats)
   return setmetatable({ task = task }, Timer)
 end
 
+-- ---- repeating timers ----------------------------------------------------------------------------
+
+-- Calls call() at tick_ms, and then every ms milliseconds. Does not return.
+local function run_ticks(self, tick_ms, ms, call)
+  while true do
+    core.sleep_until(tick_ms)
+    stop_watching(self)
+    call()
+    local now_ms = core.now_ms()
+    tick_ms = tick_ms + ms
+    if tick_ms <= now_ms then
+      -- With ms = 100, a tick due at 200 and a call that ended at 350, the next tick is at 400.
+      local missed_ticks = (now_ms - tick_ms) // ms + 1
+      tick_ms = tick_ms + missed_ticks * ms
+    end
+  end
+end
+
+-- In both kinds of timer, call() runs fn in a new task and waits for it. An error in fn is reported, and
+-- fails the work that owns the timer. Without such work, the timer continues.
+local function run_plain(self, ms, fn)
+  run_ticks(self, core.now_ms() + ms, ms, callback.periodic("timer", fn))
+end
+
+local function run_durable(self, ms, fn, name, holder)
+  local record <close> = require "moonkeeper.api.timer.record"(name, fn, holder)
+  record:preserve_cluster_time()
+  local left_ms = math.max(0, ms - record:open())
+  local call = callback.periodic("timer", fn)
+  run_ticks(self, core.now_ms() + left_ms, ms, function()
+    local start_ms = core.cluster_time_ms()
+    if call() then
+      record:store(start_ms)
+    end
+  end)
+end
+
+local durable_timers = setmetatable({}, { __mode = "v" }) -- the latest timer of each name
+
+-- Returns the holder of the work in which a durable timer is being created, or raises an error.
+local function check_durable(name)
+  if type(name) ~= "string" or name == "" or #name > NAME_BYTES_MAX then
+    error(("durable must be the timer's name, with 1 to %d bytes"):format(NAME_BYTES_MAX), 3)
+  end
+  local holder = fence.find_work()
+  if not holder then
+    error("cannot create a durable timer here; create it inside mk.while_leader or mk.singleton", 3)
+  end
+  -- Two timers would overwrite each other's record, and the slower one might never be due.
+  local other = durable_timers[name]
+  if other and not other.is_canceled and not other.task:is_done() then
+    error(("the app already has a durable timer named %q; choose another name"):format(name), 3)
+  end
+  return holder
+end
+
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
-function timer.every(ms, fn)
+function timer.every(ms, fn, opts)
   if type(ms) ~= "number" or ms <= 0 then
     error("every(ms, fn): ms must be a positive number, got " .. names.describe_number(ms), 2)
   end
   if type(fn) ~= "function" then
     error("every(ms, fn): fn must be a function", 2)
   end
+  -- Release 0.9 ignored a third argument, so an error could keep a deployed app from loading.
+  local option_error = names.option_error(opts, { durable = true })
+  if option_error then
+    core.log("warn", "timer has an invalid option", { timer = core.locate(), err = option_error })
+  end
+  local name = type(opts) == "table" and opts.durable
+  local holder = name and check_durable(name)
+  local run = name and run_durable or run_plain
   local self
   self = start(function()
-    local tick_ms = core.now_ms()
-    -- call() runs fn in a new task and waits for it. An error in fn is reported, and the timer continues.
-    local call = callback.periodic("timer", fn)
-    while true do
-      local now_ms = core.now_ms()
-      tick_ms = tick_ms + ms
-      if tick_ms <= now_ms then
-        -- With ms = 100, a tick due at 200 and a call that ended at 350, the next tick is at 400.
-        local missed_ticks = (now_ms - tick_ms) // ms + 1
-        tick_ms = tick_ms + missed_ticks * ms
-      end
-      core.sleep_until(tick_ms)
-      stop_watching(self)
-      call()
-    end
+    run(self, ms, fn, name, holder)
   end, REPEATS)
+  if name then
+    durable_timers[name] = self
+  end
   watch_first_call(self)
   return self
 end
+
+-- ---- one-shot timers -----------------------------------------------------------------------------
 
 -- Calls fn once after ms milliseconds.
 function timer.after(ms, fn)

@@ -272,13 +272,17 @@ local Timer = {}
 -- Stops the timer. Declaring the timer with `<close>` does so at the end of the block.
 function Timer:cancel() end
 
+---@class mk.TimerOptions: mk.Options
+---@field durable string? Name under which the timer [keeps its due time](tasks.md#durable-timers) through elections, restarts and deployments. Requires leader-only work or a singleton.
+
 ---@class mk.timer
 mk.timer = {}
 -- Calls fn every ms milliseconds. Calls never overlap.
 ---@param ms number
 ---@param fn async fun(): ...
+---@param opts mk.TimerOptions?
 ---@return mk.Timer
-function mk.timer.every(ms, fn) end
+function mk.timer.every(ms, fn, opts) end
 -- Calls fn once after ms milliseconds.
 ---@param ms number
 ---@param fn async fun(): ...

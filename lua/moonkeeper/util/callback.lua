@@ -83,8 +83,9 @@ end
 
 -- ---- periodic calls ------------------------------------------------------------------------------
 
---- Returns a function that calls fn once, in a new task, and waits for it. The caller decides when to repeat
---- the call. An error is therefore reported only when a call fails at least 10 s after the first failure.
+--- Returns a function that calls fn once, in a new task, waits for it, and returns true if it has succeeded.
+--- The caller decides when to repeat the call. An error is therefore reported only when a call fails at least
+--- 10 s after the first failure.
 ---
 --- For example, calls fail after 1 s each. Without hang_ms, recovery_ms is 11 s. If a later call is still
 --- running after 11 s, it has evidently passed the point of failure, and the problem ends. If that call fails
@@ -116,7 +117,7 @@ function callback.periodic(where, fn, hang_ms, wrapper)
       text = nil
     end
     if not has_failed then
-      return
+      return true
     end
     local _, err = call:join() -- Otherwise, the call would be reported as a task that has died.
     since_ms = since_ms or now_ms
@@ -127,6 +128,7 @@ function callback.periodic(where, fn, hang_ms, wrapper)
       text = describe_error(err, call)
       callback.report(fn, text, since_ms)
     end
+    return false
   end
 end
 

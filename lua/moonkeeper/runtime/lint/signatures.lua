@@ -60,7 +60,7 @@ return {
   ["mk.task.event"] = { result = { class = "mk.TaskEvent" } },
   ["mk.task.channel"] = { result = { class = "mk.Channel" } },
   ["mk.Timer:cancel"] = {},
-  ["mk.timer.every"] = { result = { class = "mk.Timer" } },
+  ["mk.timer.every"] = { options = { [3] = { durable = true } }, result = { class = "mk.Timer" } },
   ["mk.timer.after"] = { result = { class = "mk.Timer" } },
   ["mk.Schedule:next"] = {},
   ["mk.cron.parse"] = { options = { [2] = { tz = true } }, result = { class = "mk.Schedule" } },

@@ -1,0 +1,164 @@
+-- A timer with the option `durable` keeps its due time when its work restarts.
+local mk = require "moonkeeper"
+local source_app = require "lib.source_app"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local SOURCE, LONG = "tests/scenarios/scripts/source.lua", { timeout_ms = 100000000 }
+local TIMER = [[
+  mk.%s("digest", function()
+    mk.timer.every(%d, function() mk.exec.run({ "send" }, { check = true }) end, { durable = %q })
+  end)]]
+
+local c, started_ms
+
+local function deploy(work, seconds, name)
+  local source = TIMER:format(work, seconds * 1000, name or "digest")
+  t.ok(c:deploy("app", SOURCE, { config = { source = source }, trial_ms = 0 }))
+end
+
+local function start(work, seconds, options)
+  c = t.cluster(options or {})
+  c:program("send", { run_ms = 1000 })
+  c:start()
+  c:wait_leader()
+  deploy(work, seconds)
+  started_ms = c:now_ms()
+  return c
+end
+
+local function run_until_second(second)
+  c:run_for(started_ms + second * 1000 - c:now_ms())
+end
+
+-- Cluster time stops during elections, so a call may be late by `slack` seconds.
+local function expect_calls(seconds, slack)
+  local actual = {}
+  for i, run in ipairs(c:programs "send") do
+    actual[i] = (run.started_ms - started_ms) // 1000
+    if seconds[i] and actual[i] >= seconds[i] - 3 and actual[i] <= seconds[i] + (slack or 2) then
+      actual[i] = seconds[i]
+    end
+  end
+  t.eq(actual, seconds)
+end
+
+local function restart_cluster()
+  for id = 1, c.n do
+    c:crash(id, { host = true })
+  end
+  for id = 1, c.n do
+    c:restart(id)
+  end
+end
+
+for _, work in ipairs { "while_leader", "singleton" } do
+  t.it(("in mk.%s survives restarts of each node and deployments [slow]"):format(work), function()
+    local _ <close> = start(work, 40)
+    for id = 1, 3 do
+      run_until_second(id * 25 - 10)
+      c:stop(id)
+      c:restart(id)
+      run_until_second(id * 25)
+      deploy(work, 40)
+      c:reload(id, { force = true })
+    end
+    run_until_second(130)
+    expect_calls({ 40, 80, 120 }, 4)
+  end, LONG)
+end
+
+t.it("counts a changed interval from the last call, and runs an overdue call once", function()
+  local _ <close> = start("while_leader", 20, { n = 1 })
+  run_until_second(30)
+  deploy("while_leader", 50)
+  run_until_second(110)
+  deploy("while_leader", 10)
+  run_until_second(125)
+  expect_calls { 20, 70, 110, 120 }
+end, LONG)
+
+t.it("starts afresh under a new name, and resumes after a rollback", function()
+  local _ <close> = start("while_leader", 20, { n = 1 })
+  run_until_second(15)
+  deploy("while_leader", 20, "renamed")
+  run_until_second(45)
+  t.ok(c:rollback("app", 1))
+  run_until_second(55)
+  expect_calls { 35, 45 }
+end, LONG)
+
+t.it("repeats a call that has failed or was interrupted", function()
+  local _ <close> = start("while_leader", 30, { n = 1 })
+  c:allow_errors "exited with code 1"
+  c:program("send", { run_ms = 100, code = 1 })
+  c:wait_action { kind = "program", point = "after" }
+  c:program("send", { run_ms = 10000 })
+  run_until_second(36)
+  deploy("singleton", 30)
+  run_until_second(70)
+  expect_calls { 30, 31, 36, 66 }
+end, LONG)
+
+t.it("does not repeat a call whose time it cannot store, and reports that", function()
+  local cluster <close> = source_app.start [[
+    local set = mk.kv.set
+    mk.while_leader("digest", function()
+      mk.timer.every(20000, function()
+        note "call"
+        mk.kv.set = function() return nil, "planted" end
+        mk.timer.after(15000, function() mk.kv.set = set end)
+      end, { durable = "digest" })
+    end)]]
+  local function read_problems()
+    return mk.json.encode(t.ok(cluster:node(1):status()).problems)
+  end
+  cluster:run_for(33000)
+  t.match(read_problems(), "cannot update mk.timer/app/digest: planted")
+  cluster:run_for(5000)
+  t.eq({ source_app.list_notes(cluster), read_problems():find "planted" }, { { "call" } })
+end)
+
+t.it("starts and continues when the quota is exhausted", function()
+  local _ <close> = start("while_leader", 20, { n = 1 })
+  t.ok(c:propose("mk.quota", "set", { bytes = 200000 }))
+  for _, size in ipairs { 10000, 100, 1 } do
+    repeat
+    until not c:propose("kv", "create", { prefix = "filler/", value = ("x"):rep(size) })
+  end
+  t.ok(c:propose("kv", "delete", { key = "mk.timer/app/digest" }))
+  t.ok(c:propose("mk.quota", "set", { bytes = 190000 }))
+  restart_cluster()
+  run_until_second(50)
+  expect_calls { 20, 40 }
+end, LONG)
+
+-- An idle cluster stops saving its time after an hour.
+t.it("loses no time when an idle cluster restarts [slow]", function()
+  local _ <close> = start("while_leader", 4 * 3600, { n = 1, heartbeat_ms = 300 })
+  run_until_second(3 * 3600)
+  restart_cluster()
+  run_until_second(4 * 3600 + 100)
+  expect_calls({ 4 * 3600 }, 70)
+end, LONG)
+
+t.it("is refused outside of such work, without a name, and with a name that is in use", function()
+  local cluster <close> = source_app.start [[
+    local function try(name)
+      note(select(2, pcall(mk.timer.every, 1000, print, { durable = name })))
+    end
+    try "outside"
+    mk.task.spawn(mk.lock.with, "x", function() try "under a lock" end):join()
+    mk.while_leader("x", function()
+      try(true)
+      mk.timer.every(1000, print, { durable = "used" }):cancel()
+      mk.timer.every(1000, mk.info, { durable = "used" })
+      try "used"
+    end)]]
+  local notes = source_app.list_notes(cluster)
+  t.match(notes[1], "create it inside mk.while_leader or mk.singleton")
+  t.eq(notes[2], notes[1])
+  t.match(notes[3], "durable must be the timer's name")
+  t.match(notes[4], 'already has a durable timer named "used"')
+end)
