@@ -18,6 +18,7 @@ local lease = require "moonkeeper.api.lease"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
 local names = require "moonkeeper.util.names"
 local raft = require "moonkeeper.api.raft"
+local request_timeout = require "moonkeeper.api.lease.request_timeout"
 local submit_event = require "moonkeeper.api.history.submit"
 local task = require "moonkeeper.api.task"
 
@@ -354,8 +355,10 @@ local function acquire(name, opts, line)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
   local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms)
+  -- timeout_ms limits the wait for other holders. Even a free lock takes two writes.
+  local request_ms = request_timeout.at_least(opts.timeout_ms)
   local ticket_lease, err =
-    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = time_left_ms(until_ms) })
+    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = request_ms })
   if not ticket_lease then
     return nil, err
   end
@@ -370,7 +373,7 @@ local function acquire(name, opts, line)
     prefix = prefix,
     value = core.info().id,
     lease = ticket_lease.id,
-  }, { timeout_ms = time_left_ms(until_ms), fence = false })
+  }, { timeout_ms = request_ms, fence = false })
   if not ticket then
     return nil, create_err
   end

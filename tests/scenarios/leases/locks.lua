@@ -100,6 +100,23 @@ t.describe("locks", function()
     t.le(others_ms, 1000)
   end, { seeds = 5, modes = { "sim" } })
 
+  t.it("timeout_ms = 0 takes a free lock, and does not wait for a held one", function()
+    local c <close> = t.cluster {}
+    c:start()
+    local follower = c:node(c:wait_leader().id % 3 + 1)
+    local outcomes = t.ok(follower:eval [[
+      local function try()
+        local ok, err = mk.lock.with("job", { timeout_ms = 0 }, function() return true end)
+        return ok or err.code
+      end
+      local held = assert(mk.lock.acquire("job", { timeout_ms = 0 }))
+      local while_held = mk.task.with_timeout(500, try)
+      held:release()
+      return { while_held, try(), try() }
+    ]])
+    t.eq(outcomes, { "timeout", true, true })
+  end, { seeds = 3, modes = { "sim" } })
+
   t.it("a lock is released only after the holder's processes exit", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { stop_ms = 3000 })
@@ -360,7 +377,7 @@ t.describe("locks", function()
     t.eq(gone, true)
   end, { modes = { "sim" } })
 
-  t.it("acquire honors its timeout across several round trips", function(mode)
+  t.it("the timeout of acquire includes its requests, but does not cut them short", function(mode)
     local c <close> = t.cluster {
       mode = mode,
       latency_ms = { 200, 200 },
@@ -369,18 +386,14 @@ t.describe("locks", function()
     }
     c:start()
     local took_ms, code = table.unpack(t.ok(c:wait_leader(30000):eval [[
-      assert(mk.kv.set("warm", 1))
+      local _ <close> = assert(mk.lock.acquire("job", { timeout_ms = 600 }))
       local since_ms = mk.time.now_ms()
-      local held, err = mk.lock.acquire("job", { timeout_ms = 600 })
-      return { mk.time.now_ms() - since_ms, held and "held" or err.code }
+      local _, err = mk.lock.acquire("job", { timeout_ms = 3000 })
+      return { mk.time.now_ms() - since_ms, err.code }
     ]]))
-    t.ge(took_ms, 600)
-    t.le(took_ms, 620)
-    t.eq(
-      code,
-      "outcome_unknown",
-      "the timeout expires after the lease is granted, before the lock request"
-    )
+    t.ge(took_ms, 3000)
+    t.le(took_ms, 3500, "at most one read follows the timeout")
+    t.eq(code, "timeout")
   end, { seeds = 5, modes = { "sim" } })
 
   t.it("a pause during a release is not reported as a task that does not stop", function()

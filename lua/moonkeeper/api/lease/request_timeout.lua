@@ -40,6 +40,11 @@ function request_timeout.default_ms()
   return nil
 end
 
+--- Returns the longer of that timeout and `ms`, or nil if `ms` is nil.
+function request_timeout.at_least(ms)
+  return ms and math.max(ms, request_timeout.default_ms() or NODE_DEFAULT_MS)
+end
+
 --- Returns the options of a request with that timeout, unless they have their own. Does not modify `opts`.
 function request_timeout.apply(opts)
   opts = opts or {}
