@@ -30,6 +30,11 @@ function core.add_lint_warning(...) end
 ---@return any ...
 function core.add_secret(...) end
 
+-- app_gauge(name, labels?, {help}?) -> a Gauge that outlasts the work of the current task
+-- (src/script/api/metrics.c)
+---@return any ...
+function core.app_gauge(...) end
+
 -- append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it.
 -- (src/script/api/fs.c)
 ---@return any ...
@@ -331,6 +336,11 @@ function core.hex.decode(...) end
 -- hex.encode(bytes) -> text (src/script/api/encoding.c)
 ---@return any ...
 function core.hex.encode(...) end
+
+-- hold_gauges(): makes the current task the holder of the gauges that it or its descendants open
+-- (src/script/api/metrics.c)
+---@return any ...
+function core.hold_gauges(...) end
 
 -- http_defer() -> true | nil, err Lets the current task's request wait like a stream, which a
 -- disconnect or a reload cancels. The handler must drop the request's body first, and must then return

@@ -14,14 +14,12 @@ local COUNTERS = {
 --- Returns the metrics of a singleton by the names above.
 return function(singleton_name)
   local metrics = {}
-  for kind, helps in pairs { gauge = GAUGES, counter = COUNTERS } do
+  local function open_all(open, helps)
     for name, help in pairs(helps) do
-      metrics[name] = core.metrics[kind](
-        "singleton_" .. name,
-        { name = singleton_name },
-        { help = help }
-      )
+      metrics[name] = open("singleton_" .. name, { name = singleton_name }, { help = help })
     end
   end
+  open_all(core.app_gauge, GAUGES) -- A singleton outlives the work that has created it.
+  open_all(core.metrics.counter, COUNTERS)
   return metrics
 end

@@ -7,6 +7,7 @@
 #include "script/api/api.h"
 #include "script/core/metric.h"
 #include "script/core/thread.h"
+#include "script/tasks/task.h"
 
 static const char *const types[] = {"moonkeeper.counter", "moonkeeper.gauge",
                                     "moonkeeper.histogram"};
@@ -97,12 +98,33 @@ static const char *read_help(lua_State *L, int index)
     return lua_tostring(L, -1);
 }
 
-static int open_metric(lua_State *L, enum metrics_kind kind)
+/* ---- opening --------------------------------------------------------------------------------- */
+
+/* Returns the holder of the gauges that the current task opens. */
+static uint64_t find_holder(lua_State *L)
+{
+    for (struct task *task = thread_app(L)->host->current; task != NULL;
+         task = task_find_outer(task)) {
+        if (task->lead != NULL) {
+            return METRIC_LEADER;
+        }
+        if (task->holds_gauges) {
+            task->has_gauges = true;
+            return task->id;
+        }
+    }
+    return METRIC_NO_HOLDER;
+}
+
+static int open_metric(lua_State *L, enum metrics_kind kind, uint64_t holder)
 {
     struct metrics_label labels[METRIC_LABELS_MAX];
     double bounds[METRIC_BOUNDS_MAX];
-    struct metric_spec spec = {
-        .kind = kind, .name = luaL_checkstring(L, 1), .labels = labels, .bounds = bounds};
+    struct metric_spec spec = {.kind = kind,
+                               .name = luaL_checkstring(L, 1),
+                               .labels = labels,
+                               .bounds = bounds,
+                               .holder = holder};
     lua_settop(L, 3);
     spec.help = read_help(L, 3);
     if (kind == METRICS_HISTOGRAM) {
@@ -122,19 +144,32 @@ static int open_metric(lua_State *L, enum metrics_kind kind)
 /* metrics.counter(name, labels?, {help}?) -> Counter */
 static int core_counter(lua_State *L)
 {
-    return open_metric(L, METRICS_COUNTER);
+    return open_metric(L, METRICS_COUNTER, METRIC_NO_HOLDER);
 }
 
 /* metrics.gauge(name, labels?, {help}?) -> Gauge */
 static int core_gauge(lua_State *L)
 {
-    return open_metric(L, METRICS_GAUGE);
+    return open_metric(L, METRICS_GAUGE, find_holder(L));
+}
+
+/* app_gauge(name, labels?, {help}?) -> a Gauge that outlasts the work of the current task */
+static int core_app_gauge(lua_State *L)
+{
+    return open_metric(L, METRICS_GAUGE, METRIC_NO_HOLDER);
+}
+
+/* hold_gauges(): makes the current task the holder of the gauges that it or its descendants open */
+static int core_hold_gauges(lua_State *L)
+{
+    thread_app(L)->host->current->holds_gauges = true;
+    return 0;
 }
 
 /* metrics.histogram(name, labels?, {help, buckets}?) -> Histogram */
 static int core_histogram(lua_State *L)
 {
-    return open_metric(L, METRICS_HISTOGRAM);
+    return open_metric(L, METRICS_HISTOGRAM, METRIC_NO_HOLDER);
 }
 
 /* ---- values ---------------------------------------------------------------------------------- */
@@ -143,6 +178,21 @@ static struct metric *check_metric(lua_State *L, enum metrics_kind kind)
 {
     struct metric **handle = luaL_checkudata(L, 1, types[kind]);
     luaL_argcheck(L, *handle != NULL, 1, "metric is not initialized");
+    return *handle;
+}
+
+/* Returns the series of a gauge for an update. Work may keep a handle for its next tenure, so its update
+ * opens a lapsed series again. */
+static struct metric *check_gauge(lua_State *L)
+{
+    struct metric *m = check_metric(L, METRICS_GAUGE);
+    const uint64_t holder = metric_has_lapsed(m) ? find_holder(L) : METRIC_NO_HOLDER;
+    struct metric **handle = lua_touserdata(L, 1);
+    struct errmsg errmsg = {""};
+    if (holder != METRIC_NO_HOLDER &&
+        metric_reopen(thread_app(L), holder, handle, &errmsg) != ERR_OK) {
+        luaL_error(L, "%s", errmsg.text);
+    }
     return *handle;
 }
 
@@ -169,14 +219,14 @@ static int counter_set(lua_State *L)
 /* Gauge:add(n) */
 static int gauge_add(lua_State *L)
 {
-    metric_add(check_metric(L, METRICS_GAUGE), luaL_checknumber(L, 2));
+    metric_add(check_gauge(L), luaL_checknumber(L, 2));
     return 0;
 }
 
 /* Gauge:set(n) */
 static int gauge_set(lua_State *L)
 {
-    metric_set(check_metric(L, METRICS_GAUGE), luaL_checknumber(L, 2));
+    metric_set(check_gauge(L), luaL_checknumber(L, 2));
     return 0;
 }
 
@@ -240,4 +290,10 @@ void api_metrics_add(lua_State *L)
     lua_newtable(L);
     luaL_setfuncs(L, functions, 0);
     lua_setfield(L, -2, "metrics");
+    static const luaL_Reg private_functions[] = {
+        {"app_gauge", core_app_gauge},
+        {"hold_gauges", core_hold_gauges},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, private_functions, 0);
 }

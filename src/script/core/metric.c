@@ -24,6 +24,9 @@ struct metric {
     struct metric_usage *usage;   /* NULL if not exported */
     struct buffer id;    /* app, label names and label values, each followed by a NUL byte */
     uint64_t app_serial; /* serial of the app that last opened the series */
+    uint64_t holder;
+    uint64_t holder_serial;          /* serial of the newest app that has opened the series */
+    char *lapsed_name, *lapsed_help; /* those of its former family if it has lapsed, or NULL */
     struct metrics_label *labels;
     uint32_t labels_count; /* includes the leading app label */
     enum metrics_kind kind;
@@ -182,6 +185,8 @@ void metric_release(struct metric *m)
         free((char *)(uintptr_t)m->labels[i].value);
     }
     free(m->labels);
+    free(m->lapsed_name);
+    free(m->lapsed_help);
     free(m->bounds);
     free(m->counts);
     buffer_close(&m->id);
@@ -222,6 +227,8 @@ static bool unregister_series(struct metric *m)
 
 void metric_remove(struct metric *m)
 {
+    free(m->lapsed_name);
+    m->lapsed_name = NULL;
     if (m->family != NULL) {
         unregister_series(m);
     }
@@ -321,6 +328,18 @@ static void warn_series_limit(struct app *app, const struct metric_spec *spec)
     }
 }
 
+/* A new generation decides afresh, because it may have moved the gauge into its work. Otherwise, a
+ * series without a holder never gets one. */
+static void update_holder(struct metric *m, const struct app *app, uint64_t holder)
+{
+    if (app->serial > m->holder_serial) {
+        m->holder_serial = app->serial;
+        m->holder = holder;
+    } else if (m->holder != METRIC_NO_HOLDER) {
+        m->holder = holder;
+    }
+}
+
 enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
                      struct errmsg *errmsg)
 {
@@ -353,9 +372,32 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
     }
     buffer_close(&encoded_id);
     m->app_serial = app->serial;
+    update_holder(m, app, spec->holder);
     host->metrics_changed = true;
     *out = m;
     return ERR_OK;
+}
+
+bool metric_has_lapsed(const struct metric *m)
+{
+    return m->lapsed_name != NULL;
+}
+
+enum err metric_reopen(struct app *app, uint64_t holder, struct metric **m, struct errmsg *errmsg)
+{
+    struct metric *lapsed = *m;
+    ASSERT(metric_has_lapsed(lapsed));
+    const struct metric_spec spec = {.kind = lapsed->kind,
+                                     .name = lapsed->lapsed_name,
+                                     .help = lapsed->lapsed_help,
+                                     .labels = lapsed->labels + 1, /* without the label "app" */
+                                     .labels_count = lapsed->labels_count - 1,
+                                     .holder = holder};
+    const enum err err = metric_open(app, &spec, m, errmsg);
+    if (err == ERR_OK) {
+        metric_release(lapsed);
+    }
+    return err;
 }
 
 /* ---- values ---------------------------------------------------------------------------------- */
@@ -426,6 +468,28 @@ void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial
         for (struct metric *m = family->series, *next; m != NULL; m = next) {
             next = m->hh.next;
             if (m->app_serial < serial && strcmp(m->usage->app, app) == 0 && unregister_series(m)) {
+                break;
+            }
+        }
+    }
+}
+
+/* Returns true if the family of the series was freed. */
+static bool lapse(struct metric *m)
+{
+    m->lapsed_name = alloc_string(m->family->name);
+    m->lapsed_help = alloc_string(m->family->help);
+    return unregister_series(m);
+}
+
+void metrics_end_holder(struct script_host *host, uint64_t holder)
+{
+    for (struct metric_family *family = TAILQ_FIRST(&host->metrics), *after; family != NULL;
+         family = after) {
+        after = TAILQ_NEXT(family, link);
+        for (struct metric *m = family->series, *next; m != NULL; m = next) {
+            next = m->hh.next;
+            if (m->holder == holder && lapse(m)) {
                 break;
             }
         }

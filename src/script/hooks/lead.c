@@ -636,6 +636,10 @@ void lead_update(struct script_host *host)
     if (l->ended_token != 0 && view->token != 0 && view->token != l->ended_token) {
         l->ended_token = 0; /* a new token supersedes the transfer */
     }
+    if (view->token != l->view_token) {
+        l->view_token = view->token;
+        metrics_end_holder(host, METRIC_LEADER);
+    }
     uint64_t needed_us = host_now_us(host) + 2 * margin_us(host);
     bool leased = is_lease_valid_at(view, needed_us);
     bool may_work = is_leader && leased && view->token != l->ended_token;

@@ -35,6 +35,7 @@ struct leadership {
     bool active;
     uint64_t term;
     uint64_t token;
+    uint64_t view_token;     /* token in the last view, even if the work is not active */
     uint64_t lease_until_us; /* end of the lease when it was last found valid */
     uint64_t ended_token;    /* token of the leadership being transferred, or 0 */
     bool idle_wanted;        /* send "leader_idle" when the last task has ended */

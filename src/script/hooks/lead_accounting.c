@@ -66,6 +66,9 @@ void lead_detach_task(struct task *task)
     ASSERT(task->lead->lead.tasks > 0);
     if (--task->lead->lead.tasks == 0) {
         lead_note_end_of_tenure(task->lead);
+        if (task->lead->lead.token != host->view.token) { /* It may have opened a gauge since. */
+            metrics_end_holder(host, METRIC_LEADER);
+        }
         wake_cleaner(task->lead);
         hook_wake(task->lead);
     }

@@ -110,6 +110,8 @@ struct task {
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
     bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
     bool has_opened_socket; /* it may own sockets (socket.h) */
+    bool holds_gauges;      /* it is a holder of series (core/metric.h) */
+    bool has_gauges;        /* it has been asked to hold one */
     bool exit_watched;      /* registered for exit notification */
     bool exit_queued;       /* on app->exited_tasks */
     TAILQ_ENTRY(task) exit_link;

@@ -170,6 +170,9 @@ static void drop_resources(struct task *task)
     deadline_clear(&host->deadlines, &task->kill_deadline);
     deadline_clear(&host->deadlines, &task->pause_check);
     heap_claim_release(task);
+    if (task->has_gauges) {
+        metrics_end_holder(host, task->id);
+    }
     failure_set_callback_problem(task, NULL);
     run_queue_remove(task);
     run_queue_set_urgent(task, false);
