@@ -46,7 +46,7 @@ enum http_path {
 /* Request parameters. All pointers are borrowed for the duration of the call. */
 struct http_spec {
     uint64_t owner;     /* Identifies the app, whose abandoned DNS lookups are limited. */
-    const char *method; /* GET, HEAD, POST, PUT, DELETE, OPTIONS or PATCH */
+    const char *method; /* Any token, such as GET or PURGE. */
     const struct url *url;
     struct call_label lookup_label;
     const struct http_field *fields;

@@ -21,7 +21,8 @@ local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
 local RETRY_AFTER_MAX_S = 1 << 31
-local methods = {
+local METHOD_BYTES_MAX = 32
+local ROUTE_METHODS = {
   ["*"] = true,
   GET = true,
   HEAD = true,
@@ -53,6 +54,17 @@ local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
 
 -- Options and headers -----------------------------------------------------------------------------
 
+local function check_method(method, level)
+  if not method:find "^[%w!#$%%&'*+.^_`|~-]+$" or #method > METHOD_BYTES_MAX then -- RFC 9110, 9.1
+    local message = 'method must be a word of at most %d characters, such as "PUT" or "PURGE"'
+    error(message:format(METHOD_BYTES_MAX), level + 1)
+  end
+  local upper = method:upper()
+  if method ~= upper and ROUTE_METHODS[upper] then
+    error(('methods are case-sensitive; use "%s"'):format(upper), level + 1)
+  end
+end
+
 local function check_options(opts, level)
   if type(opts) ~= "table" then
     error("options must be a table, got " .. type(opts), level + 1)
@@ -60,6 +72,9 @@ local function check_options(opts, level)
   names.check_options(opts, options, level + 1)
   if not opts.url then
     error("url is missing", level + 1)
+  end
+  if opts.method then
+    check_method(opts.method, level + 1)
   end
   if opts.body and opts.json ~= nil then
     error("body and json are mutually exclusive", level + 1)
@@ -423,7 +438,7 @@ function http.route(method, path, fn, opts)
     { timeout_ms = "number", cross_origin = true, permission = "string", as_user = "boolean" },
     2
   )
-  if not methods[method] then
+  if not ROUTE_METHODS[method] then
     error(('method must be "GET", "POST", ... or "*", got %s'):format(tostring(method)), 2)
   end
   if type(path) ~= "string" then

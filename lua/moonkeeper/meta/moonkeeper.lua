@@ -987,7 +987,7 @@ function Queue:retry(id) end
 
 ---@class mk.HttpRequestOptions: mk.HttpOptions
 ---@field url string HTTP or HTTPS URL, in ASCII.
----@field method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|nil Default: "GET".
+---@field method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|string|nil Any method, such as "PURGE". Default: "GET".
 
 ---@class mk.HttpResponse
 ---@field status integer HTTP status code.

@@ -487,7 +487,8 @@ function Hosts:set_link(id, is_up) end
 ---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
----plain HTTP requests from scripts are routed to the test. Partitions do not affect mock servers.
+---plain HTTP requests from scripts are routed to the test, which accepts only the methods of
+---`mk.http.route`. Partitions do not affect mock servers.
 ---@param url string
 ---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?, faults: t.FaultName[]?}? A table combines `t.HttpResponse` and `t.HttpFailureOptions`. A function is called in a new task for each request that the server processes.
 ---@param opts t.HttpFailureOptions? Requires a `behavior` function.

@@ -46,12 +46,11 @@ static const struct http_port *get_http_port(lua_State *L)
  *   -> {status, {name, value, ...}, body} | nil, err */
 static int core_http_request(lua_State *L)
 {
-    static const char *const methods[] = {"GET",    "HEAD",    "POST",  "PUT",
-                                          "DELETE", "OPTIONS", "PATCH", NULL};
     struct url url;
     struct errmsg errmsg = {""};
-    size_t body_size;
-    struct http_spec spec = {.method = methods[luaL_checkoption(L, 1, NULL, methods)]};
+    size_t method_size, body_size;
+    struct http_spec spec = {.method = luaL_checklstring(L, 1, &method_size)};
+    luaL_argcheck(L, fields_is_token(spec.method, method_size), 1, "must be an ASCII token");
     const char *text = luaL_checkstring(L, 2);
     for (int i = 0; i < HTTP_PATHS;
          i++) { /* Before a pushed value can occupy an absent argument. */

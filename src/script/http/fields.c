@@ -5,8 +5,7 @@
 
 #include "wire/writer.h"
 
-/* Returns true if the text is a valid header name (RFC 9110 §5.6.2). */
-static bool is_token(const char *text, size_t size)
+bool fields_is_token(const char *text, size_t size)
 {
     static const char marks[] = "!#$%&'*+-.^_`|~";
     for (size_t i = 0; i < size; i++) {
@@ -44,7 +43,8 @@ struct http_field *fields_push(lua_State *L, int index, size_t *count)
         lua_rawgeti(L, index, (lua_Integer)(2 * i + 2));
         const char *name = luaL_checklstring(L, -2, &name_size);
         const char *value = luaL_checklstring(L, -1, &value_size);
-        luaL_argcheck(L, is_token(name, name_size), index, "header name must be an ASCII token");
+        luaL_argcheck(L, fields_is_token(name, name_size), index,
+                      "header name must be an ASCII token");
         luaL_argcheck(L, is_valid_header_value(value, value_size), index,
                       "header value must not contain line breaks or other control characters");
         total += name_size + value_size;

@@ -50,7 +50,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         else:
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 
-    do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_GET
+    do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_PURGE = do_GET
 
 
 class Server(http.server.ThreadingHTTPServer):
@@ -105,7 +105,7 @@ class Reuse(unittest.TestCase):
         )
         self.assertEqual((len(self.server.connections["a"]), self.count_connections("a")), (3, 1))
         self.assertIn("200", self.run_lua('send "a" return send "drop"'))
-        unsafe = [f'method = "{method}"' for method in ("POST", "PUT", "PATCH", "DELETE")]
+        unsafe = [f'method = "{method}"' for method in ("POST", "PUT", "PATCH", "DELETE", "PURGE")]
         unsafe += [
             'method = "POST", headers = { ["idempotency-key"] = "" }',
             'headers = { connection = "close" }',

@@ -63,6 +63,27 @@ t.describe("a request", function()
     })
   end)
 
+  t.it("can have any valid method", function()
+    local c <close> = t.cluster { n = 1 }
+    c:http_server(HOOK, function(_, request)
+      return { body = request.method .. request.body }
+    end)
+    c:start()
+    local node = c:wait_leader()
+    for _, method in ipairs { "PURGE", "M-SEARCH", "x.Custom", ("A"):rep(32) } do
+      t.eq(node:eval(REQUEST, HOOK, { method = method, body = "!" }).body, method .. "!")
+    end
+    local TRY = "return select(2, pcall(mk.http.request, { url = 'http://a/', method = ... }))"
+    for _, method in ipairs { "", "GET /", "GET\r\n", "A\0", "É", ("A"):rep(33) } do
+      t.match(node:eval(TRY, method), "method must be a word of at most 32 characters")
+    end
+    t.match(node:eval(TRY, "post"), 'methods are case%-sensitive; use "POST"')
+    t.match(
+      node:eval "return select(2, pcall(require('moonkeeper.core').http_request, 'A B'))",
+      "token"
+    )
+  end)
+
   t.it("fails promptly with a descriptive error", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:http_server(HOOK, { status = { 500, 200 }, latency_ms = 1 })
@@ -101,7 +122,7 @@ t.describe("a request", function()
       ["the value of a contains a line break"] = { headers = { a = "b\r\nc: d" } },
       ["header name must be an ASCII token"] = { headers = { ["a:"] = "b" } },
       ["unknown option 'methd'"] = { methd = "GET" },
-      ["invalid option 'FETCH'"] = { method = "FETCH" },
+      ["method must be a word"] = { method = "GET /" },
     } do
       local r, err = node:eval(REQUEST, HOOK, o)
       t.err("rejected", r, err)

@@ -167,8 +167,8 @@ return {
   ["mk.Queue:retry"] = {},
   ["mk.http.request"] = { options = { [1] = { check = true, headers = true, body = true,
     json = true, query = true, timeout_ms = true, max_bytes = true, ca_file = true,
-    cert_file = true, key_file = true, unix_socket = true, aws = true, url = true, method = { "GET",
-    "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH" } } } },
+    cert_file = true, key_file = true, unix_socket = true, aws = true, url = true, method = true } }
+    },
   ["mk.http.get"] = { options = { [2] = { check = true, headers = true, body = true, json = true,
     query = true, timeout_ms = true, max_bytes = true, ca_file = true, cert_file = true,
     key_file = true, unix_socket = true, aws = true } } },
