@@ -152,6 +152,15 @@ local function index_headers(list)
   return headers
 end
 
+-- Returns the body for the field `json` of a request or response, and adds a content type to `fields`.
+local function encode_json_body(value, fields)
+  if not index_headers(fields)["content-type"] then
+    table.insert(fields, "content-type")
+    table.insert(fields, "application/json")
+  end
+  return json.encode(value)
+end
+
 -- Dates, for Retry-After --------------------------------------------------------------------------
 
 local EPOCH_YEAR = 1970
@@ -287,11 +296,7 @@ local function request(opts, method)
   local fields = flatten_headers(opts.headers, 2)
   local body = opts.body or ""
   if opts.json ~= nil then
-    body = json.encode(opts.json)
-    if not index_headers(fields)["content-type"] then
-      table.insert(fields, "content-type")
-      table.insert(fields, "application/json")
-    end
+    body = encode_json_body(opts.json, fields)
   end
   if opts.aws then
     local signed = { method = method, url = url, fields = fields, body = body }
@@ -343,6 +348,7 @@ end
 
 -- Routes ------------------------------------------------------------------------------------------
 
+local RESPONSE_FIELDS = { "status", "headers", "body", "json", "trailers" }
 local QUERY_PARAMETERS_MAX = 256
 local TOO_MANY_PARAMETERS = {
   status = 400,
@@ -406,20 +412,46 @@ local function respond(res, method)
   end
   local headers = flatten_headers(res.headers, 1)
   local body = res.body or ""
-  if type(body) == "function" then
+  if res.json ~= nil and not res.body then
+    body = encode_json_body(res.json, headers)
+  elseif type(body) == "function" then
     if method ~= "HEAD" then
       return send_body(res, headers)
     end
     body = ""
   elseif type(body) ~= "string" then
     error(
-      ("response body must be a string or a function, got %s; use mk.json.encode for tables"):format(
+      ("response body must be a string or a function, got %s; use the field json for tables"):format(
         type(body)
       ),
       0
     )
   end
   return res.status or 200, headers, body
+end
+
+-- Returns the name of a field of a handler's result that has no effect, or nil.
+local function find_ignored_field(res)
+  if type(res) ~= "table" then
+    return nil
+  end
+  for name in pairs(res) do
+    if not names.is_one_of(name, RESPONSE_FIELDS) or (name == "json" and res.body) then
+      return tostring(name)
+    end
+  end
+end
+
+local function log_ignored_field(route, name)
+  local hint = names.suggest(names.nearest(name, RESPONSE_FIELDS), RESPONSE_FIELDS)
+  if name == "json" then
+    hint = "return either body or json"
+  end
+  core.log(
+    "warn",
+    "a field of a route's response is ignored",
+    { route = route, field = name, hint = hint }
+  )
 end
 
 local Route = {}
@@ -448,6 +480,7 @@ function http.route(method, path, fn, opts)
     error("route handler must be a function, got " .. type(fn), 2)
   end
   local work_id = core.work_id(fn)
+  local has_warned = false
   local function handle_request(req)
     core.set_work_id(work_id)
     req.query = parse_query(req.query)
@@ -455,7 +488,13 @@ function http.route(method, path, fn, opts)
     if not req.query then
       return respond(TOO_MANY_PARAMETERS, req.method)
     end
-    return respond(fn(req), req.method)
+    local res = fn(req)
+    local ignored = not has_warned and find_ignored_field(res)
+    if ignored then
+      has_warned = true
+      log_ignored_field(method .. " " .. path, ignored)
+    end
+    return respond(res, req.method)
   end
   opts = opts or {}
   local timeout_ms = math.ceil(opts.timeout_ms or ROUTE_TIMEOUT_MS)

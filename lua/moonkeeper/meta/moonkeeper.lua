@@ -1032,6 +1032,7 @@ function mk.http.post(url, opts) end
 ---@field status integer? HTTP status code. Default: 200.
 ---@field headers table<string, string|number|(string|number)[]>? Response headers.
 ---@field body string|(async fun(send: (async fun(chunk: string): true?, mk.Error?), receive: async fun(): string?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task. In a gRPC call, `receive` waits for the next message and returns nil after the last one.
+---@field json any Value to send as a JSON body instead of `body`, with the content type application/json.
 ---@field trailers table<string, string|number>? Status of a streaming gRPC call, read when `body` returns.
 
 ---@class mk.RouteOptions: mk.Options

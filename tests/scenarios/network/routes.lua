@@ -34,6 +34,14 @@ t.describe("a route", function()
     t.eq(node:http("HEAD", "/hello/you").status, 200)
   end)
 
+  t.it("encodes the field json of its response", function(mode)
+    local _ <close>, node = cluster(mode)
+    local r = node:http("POST", "/json", '{"a":[1]}')
+    t.eq({ r.status, r.body, r.headers["content-type"] }, { 200, '{"a":[1]}', "application/json" })
+    r = node:http("POST", "/json?type=text/x", "false")
+    t.eq({ r.body, r.headers["content-type"] }, { "false", "text/x" })
+  end)
+
   t.it(
     "returns a JSON error when it is missing, fails or exceeds a time limit [slow]",
     function(mode)

@@ -569,7 +569,7 @@ t.it("a route parses queries and rejects invalid responses", function()
   t.eq(node:http("HEAD", "/chunk").status, 200, "HEAD does not run the body")
   for path, message in pairs {
     none = "must return",
-    table = "use mk.json.encode",
+    table = "use the field json",
     chunk = "must be a string",
   } do
     c:allow_errors(message)

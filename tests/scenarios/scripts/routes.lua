@@ -21,6 +21,10 @@ mk.http.route("POST", "/echo/*rest", function(req)
   }
 end)
 
+mk.http.route("POST", "/json", function(req)
+  return { json = mk.json.decode(req.body), headers = { ["Content-Type"] = req.query.type } }
+end)
+
 mk.http.route("*", "/any", function(req)
   return { body = req.method }
 end)
