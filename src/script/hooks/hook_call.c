@@ -109,9 +109,12 @@ void hook_dispatch(struct hook *hook)
 
 static void report_timeout(const struct hook *hook, const struct task *task)
 {
-    char cause[sizeof task->cancel_reason + sizeof hook->open_call + 2], text[FAILURE_TEXT_BYTES];
-    snprintf(cause, sizeof cause, "%s%s%s", task->cancel_reason,
-             hook->open_call[0] != 0 ? ": " : "", hook->open_call);
+    static const char remedy[] = "; use mk.while_leader for long-running work of the leader";
+    char cause[sizeof task->cancel_reason + sizeof hook->open_call + sizeof remedy];
+    char text[FAILURE_TEXT_BYTES];
+    snprintf(cause, sizeof cause, "%s%s%s%s", task->cancel_reason,
+             hook->open_call[0] != 0 ? ": " : "", hook->open_call,
+             task->promotion_term != 0 ? remedy : "");
     uncaught_handle(hook->app, task, task->where, failure_describe(task, cause, text), NULL,
                     hook->app->errors + 1);
 }

@@ -123,6 +123,7 @@ local errors = {
   "killed: exceeded the CPU time limit", -- spin
   "^hook exceeded timeout_ms$",
   "^child tasks exceeded the hook.s timeout_ms$",
+  "timeout_ms; use mk.while_leader for long%-running work of the leader$",
   "^the node is shutting down; generation %d+ is still running$", -- an interrupted reload
 }
 

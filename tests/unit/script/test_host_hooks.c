@@ -306,13 +306,28 @@ static void hook_is_canceled_at_timeout(void **state)
             "  log('went on')\n"
             "end, {timeout_ms = 50, name = 'slow'})\n"
             "mk.on('error', function(ev) log('error: ' .. ev.where .. ': ' .. ev.message) end)");
+    f.view.term = 1;
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 40);
     assert_not_logged(&f, "woken");
     run_for(&f, 20);
     assert_logged(&f, "woken canceled: hook exceeded timeout_ms");
     assert_logged(&f, "error: hook leader_ready/slow: hook exceeded timeout_ms");
+    assert_logged(&f, "; use mk.while_leader for long-running work of the leader");
     assert_not_logged(&f, "went on");
+    fixture_close(&f);
+}
+
+static void timeout_on_a_follower_does_not_suggest_leader_only_work(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "mk.on('leader_elected', function() mk.task.sleep(1000) end, {timeout_ms = 50})");
+    post(&f, "leader_elected", "term", 1);
+    run_for(&f, 60);
+    assert_logged(&f, "hook exceeded timeout_ms");
+    assert_not_logged(&f, "while_leader");
     fixture_close(&f);
 }
 
@@ -335,6 +350,7 @@ static void child_task_timeout_is_reported(void **state)
     clear_log(&f);
     run_for(&f, 60);
     assert_logged(&f, "error: hook my.go/slow"); /* The queued call runs next. */
+    assert_not_logged(&f, "while_leader");
     fixture_close(&f);
 }
 
@@ -763,6 +779,7 @@ int main(void)
         cmocka_unit_test(demotion_is_not_repeated_after_an_election),
         cmocka_unit_test(removed_hook_passes_on_its_turn),
         cmocka_unit_test(hook_is_canceled_at_timeout),
+        cmocka_unit_test(timeout_on_a_follower_does_not_suggest_leader_only_work),
         cmocka_unit_test(child_task_timeout_is_reported),
         cmocka_unit_test(blocked_main_chunk_misses_no_event),
         cmocka_unit_test(full_queue_keeps_latest_state_and_counts_drops),
