@@ -627,6 +627,7 @@ return function(name, fn, opts)
   end
   self.metrics = new_metrics(name)
   self.leave_registry = register_work(self)
+  core.declare_work { singleton = name }
   self.task = core.spawn_daemon(run_candidate, self)
   core.set_urgent(self.task, true)
   by_name[name] = self

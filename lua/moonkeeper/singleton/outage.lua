@@ -24,6 +24,7 @@
 --   no `working_ms`      it is starting or stopping   after DOWN_MS: warning if planned, otherwise error
 --   `working_ms` is set  the work is up, so far       error only if failures have kept it down for DOWN_MS
 --   `is_stable`          the work has stayed up       none; the outage ends
+local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local find_member = require "moonkeeper.util.find_member"
@@ -204,6 +205,16 @@ local function is_removed_by_deployment(self)
   return obstacle and obstacle.is_removed
 end
 
+-- Returns why the holder key names this node although the app is not the holder, and the remedy.
+local function explain_stale_key(self)
+  local status = core.request "status"
+  local other = status and claims.find_singleton_app(status, core.info().app, self.name)
+  if other then
+    return ("the app %s also uses that name"):format(other), claims.SINGLETON_REMEDY
+  end
+  return "the lease of a previous process has not expired yet", "Wait until the lease expires"
+end
+
 -- Returns the problem of a confirmed vacancy. `has_stale_key` is true if the holder key still names
 -- this node.
 local function describe_vacancy(self, find_obstacle, has_stale_key)
@@ -219,8 +230,7 @@ local function describe_vacancy(self, find_obstacle, has_stale_key)
   elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
   elseif not state and has_stale_key then
-    reason = "the lease of a previous process has not expired yet"
-    remedy = "Wait until the lease expires"
+    reason, remedy = explain_stale_key(self)
   end
   return {
     remedy = remedy,

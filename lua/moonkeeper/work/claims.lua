@@ -13,6 +13,8 @@ local ASK_MS = 500
 
 local claims = {}
 
+claims.SINGLETON_REMEDY = "All apps share the names of singletons, so rename one of the two"
+
 local function topic_of(app)
   return "moonkeeper.claims." .. app
 end
@@ -35,6 +37,18 @@ end
 --- Returns the set of the titles that an app on this node claims. It is empty if the app does not answer.
 function claims.fetch(app)
   return core.cluster_call(core.info().id, topic_of(app), nil, ASK_MS) or {}
+end
+
+--- Returns the name of an app other than `app` that has the singleton, or nil.
+---@param status table The status of a node.
+function claims.find_singleton_app(status, app, name)
+  for _, other in ipairs(status.apps) do
+    for _, singleton in ipairs(other.app ~= app and other.singletons or {}) do
+      if singleton.name == name then
+        return other.app
+      end
+    end
+  end
 end
 
 return claims

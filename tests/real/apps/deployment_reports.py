@@ -143,10 +143,22 @@ class SecondName(DeploymentTest):
         self.start()
         self.deploy("old", "worker", workers("a", "b"))
         warning = "warning: the app old already uses the singleton worker/a"
-        self.assertIn(warning, self.deploy("new", "worker", workers("a")).stderr)
+        self.assertEqual(self.deploy("new", "worker", workers("a")).stderr.count(warning), 1)
         self.assertIn(warning, self.deploy("new", "worker", workers("a"), "--dry-run").stderr)
         self.deploy("old", "worker", workers("b"))
         self.assertNotIn("warning", self.deploy("new", "worker", workers("a"), "--dry-run").stderr)
+
+    def test_any_script_is_told_which_app_has_its_singleton(self):
+        self.start()
+        script = self.directory / "app.lua"
+        script.write_text(
+            'local mk = require "moonkeeper" '
+            'mk.singleton("report", function() mk.task.sleep(600000) end)'
+        )
+        for flags in "--trial 0", "--dry-run":
+            self.assertNotIn("warning", self.cli(f"apps deploy old {script} {flags}").stderr)
+        warning = "warning: the app old already uses the singleton report\n  hint: All apps share"
+        self.assertIn(warning, self.cli(f"apps deploy new {script} --trial 0").stderr)
 
     def test_no_trial_does_not_override_a_shared_queue(self):
         self.start()

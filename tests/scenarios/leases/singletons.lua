@@ -444,3 +444,14 @@ t.it("the warning about a standby follows its reason, without polling [slow]", f
     return has_problem(c, 2, "no disk")
   end, 2000)
 end)
+
+t.it("an app whose singleton another app holds is told which app that is", function()
+  local SCRIPT = "tests/scenarios/scripts/service.lua"
+  local c <close> = start_service({}, 1)
+  t.ok(c:deploy("second", SCRIPT, { trial_ms = 0 }))
+  local problem = c:run_until(function()
+    return c:node(1):status().problems[1]
+  end, 30000, "a problem")
+  t.match(problem.cause, '^app "second": singleton web .* the app service also uses that name$')
+  t.match(problem.remedy, "rename one of the two")
+end)

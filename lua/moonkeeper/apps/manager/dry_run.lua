@@ -120,6 +120,22 @@ local function list_conflicts(app, declared)
   return conflicts
 end
 
+-- Returns a conflict for each singleton that another app has. Apps may share a singleton on purpose, so
+-- `is_held` makes these conflicts mere warnings.
+local function list_singleton_conflicts(app, names)
+  local conflicts = core.array {}
+  local status = names[1] and core.request "status"
+  for _, name in ipairs(status and names or {}) do
+    local other = claims.find_singleton_app(status, app, name)
+    if other and #conflicts < CONFLICTS_MAX then
+      local reason = mask(("the app %s already uses the singleton %s"):format(other, name))
+      table.insert(conflicts, { reason = reason, remedy = claims.SINGLETON_REMEDY, is_held = true })
+    end
+    core.checkpoint()
+  end
+  return conflicts
+end
+
 -- Looks for the programs whose paths may leave the node, which excludes those made from a secret.
 local function check_programs(declared, deadline_ms)
   local public = {}
@@ -202,7 +218,13 @@ local function check_bundle(request, reply)
     reply.policy = found.policy
     reply.checked_policy = found.policy
     reply.obstacles = list_obstacles(request.app, select_declared(found.work, "restricted"))
-    reply.conflicts = list_conflicts(request.app, select_declared(found.work, "claim"))
+    local claimed = select_declared(found.work, "claim")
+    if claimed[1] then -- The claims of a bundled script cover its singletons.
+      reply.conflicts = list_conflicts(request.app, claimed)
+    else
+      reply.conflicts =
+        list_singleton_conflicts(request.app, select_declared(found.work, "singleton"))
+    end
     reply.filters = list_filters(found.filters)
     reply.missing_programs = check_programs(select_declared(found.work, "program"), deadline_ms)
     return nil
