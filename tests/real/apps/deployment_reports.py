@@ -110,6 +110,20 @@ class Work(DeploymentTest):
         self.assertIn("used by cron job j0 and 499 more", done.stderr)
 
 
+class Mistakes(DeploymentTest):
+    def test_only_a_first_deployment_mentions_settings_that_were_not_passed(self):
+        self.start()
+        project = self.directory / "project"
+        project.mkdir()
+        (project / "main.lua").write_text("")
+        self.assertNotIn("settings", self.cli(f"apps deploy a {project} --trial 0").stderr)
+        (project / "settings.lua").write_text("return { n = 1 }")
+        hint = f"{project}/settings.lua, pass it with -c"
+        self.assertIn(hint, self.cli(f"apps deploy b {project}/ --trial 0").stderr)
+        for arguments in f"b {project}", f"c {project} -c {project}/settings.lua":
+            self.assertNotIn("settings", self.cli(f"apps deploy {arguments} --trial 0").stderr)
+
+
 class SecondName(DeploymentTest):
     def test_refusal_names_a_setting_that_resolves_the_conflict(self):
         self.start()

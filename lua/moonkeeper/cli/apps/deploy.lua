@@ -28,13 +28,14 @@ local commands = {}
 
 -- ---- preparation ---------------------------------------------------------------------------------
 
+-- Returns nil if the app is not deployed.
 local function fetch_current_config(name)
   local history, err = cli.request_machine("query", MACHINE, "history", { name = name })
   if err and err.code == "not_found" then
-    return {}
+    return nil
   end
   if not cli.check(history, err).current then
-    return {}
+    return nil
   end
   local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = history.current.id })).config
   if next(config) then
@@ -47,9 +48,16 @@ local function read_app(name, origin, flags)
   local app = check.read_app(name, origin)
   if flags.config then
     app.config = cli.read_config(flags.config)
-  else
-    app.config = fetch_current_config(name)
+    return app
   end
+  local current = fetch_current_config(name)
+  if not current and app.files[name .. "/settings.lua"] and check.fs.list(origin) then
+    local path = origin:gsub("/+$", "") .. "/settings.lua"
+    cli.note(
+      ("%s: using the default settings; to use those in %s, pass it with -c"):format(name, path)
+    )
+  end
+  app.config = current or {}
   return app
 end
 
