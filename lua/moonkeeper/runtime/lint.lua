@@ -89,9 +89,6 @@ local IS_EXCLUSIVE = {
 --                          the first result also has `second`
 --   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
 --                          has `is_checked` after a test
--- The literals are { at, string } for a string, { at, keys, words } for a table constructor and
--- { returns, uses, parameter } for a function. Its first parameter is { uses, reads }, where `reads` has
--- { name, at, is_assignment } for each field access. `uses` counts the mentions of a variable with the value.
 -- {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
@@ -231,6 +228,14 @@ function rules.read(value)
   end
 end
 
+function rules.operate(operator, left, right)
+  if operator == "#" then
+    return rules.read(left)
+  end
+  rules.test(left)
+  rules.test(right or {})
+end
+
 -- Returns true if the options of a call are known not to contain `check`.
 local function lacks_check(options)
   if not options then
@@ -248,8 +253,10 @@ local function lacks_check(options)
 end
 
 -- Returns the value of a local variable that is initialized with `value`.
-function rules.bind(value)
-  if value.unchecked then
+function rules.bind(value, variable)
+  if variable.is_assigned then
+    return {} -- A loop or a closure can see a later assignment.
+  elseif value.unchecked then
     return {} -- Any use of the variable may examine the outcome.
   end
   if is_strict or is_protected_call(value) then

@@ -63,8 +63,8 @@ local function skip_number(text, at)
 end
 
 -- Reads the first token at or after `at`. Returns its kind, its position, the position after it and its
--- value. The kind is "name", "string", "number", "eof", or the keyword or operator itself. Only names and
--- quoted strings without escape sequences have a value.
+-- value. The kind is "name", "string", "number", "eof", or the keyword or operator itself. Only names,
+-- numbers and quoted strings without escape sequences have a value.
 return function(text, at)
   at = skip_space_and_comments(text, at)
   local word = text:match("^[%a_][%w_]*", at)
@@ -91,7 +91,8 @@ return function(text, at)
     return "string", at, past
   end
   if text:find("^%.?%d", at) then
-    return "number", at, skip_number(text, at)
+    past = skip_number(text, at)
+    return "number", at, past, tonumber(text:sub(at, past - 1))
   end
   if text:find("^%.%.%.", at) then
     return "...", at, at + 3

@@ -4,11 +4,15 @@
 -- A value is a table that holds what is known about an expression. The walker creates these values, and
 -- the rules create all others:
 --   { at, string }  a string literal, where `at` is its byte offset in the text
---   { at, keys }    a table constructor, with { name, at, value } for each key that is a constant string,
---                   and its other string literals in `words`
---   { returns }     a function, with the first value of each of its return statements
+--   { number }      a numeral
+--   { boolean }     true or false
+--   { is_nil }      nil
+--   lint.Table      a table constructor
+--   lint.Function   a function, which can also be a global variable or a field that is assigned once
+--   lint.Record     the first parameter of a function, or a field of another record
 --   UNKNOWN         anything else
 --
+-- If a value has the field `uses`, the walker counts in it the mentions of variables with that value.
 -- In `local a, b = f()`, `b` has the value in the field `second` of the call's value, if there is one.
 --
 -- A method that is named after a part of the grammar consumes that part.
@@ -21,19 +25,67 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 
 ---@class lint.Rules
 ---@field global fun(name: string): table? Returns the value of a global variable.
----@field bind fun(value: table): table Returns the value of a variable that is initialized with `value`.
+---@field bind fun(value: table, variable: lint.Variable): table Returns the value of a new variable.
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
----@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
+---@field close_call fun(callee: table, arguments: table[], at: integer, scope: lint.Scope): table?
 ---@field discard fun(value: table) Receives the first result of a call that is a statement.
----@field test fun(value: table) Receives a condition, or an operand of any operator but `#`.
----@field read fun(value: table) Receives the `t` of `t[key]` and `#t`.
+---@field test fun(value: table): table? Receives a condition, and returns what is known about its truth.
+---@field read fun(value: table) Receives the `t` of `t[key]`.
+---@field operate fun(operator: string, left: table, right: table?): table? Returns the result of an operator.
+
+---@class lint.Variable A local variable.
+---@field name string
+---@field at integer
+---@field is_closed boolean? True if it has the attribute `close`.
+---@field value table? Its present value.
+---@field is_assigned boolean? True if the file assigns to it. Its value lasts until the first assignment.
+---@field has_second boolean? True if the next variable receives the second result of the same call.
+
+---@class lint.Table
+---@field at integer
+---@field keys { name: string, at: integer, value: table }[] The keys that are constant strings.
+---@field has_other_keys boolean? True if it also has a key in brackets that is not.
+---@field words string[] Its other string literals.
+---@field uses integer
+
+---@class lint.Function
+---@field at integer The position of its parameter list.
+---@field returns table[] The first value of each of its return statements.
+---@field can_return boolean? True once the walk has passed a return statement.
+---@field loops lint.Loop[]
+---@field parameter lint.Record
+---@field uses integer
+
+---@class lint.Record A value whose field accesses the walker lists.
+---@field reads lint.Record[] One record for each access.
+---@field uses integer
+---@field name string? For an access, the name of the field.
+---@field at integer? Its position.
+---@field is_assignment boolean? True if the access is the target of an assignment.
+
+---@class lint.Loop
+---@field condition table The value that keeps the loop going: its condition, or its iterator.
+---@field exits table<string, true> The ways out of its body: "break", "return" and labels.
+---@field outer lint.Loop? The enclosing loop of the same function.
+
+---@class lint.Scope
+---@field variables table<string, lint.Variable>
+---@field outer lint.Scope?
+---@field fn lint.Function The innermost function, or the chunk.
+---@field loop lint.Loop? The innermost loop of that function.
+---@field condition table The value of the conditions under which the function reaches this point.
+---@field is_conditional boolean? True inside a branch or a loop of that function.
 
 ---@class lint.Assignments The targets of the assignments in a file.
 ---@field variables table<integer|string, true> Locals by the position of their declaration, globals by name.
 ---@field fields table<string, true> By name, regardless of the table.
+---@field functions table<integer|string, integer|false> By the key of a variable, or by "KEY.FIELD": the
+--- position of the function that is assigned to it, or false if anything else is assigned too.
 
 local UNKNOWN = {}
+local TRUE = { boolean = true }
+local FALSE = { boolean = false }
 
 local function set_of(words)
   local set = {}
@@ -44,10 +96,32 @@ local function set_of(words)
 end
 
 local UNARY = set_of "not - # ~"
-local BINARY = set_of "+ - * / // % ^ .. == ~= < <= > >= and or & | ~ << >>"
-local CONSTANTS = set_of "nil true false number ..."
+local CONSTANTS =
+  { ["nil"] = { is_nil = true }, ["..."] = UNKNOWN, ["true"] = TRUE, ["false"] = FALSE }
+local JUMPS = set_of "return break goto"
 local ARGUMENTS = set_of "( { string"
 local BLOCK_ENDS = set_of "end else elseif until eof"
+
+-- The precedence of the binary operators (Lua 5.4 manual, section 3.4.8).
+local PRECEDENCE = {}
+for level, operators in ipairs {
+  "or",
+  "and",
+  "< > <= >= ~= ==",
+  "|",
+  "~",
+  "&",
+  "<< >>",
+  "..",
+  "+ -",
+  "* / // %",
+  "^",
+} do
+  for operator in operators:gmatch "%S+" do
+    PRECEDENCE[operator] = level
+  end
+end
+local UNARY_PRECEDENCE = PRECEDENCE["*"] -- Only ^ binds more tightly than a unary operator.
 
 ---@class lint.Walker
 ---@field text string
@@ -55,9 +129,9 @@ local BLOCK_ENDS = set_of "end else elseif until eof"
 ---@field kind string Of the current token: "name", "string", "number", "eof", a keyword or an operator.
 ---@field at integer Its position.
 ---@field past integer The position after it.
----@field value string? Its value.
----@field scope table The innermost scope, { variables, outer }, with { at, value } for each variable's name.
----@field current_function table The value of the innermost function.
+---@field value (string|number)? Its value.
+---@field scope lint.Scope The innermost scope.
+---@field functions table<integer, lint.Function> The functions of `assigned.functions`, by position.
 ---@field assigned lint.Assignments Assignments found by an earlier walk.
 ---@field found lint.Assignments Assignments found by this walk.
 local Walker = {}
@@ -84,20 +158,26 @@ function Walker:accept(kind)
 end
 
 function Walker:open_scope()
-  self.scope = { variables = {}, outer = self.scope }
+  local outer = self.scope
+  self.scope = {
+    variables = {},
+    outer = outer,
+    fn = outer.fn,
+    loop = outer.loop,
+    condition = outer.condition,
+    is_conditional = outer.is_conditional,
+  }
 end
 
 function Walker:close_scope()
   self.scope = self.scope.outer
 end
 
--- A variable that is assigned anywhere has no known value, even before the assignment.
-function Walker:declare(name, at, value)
-  local variable = { at = at, value = UNKNOWN }
-  if value and not self.assigned.variables[at] then
-    variable.value = self.rules.bind(value)
-  end
-  self.scope.variables[name] = variable
+---@param variable lint.Variable
+function Walker:declare(variable, value)
+  variable.is_assigned = self.assigned.variables[variable.at]
+  variable.value = value and self.rules.bind(value, variable) or UNKNOWN
+  self.scope.variables[variable.name] = variable
 end
 
 function Walker:find_local(name)
@@ -108,23 +188,32 @@ function Walker:find_local(name)
   return scope and scope.variables[name]
 end
 
--- Expressions -------------------------------------------------------------------------------------
+-- Functions ---------------------------------------------------------------------------------------
 
-function Walker:function_body(parameters, is_method)
-  local outer = self.current_function
-  local result = { returns = {}, uses = 0, parameter = { uses = 0, reads = {} } }
+local function new_function(at)
+  return { at = at, returns = {}, loops = {}, uses = 0, parameter = { uses = 0, reads = {} } }
+end
+
+-- Returns the function that is the only value assigned to a key of `assigned.functions`, or nil.
+function Walker:find_function(key)
+  local at = self.assigned.functions[key]
+  return at and self.rules.bind(self.functions[at], {}) or nil
+end
+
+-- `result` is the function's value, if it exists already.
+function Walker:function_body(parameters, is_method, result)
+  result = result or self.functions[self.at] or new_function(self.at)
   parameters = parameters or { result.parameter }
-  self.current_function = result
-  self:open_scope()
+  self.scope = { variables = {}, outer = self.scope, fn = result, condition = TRUE }
   if is_method then
-    self:declare("self", self.at)
+    self:declare { name = "self", at = self.at }
   end
   self:take() -- (
   local position = 1
   while not self:accept ")" do
     local name, at = self:take()
     if name then
-      self:declare(name, at, parameters[position])
+      self:declare({ name = name, at = at }, parameters[position])
     end
     self:accept ","
     position = position + 1
@@ -132,18 +221,20 @@ function Walker:function_body(parameters, is_method)
   self:block()
   self:take() -- end
   self:close_scope()
-  self.current_function = outer
   return result
 end
 
+-- Expressions -------------------------------------------------------------------------------------
+
 function Walker:table_constructor()
-  local result = { at = self.at, keys = {}, words = {} }
+  local result = { at = self.at, keys = {}, words = {}, uses = 0 }
   self:take() -- {
   while not self:accept "}" do
     local name, at
     if self:accept "[" then
       at = self.at
       name = self:expression().string
+      result.has_other_keys = result.has_other_keys or not name
       self:take() -- ]
     elseif self.kind == "name" and read_token(self.text, self.past) == "=" then
       name, at = self:take()
@@ -183,45 +274,67 @@ function Walker:call(callee)
   else
     arguments[1] = self:operand()
   end
-  return self.rules.close_call(callee, arguments, at) or UNKNOWN
+  return self.rules.close_call(callee, arguments, at, self.scope) or UNKNOWN
 end
 
--- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
--- expression as the target of an assignment: { variable } or { field, read }, with a key of lint.Assignments.
+---@class lint.Target An expression as the target of an assignment.
+---@field variable (integer|string)? Key of lint.Assignments.variables.
+---@field declared lint.Variable?
+---@field field string? Key of lint.Assignments.fields.
+---@field key (integer|string)? Key of lint.Assignments.functions.
+---@field read lint.Record?
+
+local function count_use(value)
+  if value.uses then
+    value.uses = value.uses + 1
+  end
+  return value
+end
+
+-- Reads a name. Returns its value and its lint.Target.
+function Walker:variable()
+  local name = self:take()
+  local declared = self:find_local(name)
+  local key = declared and declared.at or name
+  local value = self:find_function(key)
+  if not value and declared then
+    value = declared.value
+  end
+  value = value or self.rules.global(name) or UNKNOWN
+  return count_use(value), { variable = key, declared = declared, key = key }
+end
+
+-- Reads ".name" or ":name" after an expression. Returns the value and the lint.Target of the field.
+function Walker:field(owner, owner_target)
+  local is_method = self.kind == ":"
+  self:take()
+  local name, at = self:take()
+  local target = { field = name, key = owner_target.key and owner_target.key .. "." .. name }
+  if owner.reads then
+    target.read = { name = name, at = at, uses = 0, reads = {} }
+    table.insert(owner.reads, target.read)
+  end
+  local value = self:find_function(target.key)
+  if not value and not self.assigned.fields[name] then
+    value = self.rules.index(owner, name, at, is_method)
+  end
+  return count_use(value or target.read or UNKNOWN), target
+end
+
+-- Reads a name or a parenthesized expression with its fields and calls. Returns its value and its
+-- lint.Target.
 function Walker:suffixed_expression()
   local value, target
   if self:accept "(" then
     value = self:expression()
+    target = {}
     self:take() -- )
   else
-    local name = self:take()
-    local variable = self:find_local(name)
-    if variable then
-      value = variable.value
-      target = { variable = variable.at }
-      if value.uses then
-        value.uses = value.uses + 1
-      end
-    else
-      value = self.rules.global(name) or UNKNOWN
-      target = { variable = name }
-    end
+    value, target = self:variable()
   end
   while true do
     if self.kind == "." or self.kind == ":" then
-      local is_method = self.kind == ":"
-      self:take()
-      local name, at = self:take()
-      target = { field = name }
-      if value.reads then
-        target.read = { name = name, at = at }
-        table.insert(value.reads, target.read)
-      end
-      if self.assigned.fields[name] then
-        value = UNKNOWN
-      else
-        value = self.rules.index(value, name, at, is_method) or UNKNOWN
-      end
+      value, target = self:field(value, target)
     elseif self:accept "[" then
       self.rules.read(value)
       value = UNKNOWN
@@ -229,6 +342,7 @@ function Walker:suffixed_expression()
       self:take() -- ]
     elseif ARGUMENTS[self.kind] then
       value = self:call(value)
+      target = {}
     else
       return value, target
     end
@@ -244,48 +358,61 @@ function Walker:operand(parameters)
     return self:table_constructor()
   elseif self:accept "function" then
     return self:function_body(parameters)
-  elseif CONSTANTS[self.kind] then
-    self:take()
-  else
-    return (self:suffixed_expression())
+  elseif self.kind == "number" then
+    return { number = (self:take()) }
   end
-  return UNKNOWN
+  local constant = CONSTANTS[self.kind]
+  if constant then
+    self:take()
+    return constant
+  end
+  return (self:suffixed_expression())
 end
 
--- Precedence does not matter, because the result of every operator is unknown.
-function Walker:expression(parameters)
-  local has_operator = false
-  while true do
-    local unary
-    while UNARY[self.kind] do
-      unary = self.kind
-      self:take()
-    end
-    local value = self:operand(parameters)
-    has_operator = has_operator or unary or BINARY[self.kind]
-    if not has_operator then
-      return value
-    end
-    if unary == "#" then
-      self.rules.read(value)
-    else
-      self.rules.test(value)
-    end
-    if not BINARY[self.kind] then
-      return UNKNOWN
-    end
+function Walker:operate(operator, left, right)
+  return self.rules.operate(operator, left, right) or UNKNOWN
+end
+
+-- Stops at the first binary operator whose precedence is `limit` or lower. The operators .. and ^ are
+-- treated as left-associative, because no rule evaluates them.
+function Walker:expression(parameters, limit)
+  local value
+  local operator = self.kind
+  if UNARY[operator] then
     self:take()
+    value = self:operate(operator, self:expression(nil, UNARY_PRECEDENCE))
+  else
+    value = self:operand(parameters)
   end
+  while (PRECEDENCE[self.kind] or 0) > (limit or 0) do
+    operator = self.kind
+    self:take()
+    value = self:operate(operator, value, self:expression(parameters, PRECEDENCE[operator]))
+  end
+  return value
+end
+
+function Walker:condition()
+  return self.rules.test(self:expression()) or UNKNOWN
 end
 
 -- Statements --------------------------------------------------------------------------------------
 
-function Walker:note_assignment(target)
+---@param target lint.Target
+function Walker:note_assignment(target, value)
+  local found = self.found
   if target.variable then
-    self.found.variables[target.variable] = true
+    found.variables[target.variable] = true
+  end
+  if target.declared then
+    target.declared.value = UNKNOWN
   end
   if target.field then
-    self.found.fields[target.field] = true
+    found.fields[target.field] = true
+  end
+  if target.key then
+    local is_only_function = found.functions[target.key] == nil and value.returns
+    found.functions[target.key] = is_only_function and value.at or false
   end
   if target.read then
     target.read.is_assignment = true
@@ -293,38 +420,67 @@ function Walker:note_assignment(target)
 end
 
 function Walker:call_or_assignment()
+  local targets = {}
   repeat
     local value, target = self:suffixed_expression()
     if self.kind == "," or self.kind == "=" then
-      self:note_assignment(target)
+      table.insert(targets, target)
     else
       self.rules.discard(value)
     end
   until not self:accept ","
-  if self:accept "=" then
-    self:expression_list()
+  local values = self:accept "=" and self:expression_list()
+  for i, target in ipairs(targets) do
+    self:note_assignment(target, values[i] or UNKNOWN)
   end
 end
 
-function Walker:scoped_block()
+-- Reads a branch of an `if` statement. Returns the condition under which it runs to its end.
+function Walker:branch(condition)
   self:open_scope()
-  self:block()
+  self.scope.condition = condition
+  self.scope.is_conditional = true
+  local has_jumped = self:block()
+  local at_end = has_jumped and FALSE or self.scope.condition
   self:close_scope()
+  return at_end
 end
 
--- Reads the names that `local` or `for` declares, and the expressions after them.
+-- Opens the scope of a loop's body, and returns the lint.Loop.
+function Walker:open_loop(condition)
+  local loop = { condition = condition, exits = {}, outer = self.scope.loop }
+  table.insert(self.scope.fn.loops, loop)
+  self:open_scope()
+  self.scope.loop = loop
+  self.scope.is_conditional = true
+  return loop
+end
+
+-- Adds or removes an exit of all enclosing loops.
+function Walker:set_exit(name, is_exit)
+  local loop = self.scope.loop
+  while loop do
+    loop.exits[name] = is_exit or nil
+    loop = loop.outer
+  end
+end
+
+-- Reads the names that `local` or `for` declares, and the expressions after them. The third result is true
+-- if they follow `in`.
 function Walker:declaration()
   local variables = {}
   repeat
     local name, at = self:take()
-    table.insert(variables, { name = name, at = at })
+    local variable = { name = name, at = at }
     if self:accept "<" then
-      self:take() -- const or close
+      variable.is_closed = self:take() == "close"
       self:take() -- >
     end
+    table.insert(variables, variable)
   until not self:accept ","
-  if self:accept "=" or self:accept "in" then
-    return variables, self:expression_list()
+  local is_iterator = self:accept "in"
+  if is_iterator or self:accept "=" then
+    return variables, self:expression_list(), is_iterator
   end
   return variables, {}
 end
@@ -334,56 +490,74 @@ end
 local statements = {}
 
 statements[";"] = function() end
-statements["break"] = function() end
-statements["goto"] = Walker.take
+
+statements["break"] = function(self)
+  self.scope.loop.exits["break"] = true
+end
+
+statements["goto"] = function(self)
+  self:set_exit(self:take(), true)
+end
 
 statements["::"] = function(self)
-  self:take() -- the label
+  self:set_exit(self:take(), false) -- A jump to this label stays in the enclosing loops.
   self:take() -- ::
 end
 
 statements["return"] = function(self)
+  local fn = self.scope.fn
   if not BLOCK_ENDS[self.kind] and self.kind ~= ";" then
-    table.insert(self.current_function.returns, self:expression_list()[1])
+    table.insert(fn.returns, self:expression_list()[1])
   end
+  fn.can_return = true
+  self:set_exit("return", true)
 end
 
 statements["do"] = function(self)
-  self:scoped_block()
+  self:open_scope()
+  self:block()
+  self:close_scope()
   self:take() -- end
 end
 
--- The body is read as a `do` statement.
 statements["while"] = function(self)
-  self:expression()
+  self:open_loop(self:condition())
+  self:take() -- do
+  self:block()
+  self:close_scope()
+  self:take() -- end
 end
 
 statements["repeat"] = function(self)
-  self:open_scope()
+  local loop = self:open_loop(UNKNOWN)
   self:block()
   self:take() -- until
-  self:expression()
+  loop.condition = self:operate("not", self:condition())
   self:close_scope()
 end
 
 statements["if"] = function(self)
+  local untaken = self.scope.condition -- holds if no branch so far has been taken
+  local passed = FALSE -- holds if one of them has run to its end
   repeat
-    self.rules.test(self:expression())
+    local condition = self:condition()
     self:take() -- then
-    self:scoped_block()
+    passed = self:operate("or", passed, self:branch(self:operate("and", untaken, condition)))
+    untaken = self:operate("and", untaken, self:operate("not", condition))
   until not self:accept "elseif"
   if self:accept "else" then
-    self:scoped_block()
+    untaken = self:branch(untaken)
   end
   self:take() -- end
+  self.scope.condition = self:operate("or", passed, untaken)
 end
 
 statements["for"] = function(self)
-  local variables = self:declaration()
+  local variables, values, is_iterator = self:declaration()
   self:take() -- do
-  self:open_scope()
+  self:open_loop(is_iterator and values[1] or UNKNOWN)
   for _, variable in ipairs(variables) do
-    self:declare(variable.name, variable.at)
+    self:declare(variable)
   end
   self:block()
   self:close_scope()
@@ -391,37 +565,47 @@ statements["for"] = function(self)
 end
 
 statements["function"] = function(self)
-  local name = self:take()
-  local variable = self:find_local(name)
-  local target = { variable = variable and variable.at or name }
+  local _, target = self:variable()
   local is_method = false
   while self.kind ~= "(" do
     is_method = self.kind == ":"
     self:take()
-    target = { field = (self:take()) }
+    local name = self:take()
+    target = { field = name, key = target.key .. "." .. name }
   end
-  self:note_assignment(target)
   local UNKNOWN_PARAMETERS <const> = nil
-  self:function_body(UNKNOWN_PARAMETERS, is_method)
+  self:note_assignment(target, self:function_body(UNKNOWN_PARAMETERS, is_method))
 end
 
 statements["local"] = function(self)
   if self:accept "function" then
     local name, at = self:take()
-    self:declare(name, at) -- The body can refer to the function.
-    return self:declare(name, at, self:function_body())
+    local fn = new_function(self.at)
+    self:declare({ name = name, at = at }, fn) -- The body can refer to the function.
+    self.found.functions[at] = false -- An assigned function would not be the only one.
+    return self:function_body(nil, false, fn)
   end
   local variables, values = self:declaration()
-  if #variables == 2 and #values == 1 then
+  local count = #values
+  if #variables == 2 and count == 1 then
     values[2] = values[1].second
   end
   for i, variable in ipairs(variables) do
-    self:declare(variable.name, variable.at, values[i])
+    variable.has_second = i == count and #variables > count
+    self:declare(variable, values[i])
+    if values[i] and values[i].returns then
+      self.found.functions[variable.at] = false
+    end
   end
 end
 
+-- Returns true if the block ends with a jump.
 function Walker:block()
+  local has_jumped = false
   while not BLOCK_ENDS[self.kind] do
+    if self.kind ~= ";" then
+      has_jumped = JUMPS[self.kind]
+    end
     local statement = statements[self.kind]
     if statement then
       self:take()
@@ -430,10 +614,11 @@ function Walker:block()
       self:call_or_assignment()
     end
   end
+  return has_jumped
 end
 
 -- Walks `text` and returns the targets of its assignments. Pass the result of one walk as `assigned` to the
--- next, so that those targets are treated as unknown.
+-- next, so that the values of those targets are correct.
 ---@param rules lint.Rules
 ---@param assigned lint.Assignments?
 ---@return lint.Assignments
@@ -443,12 +628,19 @@ return function(text, rules, assigned)
   local self = setmetatable({
     text = text,
     rules = rules,
-    current_function = { returns = {} },
+    scope = { variables = {}, fn = new_function(start), condition = TRUE },
+    functions = {},
     past = text:match("^#[^\n]*()", start) or start,
-    assigned = assigned or { variables = {}, fields = {} },
-    found = { variables = {}, fields = {} },
+    assigned = assigned or { variables = {}, fields = {}, functions = {} },
+    found = { variables = {}, fields = {}, functions = {} },
   }, Walker)
+  -- A call can precede the definition, so these values exist before the walk fills them in.
+  for _, at in pairs(self.assigned.functions) do
+    if at then
+      self.functions[at] = new_function(at)
+    end
+  end
   self:take() -- Reads the first token.
-  self:scoped_block()
+  self:block()
   return self.found
 end
