@@ -4,13 +4,12 @@
 --
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
--- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
--- requests whose outcome is ignored, about unchecked results of mk.task.map, with_timeout and
--- mk.lock.with, about reserved names, about fields that a hook's event lacks, and about containers without a
--- cleanup command.
+-- check also follows aliases and covers methods, event names and options. It also warns about code that runs,
+-- but probably not as intended. lua/reference/scripts.md lists the warnings.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
--- value of each expression. A position, `at`, is a byte offset in the file.
+-- value of each expression. A position, `at`, is a byte offset in the file. The warnings that need the
+-- whole file come from the other modules in runtime/lint/.
 --
 -- For example, in `local mk = require "moonkeeper"; mk.kv.lst()`, rules.global recognizes
 -- `require`, rules.close_call returns the module, and rules.bind gives it to the variable.
@@ -19,15 +18,18 @@ local main, list_files, is_strict = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
 local walk = require "moonkeeper.runtime.lint.walker"
--- By the path of each API function: { event, event_fields, options, callbacks, result }. `event` is the
--- position of the argument that names an event, and `event_fields` lists the fields of each built-in
--- event. `options` has the accepted options, and `callbacks` the
--- values of a callback's parameters, both by the position of the argument. `result` is the value of
--- the first result.
+-- By the path of each API function, a table with any of these fields:
+--   event            the position of the argument that names an event
+--   event_fields     the fields of each built-in event
+--   options          the accepted options, by the position of the argument
+--   callbacks        the values of a callback's parameters, by the position of the argument
+--   result           the value of the first result
+--   result_fields    its fields, if it is the outcome of a program or request
+--   response_fields  the fields of the response that a route's handler returns
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
 local containers = is_strict and require "moonkeeper.work.containers"
-
-local warn = core.add_lint_warning
+local calls = is_strict and require "moonkeeper.runtime.lint.calls"
+local records = is_strict and require "moonkeeper.runtime.lint.records"
 
 -- Options that are accepted at run time although they are not part of the documented API.
 local READ_OPTIONS = { index = true, changed_from = true }
@@ -89,7 +91,8 @@ local IS_EXCLUSIVE = {
 --                          the first result also has `second`
 --   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
 --                          has `is_checked` after a test
--- {} is an unknown value, and so is a rule's result of nil.
+--   { call }               the result of a lint.Call, until a variable receives it
+-- The modules in lint/ describe further values. {} is an unknown value, and so is a rule's result of nil.
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to raise an error on failure, "
@@ -105,11 +108,11 @@ local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if
   .. "so test it or wrap the call in assert"
 
 local mistakes -- { at, message } for the current walk
-local warnings -- messages for the current walk, by position
+local warnings -- for the current walk, a set of messages by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
--- For the current file, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position, hooks }.
--- `hooks` lists the built-in events for which each function is registered.
+-- For the current walk, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position, calls }.
+-- `calls` lists each lint.Call.
 local usage
 local protected_calls = 0 -- number of enclosing calls of pcall
 
@@ -119,6 +122,11 @@ local function report(at, message)
   if protected_calls == 0 or message:find "did you mean" then
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
+end
+
+local function warn(at, message)
+  warnings[at] = warnings[at] or {}
+  warnings[at][message] = true
 end
 
 local function index_module(value, name, at)
@@ -202,17 +210,21 @@ function rules.global(name)
 end
 
 -- Receives a value whose exit code or status the script does not examine.
-function rules.discard(value)
+local function warn_if_unexamined(value)
   if value.unchecked then
-    warnings[value.at] = IGNORED_OUTCOME:format(value.unchecked)
+    warn(value.at, IGNORED_OUTCOME:format(value.unchecked))
   elseif value.map and value.map.can_fail and not value.map.is_checked then
-    warnings[value.map.at] = IGNORED_MAP
+    warn(value.map.at, IGNORED_MAP)
   elseif value.if_ignored and not value.is_checked then
-    warnings[value.at] = value.if_ignored
+    warn(value.at, value.if_ignored)
   end
 end
 
-function rules.test(value)
+function rules.discard(value)
+  warn_if_unexamined(value)
+end
+
+local function mark_checked(value)
   if value.if_ignored then
     value.is_checked = true
   end
@@ -221,19 +233,27 @@ function rules.test(value)
   end
 end
 
+function rules.test(value)
+  if is_strict then
+    mark_checked(value)
+  end
+end
+
 -- Receives a value that the script uses as a table.
 function rules.read(value)
   if value.second and not value.map.is_checked then
-    warnings[value.map.at] = UNCHECKED_MAP
+    warn(value.map.at, UNCHECKED_MAP)
   end
 end
 
 function rules.operate(operator, left, right)
-  if operator == "#" then
+  if not is_strict then
+    return nil
+  elseif operator == "#" then
     return rules.read(left)
   end
-  rules.test(left)
-  rules.test(right or {})
+  mark_checked(left)
+  mark_checked(right or {})
 end
 
 -- Returns true if the options of a call are known not to contain `check`.
@@ -254,11 +274,13 @@ end
 
 -- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value, variable)
+  -- A loop or a closure can see a later assignment.
   if variable.is_assigned then
-    return {} -- A loop or a closure can see a later assignment.
-  elseif value.unchecked then
-    return {} -- Any use of the variable may examine the outcome.
+    return {}
   end
+  -- Any use of the variable may examine the outcome, or keep the handle.
+  value.unchecked = nil
+  value.call = nil
   if is_strict or is_protected_call(value) then
     return value
   end
@@ -273,7 +295,7 @@ end
 -- Returns the value of value.name or, for a method, of value:name.
 function rules.index(value, name, at, is_method)
   if OUTPUT_FIELDS[name] and value.unchecked then
-    rules.discard(value)
+    warn_if_unexamined(value)
   end
   if value.class and is_method then
     return index_object(value.class, name, at)
@@ -305,11 +327,6 @@ local function check_arguments(callee, signature, arguments)
     if message then
       report(event.at, message)
     end
-    local hook = arguments[signature.event + 1]
-    if hook and hook.parameter and signature.event_fields[event.string] then
-      usage.hooks[hook] = usage.hooks[hook] or {}
-      table.insert(usage.hooks[hook], event.string)
-    end
   end
   for position, known in pairs(signature.options or {}) do
     local options = arguments[position]
@@ -320,10 +337,10 @@ local function check_arguments(callee, signature, arguments)
 end
 
 local function warn_if_reserved(callee, arguments)
-  local rule = is_strict and RESERVED[callee.path]
+  local rule = RESERVED[callee.path]
   local name = rule and arguments[rule.position]
   if name and name.string and name.string:sub(1, #rule.prefix) == rule.prefix then
-    warnings[name.at] = RESERVED_PREFIX:format(rule.prefix)
+    warn(name.at, RESERVED_PREFIX:format(rule.prefix))
   end
 end
 
@@ -331,8 +348,8 @@ local function discard_callback_results(callee, arguments)
   local callback = arguments[CALLBACKS[callee.path]]
   if callback and callback.returns then
     for _, value in ipairs(callback.returns) do
-      rules.test(value) -- A returned error fails the callback.
-      rules.discard(value)
+      mark_checked(value) -- A returned error fails the callback.
+      warn_if_unexamined(value)
     end
   end
 end
@@ -342,11 +359,34 @@ local function note_call(path, argv, at)
     usage.is_exclusive = true
   elseif path == "mk.exec.defer" then
     usage.has_cleanup = true
-  elseif is_strict and path == "mk.task.spawn" then
+  elseif path == "mk.task.spawn" then
     usage.has_tasks = true
-  elseif is_strict and STARTS_PROGRAM[path] and argv and argv.words then
+  elseif STARTS_PROGRAM[path] and argv and argv.words then
     usage.containers[at] = containers.find_warning(argv.words)
   end
+end
+
+-- Returns the first result of a call, for the strict check.
+---@param call lint.Call
+local function describe_result(call, signature)
+  local callee = call.callee
+  local arguments = call.arguments
+  local result = records.describe_result(call, signature) or {}
+  result.at = call.at
+  result.call = call
+  result.class = signature.result and signature.result.class
+  if callee.path == "mk.task.map" then
+    local returns = arguments[3] and arguments[3].returns
+    result.map = { at = call.at, can_fail = not returns or #returns > 0 }
+    result.second = { map = result.map }
+  elseif callee.path == "mk.Task:join" and not arguments[1] then
+    result.if_ignored = IGNORED_JOIN
+  elseif CAN_END_EARLY[callee.path] then
+    result.if_ignored = IGNORED_ENDING:format(callee.path)
+  elseif CHECKABLE[callee.path] and lacks_check(arguments[CHECKABLE[callee.path]]) then
+    result.unchecked = callee.path
+  end
+  return result
 end
 
 -- Runs after the arguments of a call have been read. Checks them, and returns the value of the
@@ -355,37 +395,27 @@ function rules.close_call(callee, arguments, at)
   if is_protected_call(callee) then
     protected_calls = protected_calls - 1
   end
-  if callee.builtin == "assert" then
-    rules.test(arguments[1] or {})
-    return is_strict and arguments[1] or nil
+  local first = arguments[1] or {}
+  if callee.builtin == "require" and first.string == "moonkeeper" then
+    return { path = "mk", part = require "moonkeeper", is_require = true }
+  elseif not is_strict then
+    return nil
+  elseif callee.builtin == "assert" then
+    rules.test(first)
+    return first
   end
   for _, argument in ipairs(arguments) do
     rules.read(argument)
   end
-  if is_strict and callee.path == "mk.task.map" then
-    local returns = arguments[3] and arguments[3].returns
-    local map = { at = at, can_fail = not returns or #returns > 0 }
-    return { map = map, second = { map = map } }
-  end
-  if callee.path == "mk.Task:join" and not arguments[1] then
-    return { at = at, if_ignored = IGNORED_JOIN }
-  end
-  if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
-    return { path = "mk", part = require "moonkeeper", is_require = true }
+  if not (callee.path or callee.builtin or callee.returns) then
+    return nil
   end
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
   discard_callback_results(callee, arguments)
   warn_if_reserved(callee, arguments)
   note_call(callee.path, arguments[1], at)
-  local options_position = CHECKABLE[callee.path]
-  if is_strict and options_position and lacks_check(arguments[options_position]) then
-    return { at = at, unchecked = callee.path }
-  end
-  if is_strict and CAN_END_EARLY[callee.path] then
-    return { at = at, if_ignored = IGNORED_ENDING:format(callee.path) }
-  end
-  return signature.result
+  return describe_result(calls.add(usage.calls, callee, arguments, at), signature)
 end
 
 -- ---- checking the files --------------------------------------------------------------------------
@@ -396,76 +426,52 @@ local function find_line(text, at)
 end
 
 -- The walker does not know which function calls which, so a file is judged as a whole.
-local function warn_about_containers(path, text)
+local function warn_about_containers()
   if not usage.is_exclusive or usage.has_cleanup then
     return
   end
-  local warning = "%s:%d: %s; stop it with mk.exec.defer in a singleton or under a lock"
-  for _, at in ipairs(names.sorted_keys(usage.containers)) do
-    warn(warning:format(path, find_line(text, at), usage.containers[at]))
-  end
-end
-
-local function warn_about_event_fields(parameter, events)
-  local is_known = {}
-  for _, event in ipairs(events) do
-    for _, name in ipairs(signatures["mk.on"].event_fields[event]) do
-      is_known[name] = true
-    end
-  end
-  local warning = "the event %s has no field '%s'; its fields are %s"
-  local known = table.concat(names.sorted_keys(is_known), ", ")
-  local is_passed_on = parameter.uses > #parameter.reads
-  for _, read in ipairs(parameter.reads) do
-    -- The script may add a field itself, in the hook or in a function that receives the event.
-    if read.is_assignment or (is_passed_on and assigned.fields[read.name]) then
-      is_known[read.name] = true
-    end
-  end
-  for _, read in ipairs(parameter.reads) do
-    if not is_known[read.name] then
-      warnings[read.at] = warning:format(table.concat(events, " or "), read.name, known)
-    end
+  for at, warning in pairs(usage.containers) do
+    warn(at, warning .. "; stop it with mk.exec.defer in a singleton or under a lock")
   end
 end
 
 local function walk_file(text, known_assignments)
-  usage.hooks = {}
-  local found = walk(text, rules, known_assignments)
-  for hook, events in pairs(usage.hooks) do
+  mistakes = {}
+  warnings = {}
+  usage = { containers = {}, calls = {} }
+  assigned = known_assignments or { variables = {}, fields = {} }
+  return walk(text, rules, known_assignments)
+end
+
+local function report_warnings(path, text)
+  warn_about_containers()
+  records.check(usage.calls, assigned.fields, warn)
+  for _, at in ipairs(names.sorted_keys(warnings)) do
     core.reset_budget()
-    if hook.uses <= #events then -- Any other use of the function could pass it another table.
-      warn_about_event_fields(hook.parameter, events)
+    for _, message in ipairs(names.sorted_keys(warnings[at])) do
+      core.add_lint_warning(("%s:%d: %s"):format(path, find_line(text, at), message))
     end
   end
-  return found
 end
 
 -- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
-  mistakes = {}
-  warnings = {}
-  assigned = { variables = {}, fields = {} } -- The rules read this during the first walk.
-  usage = { containers = {} }
-  assigned = walk_file(text)
-  warn_about_containers(path, text)
-  if #mistakes == 0 and not next(warnings) then
-    return
+  local assignments = walk_file(text)
+  -- The first walk could not know about later assignments, which can define a function or make a suspect
+  -- name valid.
+  if is_strict or #mistakes > 0 then
+    walk_file(text, assignments)
   end
-  -- The first walk could not know about later assignments, which can make a suspect name valid.
-  mistakes = {}
-  warnings = {}
-  walk_file(text, assigned)
   table.sort(mistakes, function(a, b)
     return a.at < b.at
   end)
   if #mistakes > 0 then
     error(("%s:%d: %s"):format(path, find_line(text, mistakes[1].at), mistakes[1].message), 0)
   end
-  for _, at in ipairs(names.sorted_keys(warnings)) do
-    core.reset_budget()
-    warn(("%s:%d: %s"):format(path, find_line(text, at), warnings[at]))
+  if is_strict then
+    report_warnings(path, text)
   end
+  usage = nil -- The app should not pay for this memory.
 end
 
 local is_checked = {} -- by path

@@ -308,3 +308,81 @@ both: ok
 both: ok
 ]=]
 )
+
+-- Each line of `warned` must cause one warning that matches the pattern, and no line of `correct` any.
+-- The line replaces the %s in `template`.
+local function check_forms(name, pattern, cases)
+  t.it(name, function()
+    local function lint_line(line)
+      local script = 'local mk = require "moonkeeper" ' .. (cases.template or "%s"):format(line)
+      t.eq(lint(script, false), "ok", line)
+      return lint(script, true)
+    end
+    for line in cases.warned:gmatch "[^\n]+" do
+      local warnings = lint_line(line)
+      t.match(warnings, "^a:1: " .. pattern, line)
+      t.eq(select(2, warnings:gsub("a:1: ", "")), 1, line)
+    end
+    for line in cases.correct:gmatch "[^\n]+" do
+      t.eq(lint_line(line), "ok", line)
+    end
+  end)
+end
+
+check_forms("lint warns about an ignored field of a response", "the field 'code' of a route's", {
+  template = 'mk.http.route("GET", "/a", function(req) %s end)',
+  warned = [[
+return { code = 403 }
+if a then return { status = 200 } end local response = { body = "", ["code"] = 403 } return response
+local function reply(status) return { code = status } end return reply(403)
+]],
+  correct = [[
+return { status = 200, headers = { code = 1 }, json = { code = 1 } }
+return { body = function() return { code = 1 } end, trailers = {} }
+local function describe() return { code = 1 } end return { json = describe() }
+local function again() return again() end return again()
+]],
+})
+
+check_forms(
+  "lint warns about a field that an outcome never has",
+  "the result of mk[%w.:]+ has no field",
+  {
+    warned = [[
+local response = mk.http.get "u" state.code = response.code
+local response, err = mk.http.request { url = "u" } print(err, response:json())
+print(assert(mk.http.post("u", { check = true })).text)
+local result = assert(mk.exec.run { "a" }) print(result.code, result.status)
+local process = mk.exec.spawn { "a" } print(process:wait().stdout)
+]],
+    correct = [[
+local r = mk.http.get "u" print(r.status, r.headers.etag, r.body:upper(), r.retry_after_ms)
+local r = mk.exec.run { "a" } print(r.code, r.signal, r.stdout, r.stderr, r.tail, r.timed_out)
+local r = mk.http.get "u" r.json = mk.json.decode(r.body) print(r.json)
+local r = mk.http.get "u" r = mk.json.decode(r.body) print(r.items)
+local function decode(r) r.json = {} end local r = mk.http.get "u" decode(r) print(r.json)
+]],
+  }
+)
+
+check_forms("lint warns about an undeclared setting", "the setting '[%w.]*prot' is not declared", {
+  template = [[local rule = { type = "integer" } local s = mk.config.declare { port = rule, ]]
+    .. [[db = { type = "table", fields = { port = rule } }, env = { type = "table" } } %s]],
+  warned = [[
+print(s.port, s.prot)
+mk.on("reload", function() print(s.db.prot) end)
+local db = s.db print(db.port, db.prot)
+print(mk.config.get("prot", 1))
+print(mk.config.get "db.prot")
+mk.config.on_change(function(new) print(new.prot) end)
+]],
+  correct = [[
+print(s.db.port, s.env.HOME, s[name], mk.config.get "env.HOME", mk.config.get(name))
+s.url = "u" print(s.url, mk.config.get "url")
+s.db.url = "u" print(s.db.url)
+local other = mk.config.declare { [name] = rule } print(other.prot, mk.config.get "prot")
+local function show(other) print(other.prot) end mk.config.on_change(show) show(t)
+local r = { fields = {} } r.fields[name] = rule print(mk.config.declare { a = r }.a.prot)
+local schema = {} schema[name] = rule local other = mk.config.declare(schema) print(other.prot)
+]],
+})

@@ -1,0 +1,212 @@
+-- The warnings about unknown fields of plain tables: events, settings, the outcomes of programs and HTTP
+-- requests, and the responses of routes. Such a field is nil or is ignored, so it never causes an error.
+--
+-- The result of mk.config.declare is a lint.Record with the field `schema`, which is the call's argument.
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.util.names"
+local operators = require "moonkeeper.runtime.lint.operators"
+local signatures = require "moonkeeper.runtime.lint.signatures"
+
+local find_key = operators.find_key
+
+local UNKNOWN_FIELD = "%s has no field '%s'; its fields are %s"
+local UNDECLARED_SETTING = "the setting '%s' is not declared, so it is always nil; %s"
+local IGNORED_FIELD = "the field '%s' of a route's response is ignored; %s"
+
+local records = {}
+
+--- Returns a lint.Record for the result of a call if its fields are known, or nil. Also stores it in the
+--- call's field `record`.
+---@param call lint.Call
+function records.describe_result(call, signature)
+  if signature.result_fields then
+    call.record = { uses = 0, reads = {} }
+  elseif call.path == "mk.config.declare" then
+    call.record = { uses = 0, reads = {}, schema = call.arguments[1] }
+  end
+  return call.record
+end
+
+local function suggest(name, known)
+  return names.suggest(names.nearest(name, known), known)
+end
+
+-- Returns the reads of fields that are not in `known`. The script may add a field itself, directly or in a
+-- function that receives the record.
+local function list_unknown_reads(record, known, assigned_fields)
+  core.reset_budget()
+  local is_passed_on = record.name or record.uses > #record.reads -- A field has other records too.
+  local is_added = {}
+  for _, read in ipairs(record.reads) do
+    if read.is_assignment or (is_passed_on and assigned_fields[read.name]) then
+      is_added[read.name] = true
+    end
+  end
+  local unknown = {}
+  for _, read in ipairs(record.reads) do
+    if not is_added[read.name] and not names.is_one_of(read.name, known) then
+      table.insert(unknown, read)
+    end
+  end
+  return unknown
+end
+
+local function check_reads(file, record, title, known)
+  for _, read in ipairs(list_unknown_reads(record, known, file.assigned_fields)) do
+    file.warn(read.at, UNKNOWN_FIELD:format(title, read.name, table.concat(known, ", ")))
+  end
+end
+
+-- Events ------------------------------------------------------------------------------------------
+
+local EVENT_FIELDS = signatures["mk.on"].event_fields
+
+-- Returns the built-in events for which each function is registered.
+local function list_events_by_hook(calls)
+  local by_hook = {}
+  for _, call in ipairs(calls) do
+    local event, hook = call.arguments[1], call.arguments[2]
+    if call.path == "mk.on" and hook and hook.parameter and EVENT_FIELDS[event.string] then
+      by_hook[hook] = by_hook[hook] or {}
+      table.insert(by_hook[hook], event.string)
+    end
+  end
+  return by_hook
+end
+
+local function check_hook(file, hook, events)
+  if hook.uses > #events then
+    return -- Any other use of the function could pass it another table.
+  end
+  local is_known = {}
+  for _, event in ipairs(events) do
+    for _, name in ipairs(EVENT_FIELDS[event]) do
+      is_known[name] = true
+    end
+  end
+  local title = "the event " .. table.concat(events, " or ")
+  check_reads(file, hook.parameter, title, names.sorted_keys(is_known))
+end
+
+-- Settings ----------------------------------------------------------------------------------------
+
+-- Returns the names that a schema declares, or nil if they are unknown. A second mention of the schema's
+-- variable could add a name.
+local function list_declared(schema)
+  if not schema or not schema.keys or schema.has_other_keys or schema.uses > 1 then
+    return nil
+  end
+  local declared = {}
+  for i, key in ipairs(schema.keys) do
+    declared[i] = key.name
+  end
+  table.sort(declared)
+  return declared
+end
+
+local function find_nested_schema(schema, name)
+  local rule = find_key(schema, name)
+  if rule and rule.keys and rule.uses <= 1 then
+    return find_key(rule, "fields")
+  end
+end
+
+local function warn_undeclared(file, at, prefix, name, declared)
+  local nearest = names.nearest(name, declared)
+  local advice = nearest and names.suggest(nearest, declared) or "add it to mk.config.declare"
+  file.warn(at, UNDECLARED_SETTING:format(prefix .. name, advice))
+end
+
+local function check_settings(file, record, schema, prefix)
+  local declared = list_declared(schema)
+  if not declared then
+    return
+  end
+  for _, read in ipairs(list_unknown_reads(record, declared, file.assigned_fields)) do
+    warn_undeclared(file, read.at, prefix, read.name, declared)
+  end
+  for _, read in ipairs(record.reads) do
+    check_settings(file, read, find_nested_schema(schema, read.name), prefix .. read.name .. ".")
+  end
+end
+
+-- Checks the argument of mk.config.get.
+local function check_setting_path(file, path, schema)
+  local prefix = ""
+  for name in (path.string or ""):gmatch "[^.]+" do
+    local declared = list_declared(schema)
+    if not declared or file.assigned_fields[name] then
+      return
+    elseif not names.is_one_of(name, declared) then
+      return warn_undeclared(file, path.at, prefix, name, declared)
+    end
+    schema = find_nested_schema(schema, name)
+    prefix = prefix .. name .. "."
+  end
+end
+
+-- Returns the schema if the file declares exactly one, or nil.
+local function find_schema(calls)
+  local schemas = {}
+  for _, call in ipairs(calls) do
+    if call.path == "mk.config.declare" then
+      table.insert(schemas, call.arguments[1] or {})
+    end
+  end
+  return #schemas == 1 and schemas[1] or nil
+end
+
+-- Routes ------------------------------------------------------------------------------------------
+
+local RESPONSE_FIELDS = signatures["mk.http.route"].response_fields
+
+-- Checks the tables that a handler returns, also through other functions.
+local function check_responses(file, handler)
+  if not handler.returns or file.checked_handlers[handler] then
+    return
+  end
+  file.checked_handlers[handler] = true
+  for _, response in ipairs(handler.returns) do
+    for _, key in ipairs(response.keys or {}) do
+      if not names.is_one_of(key.name, RESPONSE_FIELDS) then
+        file.warn(key.at, IGNORED_FIELD:format(key.name, suggest(key.name, RESPONSE_FIELDS)))
+      end
+    end
+    if response.call then
+      check_responses(file, response.call.callee)
+    end
+  end
+end
+
+--- Calls warn(at, message) for each unknown field in a file.
+---@param calls lint.Call[] All calls of the file.
+---@param assigned_fields table<string, true> The names of the fields that it assigns in any table.
+function records.check(calls, assigned_fields, warn)
+  local file = { assigned_fields = assigned_fields, warn = warn, checked_handlers = {} }
+  for hook, events in pairs(list_events_by_hook(calls)) do
+    check_hook(file, hook, events)
+  end
+  local schema = find_schema(calls)
+  for _, call in ipairs(calls) do
+    core.reset_budget()
+    local first = call.arguments[1] or {}
+    if call.path == "mk.config.declare" then
+      check_settings(file, call.record, first, "")
+    elseif call.record then
+      check_reads(
+        file,
+        call.record,
+        "the result of " .. call.path,
+        signatures[call.path].result_fields
+      )
+    elseif call.path == "mk.config.get" then
+      check_setting_path(file, first, schema)
+    elseif call.path == "mk.config.on_change" and first.parameter and first.uses <= 1 then
+      check_settings(file, first.parameter, schema, "")
+    elseif call.path == "mk.http.route" then
+      check_responses(file, call.arguments[3] or {})
+    end
+  end
+end
+
+return records
