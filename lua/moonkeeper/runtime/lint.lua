@@ -29,6 +29,7 @@ local walk = require "moonkeeper.runtime.lint.walker"
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
 local containers = is_strict and require "moonkeeper.work.containers"
 local calls = is_strict and require "moonkeeper.runtime.lint.calls"
+local defaults = is_strict and require "moonkeeper.runtime.lint.defaults"
 local records = is_strict and require "moonkeeper.runtime.lint.records"
 
 -- Options that are accepted at run time although they are not part of the documented API.
@@ -93,7 +94,8 @@ local IS_EXCLUSIVE = {
 --                          has `is_checked` after a test
 --   { call }               the result of a lint.Call, until a variable receives it
 -- The modules in lint/ describe further values. {} is an unknown value, and so is a rule's result of nil.
-local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
+local BUILTINS =
+  { require = true, assert = true, pcall = true, xpcall = true, tonumber = true, error = true }
 
 local IGNORED_OUTCOME = "the outcome of %s is ignored; pass check = true to raise an error on failure, "
   .. "or check = false if this is intended"
@@ -236,6 +238,7 @@ end
 function rules.test(value)
   if is_strict then
     mark_checked(value)
+    defaults.test(value)
   end
 end
 
@@ -254,6 +257,9 @@ function rules.operate(operator, left, right)
   end
   mark_checked(left)
   mark_checked(right or {})
+  local result = {}
+  defaults.operate(operator, left, right, result)
+  return result
 end
 
 -- Returns true if the options of a call are known not to contain `check`.
@@ -274,13 +280,17 @@ end
 
 -- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value, variable)
-  -- A loop or a closure can see a later assignment.
+  if value.get and variable.has_second then
+    value.get.is_checked = true
+  end
+  -- A loop or a closure can see a later assignment. For `get`, it is enough that the first use does not.
   if variable.is_assigned then
-    return {}
+    return { get = value.get }
   end
   -- Any use of the variable may examine the outcome, or keep the handle.
   value.unchecked = nil
   value.call = nil
+  value.defaulted = nil
   if is_strict or is_protected_call(value) then
     return value
   end
@@ -375,6 +385,7 @@ local function describe_result(call, signature)
   result.at = call.at
   result.call = call
   result.class = signature.result and signature.result.class
+  result.get = defaults.describe_result(call)
   if callee.path == "mk.task.map" then
     local returns = arguments[3] and arguments[3].returns
     result.map = { at = call.at, can_fail = not returns or #returns > 0 }
@@ -445,6 +456,7 @@ end
 
 local function report_warnings(path, text)
   warn_about_containers()
+  defaults.check(usage.calls, warn)
   records.check(usage.calls, assigned.fields, warn)
   for _, at in ipairs(names.sorted_keys(warnings)) do
     core.reset_budget()

@@ -329,6 +329,40 @@ local function check_forms(name, pattern, cases)
   end)
 end
 
+check_forms("lint warns about a default for a failed read", "the default also replaces a failed", {
+  warned = [[
+local n = mk.kv.get "n" or 0
+local kv = mk.kv print((kv.get(key) or 0) + 1)
+local n = cached or mk.kv.get "n" or {}
+local n = a and mk.kv.get "n" or default()
+local n = tonumber((mk.kv.get "n")) or 0
+local n = mk.kv.get "n" print(n or 0)
+local n = mk.kv.get "n" n = (n or 0) + 1
+local n = mk.kv.get "n" or false if n then print() end
+if (mk.kv.get "n" or 0) > 1 then print() end
+local function read(key) return mk.kv.get("a/" .. key) end print(read "n" or 0)
+]],
+  correct = [[
+local n, err = mk.kv.get "n" assert(not err, err) print(n or 0)
+local n, err, record = mk.kv.get "n" if err then return end n = n or 0
+local n = mk.kv.get "n" n = other print(n or 0)
+local n = mk.kv.get "n" or error "no value"
+local n = assert(mk.kv.get "n") print(n or 0)
+local n = override or mk.kv.get "n"
+local items = mk.kv.list "a/" or {}
+local n = mk.kv.get "n" or nil
+local n = mk.kv.get "n" if n then print(tonumber(n) or 0) end
+local n = mk.kv.get "n" if n == nil then return end print(tonumber(n) or 0)
+if mk.kv.get "a" then print() elseif b and mk.kv.get "b" then print() end
+if mk.kv.get "a" or mk.kv.get "b" or c then print() end
+while a and (mk.kv.get "a" or b) do print() end
+local is_set = (mk.kv.get "a" or b) and true
+local is_unset = not (mk.kv.get "a" or b)
+local is_one = mk.kv.get "a" == 1 or b
+local function read() local n, err = mk.kv.get "n" assert(not err, err) return n end print(read() or 0)
+]],
+})
+
 check_forms("lint warns about an ignored field of a response", "the field 'code' of a route's", {
   template = 'mk.http.route("GET", "/a", function(req) %s end)',
   warned = [[
