@@ -379,6 +379,8 @@ def signatures(classes, functions, events):
             facts.append(f"result = {value(result)}")
         elif result.startswith(("mk.HttpResponse", "mk.RunResult", "{code: ")):
             facts.append(f"result_fields = {strings(fields_of(result, classes))}")
+        if declaration.is_async:
+            facts.append("is_async = true")
         lines.append(
             textwrap.fill(
                 f'  ["{path}"] = {table(facts)},'.replace(" = ", "\0=\0"),

@@ -26,10 +26,12 @@ local walk = require "moonkeeper.runtime.lint.walker"
 --   result           the value of the first result
 --   result_fields    its fields, if it is the outcome of a program or request
 --   response_fields  the fields of the response that a route's handler returns
+--   is_async         true if the function can wait
 local signatures = is_strict and require "moonkeeper.runtime.lint.signatures"
 local containers = is_strict and require "moonkeeper.work.containers"
 local calls = is_strict and require "moonkeeper.runtime.lint.calls"
 local defaults = is_strict and require "moonkeeper.runtime.lint.defaults"
+local operators = is_strict and require "moonkeeper.runtime.lint.operators"
 local records = is_strict and require "moonkeeper.runtime.lint.records"
 
 -- Options that are accepted at run time although they are not part of the documented API.
@@ -224,6 +226,9 @@ end
 
 function rules.discard(value)
   warn_if_unexamined(value)
+  if value.call then
+    value.call.is_discarded = true
+  end
 end
 
 local function mark_checked(value)
@@ -239,6 +244,7 @@ function rules.test(value)
   if is_strict then
     mark_checked(value)
     defaults.test(value)
+    return operators.to_condition(value)
   end
 end
 
@@ -257,7 +263,7 @@ function rules.operate(operator, left, right)
   end
   mark_checked(left)
   mark_checked(right or {})
-  local result = {}
+  local result = operators.evaluate(operator, left, right)
   defaults.operate(operator, left, right, result)
   return result
 end
@@ -286,6 +292,9 @@ function rules.bind(value, variable)
   -- A loop or a closure can see a later assignment. For `get`, it is enough that the first use does not.
   if variable.is_assigned then
     return { get = value.get }
+  end
+  if value.call and variable.name ~= "_" and not variable.is_closed then
+    value.call.variable = value
   end
   -- Any use of the variable may examine the outcome, or keep the handle.
   value.unchecked = nil
@@ -318,6 +327,9 @@ function rules.index(value, name, at, is_method)
   local is_covered = is_strict or not value.is_require
   if value.part and not is_method and is_covered then
     return index_module(value, name, at)
+  end
+  if is_strict then
+    return operators.index(value, name) or records.find_default(value, name)
   end
 end
 
@@ -381,12 +393,16 @@ end
 local function describe_result(call, signature)
   local callee = call.callee
   local arguments = call.arguments
-  local result = records.describe_result(call, signature) or {}
+  local result = records.describe_result(call, signature) or { uses = 0 }
   result.at = call.at
   result.call = call
   result.class = signature.result and signature.result.class
   result.get = defaults.describe_result(call)
-  if callee.path == "mk.task.map" then
+  result.is_node_info = callee.path == "mk.info"
+  result.leads_if_true = callee.path == "mk.raft.is_leader"
+  if callee.path == "mk.config.get" and arguments[2] then
+    result.number = arguments[2].number -- the default
+  elseif callee.path == "mk.task.map" then
     local returns = arguments[3] and arguments[3].returns
     result.map = { at = call.at, can_fail = not returns or #returns > 0 }
     result.second = { map = result.map }
@@ -402,7 +418,7 @@ end
 
 -- Runs after the arguments of a call have been read. Checks them, and returns the value of the
 -- call.
-function rules.close_call(callee, arguments, at)
+function rules.close_call(callee, arguments, at, scope)
   if is_protected_call(callee) then
     protected_calls = protected_calls - 1
   end
@@ -426,7 +442,7 @@ function rules.close_call(callee, arguments, at)
   discard_callback_results(callee, arguments)
   warn_if_reserved(callee, arguments)
   note_call(callee.path, arguments[1], at)
-  return describe_result(calls.add(usage.calls, callee, arguments, at), signature)
+  return describe_result(calls.add(usage.calls, scope, callee, arguments, at), signature)
 end
 
 -- ---- checking the files --------------------------------------------------------------------------
@@ -457,6 +473,7 @@ end
 local function report_warnings(path, text)
   warn_about_containers()
   defaults.check(usage.calls, warn)
+  calls.check(usage.calls, warn)
   records.check(usage.calls, assigned.fields, warn)
   for _, at in ipairs(names.sorted_keys(warnings)) do
     core.reset_budget()

@@ -111,6 +111,16 @@ class Work(DeploymentTest):
 
 
 class Mistakes(DeploymentTest):
+    def test_deployment_warns_about_a_mistake_and_proceeds(self):
+        self.start()
+        script = self.directory / "app.lua"
+        script.write_text(
+            'local mk = require "moonkeeper"\n'
+            'mk.on("leader_ready", function() mk.timer.every(60000, print) end)'
+        )
+        done = self.cli(f"apps deploy app {script} --trial 0")
+        self.assertRegex(done.stderr, r"warning: app/app.lua:2: .* use mk.while_leader")
+
     def test_only_a_first_deployment_mentions_settings_that_were_not_passed(self):
         self.start()
         project = self.directory / "project"

@@ -175,7 +175,7 @@ node: ok, strict: a:1: the outcome of mk.http.request is ignored
 node: ok, strict: a:1: the outcome of mk.http.get is ignored
 > mk.on("commit", function() return mk.exec.run { "a" } end)
 node: ok, strict: a:1: the outcome of mk.exec.run is ignored
-> local function f() return mk.exec.run { "a" } end mk.singleton("a", f) mk.timer.every(1, f)
+> local function f() return mk.exec.run { "a" } end mk.singleton("a", f) mk.timer.every(100, f)
 node: ok, strict: a:1: the outcome of mk.exec.run is ignored
 > mk.on("commit", function() local function f() return mk.exec.run { "a" } end print(f().code) end)
 both: ok
@@ -211,13 +211,13 @@ node: ok, strict: a:1: the error that join returns is ignored
 both: ok
 > local task = mk.task.spawn(f) group:join "a" assert(task:join()) local _ = task:join()
 both: ok
-> mk.timer.every(1, function() local task = mk.task.spawn(f) print(task:join().stdout) return task:join() end)
+> mk.timer.after(1, function() local task = mk.task.spawn(f) print(task:join().stdout) return task:join() end)
 both: ok
 > mk.task.map(list, 1, function(key) return mk.kv.delete(key) end)
 node: ok, strict: a:1: the errors that mk.task.map returns are ignored
 > mk.task.map(list, 1, function() f() end) assert(mk.task.map(list, 1, f)) local _ = mk.task.map(list, 1, f)
 both: ok
-> print(#assert(mk.task.map(list, 1, f))) mk.timer.every(1, function() return mk.task.map(list, 1, f) end)
+> print(#assert(mk.task.map(list, 1, f))) mk.timer.every(100, function() return mk.task.map(list, 1, f) end)
 both: ok
 > local results, err = mk.task.map(list, 1, f) print(err) if err then return end print(results[1])
 both: ok
@@ -237,7 +237,7 @@ node: ok, strict: a:1: the result of mk.lock.with is ignored
 node: ok, strict: a:1: the result of mk.task.with_timeout is ignored
 > assert(mk.lock.with("a", f)) local _ = mk.task.with_timeout(1, f) local _, err = mk.lock.with("a", f)
 both: ok
-> mk.timer.every(1, function() return mk.lock.with("a", f) end)
+> mk.timer.every(100, function() return mk.lock.with("a", f) end)
 both: ok
 ]=]
 )
@@ -329,6 +329,99 @@ local function check_forms(name, pattern, cases)
   end)
 end
 
+check_forms("lint recognizes the conditions that hold only on the leader", "the hook starts", {
+  template = 'local function start() mk.timer.every(100, f) end mk.on("leader_elected", function(ev) %s end)',
+  warned = [[
+if ev.is_self then start() end
+if ev.is_self == true and not started then start() end
+if a and ev.is_self ~= false then for _ = 1, 2 do start() end end
+if not ev.is_self then return end start()
+if not ev.is_self or started then print() return; end if a then print() end start()
+if ev.is_self == false then print() else start() end
+if a then print() elseif ev.is_self then start() end
+if ev.is_self then print() else return end start()
+do if not ev.is_self then goto done end start() end ::done::
+local leads = ev.is_self state.is_self = leads if leads then start() end
+if ev.leader_id == mk.info().id then start() end
+local me = mk.info().id if me ~= ev.leader_id then return end start()
+if mk.raft.is_leader() then start() end
+local function handle(event) if event.is_self then start() end end handle(ev)
+if ev.is_self then mk.task.spawn(function() start() end) end
+]],
+  correct = [[
+start()
+if not ev.is_self then start() end
+if ev.is_self then print() end start()
+if ev.is_self then return end start()
+if ev.is_self then print() else start() end
+if ev.is_self or a then start() end
+if not ev.is_self and a then return end start()
+if not ev.is_self then if a then return end end start()
+if ev.leader_id == other then start() end
+for _, member in ipairs(members) do if member.is_self then start() end end
+]],
+})
+
+check_forms("lint recognizes endless work whose handle is discarded", "the hook starts", {
+  template = 'mk.on("leader_ready", function() %s end)',
+  warned = [[
+local every = mk.timer.every every(100, f)
+local timer <const> = mk.timer.every(100, f)
+return mk.timer.every(100, f)
+local function start() return mk.timer.every(100, f) end start()
+pcall(function() mk.timer.every(100, f) end)
+mk.timer.after(0, function() mk.timer.every(100, f) end)
+mk.timer.after(0, function() while true do f() end end)
+mk.timer.after(0, function() mk.task.spawn(function() repeat f() until false end) end)
+local function loop() while true do for _ = 1, 2 do break end end end mk.timer.after(0, function() loop() end)
+mk.task.spawn_daemon(function() while true do if a then goto continue end f() ::continue:: end end)
+mk.task.spawn_daemon(function() for change in mk.kv.watch "a" do f(change) end end)
+local function tick() f() mk.timer.after(100, tick) end mk.timer.after(0, tick)
+]],
+  correct = [[
+timer = mk.timer.every(100, f)
+local timer <close> = mk.timer.every(100, f)
+local _ = mk.timer.every(100, f)
+table.insert(timers, mk.timer.every(100, f))
+local function start() return mk.timer.every(100, f) end timer = start()
+local function start() local timer = mk.timer.every(100, f) keep(timer) return timer end start()
+task = mk.task.spawn_daemon(function() while true do f() end end)
+local function unused() mk.timer.every(100, f) end
+mk.timer.after(100, function() f() end) mk.task.spawn_daemon(f)
+mk.task.spawn_daemon(function() while mk.raft.is_leader() do f() end end)
+mk.task.spawn_daemon(function() while true do if f() then break end end end)
+mk.task.spawn_daemon(function() while true do for _ = 1, 2 do return end end end)
+mk.task.spawn_daemon(function() while true do goto done end ::done:: end)
+mk.task.spawn_daemon(function() for _ = 1, 3 do f() end repeat until f() end)
+mk.task.spawn_daemon(function() assert(mk.task.with_timeout(100, function() while true do f() end end)) end)
+mk.task.scope(function() mk.timer.every(100, f) end)
+mk.while_leader("a", function() mk.timer.every(100, f) end)
+local function retry() if not f() then mk.timer.after(100, retry) end end retry()
+local function tick() if done then return end mk.timer.after(100, tick) end tick()
+local function again() again() end again()
+]],
+})
+
+check_forms("lint follows the functions of a file by any name", "the hook starts", {
+  warned = [[
+local function on_ready() mk.timer.every(100, f) end mk.on("leader_ready", on_ready)
+mk.on("leader_ready", function() start() end) function start() mk.timer.every(100, f) end
+local start mk.on("leader_ready", function() start() end) start = function() mk.timer.every(100, f) end
+local M = {} function M.start() mk.timer.every(100, f) end mk.on("leader_ready", M.start)
+local M = {} function M:start() mk.timer.every(100, f) end mk.on("leader_ready", function() M:start() end)
+local M = { start = function() mk.timer.every(100, f) end } mk.on("leader_ready", M.start)
+mk.on("role_change", function(ev) if ev.to == "leader" then mk.timer.every(100, f) end end)
+]],
+  correct = [[
+function start() mk.timer.every(100, f) end start = other mk.on("leader_ready", start)
+local function g() end if a then g = function() mk.timer.every(100, f) end end mk.on("leader_ready", g)
+function a.start() mk.timer.every(100, f) end mk.on("leader_ready", b.start)
+mk.on("role_change", function(ev) if ev.to == "follower" then mk.timer.every(100, f) end end)
+mk.on("reload", function() if mk.raft.is_leader() then mk.timer.every(100, f) end end)
+mk.on() mk.on "leader_ready" mk.while_leader() mk.timer.every() mk.http.route() mk.config.declare()
+]],
+})
+
 check_forms("lint warns about a default for a failed read", "the default also replaces a failed", {
   warned = [[
 local n = mk.kv.get "n" or 0
@@ -360,6 +453,66 @@ local is_set = (mk.kv.get "a" or b) and true
 local is_unset = not (mk.kv.get "a" or b)
 local is_one = mk.kv.get "a" == 1 or b
 local function read() local n, err = mk.kv.get "n" assert(not err, err) return n end print(read() or 0)
+]],
+})
+
+check_forms("lint warns about a long timer in exclusive work", "this timer of an hour or more", {
+  template = 'local HOUR <const> = 60 * 60 * 1000 mk.while_leader("a", function() %s end)',
+  warned = [[
+mk.timer.every(3600000, f)
+local timer = mk.timer.every(20 * HOUR, f)
+mk.timer.every(HOUR / 2 + 3 * 6e5, f)
+mk.timer.every(HOUR, f, {})
+mk.timer.every(0x1000000, f)
+mk.timer.every(mk.config.get("ms", HOUR), f)
+local TIMES = { day = 24 * HOUR } mk.timer.every(TIMES.day, f)
+local s = mk.config.declare { ms = { type = "integer", default = HOUR } } mk.timer.every(s.ms, f)
+local function start() mk.timer.every(HOUR, f) end mk.task.spawn(start)
+end) mk.singleton("b", function() mk.timer.every(HOUR, f)
+]],
+  correct = [[
+mk.timer.every(HOUR - 1, f)
+mk.timer.every(HOUR - 1000 - 1000 + 1000, f)
+mk.timer.every(HOUR * n, f) mk.timer.every(1 / 0 * 0, f)
+mk.timer.every(HOUR, f, { durable = "a" })
+mk.timer.every(HOUR, f, options) mk.timer.every(HOUR, f, { [option] = "a" })
+local ms = HOUR ms = 100 mk.timer.every(ms, f)
+mk.timer.after(HOUR, f)
+mk.task.spawn_daemon(function() mk.timer.every(HOUR, f) end)
+end) mk.timer.every(HOUR, f) mk.on("reload", function()
+]],
+})
+
+check_forms("lint warns about an interval that looks like seconds", "the interval is only 5 ms", {
+  warned = [[
+mk.timer.every(5, f)
+local INTERVAL = 10 / 2 mk.timer.every(INTERVAL, f)
+mk.singleton("a", f, { check = f, interval_ms = 5 })
+mk.health.monitor(f, { interval_ms = 5 })
+while true do f() mk.task.sleep(5) end
+]],
+  correct = [[
+mk.timer.every(10, f) mk.timer.every(5 * 1000, f) mk.timer.after(5, f)
+mk.task.sleep(5) while not done do mk.task.sleep(5) end
+while true do mk.task.sleep(0) end
+]],
+})
+
+check_forms("lint warns about a hook that a task registers late", "a hook that a task registers", {
+  warned = [[
+mk.task.spawn(function() print(mk.kv.get "a") mk.on("leader_elected", f) end)
+mk.task.spawn_daemon(function() mk.task.sleep(100) mk.on("role_change", f, { name = "a" }) end)
+local function g() mk.raft.wait_leader() end mk.task.spawn(function() pcall(g) mk.on("leader_ready", f) end)
+local function add() mk.on("leader_ready", f) end mk.task.spawn(function() mk.task.sleep(100) add() end)
+mk.timer.after(100, function() mk.on("leader_elected", f, nil) end)
+]],
+  correct = [[
+mk.task.sleep(100) mk.on("leader_elected", f)
+mk.task.spawn(function() mk.log.info "a" mk.on("leader_elected", f) mk.task.sleep(100) end)
+mk.task.spawn(function() mk.task.spawn(function() mk.task.sleep(100) end) mk.on("leader_elected", f) end)
+mk.task.spawn(function() mk.task.sleep(100) mk.on("leader_elected", f, { replay = true }) end)
+mk.task.spawn(function() mk.task.sleep(100) mk.on("leader_elected", f, { replay = false }) end)
+mk.task.spawn(function() mk.task.sleep(100) mk.on("leader_elected", f, options) mk.on("step_down", f) end)
 ]],
 })
 
@@ -420,3 +573,9 @@ local r = { fields = {} } r.fields[name] = rule print(mk.config.declare { a = r 
 local schema = {} schema[name] = rule local other = mk.config.declare(schema) print(other.prot)
 ]],
 })
+
+t.it("lint keeps a bounded number of calls in memory", function()
+  local script = 'local mk = require "moonkeeper" %s mk.timer.every(5, f)'
+  t.match(lint(script:format(("mk.info() "):rep(2998)), true), "the interval is only 5 ms")
+  t.match(lint(script:format(("mk.info() "):rep(3000)), true), "some checks end here")
+end)

@@ -1,30 +1,328 @@
--- Lists the calls of a file, for the warnings that need the whole file.
+-- The warnings that depend on where a call is made: in a hook of the leader, in exclusive work, in a loop or
+-- after a wait. They follow the calls of the file's own functions, but not those of other modules.
+local core = require "moonkeeper.core"
+local operators = require "moonkeeper.runtime.lint.operators"
+local signatures = require "moonkeeper.runtime.lint.signatures"
 
 -- The check runs under the app's memory limit, so it ignores the further calls of a huge file.
 local CALLS_MAX = 3000
+local SHORT_INTERVAL_MS = 10
+local LONG_TIMER_MS = 3600 * 1000
+-- The events that can say that this node is the leader.
+local LEADER_EVENTS = { leader_elected = true, leader_ready = true, role_change = true }
+
+local TOO_MANY_CALLS =
+  "the file has %d calls by this line, so some checks end here; split it into modules"
+local OUTLIVES_LEADERSHIP = "the hook starts %s, which continues after this node has lost the leadership; "
+  .. "use mk.while_leader instead of the hook"
+local LONG_TIMER = "this timer of an hour or more starts again whenever the work moves or is deployed, so it "
+  .. 'may never fire; use mk.timer.every(ms, fn, { durable = "NAME" })'
+local SHORT_INTERVAL = "the interval is only %g ms; times are in milliseconds, so write %g for %g s"
+local LATE_HOOK = "a hook that a task registers after a wait misses an earlier %s event; pass replay = true, "
+  .. "or replay = false if this is intended"
+
+-- The functions that run a callback. `position` is that of the callback. Without one of these flags, it
+-- starts at once, and its timers belong to the same owner as those of the caller:
+--   is_timer     It starts later.
+--   is_daemon    Its timers belong to the app.
+--   owns_timers  Its timers end before the call returns.
+-- With `is_task`, the caller does not wait for it.
+local RUNNERS = {
+  pcall = { position = 1 },
+  xpcall = { position = 1 },
+  ["mk.task.try"] = { position = 1 },
+  ["mk.task.with_timeout"] = { position = 2 },
+  ["mk.task.scope"] = { position = 1, owns_timers = true },
+  ["mk.task.spawn"] = { position = 1, is_task = true },
+  ["mk.task.spawn_daemon"] = { position = 1, is_task = true, is_daemon = true },
+  ["mk.timer.after"] = { position = 2, is_task = true, is_timer = true },
+  ["mk.timer.every"] = { position = 2, is_task = true, is_timer = true },
+}
+local NO_RUNNER = {}
 
 ---@class lint.Call A call of the API, of a built-in function or of a function of the file.
 ---@field callee table
 ---@field path string? The name of the API function or built-in function.
 ---@field arguments table[]
 ---@field at integer
+---@field runner table The entry in RUNNERS, or an empty table.
+---@field target lint.Function? The function of the file that the call runs, directly or as a callback.
+---@field loop lint.Loop?
+---@field is_on_leader boolean? True if the conditions before the call show that this node is the leader.
+---@field is_certain boolean True if every run of the enclosing function makes the call.
+---@field is_discarded boolean? True if the call is a statement.
+---@field variable table? The result, if a variable that the script ought to use receives it.
 
 local calls = {}
 
---- Appends a call to `all`.
+--- Appends a call to `all`, and to the list `calls` of the enclosing function.
+---@param scope lint.Scope
 ---@return lint.Call
-function calls.add(all, callee, arguments, at)
+function calls.add(all, scope, callee, arguments, at)
   local path = callee.path or callee.builtin
+  local runner = RUNNERS[path] or NO_RUNNER
+  local target = arguments[runner.position] or callee
   local call = {
     callee = callee,
     path = path,
     arguments = arguments,
     at = at,
+    runner = runner,
+    target = target.returns and target,
+    loop = scope.loop,
+    is_on_leader = operators.leads_if_true(scope.condition),
+    is_certain = not scope.is_conditional and not scope.fn.can_return,
   }
   if #all < CALLS_MAX then
     table.insert(all, call)
+    scope.fn.calls = scope.fn.calls or {}
+    table.insert(scope.fn.calls, call)
   end
   return call
+end
+
+-- Returns the event if the call registers a hook for one of LEADER_EVENTS, or nil.
+local function find_leader_event(call)
+  local event = call.path == "mk.on" and call.arguments[1] and call.arguments[1].string
+  return LEADER_EVENTS[event] and event or nil
+end
+
+-- Searching ---------------------------------------------------------------------------------------
+
+local function list_calls(fn)
+  core.reset_budget()
+  return fn and fn.calls or {}
+end
+
+-- Returns a function that returns true only the first time that it receives the same function and flags.
+local function new_visits()
+  local seen = {}
+  return function(fn, flag, other_flag)
+    local key = ("%d %s %s"):format(fn.at, not flag, not other_flag)
+    local is_new = not seen[key]
+    seen[key] = true
+    return is_new
+  end
+end
+
+-- Returns fn and the functions that it runs through calls that `follows` accepts.
+local function list_reached(fn, follows)
+  local reached = { fn }
+  local is_listed = { [fn] = true }
+  for _, current in ipairs(reached) do -- The list grows during the loop.
+    for _, call in ipairs(list_calls(current)) do
+      if call.target and not is_listed[call.target] and follows(call) then
+        is_listed[call.target] = true
+        table.insert(reached, call.target)
+      end
+    end
+  end
+  return reached
+end
+
+-- Returns all calls that those functions make.
+local function list_reached_calls(fn, follows)
+  local all = {}
+  for _, reached in ipairs(list_reached(fn, follows)) do
+    local own = list_calls(reached)
+    table.move(own, 1, #own, #all + 1, all)
+  end
+  return all
+end
+
+-- Returns true if the options of a call have a key, or may have it.
+local function may_have_option(options, name)
+  if not options or options.is_nil then
+    return false
+  end
+  return not options.keys or options.has_other_keys or operators.find_key(options, name) ~= nil
+end
+
+-- Work that outlives the leadership ---------------------------------------------------------------
+
+local function is_endless(loop)
+  local condition = loop.condition
+  return (condition.boolean or condition.class == "mk.Watch") and not next(loop.exits)
+end
+
+local function is_awaited(call)
+  return not call.runner.is_timer
+    and not call.runner.is_daemon
+    and call.path ~= "mk.task.with_timeout"
+end
+
+local function has_endless_loop(fn)
+  for _, reached in ipairs(list_reached(fn, is_awaited)) do
+    for _, loop in ipairs(reached.loops) do
+      if is_endless(loop) then
+        return true
+      end
+    end
+  end
+  return false
+end
+
+local function is_certain(call)
+  return call.is_certain
+end
+
+-- Returns true if every call of fn leads to another one, as with a timer that sets itself again.
+local function repeats_itself(fn)
+  for _, call in ipairs(list_reached_calls(fn, is_certain)) do
+    if call.is_certain and call.target == fn then
+      return true
+    end
+  end
+  return false
+end
+
+-- Returns a description of the work that a call starts if that work never ends, or nil.
+local function describe_endless_work(call)
+  if call.path == "mk.timer.every" then
+    return "a repeating timer"
+  end
+  local runner = call.runner
+  if not call.target or not (runner.is_timer or runner.is_daemon) then
+    return nil
+  end
+  if has_endless_loop(call.target) or repeats_itself(call.target) then
+    return (runner.is_timer and "a timer" or "a daemon") .. " with an endless loop"
+  end
+end
+
+local function is_unused(call)
+  return call.is_discarded or (call.variable and call.variable.uses == 0)
+end
+
+local function is_returned(fn, call)
+  for _, value in ipairs(fn.returns) do
+    if value.call == call then
+      return true
+    end
+  end
+  return false
+end
+
+-- Warns about the endless work that a hook starts on the leader without keeping the handle.
+local function check_hook(hook, is_leader_event, warn)
+  local is_new = new_visits()
+  local function visit(fn, is_on_leader, is_result_discarded)
+    if not fn or not is_new(fn, is_on_leader, is_result_discarded) then
+      return
+    end
+    for _, call in ipairs(list_calls(fn)) do
+      local leads = is_on_leader or call.is_on_leader
+      local is_discarded = is_unused(call) or (is_result_discarded and is_returned(fn, call))
+      local work = leads and is_discarded and describe_endless_work(call)
+      if work then
+        warn(call.at, OUTLIVES_LEADERSHIP:format(work))
+      elseif not call.runner.owns_timers then
+        visit(call.target, leads, is_discarded)
+      end
+    end
+  end
+  local IS_RESULT_DISCARDED <const> = true
+  visit(hook, is_leader_event, IS_RESULT_DISCARDED)
+end
+
+-- Timers ------------------------------------------------------------------------------------------
+
+local function is_long_plain_timer(call)
+  local ms = call.arguments[1] and call.arguments[1].number
+  local is_long = call.path == "mk.timer.every" and ms and ms >= LONG_TIMER_MS
+  return is_long and not may_have_option(call.arguments[3], "durable")
+end
+
+local function belongs_to_work(call)
+  return not call.runner.is_daemon
+end
+
+local function check_work(work, warn)
+  for _, call in ipairs(list_reached_calls(work, belongs_to_work)) do
+    if is_long_plain_timer(call) then
+      warn(call.at, LONG_TIMER)
+    end
+  end
+end
+
+-- Returns the value that sets how often something is repeated, or nil.
+local function find_interval(call)
+  local paces_loop = call.path == "mk.task.sleep" and call.loop and is_endless(call.loop)
+  if call.path == "mk.timer.every" or paces_loop then
+    return call.arguments[1]
+  end
+  local position, known = next(signatures[call.path] and signatures[call.path].options or {})
+  if known and known.interval_ms then
+    return operators.find_key(call.arguments[position], "interval_ms")
+  end
+end
+
+local function check_interval(call, warn)
+  local interval = find_interval(call)
+  local ms = interval and interval.number
+  if ms and ms > 0 and ms < SHORT_INTERVAL_MS then
+    warn(call.at, SHORT_INTERVAL:format(ms, ms * 1000, ms))
+  end
+end
+
+-- Hooks that are registered late ------------------------------------------------------------------
+
+local function is_async(call)
+  return signatures[call.path] and signatures[call.path].is_async
+end
+
+local function is_in_same_task(call)
+  return not call.runner.is_task
+end
+
+local function can_wait(call)
+  if is_async(call) then
+    return true
+  elseif not call.target or not is_in_same_task(call) then
+    return false
+  end
+  for _, inner in ipairs(list_reached_calls(call.target, is_in_same_task)) do
+    if is_async(inner) then
+      return true
+    end
+  end
+  return false
+end
+
+local function check_task(fn, has_waited, is_new, warn)
+  if not fn or not is_new(fn, has_waited) then
+    return
+  end
+  for _, call in ipairs(list_calls(fn)) do
+    local event = find_leader_event(call)
+    if event and has_waited and not may_have_option(call.arguments[3], "replay") then
+      warn(call.at, LATE_HOOK:format(event))
+    end
+    check_task(call.target, has_waited, is_new, warn)
+    has_waited = has_waited or can_wait(call)
+  end
+end
+
+--- Calls warn(at, message) for each warning about the calls of a file.
+---@param all lint.Call[]
+function calls.check(all, warn)
+  local is_new_task = new_visits()
+  for _, call in ipairs(all) do
+    core.reset_budget()
+    local event = find_leader_event(call)
+    local fn = call.arguments[2] and call.arguments[2].returns and call.arguments[2]
+    if event then
+      check_hook(fn, event == "leader_ready", warn)
+    elseif fn and (call.path == "mk.while_leader" or call.path == "mk.singleton") then
+      check_work(fn, warn)
+    elseif call.runner.is_task then
+      check_task(call.target, call.runner.is_timer, is_new_task, warn)
+    end
+    check_interval(call, warn)
+  end
+  if #all == CALLS_MAX then
+    warn(all[CALLS_MAX].at, TOO_MANY_CALLS:format(CALLS_MAX))
+  end
 end
 
 return calls

@@ -27,6 +27,14 @@ function records.describe_result(call, signature)
   return call.record
 end
 
+--- Returns the default of a setting if that is a number, or nil.
+function records.find_default(value, name)
+  local default = find_key(find_key(value.schema, name), "default")
+  if default and default.number then
+    return default
+  end
+end
+
 local function suggest(name, known)
   return names.suggest(names.nearest(name, known), known)
 end
