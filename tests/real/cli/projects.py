@@ -8,12 +8,14 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lib"))
 from command import BINARY, main, moonkeeper  # noqa: E402
 from scheduling import suite  # noqa: E402
 
+SOURCE = pathlib.Path(__file__).resolve().parents[3]
 HEAD = 'local t = require "moonkeeper.test"\n'
 PASSES = 't.it("passes", function() end)\n'
 NOT_A_TEST = 'error "this file must not run"\n'
@@ -172,6 +174,37 @@ class Lint(InDirectory):
         self.write({"p/main.lua": schema, "p/settings.lua": "return { n = 'x' }"})
         self.expect(0, ["lint", "p"], "p: ok\n")
         self.expect(2, ["lint", "p", "-c", "p/settings.lua"], "app p: config: n")
+
+
+def list_examples():
+    """Yields a name and the text of each script and code block, with the line numbers of its source."""
+    for directory in "conf", "lua/examples", "scripts":
+        for path in (SOURCE / directory).rglob("*.lua"):
+            yield str(path.relative_to(SOURCE)), path.read_text()
+    for pattern in "*.md", "conf/**/*.md", "lua/**/*.md", "scripts/*.md":
+        for page in SOURCE.glob(pattern):
+            text = page.read_text()
+            for block in re.finditer(r"(?ms)^ *```lua\n(.*?)^ *```", text):
+                if re.match(r"-- \S+\.sm\.lua", block[1]):
+                    continue  # A state machine has an `mk` of its own.
+                line = text.count("\n", 0, block.start(1))
+                code = 'local mk = require "moonkeeper"' + "\n" * line + textwrap.dedent(block[1])
+                yield f"{page.relative_to(SOURCE)}-{line}.lua", code
+
+
+@suite("default")
+class Examples(InDirectory):
+    def test_no_example_causes_a_warning(self):
+        # The files become unused modules of one app, so lint reads them without running them.
+        self.write({"p/" + name: text for name, text in list_examples()})
+        mistake = 'local mk = require "moonkeeper"\nmk.timer.every(5, print)'
+        self.write({"p/main.lua": "", "p/mistake.lua": mistake})
+        lines = self.expect(0, ["lint", "p"]).splitlines()
+        warnings = [
+            line for line in lines if "warning" in line and "cannot find module" not in line
+        ]
+        expected = "the interval is only 5 ms; times are in milliseconds, so write 5000 for 5 s"
+        self.assertEqual("\n".join(warnings), "warning: p/mistake.lua:2: " + expected)
 
 
 @suite("default")
