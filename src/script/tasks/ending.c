@@ -173,11 +173,16 @@ void ending_drop_work(const struct task *task)
     if (!task_has(task, TRAIT_WORK)) {
         return;
     }
+    /* A cancellation visits parents first, so a parent that has dropped work has told its own ancestors.
+     * Repeating that for each task of a chain would take quadratic time. */
+    const bool is_being_canceled = task->notice == NOTICE_PENDING;
     /* A repeating timer never finishes, so stopping it or its current call drops nothing. */
     while (task->role != TASK_REPEATING_TIMER && task->parent != NULL &&
            task->parent->canceled != ERR_OK) {
         if (task->parent->ending.fault == FAULT_NONE) {
             task->parent->ending.fault = FAULT_DROPPED_WORK;
+        } else if (task->parent->ending.fault == FAULT_DROPPED_WORK && is_being_canceled) {
+            return;
         }
         task = task->parent;
     }

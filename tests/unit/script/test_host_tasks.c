@@ -1,3 +1,5 @@
+#include <time.h>
+
 #include "host_fixture.h"
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
@@ -642,6 +644,36 @@ static void slow_task_is_logged_and_then_killed_by_default(void **state)
     fixture_close(&f);
 }
 
+/* Returns the CPU time until the text is logged. */
+static clock_t run_until_logged(struct fixture *f, const char *text)
+{
+    const clock_t start = clock();
+    while (!was_logged(f, text)) {
+        f->now_us++;
+        script_host_run(f->host);
+    }
+    return clock() - start;
+}
+
+/* A cancellation cannot be preempted, so it must not take quadratic time. */
+static void canceling_a_chain_costs_far_less_than_building_it(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load_named(&f, "app",
+               MK "local root\n"
+                  "local function poll(n)\n"
+                  "  if n > 0 then task.spawn(poll, n - 1) return end\n"
+                  "  log('built') task.sleep(1) root:cancel() log('canceled')\n"
+                  "end\n"
+                  "root = task.spawn(poll, 5000)");
+    const clock_t building = run_until_logged(&f, "built");
+    const clock_t canceling = run_until_logged(&f, "canceled");
+    assert_true(8 * canceling < building); /* The ratio is about 40, and 2 with the bug. */
+    fixture_close(&f);
+}
+
 static void checkpoint_resets_cpu_budget(void **state)
 {
     (void)state;
@@ -788,6 +820,7 @@ int main(void)
         cmocka_unit_test(hooks_and_close_handlers_wait_for_a_computation),
         cmocka_unit_test(draining_a_channel_lets_other_tasks_run),
         cmocka_unit_test(slow_task_is_logged_and_then_killed_by_default),
+        cmocka_unit_test(canceling_a_chain_costs_far_less_than_building_it),
         cmocka_unit_test(checkpoint_resets_cpu_budget),
         cmocka_unit_test(draining_full_channel_is_not_killed),
         cmocka_unit_test(sandbox_restricts_standard_library),
