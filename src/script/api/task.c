@@ -392,9 +392,8 @@ static bool has_unfinished_deferred(lua_State *L)
     if (lua_getiuservalue(L, 1, TASK_UV_DEFERRED) == LUA_TTABLE) {
         const lua_Integer last = (lua_Integer)lua_rawlen(L, -1);
         for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last && !is_found; i++) {
-            struct task_location at;
             is_found =
-                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && task_info_locate_function(L, -1, &at);
+                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && !task_info_is_library_function(L, -1);
             lua_pop(L, 1);
         }
     }

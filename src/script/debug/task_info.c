@@ -75,6 +75,14 @@ bool task_info_locate_function(lua_State *L, int index, struct task_location *ou
     return is_script_frame(&definition);
 }
 
+bool task_info_is_library_function(lua_State *L, int index)
+{
+    lua_Debug definition;
+    lua_pushvalue(L, index);
+    lua_getinfo(L, ">S", &definition);
+    return is_library_frame(&definition);
+}
+
 void task_info_set_origin(lua_State *L, struct task *task)
 {
     const struct task *creator = task->app->host->current;

@@ -11,6 +11,9 @@ bool task_info_locate(lua_State *L, struct task_location *out);
 /* Finds the definition of the value at index. Returns false unless it is a function of the script.
  * Stack: [-0, +0]. */
 bool task_info_locate_function(lua_State *L, int index, struct task_location *out);
+/* Returns true if the function at index is defined in the Lua library. A function without a location need
+ * not be, because the result of coroutine.wrap is a C function. Stack: [-0, +0]. */
+bool task_info_is_library_function(lua_State *L, int index);
 /* Sets the origin of a task that L has just spawned. Stack: [-0, +0]. */
 void task_info_set_origin(lua_State *L, struct task *task);
 /* Returns the Unix time in ms for the running C function. Tells the observer if the user's script is

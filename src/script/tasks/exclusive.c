@@ -6,8 +6,7 @@
 uint64_t exclusive_id_for_callback(lua_State *L, int index)
 {
     const struct task *task = thread_app(L)->host->current;
-    struct task_location at;
-    if (task == NULL || task->work_id == 0 || !task_info_locate_function(L, index, &at)) {
+    if (task == NULL || task->work_id == 0 || task_info_is_library_function(L, index)) {
         return 0;
     }
     return task->work_id;

@@ -112,6 +112,14 @@ for work_name, work in pairs(WORK) do
   end
 end
 
+for name, callback in pairs(CALLBACKS) do
+  t.it(("%s has the lease as a function of coroutine.wrap [slow]"):format(name), function()
+    local registration = "local fn = coroutine.wrap(fn) " .. callback[1]
+    local c <close> = start(WORK.singleton, registration, 1)
+    t.ok((c:programs("work")[1] or await_run(c, callback)).env.MOONKEEPER_FENCE)
+  end)
+end
+
 t.it("a planned handover waits for the program of a monitor [slow]", function()
   local c <close> = start(WORK.while_leader, CALLBACKS.monitor[1], 3)
   t.ok(c:transfer())
