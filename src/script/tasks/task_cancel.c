@@ -191,7 +191,7 @@ static uint64_t get_extension_us(const struct task *task)
 /* Keeps slow children from costing a task its deferred functions. If the task is still waiting,
  * the same rule is applied to each child, so that only the tasks that hold up the others are
  * killed. Returns false if the task itself must be killed. */
-static bool extend_deadline(struct task *task, const char *reason)
+static bool extend_deadline(struct task *task, uint64_t from_us, const char *reason)
 {
     struct script_host *host = task->app->host;
     bool is_leadership_over =
@@ -202,13 +202,13 @@ static bool extend_deadline(struct task *task, const char *reason)
     }
     task->overdue = true;
     task->end_reason = reason;
-    uint64_t from_us = max_u64(host_now_us(host), task->kill_deadline.at_us);
     deadline_set(&host->deadlines, &task->kill_deadline, from_us + extension_us);
     if (task->ending.awaited != AWAITS_NOTHING) {
         struct task *child;
         TAILQ_FOREACH (child, &task->children, sibling) {
-            /* The child usually has the same deadline, which may have been handled first. */
-            if (!child->overdue && !extend_deadline(child, reason)) {
+            /* The child usually has the same deadline, which may have been handled first. A later
+             * one must not let it use up the extension of its parent. */
+            if (!child->overdue && !extend_deadline(child, host_now_us(host), reason)) {
                 task_kill(child, reason);
             }
         }
@@ -227,7 +227,8 @@ static void mark_lease_lost(struct task *task)
 
 uint64_t task_extend_for_deferred(struct task *task)
 {
-    if (!extend_deadline(task, grace_ended_reason)) {
+    const uint64_t from_us = max_u64(host_now_us(task->app->host), task->kill_deadline.at_us);
+    if (!extend_deadline(task, from_us, grace_ended_reason)) {
         return 0;
     }
     mark_lease_lost(task);
@@ -236,7 +237,7 @@ uint64_t task_extend_for_deferred(struct task *task)
 
 void task_kill_overdue(struct task *task)
 {
-    if (extend_deadline(task, task->end_reason)) {
+    if (extend_deadline(task, host_now_us(task->app->host), task->end_reason)) {
         return;
     }
     char reason[2 * TASK_WHERE_MAX];

@@ -135,7 +135,8 @@ for _, tolerance_ms in ipairs { 2000, 30000 } do
     c:isolate(1)
     c:run_for(tolerance_ms + 10000)
     local signaled, cleanup = c:programs("obedient")[1], c:programs("undo")[1]
-    t.le(math.abs(c:programs("work")[1].ended_ms - signaled.ended_ms - 2000), 20)
+    -- The last 50 ms of the grace period are reserved for deferred functions.
+    t.le(math.abs(c:programs("work")[1].ended_ms - signaled.ended_ms - 1950), 20)
     t.le(math.abs(cleanup.ended_ms - cleanup.started_ms - 1800), 20)
   end)
 end

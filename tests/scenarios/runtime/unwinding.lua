@@ -97,6 +97,21 @@ for _, case in ipairs { { "a slow child", SLOW }, { "a child that must be killed
     check_undo_follows_work(c)
   end)
 
+  t.it("a singleton that is stopped waits for " .. case[1] .. ", which has a child", function()
+    local c <close>, leader = start(case[2])
+    local body = [[mk.task.defer(undo)
+      mk.task.scope(function()
+        mk.task.spawn(mk.task.defer, function() mk.task.sleep(3100) end)
+        work()
+      end)]]
+    interrupt(
+      leader,
+      body,
+      "local s = mk.singleton('s', body) mk.timer.after(3000, function() s:stop() end)"
+    )
+    check_undo_follows_work(c)
+  end)
+
   t.it("a leadership transfer waits for " .. case[1], function()
     local c <close>, leader = start(case[2], 3)
     interrupt(
