@@ -137,38 +137,51 @@ local function select_error(errors, count)
   return first
 end
 
--- Calls fn(item, index) for each item, at most `limit` at a time, and returns the results in order.
+-- The function of a map's task. It starts the next call whenever one has ended, so a call needs one task.
+local function run_calls(list, count, limit, fn, results, errors)
+  local function call_item(index)
+    local result, err = convert_retry(fn(list[index], index))
+    results[index] = result
+    if not result and err then
+      errors[index] = err
+    end
+  end
+  local indexes = {} -- by the task of each call in progress
+  local started = 0
+  local custodian -- has the locks of ended calls, which later calls would inherit from the map's own task
+  for ended = 0, count - 1 do
+    while started < count and started + 1 - ended <= limit do
+      started = started + 1
+      indexes[core.spawn_map_call(call_item, started)] = started
+    end
+    local child = core.next_map_call()
+    local index = indexes[child]
+    indexes[child] = nil
+    if core.failed(child) then -- It was canceled. Any other failure has canceled this task.
+      results[index], errors[index] = child:join()
+    elseif holds.list(child)[1] then
+      custodian = custodian or core.spawn(core.sleep, math.huge)
+      holds.pass(child, custodian, results[index], list[index], fn)
+    end
+  end
+  if custodian then
+    holds.pass(custodian, core.current(), results, fn, list)
+  end
+  return results, fn, list
+end
+
+-- Calls fn(item, index) in a task for each item, at most `limit` at a time, and returns the results in order.
 -- If calls return an error, returns nil, one of the errors, all errors by index, and the other results.
 -- The first raised error cancels the remaining calls and is propagated.
 function task.map(list, limit, fn)
-  if type(limit) ~= "number" or limit < 1 then
+  local is_valid_limit = type(limit) == "number" and limit >= 1
+  if not is_valid_limit then
     error("map(list, limit, fn): limit must be at least 1", 2)
   end
   local results = {}
   local errors = {}
-  local next_index = 1
   local count = #list
-  local function worker(scope)
-    while next_index <= count do
-      core.check()
-      local index = next_index
-      next_index = index + 1
-      local result, err = convert_retry(fn(list[index], index))
-      results[index] = result
-      if not result and err then
-        errors[index] = err
-      end
-      core.join_work() -- The limit includes the tasks of a call.
-    end
-    -- The scope keeps the locks of this worker while the others finish, and then returns them.
-    holds.pass(core.current(), scope, results, fn, list)
-  end
-  run_block("map", function()
-    for _ = 1, math.min(limit, count) do
-      core.spawn_as("map_worker", worker, core.current())
-    end
-    return results, fn, list
-  end)
+  run_block("map", run_calls, list, count, limit, fn, results, errors)
   if next(errors) then
     local err = select_error(errors, count)
     core.map_errors()[list] = err -- Every item was handled, which matters if the list is a batch.

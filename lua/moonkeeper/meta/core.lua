@@ -542,6 +542,11 @@ function core.next_exit(...) end
 ---@return any ...
 function core.next_index(...) end
 
+-- next_map_call() -> a call of the current map that has ended. Blocks until there is one.
+-- (src/script/api/spawn.c)
+---@return any ...
+function core.next_map_call(...) end
+
 -- note_timeout(ms, task?): records that a call of the task, by default the current one, has timed out
 -- after this time; see tasks/stalls.h (src/script/api/task.c)
 ---@return any ...
@@ -866,8 +871,8 @@ function core.socket_start_tls(...) end
 ---@return any ...
 function core.spawn(...) end
 
--- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "map_worker",
--- "timeout", "lease" or "run"; see core/role.h. (src/script/api/spawn.c)
+-- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease" or
+-- "run"; see core/role.h. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_as(...) end
 
@@ -889,6 +894,11 @@ function core.spawn_in_scope(...) end
 -- spawn_keeper(fn, ...) -> that keeper, or nil if its work has ended (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_keeper(...) end
+
+-- spawn_map_call(fn, ...) -> Task. Spawns a call of the current task, which must be a map.
+-- (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_map_call(...) end
 
 -- spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages.
 -- (src/script/api/spawn.c)

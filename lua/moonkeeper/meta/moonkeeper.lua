@@ -249,13 +249,13 @@ function mk.task.scope(fn, ...) end
 ---@param fn async fun(...): ...
 ---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
--- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
--- If any call returns nil or false and an error, `results` is nil. `errors` then has the errors by index,
--- and `partial` has the results. `err` is the first error, but `conflict` and `exists` rank last.
+-- Calls fn(item, index) for the items of a list, each in a task of its own, and returns the results in order.
+-- If any call is canceled, or returns nil or false and an error, `results` is nil. `errors` then has the errors
+-- by index, and `partial` has the results. `err` is the first error, but `conflict` and `exists` rank last.
 ---@async
 ---@generic T, R
 ---@param list T[]
----@param limit integer maximum number of concurrent calls, each of which includes the tasks that it spawns
+---@param limit integer maximum number of concurrent calls, each of which includes its tasks and deferred functions
 ---@param fn (async fun(item: T, index: integer): R, any)
 ---@return R[]? results, any err, table<integer, any>? errors, table<integer, R>? partial
 function mk.task.map(list, limit, fn) end

@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "script/api/api.h"
+#include "script/core/app.h"
 #include "script/core/thread.h"
 #include "script/tasks/exclusive.h"
 #include "script/tasks/span.h"
@@ -60,17 +61,76 @@ static int core_spawn_work(lua_State *L)
     return spawn_child(L, TASK_WORK);
 }
 
-/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "map_worker", "timeout",
- * "lease" or "run"; see core/role.h. */
+/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease" or
+ * "run"; see core/role.h. */
 static int core_spawn_as(lua_State *L)
 {
-    static const char *const names[] = {"scope", "map", "map_worker", "timeout",
-                                        "lease", "run", NULL};
-    static const enum task_role roles[] = {TASK_SCOPE,   TASK_MAP,   TASK_MAP_WORKER,
-                                           TASK_TIMEOUT, TASK_LEASE, TASK_RUN};
+    static const char *const names[] = {"scope", "map", "timeout", "lease", "run", NULL};
+    static const enum task_role roles[] = {TASK_SCOPE, TASK_MAP, TASK_TIMEOUT, TASK_LEASE,
+                                           TASK_RUN};
     const enum task_role role = roles[luaL_checkoption(L, 1, NULL, names)];
     lua_remove(L, 1);
     return spawn_child(L, role);
+}
+
+/* The calls of a map that have ended form a stack, whose top is in the map's task. Its links are user
+ * values, so that the end of a call needs no memory. Runs under app_protect(). */
+static int push_ended_call(lua_State *L)
+{
+    struct task *call = lua_touserdata(L, 1);
+    task_push(L, call->parent);
+    task_push(L, call);
+    lua_getiuservalue(L, 2, TASK_UV_ENDED_CALL);
+    lua_setiuservalue(L, 3, TASK_UV_ENDED_CALL);
+    lua_setiuservalue(L, 2, TASK_UV_ENDED_CALL);
+    return 0;
+}
+
+static void on_map_call_end(struct task *call)
+{
+    struct task *map = call->parent;
+    /* A map that was killed can end before its calls, and one that has failed starts no more. */
+    if (map == call->owner && map->ending.phase == TASK_IN_FUNCTION) {
+        app_protect(call->app, push_ended_call, call);
+        task_wake(map, WAKE_CALL);
+    }
+}
+
+/* spawn_map_call(fn, ...) -> Task. Spawns a call of the current task, which must be a map. */
+static int core_spawn_map_call(lua_State *L)
+{
+    spawn_child(L, TASK_MAP_CALL);
+    struct task *call = lua_touserdata(L, -1);
+    call->owner = call->parent;
+    call->on_finish = on_map_call_end;
+    return 1;
+}
+
+static int take_ended_call(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *map = task_require_waitable(L);
+    lua_settop(L, 0);
+    task_push(L, map);
+    if (lua_getiuservalue(L, 1, TASK_UV_ENDED_CALL) == LUA_TNIL) {
+        return task_wait(L, UINT64_MAX, take_ended_call, 0);
+    }
+    lua_getiuservalue(L, 2, TASK_UV_ENDED_CALL);
+    lua_setiuservalue(L, 1, TASK_UV_ENDED_CALL);
+    lua_pushnil(L);
+    lua_setiuservalue(L, 2, TASK_UV_ENDED_CALL);
+    /* The next call takes the place of this one, so it has waited only if this one has. */
+    const struct task *call = lua_touserdata(L, 2);
+    map->is_declaring = call->is_declaring;
+    map->starts_with_node = call->starts_with_node;
+    return 1;
+}
+
+/* next_map_call() -> a call of the current map that has ended. Blocks until there is one. */
+static int core_next_map_call(lua_State *L)
+{
+    return take_ended_call(L, LUA_OK, 0);
 }
 
 /* spawn_service(fn, ...) -> Task. Spawns a lasting task of the library, which belongs to the enclosing
@@ -236,6 +296,8 @@ void api_spawn_add(lua_State *L)
         {"spawn_shared", core_spawn_shared},
         {"start_shared", core_start_shared},
         {"spawn_as", core_spawn_as},
+        {"spawn_map_call", core_spawn_map_call},
+        {"next_map_call", core_next_map_call},
         {"spawn_service", core_spawn_service},
         {"needs_keeper", core_needs_keeper},
         {"spawn_keeper", core_spawn_keeper},

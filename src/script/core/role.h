@@ -24,8 +24,8 @@ enum task_role {
     TASK_TIMER,  /* starts the call of mk.timer.after */
     TASK_REPEATING_TIMER,
     TASK_SCOPE,
-    TASK_MAP,
-    TASK_MAP_WORKER, /* calls the function of mk.task.map for one item after another */
+    TASK_MAP,        /* starts the calls of mk.task.map */
+    TASK_MAP_CALL,   /* the function of mk.task.map, for one item */
     TASK_TIMEOUT,    /* the function of mk.task.with_timeout */
     TASK_LEASE,      /* the work under a lease, such as the function of mk.lock.with */
     TASK_RUN,        /* an attempt of a queue */

@@ -13,9 +13,6 @@ static const struct task *find_child(const struct task *call)
 {
     const struct task *child;
     TAILQ_FOREACH (child, &call->children, sibling) {
-        if (child->role == TASK_MAP_WORKER) {
-            return NULL; /* The workers precede all timers, and a function is still running. */
-        }
         if (ending_awaits(call, child) && child->canceled == ERR_OK && child->origin.line != 0) {
             return child;
         }

@@ -387,8 +387,12 @@ static bool search_waiters(const struct task *waiter, struct task *task, uint64_
         }
     }
     struct task *parent = task->parent;
-    return parent != NULL && parent->ending.awaited == AWAITS_WORK && ending_awaits(parent, task) &&
-           search_waiters(waiter, parent, search_id);
+    if (parent == NULL) {
+        return false;
+    }
+    const bool is_awaited = task->role == TASK_MAP_CALL ||
+                            (parent->ending.awaited == AWAITS_WORK && ending_awaits(parent, task));
+    return is_awaited && search_waiters(waiter, parent, search_id);
 }
 
 bool task_is_waiting_for(const struct task *waiter, struct task *task)

@@ -62,7 +62,8 @@ enum {
     TASK_UV_DEFERRED,
     TASK_UV_CHILD_ERROR,
     TASK_UV_REPORTED_ERROR,
-    TASK_UV_COUNT = 6
+    TASK_UV_ENDED_CALL, /* links the calls of a map that have ended; see api/spawn.c */
+    TASK_UV_COUNT = TASK_UV_ENDED_CALL
 };
 
 /* TASK_UV_DEFERRED lists the functions that have not started. The running one has this index. */

@@ -106,6 +106,7 @@ t.describe("the fence of a write", function()
     { "fenced", "a timer", "mk.timer.after(0, write)" },
     { "fenced", "a block", "mk.task.map({ {} }, 1, write)" },
     { "fenced", "on_output", 'mk.exec.run({ "talk" }, { on_output = function() write() end })' },
+    { "fenced", "a deferred function of map", "mk.task.map({ write }, 1, mk.task.defer)" },
     { "fenced", "an acquired lock", 'local _ <close> = mk.lock.acquire "y" write()' },
     {
       "fenced",

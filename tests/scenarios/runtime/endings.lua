@@ -3,6 +3,9 @@
 --
 -- The outcome of a case has two parts. The leftover has "finished", was "stopped" or "repeats". The call has
 -- "succeeded", has "failed", or is still "open". One cluster runs the cases of all leftovers.
+--
+-- The last table has the rules that take more than one call, or more than one task, to observe.
+local app = require "lib.source_app"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -184,8 +187,8 @@ local function list_cases()
 end
 
 local function start(name, ending, work_ms)
-  local app = { name = "app", script = SCRIPT, config = { caller = name, ending = ending } }
-  local c = t.cluster { n = 1, scripts = { app } }
+  local script = { name = "app", script = SCRIPT, config = { caller = name, ending = ending } }
+  local c = t.cluster { n = 1, scripts = { script } }
   c:allow_errors()
   c:program("work", { run_ms = work_ms })
   c:start()
@@ -249,4 +252,52 @@ for name, caller in pairs(CALLERS) do
       end, { timeout_ms = 200000 })
     end
   end)
+end
+
+-- ---- rules about several calls or tasks ----------------------------------------------------------
+
+local PROGRAMS = {
+  talk = { run_ms = 10, stdout = "text\n" },
+  server = { stdout = "ready\n" },
+  work = {},
+}
+
+-- The rule, a script, and what that script notes within run_ms.
+local RULES = {
+  {
+    "a call of map runs its deferred functions before the next call starts",
+    [[mk.task.map({ "a", "b" }, 1, function(name)
+      note("stop " .. name)
+      mk.task.defer(function() mk.task.sleep(10) note("start " .. name) end)
+    end)]],
+    { "stop a", "start a", "stop b", "start b" },
+  },
+  {
+    "a call of map stops its programs before the next call starts",
+    [[local last
+    mk.task.map({ 1, 2 }, 1, function()
+      if last then note(last:wait(0) and "stopped" or "running") end
+      last = mk.exec.spawn { "work" }
+    end)]],
+    { "stopped" },
+  },
+  {
+    "a canceled call of map is an error, and the other items still run",
+    [[local _, err, errors, results = mk.task.map({ 1, 2, 3 }, 1, function(n)
+      local call = mk.task.current()
+      if n < 3 then mk.timer.after(10, function() call:cancel() end) end
+      if n == 1 then idle() elseif n == 2 then mk.task.spawn(idle) end
+      return n
+    end)
+    note { err.code, errors[1].code, errors[2].code, results[2] or "none", results[3] }]],
+    { { "canceled", "canceled", "canceled", "none", 3 } },
+  },
+}
+
+for _, rule in ipairs(RULES) do
+  t.it(rule[1] .. " [slow]", function()
+    local c <close> = app.start(rule[2], PROGRAMS)
+    c:run_for(rule.run_ms or 500)
+    t.eq(app.list_notes(c), rule[3])
+  end, { timeout_ms = 100000 })
 end

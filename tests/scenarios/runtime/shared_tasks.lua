@@ -1,0 +1,69 @@
+-- The edges of the rules for map, on_output, prepare and follow. endings.lua has the rules themselves.
+local app = require "lib.source_app"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local PROGRAMS = {
+  talk = { run_ms = 10, stdout = "text\n" },
+  chatter = { run_ms = 10, stdout = ("line\n"):rep(40000) },
+  server = { stdout = "ready\n" },
+  stubborn = { ignores_stop = true },
+  work = {},
+}
+
+local function check(name, source, expected, run_ms)
+  t.it(name, function()
+    local c <close> = app.start(source, PROGRAMS)
+    c:run_for(run_ms or 500)
+    t.eq(app.list_notes(c), expected)
+  end, { timeout_ms = 300000 })
+end
+
+-- ---- map -----------------------------------------------------------------------------------------
+
+check(
+  "12,000 concurrent calls of map fit the limit of tasks [slow]",
+  [[local list = {}
+  for i = 1, 12000 do list[i] = i end
+  note(#assert(mk.task.map(list, math.huge, function(i) mk.task.sleep(100) return i end)))]],
+  { 12000 },
+  2000
+)
+
+check(
+  "map starts the next call as soon as any call has ended",
+  [[mk.task.map({ 300, 10, 20, 30 }, 2.5, function(ms) mk.task.sleep(ms) note(ms) end)]],
+  { 10, 20, 30, 300 }
+)
+
+check(
+  "map starts no call after a deferred function has failed [slow]",
+  [[note(select(2, pcall(mk.task.map, { 1, 2 }, 1, function(n)
+    note(n)
+    mk.task.defer(function() error("still down", 0) end)
+  end)))]],
+  { 1, "still down" }
+)
+
+check(
+  "the calls of a map count as part of the main chunk until one of them waits [slow]",
+  [[mk.task.map({ 1, 2, 3 }, 1, function(n)
+    note(require("moonkeeper.core").starts_with_node())
+    if n == 2 then mk.task.sleep(1) end
+  end)]],
+  { true, true, false }
+)
+
+check(
+  "a lock that a call of map returns is kept, but does not cover later calls [slow]",
+  [[mk.task.sleep(200)
+  local locks = assert(mk.task.map({ "a", "b" }, 1, function(name)
+    note(#require("moonkeeper.api.lease.holds").list())
+    mk.task.sleep(name == "b" and 30000 or 0)
+    return mk.lock.acquire(name)
+  end))
+  note { locks[1]:is_valid(), locks[2]:is_valid() }]],
+  { 0, 0, { true, true } },
+  31000
+)
