@@ -141,6 +141,11 @@ function core.cluster_time_ms(...) end
 ---@return any ...
 function core.config(...) end
 
+-- count_defers() -> the number of the script's functions that the current task has deferred
+-- (src/script/api/task.c)
+---@return any ...
+function core.count_defers(...) end
+
 -- crypto.digester(algorithm, data, key?, rounds?) -> step. With a key, computes an HMAC, or with
 -- rounds, one block of PBKDF2. (src/script/api/crypto.c)
 ---@return any ...

@@ -674,7 +674,15 @@ static int core_defer(lua_State *L)
     }
     lua_pushvalue(L, 1);
     lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
+    task->defers_count += !task_info_is_library_function(L, 1);
     return 0;
+}
+
+/* count_defers() -> the number of the script's functions that the current task has deferred */
+static int core_count_defers(lua_State *L)
+{
+    lua_pushinteger(L, thread_app(L)->host->current->defers_count);
+    return 1;
 }
 
 void api_task_prepare(lua_State *L)
@@ -743,6 +751,7 @@ void api_task_add(lua_State *L)
         {"join_work", core_join_work},
         {"cancel_children", core_cancel_children},
         {"defer", core_defer},
+        {"count_defers", core_count_defers},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

@@ -178,7 +178,8 @@ struct task {
     uint32_t nest_count;
     uint32_t nest_capacity;
 
-    uint32_t arguments; /* argument count for the first resume */
+    uint32_t defers_count; /* deferred functions that the script has registered */
+    uint32_t arguments;    /* argument count for the first resume */
     /* The script line at which it last raised an error, lacked memory or was killed. */
     struct task_location failed_at;
     /* The task was passed to task_push(), so Lua may reference it or its user values. */

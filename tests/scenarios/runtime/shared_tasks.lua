@@ -67,3 +67,26 @@ check(
   { 0, 0, { true, true } },
   31000
 )
+
+-- ---- follow --------------------------------------------------------------------------------------
+
+for body, warns in pairs {
+  ["mk.task.defer(function() end)"] = true,
+  ["mk.task.defer(function() end) error 'broken'"] = true,
+  ["if not name then mk.task.defer(os.time) mk.task.defer(os.time) end"] = false,
+  ["mk.task.scope(mk.task.defer, function() end)"] = false,
+  ["mk.exec.run { 'talk' }"] = false,
+} do
+  t.it(("follow %s about %s [slow]"):format(warns and "warns" or "does not warn", body), function()
+    local source = [[local task = mk.task.spawn(mk.kv.follow, "in/", function(name) %s end)
+      mk.timer.after(2000, function() task:cancel() end)]]
+    local c <close> = app.start(source:format(body), PROGRAMS)
+    t.ok(c:propose("kv", "set", { key = "in/1", value = true }))
+    c:run_for(500)
+    local problem = app.find_problem(c, "app_report")
+    t.eq(problem ~= nil, warns)
+    t.ok(not problem or problem.cause:find "app:1" and problem.remedy:find "mk.task.scope")
+    c:run_for(2000)
+    t.eq(app.find_problem(c, "app_report"), nil)
+  end)
+end

@@ -22,10 +22,44 @@ local function list_deleted(versions, listed)
   return deleted
 end
 
+-- The calls share a task, so their deferred functions accumulate until `follow` ends. One such call may be a
+-- deliberate setup, but a second one is reported.
+local DeferCheck = {}
+DeferCheck.__index = DeferCheck
+
+local function new_defer_check(fn)
+  return setmetatable({ fn = fn, defers = core.count_defers(), calls = 0 }, DeferCheck)
+end
+
+function DeferCheck:after_call()
+  local defers = core.count_defers()
+  if defers == self.defers then
+    return
+  end
+  self.defers = defers
+  self.calls = self.calls + 1
+  if self.calls == 2 then
+    local line = core.locate(self.fn)
+    self.key = "follow:" .. line
+    core.health.report(self.key, {
+      severity = "warning",
+      cause = ("the function at %s keeps using mk.task.defer, "):format(line)
+        .. "but its deferred functions run only when mk.kv.follow ends",
+      remedy = "To run them after each call, wrap the body of the function in mk.task.scope",
+    })
+  end
+end
+
+function DeferCheck:__close()
+  if self.key then
+    core.health.clear(self.key)
+  end
+end
+
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 ---@param retrier callback.Retrier
 ---@param detector feedback.Detector
-local function deliver(prefix, retrier, detector, versions)
+local function deliver(prefix, retrier, detector, defer_check, versions)
   local watch <close>, err = open_watch(prefix, { initial = true })
   if not watch then
     error(err, 0)
@@ -37,6 +71,7 @@ local function deliver(prefix, retrier, detector, versions)
     end
     versions[name] = version
     retrier:call(name, name, value, version)
+    defer_check:after_call()
   end
   while true do
     if listed then
@@ -45,6 +80,7 @@ local function deliver(prefix, retrier, detector, versions)
     end
     -- Repetitions and changes alternate, so that neither can hold up the other.
     local next_retry_in_ms = retrier:retry()
+    defer_check:after_call()
     local event, watch_err = watch:next(next_retry_in_ms)
     if not event then
       if not watch_err or watch_err.code ~= "timeout" then
@@ -58,6 +94,7 @@ local function deliver(prefix, retrier, detector, versions)
       end
       listed = nil
       retrier:call(LISTING, nil)
+      defer_check:after_call()
     else
       local name = event.key:sub(#prefix + 1)
       if listed then
@@ -79,8 +116,9 @@ return function(prefix, fn)
   local versions = {}
   local retrier <close> = callback.retrier("watch of " .. prefix, fn)
   local detector <close> = feedback.new(fn)
+  local defer_check <close> = new_defer_check(fn)
   while true do
-    deliver(prefix, retrier, detector, versions)
+    deliver(prefix, retrier, detector, defer_check, versions)
     core.sleep(RETRY_MS)
   end
 end
