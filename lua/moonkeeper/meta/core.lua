@@ -198,6 +198,11 @@ function core.defer(...) end
 ---@return any ...
 function core.discard_file(...) end
 
+-- disown_hooks(): lets the hooks that the current task owns so far belong to the app
+-- (src/script/api/hook.c)
+---@return any ...
+function core.disown_hooks(...) end
+
 -- double_heap_limit(): lets the app use twice the configured memory, and as many tasks as fit in it.
 -- (src/script/api/task.c)
 ---@return any ...
@@ -876,8 +881,8 @@ function core.socket_start_tls(...) end
 ---@return any ...
 function core.spawn(...) end
 
--- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease" or
--- "run"; see core/role.h. (src/script/api/spawn.c)
+-- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease",
+-- "run" or "prepare"; see core/role.h. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_as(...) end
 

@@ -709,7 +709,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field renew_ms integer? Renewal interval. Default: normally 2000, or at most a tenth of an explicit TTL.
 ---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
----@field prepare (async fun(): ...)? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
+---@field prepare (async fun(): ...)? Runs before the first `check`, without its time limit, and again after an error. Its tasks, timers and programs end, and its deferred functions run, when it fails or the singleton is stopped. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
 ---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
 

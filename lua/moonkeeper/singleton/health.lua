@@ -81,18 +81,42 @@ function health.set(self, healthy)
   core.log(healthy and "info" or "warn", "singleton health changed", fields)
 end
 
+-- Calls fn in a task that owns what fn starts. That task ends after a failure, and otherwise lasts until it
+-- is canceled. Returns the task, and the results of callback.try().
+local function call_prepare(fn)
+  local results
+  local has_results = task.event()
+  local call = core.spawn_as("prepare", function()
+    results = table.pack(callback.try(callback.call, fn))
+    has_results:set()
+    if results[1] then
+      core.disown_hooks() -- A shutdown stops the singleton before the hooks for its events have run.
+      core.sleep(math.huge)
+    end
+    return nil, "prepare has failed" -- A returned error cancels the children.
+  end)
+  local _ <close> = core.spawn(function() -- A task that is canceled or killed has no results.
+    core.wait_task(call)
+    results = results or { false, select(2, call:join()) }
+    has_results:set()
+  end)
+  has_results:wait()
+  return call, table.unpack(results, 1, 3)
+end
+
 -- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
 local function prepare(self, on_change)
   self.is_preparing = true
   self.check_failure = "it is still being prepared"
   for attempt = 1, math.huge do
-    local returned, err, text = callback.try(callback.call, self.prepare)
+    local call, returned, err, text = call_prepare(self.prepare)
     self.is_preparing = nil
     if returned then
       return
     end
     self.check_failure = "prepare raised an error: " .. describe_error("prepare", err, text)
     on_change(self)
+    core.wait_task(call)
     task.sleep((core.health.retry_times(attempt)))
   end
 end

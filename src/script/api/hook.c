@@ -282,6 +282,13 @@ static int core_on(lua_State *L)
     return register_hook(L, work, true);
 }
 
+/* disown_hooks(): lets the hooks that the current task owns so far belong to the app */
+static int core_disown_hooks(lua_State *L)
+{
+    hooks_disown(thread_app(L)->host->current);
+    return 0;
+}
+
 /* observe(event, fn, opts?) -> Hook. For libraries: the hook does not take turns with the app's own
  * hooks, which may be waiting for it. */
 static int core_observe(lua_State *L)
@@ -410,6 +417,7 @@ void api_hook_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"on", core_on},
+        {"disown_hooks", core_disown_hooks},
         {"observe", core_observe},
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},

@@ -61,13 +61,13 @@ static int core_spawn_work(lua_State *L)
     return spawn_child(L, TASK_WORK);
 }
 
-/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease" or
- * "run"; see core/role.h. */
+/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease", "run"
+ * or "prepare"; see core/role.h. */
 static int core_spawn_as(lua_State *L)
 {
-    static const char *const names[] = {"scope", "map", "timeout", "lease", "run", NULL};
-    static const enum task_role roles[] = {TASK_SCOPE, TASK_MAP, TASK_TIMEOUT, TASK_LEASE,
-                                           TASK_RUN};
+    static const char *const names[] = {"scope", "map", "timeout", "lease", "run", "prepare", NULL};
+    static const enum task_role roles[] = {TASK_SCOPE, TASK_MAP, TASK_TIMEOUT,
+                                           TASK_LEASE, TASK_RUN, TASK_PREPARE};
     const enum task_role role = roles[luaL_checkoption(L, 1, NULL, names)];
     lua_remove(L, 1);
     return spawn_child(L, role);

@@ -34,4 +34,6 @@ const struct task_role_info task_roles[TASK_ROLES] = {
     [TASK_LEASE] = {"helper", BOUNDED | TRAIT_OWNS_TIMERS | TRAIT_STOPS_TIMERS},
     [TASK_RUN] = {"helper", BOUNDED | OWNS_ALL | TRAIT_STOPS_TIMERS},
     [TASK_SUPERVISED] = {"task", WORK | TRAIT_CALL | TRAIT_JOINS_ALL | OWNS_ALL},
+    [TASK_PREPARE] = {"helper", TRAIT_SPAWNED | TRAIT_STOPS_ON_RESULT | TRAIT_JOINS_ALL |
+                                    TRAIT_OWNS_TIMERS | TRAIT_OWNS_HOOKS},
 };

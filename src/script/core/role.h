@@ -30,6 +30,7 @@ enum task_role {
     TASK_LEASE,      /* the work under a lease, such as the function of mk.lock.with */
     TASK_RUN,        /* an attempt of a queue */
     TASK_SUPERVISED, /* the function of a singleton or a subscription */
+    TASK_PREPARE,    /* the option `prepare` of a singleton */
     TASK_ROLES
 };
 

@@ -101,6 +101,8 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
 void hook_remove(struct hook *hook);
 /* Sets the name, and the task label that contains it. */
 void hook_set_name(struct hook *hook, const char *name);
+/* Lets the hooks that a task owns so far belong to the app. */
+void hooks_disown(const struct task *owner);
 /* Interrupts the running call, if any, after at most this time. */
 void hook_limit_call(struct hook *hook, uint64_t duration_us);
 

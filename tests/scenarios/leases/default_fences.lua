@@ -118,6 +118,7 @@ t.describe("the fence of a write", function()
     { "ok", "another fence", 'local lock <close> = mk.lock.acquire "y" write { fence = lock }' },
     { "ok", "a daemon", "mk.task.spawn_daemon(write)" },
     { "ok", "a monitor", "mk.health.monitor(function() write() return {} end)" },
+    { "ok", "prepare", 'mk.singleton("s", idle, { prepare = write, check = mk.info })' },
     { "ok", "a lease", "note(outcome(mk.lease.grant(1000)))" },
   } do
     local expected, name, source = table.unpack(case)

@@ -71,12 +71,22 @@ end
 --              ones. Otherwise, they belong to the app.
 -- ends_hooks   A hook that the function has registered runs no program after the call.
 -- stops_on     The returned errors that cancel the children: "any", or "failure" for all but a conflict.
+-- tolerates    The classes of returned errors that count as a success.
+-- fails_on     The classes of returned errors that are treated like a raised one.
 -- is_lasting   The function's task outlives the call, so its programs run on and nothing deferred runs.
+--              "success" if that holds only for a call that has succeeded.
 -- limits       The interruptions that apply in addition to a deployment and a shutdown.
+local ANY_CONFLICT = { conflict = true }
 local CALLERS = {
-  ["commit hook"] = { judge = judge_delivery, stops_on = "failure", limits = { "timeout" } },
+  ["commit hook"] = {
+    judge = judge_delivery,
+    tolerates = ANY_CONFLICT,
+    stops_on = "failure",
+    limits = { "timeout" },
+  },
   subscription = {
     judge = judge_delivery,
+    tolerates = ANY_CONFLICT,
     timers = "awaited",
     ends_hooks = true,
     stops_on = "failure",
@@ -105,6 +115,12 @@ local CALLERS = {
     ends_hooks = true,
     stops_on = "failure",
     limits = { "timeout", "lost lease" },
+  },
+  prepare = {
+    judge = judge_block,
+    tolerates = ANY_CONFLICT,
+    fails_on = { failure = true },
+    is_lasting = "success",
   },
   timer = {},
   route = {},
@@ -166,9 +182,12 @@ local function expect_leftover(caller, leftover, cancels)
 end
 
 local function expect_after_result(caller, leftover, class)
-  local cancels = class == "raised" or class == caller.stops_on
-  local is_success = class == "success" or class == "conflict" and caller.judge == judge_delivery
+  local cancels = class == "raised" or class == caller.stops_on or (caller.fails_on or {})[class]
+  local is_success = class == "success" or (caller.tolerates or {})[class]
   local call = is_success and "succeeded" or "failed"
+  if caller.is_lasting == "success" and not is_success then
+    return "stopped", call
+  end
   if leftover == "every" and caller.timers == "awaited" and not cancels then
     call = "open"
   end
@@ -246,7 +265,7 @@ for name, caller in pairs(CALLERS) do
       end)
     end
     local interruptions = { "deployment", "shutdown", table.unpack(caller.limits or {}) }
-    for _, interruption in ipairs(caller.judge and interruptions or {}) do
+    for _, interruption in ipairs(caller.judge and not caller.is_lasting and interruptions or {}) do
       t.it(("is interrupted by a %s [slow]"):format(interruption), function()
         check_interruption(name, caller, interruption)
       end, { timeout_ms = 200000 })
@@ -291,6 +310,22 @@ local RULES = {
     end)
     note { err.code, errors[1].code, errors[2].code, results[2] or "none", results[3] }]],
     { { "canceled", "canceled", "canceled", "none", 3 } },
+  },
+  {
+    "a failed prepare cleans up at once, and a successful one when the singleton stops",
+    [[local calls = 0
+    local singleton = mk.singleton("s", idle, { check = mk.info, prepare = function()
+      calls = calls + 1
+      local call = calls
+      note("call " .. call)
+      mk.task.defer(function() note("cleanup " .. call) end)
+      assert(call == 2)
+    end })
+    mk.task.sleep(1000)
+    note "stop"
+    singleton:stop()]],
+    { "call 1", "cleanup 1", "call 2", "stop", "cleanup 2" },
+    run_ms = 2000,
   },
 }
 

@@ -68,6 +68,48 @@ check(
   31000
 )
 
+-- ---- prepare -------------------------------------------------------------------------------------
+
+check(
+  "a failed prepare removes its hooks [slow]",
+  [[local calls = 0
+  mk.singleton("s", function() mk.emit "my.event" end, { check = mk.info, prepare = function()
+    calls = calls + 1
+    local call = calls
+    mk.on("my.event", function() note(call) end)
+    assert(call == 2)
+  end })]],
+  { 2 },
+  2000
+)
+
+check(
+  "prepare is repeated after it has canceled its own task [slow]",
+  [[local calls = 0
+  mk.singleton("s", function() note(calls) end, { check = mk.info, prepare = function()
+    calls = calls + 1
+    if calls == 1 then mk.task.current():cancel() idle() end
+  end })]],
+  { 2 },
+  5000
+)
+
+t.it(
+  "what prepare has started survives an error in its timer, and ends with the app [slow]",
+  function()
+    local source = [[mk.singleton("s", idle, { check = mk.info, prepare = function()
+    mk.exec.spawn { "work" }
+    mk.timer.after(10, error)
+    mk.on("shutdown", function() mk.exec.run { "talk" } end)
+  end })]]
+    local c <close> = app.start(source, PROGRAMS)
+    t.eq(c:programs("work")[1].ended_ms, nil)
+    c:stop(1)
+    t.ok(c:programs("work")[1].ended_ms)
+    t.eq(c:programs("talk")[1].code, 0, "the shutdown hook has run")
+  end
+)
+
 -- ---- follow --------------------------------------------------------------------------------------
 
 for body, warns in pairs {

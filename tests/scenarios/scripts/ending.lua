@@ -111,6 +111,20 @@ local CALLERS = {
   ["lock.with"] = in_block(function(fn, case)
     return mk.lock.with(case, fn)
   end),
+  prepare = function(case, fn)
+    local calls = 0
+    local function prepare()
+      calls = calls + 1
+      return fn()
+    end
+    local function check()
+      mk.emit("my.result", { case = case, is_ok = calls == 1 })
+      return true
+    end
+    on_start(function()
+      mk.singleton(case, function() end, { prepare = prepare, check = check })
+    end)
+  end,
   queue = in_queue(false),
   ["exclusive queue"] = in_queue(true),
   timer = function(_, fn)
