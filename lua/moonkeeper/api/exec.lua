@@ -20,7 +20,8 @@ local task = require "moonkeeper.api.task"
 -- core.mark_error_harmless(text, is_partial) lets a text be published although the app has secrets.
 local PARTIAL_TEXT <const> = true
 
-local exec = { find_sandbox_hint = process.find_sandbox_hint }
+local exec =
+  { find_sandbox_hint = process.find_sandbox_hint, wait_for_output = process.wait_for_output }
 
 local STOP_SIGNAL = "TERM"
 local STOP_MS = 5000
@@ -112,7 +113,7 @@ end
 
 local function wait_for_output(processes)
   for _, p in ipairs(processes) do
-    process.wait_until_logged(p)
+    process.wait_for_output(p)
   end
 end
 
@@ -155,30 +156,47 @@ end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
 
-local function has_pending_on_output(processes)
+local function has_pending_calls(processes)
   for _, p in ipairs(processes) do
-    for _, logged in pairs(p.logged) do
-      if p.on_output and not logged.is_set then
-        return true
-      end
+    if process.has_pending_calls(p) then
+      return true
     end
   end
   return false
 end
 
--- The remaining calls of on_output are work of the task. A task that succeeds waits for such work between
--- two deferred functions, where their time limit does not apply. Any other task waits in the second one.
+local function finish_output(processes)
+  local since_ms = core.now_ms()
+  for _, p in ipairs(processes) do
+    process.finish_output(p, since_ms)
+  end
+end
+
+-- The last step for the programs of the current task, which have exited.
+local function conclude(processes)
+  for _, p in ipairs(processes) do
+    process.cancel_on_output(p, "the task of the program has ended")
+  end
+  wait_for_output(processes)
+  local err = process.find_unreceived_error()
+  if err and core.standing(core.current()) ~= "failed" then
+    error(err, 0)
+  end
+end
+
+-- The remaining calls of on_output are work of a task that succeeds. It waits for such work between two
+-- deferred functions, where their time limit does not apply.
 local function stop_with_current_task(owner)
   task.defer(function()
     deferred[owner] = nil -- A later deferred function may start another program.
     local stopped = stop_processes(owner)
-    if not has_pending_on_output(stopped) then
-      return wait_for_output(stopped)
+    if not has_pending_calls(stopped) or core.standing(core.current()) ~= "succeeding" then
+      return conclude(stopped)
     end
-    local work = core.spawn_work(wait_for_output, stopped)
+    local work = core.spawn_as("work", finish_output, stopped)
     task.defer(function()
       core.wait_task(work)
-      wait_for_output(stopped) -- The work may have been canceled.
+      conclude(stopped)
     end)
   end)
 end
@@ -215,9 +233,11 @@ local function keep_programs(caller)
     __close = function()
       keepers[caller] = nil
       for _, p in pairs(running[keeper] or {}) do
-        if not p.exited.is_set and not p.stopping_ms then
+        local is_running = not p.exited.is_set and not p.stopping_ms
+        if is_running or process.has_pending_calls(p) then
           p.stop_error = process.describe_end_of_work("finish", p.program)
         end
+        process.cancel_on_output(p, "the exclusive work has ended")
       end
     end,
   })
@@ -319,7 +339,7 @@ local function start(argv, opts, output)
     stop_ms = spec.stop_ms,
     tail_bytes = opts.tail_bytes,
     on_output = opts.on_output,
-    work_id = opts.on_output and core.work_id(opts.on_output),
+    sink = output.sink,
     starter = is_owned_by_task and core.current() or nil,
     is_quiet = opts.quiet,
     user = opts.user,
@@ -333,6 +353,12 @@ end
 
 -- Starts a program and returns the process, or nil and an error. Output is logged by default.
 function exec.spawn(argv, opts)
+  return exec.spawn_with_sink(argv, opts)
+end
+
+-- Like spawn(), and passes the logged streams to sink(data) in place of on_output. Unlike that function, a
+-- sink also receives what the program prints after the task has been canceled.
+function exec.spawn_with_sink(argv, opts, sink)
   opts = opts or {}
   check_args(argv, opts, 2)
   if opts.timeout_ms or opts.max_bytes then
@@ -350,7 +376,11 @@ function exec.spawn(argv, opts)
       2
     )
   end
-  return start(argv, opts, { stdout = opts.stdout or "log", stderr = opts.stderr or "log" })
+  return start(
+    argv,
+    opts,
+    { stdout = opts.stdout or "log", stderr = opts.stderr or "log", sink = sink }
+  )
 end
 
 -- Running to completion ---------------------------------------------------------------------------
@@ -375,9 +405,8 @@ local function check_result(p, result)
   if not failure then
     return
   end
-  if p.logged.stderr then
-    p.logged.stderr:wait()
-  elseif p.last_errors ~= "" then -- The caller will not receive what was captured.
+  -- The caller will not receive what was captured.
+  if p.output.stderr == "capture" and p.last_errors ~= "" then
     core.log(
       "info",
       p.last_errors,

@@ -815,8 +815,7 @@ function core.set_expiry(...) end
 ---@return any ...
 function core.set_urgent(...) end
 
--- set_work_id(id, producer?): makes the current task one that calls such a callback. For on_output,
--- `producer` is the task that has started the program. (src/script/api/spawn.c)
+-- set_work_id(id): makes the current task one that calls such a callback (src/script/api/spawn.c)
 ---@return any ...
 function core.set_work_id(...) end
 
@@ -882,7 +881,7 @@ function core.socket_start_tls(...) end
 function core.spawn(...) end
 
 -- spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease",
--- "run" or "prepare"; see core/role.h. (src/script/api/spawn.c)
+-- "run", "prepare" or "work"; see core/role.h. (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_as(...) end
 
@@ -915,6 +914,11 @@ function core.spawn_map_call(...) end
 ---@return any ...
 function core.spawn_named(...) end
 
+-- spawn_reader(fn, ...) -> Task. Spawns the reader of a program that the current task has started. It
+-- is a child, or a daemon if the program belongs to the app. (src/script/api/spawn.c)
+---@return any ...
+function core.spawn_reader(...) end
+
 -- spawn_service(fn, ...) -> Task. Spawns a lasting task of the library, which belongs to the enclosing
 -- exclusive work or else to the app. It keeps no call open. (src/script/api/spawn.c)
 ---@return any ...
@@ -944,6 +948,12 @@ function core.spawn_work(...) end
 -- tasks/stalls.h (src/script/api/task.c)
 ---@return any ...
 function core.stall_ms(...) end
+
+-- standing(task) -> "succeeding" | "canceled" | "failed", for a task that may still be running.
+-- "failed" means that its own code has ended with an error, which can be a cancellation.
+-- (src/script/api/task.c)
+---@return any ...
+function core.standing(...) end
 
 -- start_daemon(fn, ...) -> Task. Like spawn_daemon, but the task starts even during a reload. Intended
 -- for tasks that look after a process or lease that the caller is already using.

@@ -768,7 +768,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 ---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
----@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. No more of the stream is read until the function returns.
+---@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. No more of the stream is read until the function returns. See [its errors and lifetime](tasks.md#the-calls-of-on_output).
 ---@field quiet boolean? Do not log the output. It still reaches `on_output` and `tail`.
 ---@field stdin_file string? Path of a regular file, not a symbolic link, to use as standard input. It is opened as the node's user and from the node's working directory, regardless of `user` and `cwd`. The simulator ignores it.
 
@@ -797,7 +797,7 @@ local Process = {}
 -- Waits up to ms for the process and all its descendants to exit.
 ---@async
 ---@param ms number?
----@return {code: integer?, signal: string?, leftovers: string?}? status, mk.Error? err
+---@return {code: integer?, signal: string?, leftovers: string?}? status, any err
 function Process:wait(ms) end
 -- Sends a signal to the processes that `stop_scope` selects. The default, "KILL", is sent to all descendants.
 ---@param signal string?

@@ -195,7 +195,7 @@ local function run_program(self, input)
     env = env,
     nice = DEFAULT_NICE,
     stop_ms = options.stop_ms,
-    on_output = function(data)
+    sink = function(data)
       self.log:write(data)
     end,
     quiet = true,

@@ -21,9 +21,7 @@ local function wait_for_exit(process)
   if not status then
     return nil, err
   end
-  for _, logged in pairs(process.logged) do
-    logged:wait()
-  end
+  exec.wait_for_output(process)
   if status.code == 0 then
     return true, "exit", status.code
   elseif status.code then

@@ -29,6 +29,7 @@ local spawn_options = {
   tail_bytes = "number",
   should_wait = "function",
   on_output = "function",
+  sink = "function",
   quiet = "boolean",
 }
 
@@ -113,7 +114,7 @@ end
 -- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
 -- error. `values` replace {NAME} in argv, `env` overrides the job's own, and `nice` and `stop_ms` are only
 -- defaults. If should_wait() returns false during the wait, the call fails with `busy` and has
--- started nothing.
+-- started nothing. For `sink`, see exec.spawn_with_sink().
 function program.spawn(spec, opts)
   opts = opts or {}
   names.check_options(opts, spawn_options, 2)
@@ -122,7 +123,7 @@ function program.spawn(spec, opts)
   end
   local argv, exec_options = prepare(spec, opts)
   return slots.start(function()
-    return exec.spawn(argv, exec_options)
+    return exec.spawn_with_sink(argv, exec_options, opts.sink)
   end, opts.should_wait)
 end
 

@@ -103,8 +103,7 @@ static const char *read_help(lua_State *L, int index)
 /* Returns the holder of the gauges that the current task opens. */
 static uint64_t find_holder(lua_State *L)
 {
-    for (struct task *task = thread_app(L)->host->current; task != NULL;
-         task = task_find_outer(task)) {
+    for (struct task *task = thread_app(L)->host->current; task != NULL; task = task->parent) {
         if (task->lead != NULL) {
             return METRIC_LEADER;
         }

@@ -32,21 +32,16 @@ static struct task *spawn(lua_State *L, enum task_role role, struct task *parent
     return task_spawn(L, &spec, lua_gettop(L) - 1);
 }
 
-static int spawn_child(lua_State *L, enum task_role role)
+static int spawn_under(lua_State *L, enum task_role role, struct task *parent)
 {
-    struct task *parent = api_spawn_parent(L);
-    /* The task that calls on_output waits for nothing, so its work goes to the program's starter. That
-     * can be another such task. */
-    while (role == TASK_WORK && parent != NULL && parent->producer_id != 0) {
-        struct task *producer = task_find_outer(parent);
-        if (producer == NULL) {
-            break;
-        }
-        parent = producer;
-    }
     spawn(L, role, parent, inherited_label(parent));
     api_task_observer_on_spawn(L);
     return 1;
+}
+
+static int spawn_child(lua_State *L, enum task_role role)
+{
+    return spawn_under(L, role, api_spawn_parent(L));
 }
 
 /* spawn(fn, ...) -> Task. Spawns an internal helper of the current task. */
@@ -58,16 +53,23 @@ static int core_spawn(lua_State *L)
 /* spawn_work(fn, ...) -> Task. Spawns a child that the current task waits for before finishing. */
 static int core_spawn_work(lua_State *L)
 {
-    return spawn_child(L, TASK_WORK);
+    /* The tasks of on_output must not delay the end of the output, so they go to the program's starter.
+     * That can be another reader. */
+    struct task *parent = api_spawn_parent(L);
+    while (parent != NULL && parent->role == TASK_READER) {
+        parent = parent->parent;
+    }
+    return spawn_under(L, TASK_WORK, parent);
 }
 
-/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease", "run"
- * or "prepare"; see core/role.h. */
+/* spawn_as(role, fn, ...) -> Task. Spawns a child with the role "scope", "map", "timeout", "lease", "run",
+ * "prepare" or "work"; see core/role.h. */
 static int core_spawn_as(lua_State *L)
 {
-    static const char *const names[] = {"scope", "map", "timeout", "lease", "run", "prepare", NULL};
-    static const enum task_role roles[] = {TASK_SCOPE, TASK_MAP, TASK_TIMEOUT,
-                                           TASK_LEASE, TASK_RUN, TASK_PREPARE};
+    static const char *const names[] = {"scope", "map",     "timeout", "lease",
+                                        "run",   "prepare", "work",    NULL};
+    static const enum task_role roles[] = {TASK_SCOPE, TASK_MAP,     TASK_TIMEOUT, TASK_LEASE,
+                                           TASK_RUN,   TASK_PREPARE, TASK_WORK};
     const enum task_role role = roles[luaL_checkoption(L, 1, NULL, names)];
     lua_remove(L, 1);
     return spawn_child(L, role);
@@ -173,15 +175,10 @@ static int core_work_id(lua_State *L)
     return 1;
 }
 
-/* set_work_id(id, producer?): makes the current task one that calls such a callback. For on_output,
- * `producer` is the task that has started the program. */
+/* set_work_id(id): makes the current task one that calls such a callback */
 static int core_set_work_id(lua_State *L)
 {
-    struct task *task = thread_app(L)->host->current;
-    const struct task *producer = luaL_testudata(L, 2, TASK_TYPE);
-    task->work_id = (uint64_t)luaL_checkinteger(L, 1);
-    task->producer_id = producer != NULL ? producer->id : 0;
-    task->promotion_term = producer != NULL ? producer->promotion_term : task->promotion_term;
+    thread_app(L)->host->current->work_id = (uint64_t)luaL_checkinteger(L, 1);
     return 0;
 }
 
@@ -267,6 +264,18 @@ static int core_start_daemon(lua_State *L)
     return 1;
 }
 
+/* spawn_reader(fn, ...) -> Task. Spawns the reader of a program that the current task has started. It is a
+ * child, or a daemon if the program belongs to the app. */
+static int core_spawn_reader(lua_State *L)
+{
+    if (api_spawn_parent(L) != NULL) {
+        return spawn_child(L, TASK_READER);
+    }
+    task_unhold(spawn_lasting(L, TASK_READER, thread_app(L)->host->current));
+    api_task_observer_on_spawn(L);
+    return 1;
+}
+
 /* spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
  * permissions. Intended for library tasks that serve several users. */
 static int core_spawn_shared(lua_State *L)
@@ -298,6 +307,7 @@ void api_spawn_add(lua_State *L)
         {"spawn_as", core_spawn_as},
         {"spawn_map_call", core_spawn_map_call},
         {"next_map_call", core_next_map_call},
+        {"spawn_reader", core_spawn_reader},
         {"spawn_service", core_spawn_service},
         {"needs_keeper", core_needs_keeper},
         {"spawn_keeper", core_spawn_keeper},

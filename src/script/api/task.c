@@ -366,6 +366,19 @@ static int core_failed(lua_State *L)
     return 1;
 }
 
+/* standing(task) -> "succeeding" | "canceled" | "failed", for a task that may still be running. "failed"
+ * means that its own code has ended with an error, which can be a cancellation. */
+static int core_standing(lua_State *L)
+{
+    const struct task *task = check_task(L, 1);
+    if (task->ending.result != RESULT_OK || task->kill_requested) {
+        lua_pushliteral(L, "failed");
+    } else {
+        lua_pushstring(L, task->canceled == ERR_OK ? "succeeding" : "canceled");
+    }
+    return 1;
+}
+
 /* begin_call(key?): starts the call of a callback in the current task (tasks/failure.h) */
 static int core_begin_call(lua_State *L)
 {
@@ -439,7 +452,7 @@ static int core_note_unfinished(lua_State *L)
 {
     const struct app *app = thread_app(L);
     if (app->host->shutting_down || app->phase == APP_STOPPING) {
-        for (struct task *task = app->host->current; task != NULL; task = task_find_outer(task)) {
+        for (struct task *task = app->host->current; task != NULL; task = task->parent) {
             task->ending.is_interrupted = true;
         }
     }
@@ -731,6 +744,7 @@ void api_task_add(lua_State *L)
         {"wait_task", core_wait_task},
         {"is_awaited_by", core_is_awaited_by},
         {"failed", core_failed},
+        {"standing", core_standing},
         {"extend_grace", core_extend_grace},
         {"set_expiry", core_set_expiry},
         {"extend_for_deferred", core_extend_for_deferred},

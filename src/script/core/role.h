@@ -20,6 +20,7 @@ enum task_role {
     /* Lua starts these. */
     TASK_HELPER, /* serves the library, and keeps no call open */
     TASK_KEEPER, /* a helper that owns the programs of a callback (exclusive.h) */
+    TASK_READER, /* captures a stream of a program, or passes it to on_output */
     TASK_WORK,   /* mk.task.spawn, or the call of a callback */
     TASK_TIMER,  /* starts the call of mk.timer.after */
     TASK_REPEATING_TIMER,

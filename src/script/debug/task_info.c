@@ -258,8 +258,8 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
  * of the script has none of its lines on the stack after a tail call, so that test is not enough. */
 static bool is_internal(const struct task *task, const struct stack_summary *s)
 {
-    return (task->role == TASK_HELPER || task->role == TASK_KEEPER) && s->current.line == 0 &&
-           task->wait == NULL;
+    return (task->role == TASK_HELPER || task->role == TASK_KEEPER || task->role == TASK_READER) &&
+           s->current.line == 0 && task->wait == NULL;
 }
 
 static void put_text(struct buffer *out, const char *key, const char *text)

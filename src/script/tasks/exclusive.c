@@ -35,11 +35,6 @@ static bool accepts_helper(const struct task *task)
 
 struct task *exclusive_find_work(const struct task *task)
 {
-    /* While the work is stopping its children, the producer may be one that still awaits its output. */
-    struct task *producer = task_find(task->app, task->producer_id);
-    if (accepts_helper(producer) && !exclusive_needs_keeper(producer)) {
-        return producer;
-    }
     struct task *work = task_find(task->app, task->work_id);
     return accepts_helper(work) ? work : NULL;
 }

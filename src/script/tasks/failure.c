@@ -86,7 +86,8 @@ static bool is_in_scope(const struct task *task)
 
 static bool fails_its_scope(const struct task *task)
 {
-    if (!is_in_scope(task) || task->parent->canceled != ERR_OK || task_has(task, TRAIT_BLOCK)) {
+    if (!is_in_scope(task) || task->parent->canceled != ERR_OK || task_has(task, TRAIT_BLOCK) ||
+        task->role == TASK_READER) {
         return false;
     }
     return task_has(task, TRAIT_WORK) || find_joiner(task) == NULL;
@@ -117,7 +118,9 @@ static enum destination find_destination(const struct task *task)
         return TO_JOINER;
     }
     if (task->outcome == TASK_WAS_KILLED) {
-        return task->lease_lost ? TO_NOBODY : TO_REPORT;
+        const bool is_killed_with_starter =
+            task->role == TASK_READER && task->parent != NULL && task->parent->kill_requested;
+        return task->lease_lost || is_killed_with_starter ? TO_NOBODY : TO_REPORT;
     }
     return belongs_to_caller(task) ? TO_NOBODY : TO_REPORT;
 }

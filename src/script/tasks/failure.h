@@ -1,7 +1,8 @@
 /* Error handling for failed tasks. The first rule that matches applies:
  *
  * 1. If the parent is an mk.task.scope, the scope is canceled and raises the error. This excludes
- *    helper tasks that are being joined, such as a nested scope, whose caller raises the error.
+ *    helper tasks that are being joined, such as a nested scope, whose caller raises the error,
+ *    and readers, whose error belongs to their program.
  * 2. If another task is joining the failed task, that task receives the error.
  * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled and
  *    could have caught it. This excludes errors that a task raises in response to the cancellation,

@@ -23,7 +23,7 @@ static bool exceeds(const struct app *app, unsigned percent)
 static bool serves_request(const struct task *task)
 {
     const struct task *root = task;
-    for (const struct task *t = task; t != NULL; t = task_find_outer(t)) {
+    for (const struct task *t = task; t != NULL; t = t->parent) {
         root = t;
     }
     return root->client == CLIENT_CONSOLE ||

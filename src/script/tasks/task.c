@@ -106,8 +106,9 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
 
 bool task_is_deferred_block(const struct task *task)
 {
-    return (task_has(task, TRAIT_BLOCK) || task->role == TASK_KEEPER) &&
-           task_is_in_deferred(task->parent) && task->canceled == ERR_OK;
+    const bool is_part = task_has(task, TRAIT_BLOCK) || task->role == TASK_KEEPER ||
+                         (task->role == TASK_READER && task->began_in_deferred);
+    return is_part && task_is_in_deferred(task->parent) && task->canceled == ERR_OK;
 }
 
 static bool always_declares(const struct task *task)
@@ -164,6 +165,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
         task->lease_lost = task->parent->lease_lost;
+        task->began_in_deferred = task_is_in_deferred(task->parent);
         if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
@@ -448,15 +450,10 @@ struct task *task_find(const struct app *app, uint64_t id)
     return task != NULL && task->state < TASK_ENDING ? task : NULL;
 }
 
-struct task *task_find_outer(const struct task *task)
-{
-    return task->parent != NULL ? task->parent : task_find(task->app, task->producer_id);
-}
-
 struct task *task_find_enclosing(struct task *task, enum task_trait trait)
 {
     while (task != NULL && !task_has(task, trait)) {
-        task = task_find_outer(task);
+        task = task->parent;
     }
     return task;
 }

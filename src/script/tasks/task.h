@@ -93,8 +93,7 @@ struct task {
     /* In a hook call for a promotion (hooks/states.h) and its descendants, the term of that event;
      * else 0. */
     uint64_t promotion_term;
-    uint64_t work_id;     /* see exclusive.h; 0 for none */
-    uint64_t producer_id; /* if it calls on_output, the task that has started the program; else 0 */
+    uint64_t work_id; /* see exclusive.h; 0 for none */
     struct lead_cleaner cleaner;
     /* Effective user as [name, added_ms, permissions, address]; empty if unrestricted. */
     struct slice principal;
@@ -109,6 +108,7 @@ struct task {
     bool is_declaring;
     bool is_daemon;         /* background service; canceled after regular tasks */
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
+    bool began_in_deferred; /* a deferred function of its parent has spawned it */
     bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
     bool has_opened_socket; /* it may own sockets (socket.h) */
     bool holds_gauges;      /* it is a holder of series (core/metric.h) */
@@ -301,16 +301,13 @@ void task_kill_overdue(struct task *task);
  * its length in microseconds, or 0 if the task is not entitled to one. */
 uint64_t task_extend_for_deferred(struct task *task);
 
-/* Returns true for a block or a keeper that is part of a deferred function. Like that function, the block is
- * not interrupted when the parent is canceled, and is killed with the parent. */
+/* Returns true for a block, a keeper or a reader that is part of a deferred function. Like that function, it
+ * is not interrupted when the parent is canceled, and is killed with the parent. */
 bool task_is_deferred_block(const struct task *task);
 
 /* Returns the app's task with this ID unless its code has finished, or NULL. */
 struct task *task_find(const struct app *app, uint64_t id);
-/* Returns the task on whose behalf this one runs, or NULL. That is its parent or, if it calls on_output,
- * the task that has started the program. */
-struct task *task_find_outer(const struct task *task);
-/* Returns the task itself or the nearest outer task with the trait, or NULL. task may be NULL. */
+/* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
 struct task *task_find_enclosing(struct task *task, enum task_trait trait);
 
 /* Makes a held task runnable. Does nothing for other tasks. */

@@ -94,6 +94,18 @@ class Logs(unittest.TestCase):
         files = pathlib.Path(self.cluster.directory).glob("**/.mk-output/*/*")
         self.assertEqual({file.stat().st_mode & 0o777 for file in files}, {0o600})
 
+    def test_the_output_includes_what_follows_the_stop_signal(self):
+        script = "trap 'seq 5000; exit' TERM; echo ready; while :; do sleep 0.05; done"
+        task = self.cli("tasks", "submit", "--", "sh", "-c", script).stdout.strip()
+
+        def has_printed(text):
+            done = moonkeeper("tasks", "logs", task, env={"MOONKEEPER_TOKEN": self.ops})
+            return text in done.stdout
+
+        wait_until(lambda: has_printed("ready"), TIMEOUT, "the start")
+        self.cli("tasks", "cancel", task)
+        wait_until(lambda: has_printed(seq(5000)), TIMEOUT, "the last output")
+
     def test_following_prints_each_attempt_while_it_runs(self):
         gate = pathlib.Path(self.cluster.directory, "gate")
         script = f"echo start $TASK_ATTEMPT; until [ -e {gate} ]; do sleep 0.05; done; echo end >&2; [ $TASK_ATTEMPT = 2 ]"

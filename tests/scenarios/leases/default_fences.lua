@@ -62,8 +62,8 @@ t.describe("a counter never goes back", function()
   end
 end)
 
--- A lock does not notice for a second that its key has been deleted. The writes in that time show which holder
--- fences them.
+-- A lock does not notice for a second that its key has been deleted. The writes in that time show which
+-- holder fences them.
 t.describe("the fence of a write", function()
   local PROLOGUE = [[
     local queue = mk.queue "jobs"
@@ -107,6 +107,11 @@ t.describe("the fence of a write", function()
     { "fenced", "a block", "mk.task.map({ {} }, 1, write)" },
     { "fenced", "on_output", 'mk.exec.run({ "talk" }, { on_output = function() write() end })' },
     { "fenced", "a deferred function of map", "mk.task.map({ write }, 1, mk.task.defer)" },
+    {
+      "fenced",
+      "a task of on_output",
+      'mk.exec.spawn({ "talk" }, { on_output = function() mk.task.spawn(write) end })',
+    },
     { "fenced", "an acquired lock", 'local _ <close> = mk.lock.acquire "y" write()' },
     {
       "fenced",

@@ -239,7 +239,7 @@ local TABLE = {
   {
     "mk.ExecOptions on_output",
     "spawn(mk.exec.run, { 'echo' }, { on_output = fn })",
-    "once",
+    "once task_died",
     "once",
   },
 }
@@ -503,7 +503,7 @@ for name, use in pairs {
   ["a timer"] = "mk.timer.every(100, once)",
   ["a monitor"] = "mk.health.monitor(once)",
   ["mk.kv.follow"] = "mk.kv.follow('k', once)",
-  on_output = "mk.exec.run({ 'echo' }, { on_output = once })",
+  on_output = "mk.task.try(mk.exec.run, { 'echo' }, { on_output = once })",
 } do
   t.it(
     ("a single failure of %s fails a trial, and is otherwise a warning [slow]"):format(name),
@@ -665,8 +665,8 @@ t.describe("a repeating timer [slow]", function()
   end)
 end)
 
-t.it("an error in on_output does not keep mk.exec.run from returning [slow]", function()
+t.it("mk.exec.run raises an error of on_output, which is also reported [slow]", function()
   local c <close> = start()
-  t.eq(eval(c, [[mk.exec.run({ "echo" }, { on_output = error }).stdout]]), "text\n")
+  t.match(eval(c, [[select(2, pcall(mk.exec.run, { "echo" }, { on_output = error }))]]), "text\n$")
   t.eq(#c:events { name = "error" }, 1)
 end)

@@ -75,6 +75,7 @@ end
 -- fails_on     The classes of returned errors that are treated like a raised one.
 -- is_lasting   The function's task outlives the call, so its programs run on and nothing deferred runs.
 --              "success" if that holds only for a call that has succeeded.
+-- is_detached  The function's tasks belong to another task, so the call neither awaits nor cancels them.
 -- limits       The interruptions that apply in addition to a deployment and a shutdown.
 local ANY_CONFLICT = { conflict = true }
 local CALLERS = {
@@ -116,6 +117,7 @@ local CALLERS = {
     stops_on = "failure",
     limits = { "timeout", "lost lease" },
   },
+  on_output = { judge = judge_block, tolerates = ANY_CONFLICT, is_detached = true },
   prepare = {
     judge = judge_block,
     tolerates = ANY_CONFLICT,
@@ -163,7 +165,7 @@ local INTERRUPTIONS = {
 
 local function is_child(caller, leftover)
   local is_timer = leftover == "after" or leftover == "every"
-  return leftover == "task" or is_timer and caller.timers ~= nil
+  return leftover == "task" and not caller.is_detached or is_timer and caller.timers ~= nil
 end
 
 local function is_awaited(caller, leftover)
@@ -210,6 +212,7 @@ local function start(name, ending, work_ms)
   local c = t.cluster { n = 1, scripts = { script } }
   c:allow_errors()
   c:program("work", { run_ms = work_ms })
+  c:program("talk", { run_ms = 10, stdout = "text\n" })
   c:start()
   local node = c:wait_leader()
   c:run_for(500)
@@ -310,6 +313,48 @@ local RULES = {
     end)
     note { err.code, errors[1].code, errors[2].code, results[2] or "none", results[3] }]],
     { { "canceled", "canceled", "canceled", "none", 3 } },
+  },
+  {
+    "on_output is canceled with the task that has started the program",
+    [[local _ <close> = mk.task.spawn(mk.exec.run, { "server" }, { on_output = function()
+      mk.task.defer(function() note "unwound" end)
+      mk.task.sleep(200)
+      note "continued"
+    end })
+    mk.task.sleep(100)]],
+    { "unwound" },
+  },
+  {
+    "wait returns an error that on_output raises after the exit",
+    [[local function store() mk.task.sleep(100) error("full", 0) end
+    note(mk.task.scope(function()
+      return select(2, mk.exec.spawn({ "talk" }, { on_output = store }):wait())
+    end))]],
+    { "full" },
+  },
+  {
+    "an error of on_output that nobody has received fails the task",
+    [[note(select(2, pcall(mk.task.scope, function()
+      mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
+      mk.task.sleep(100)
+    end)))]],
+    { "full" },
+  },
+  {
+    "on_output gets one minute after the task has stopped the program",
+    [[local start_ms = mk.time.now_ms()
+    local _, err = pcall(mk.task.scope, mk.exec.spawn, { "server" }, { on_output = idle })
+    note { err.code, (mk.time.now_ms() - start_ms) // 1000 }]],
+    { { "timeout", 60 } },
+    run_ms = 62000,
+  },
+  {
+    "the tasks that on_output spawns for the main chunk belong to the app",
+    [[mk.exec.run({ "talk" }, { on_output = function()
+      mk.task.spawn(function() mk.task.sleep(100) note "finished" end)
+    end })
+    note "returned"]],
+    { "returned", "finished" },
   },
   {
     "a failed prepare cleans up at once, and a successful one when the singleton stops",

@@ -93,6 +93,21 @@ t.it("a request cannot restart an app from on_output", function()
   t.eq(generation(c), 1)
 end)
 
+t.it("a request fails if the output that it captures does not fit [slow]", function()
+  local c <close> = start "none"
+  t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
+  local text = ("x"):rep(1 << 20)
+  for _, stderr in ipairs { "", text } do -- In the first case, the chunks fit, but not their concatenation.
+    c:program("dump", { run_ms = 10, stdout = text, stderr = stderr })
+    for _ = 1, 3 do
+      t.eq(c:node(1):http("POST", "/capture").status, 500)
+      c:run_for(1000)
+    end
+  end
+  t.match(c:events({ name = "error" })[1].message, "not enough memory")
+  t.eq(generation(c), 1)
+end)
+
 t.it("overlapping requests postpone a restart only for a while [slow]", function()
   local c <close> = start "array"
   c:run_until(function()

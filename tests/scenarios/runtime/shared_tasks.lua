@@ -68,6 +68,147 @@ check(
   31000
 )
 
+-- ---- on_output -----------------------------------------------------------------------------------
+
+check(
+  "run raises the first error of on_output, which still receives all output [slow]",
+  [[local bytes = 0
+  local function on_output(data) bytes = bytes + #data error(bytes == #data and "first" or "later", 0) end
+  note(select(2, pcall(mk.exec.run, { "chatter" }, { on_output = on_output })))
+  note(bytes)]],
+  { "first", 200000 }
+)
+
+check(
+  "a caller can handle any failure of on_output [slow]",
+  [[for _, on_output in ipairs {
+    function() return nil, "returned" end,
+    function() mk.task.defer(function() error("deferred", 0) end) end,
+    function() mk.task.current():cancel "watchdog" idle() end,
+  } do
+    note(mk.task.scope(function()
+      local _, err = pcall(mk.exec.run, { "chatter" }, { on_output = on_output })
+      return err.message or err
+    end))
+  end]],
+  { "returned", "deferred", "watchdog" }
+)
+
+check(
+  "wait returns the error of an on_output that read_line has called [slow]",
+  [[local function store() error("full", 0) end
+  local process = mk.exec.spawn({ "talk" }, { stdout = "capture", on_output = store })
+  note(process:read_line())
+  note(select(2, process:wait()))]],
+  { "text", "full" }
+)
+
+check(
+  "tail and wait do not wait for the on_output that calls them [slow]",
+  [[local process
+  process = mk.exec.spawn({ "talk" }, { tail_bytes = 100, on_output = function()
+    note(process:wait().code)
+    note(process:tail())
+    note(mk.task.with_timeout(100, process.tail, process))
+  end })]],
+  { 0, "text\n", "text\n" }
+)
+
+check(
+  "wait returns the status if on_output outlasts its time limit [slow]",
+  [[note(mk.exec.spawn({ "talk" }, { on_output = idle }):wait(100).code)]],
+  { 0 }
+)
+
+check(
+  "the output is read to its end after on_output has been canceled [slow]",
+  [[local process
+  mk.task.with_timeout(5, function()
+    process = mk.exec.spawn({ "chatter" }, { quiet = true, tail_bytes = 200000, on_output = idle })
+    idle()
+  end)
+  note { #process:tail(), process:wait().signal }]],
+  { { 200000, "TERM" } }
+)
+
+check(
+  "the deferred function of a canceled task can use on_output [slow]",
+  [[mk.task.with_timeout(5, function()
+    mk.task.defer(function() note(mk.exec.run({ "talk" }, { on_output = note }).stdout) end)
+    idle()
+  end)]],
+  { "text\n", "text\n" }
+)
+
+check(
+  "on_output is canceled while its task runs a deferred function [slow]",
+  [[local _ <close> = mk.task.spawn(function()
+    mk.exec.spawn({ "server" }, { on_output = function() mk.task.sleep(200) note "continued" end })
+    mk.task.defer(function() mk.task.sleep(300) note "deferred" end)
+  end)
+  mk.task.sleep(100)]],
+  { "deferred" }
+)
+
+check(
+  "a call does not succeed if a timeout in its cleanup has cut on_output short [slow]",
+  [[for _, on_output in ipairs { idle, type } do
+    local result, err = mk.task.with_timeout(100, function()
+      mk.exec.spawn({ "server" }, { on_output = on_output })
+      mk.task.defer(function() mk.task.sleep(200) end)
+      return "done"
+    end)
+    note(result or err.code)
+  end]],
+  { "timeout", "done" }
+)
+
+check(
+  "a timeout in the cleanup of a call does not hide an error of on_output [slow]",
+  [[note(select(2, pcall(mk.task.with_timeout, 100, function()
+    mk.exec.spawn({ "talk" }, { on_output = function() error("full", 0) end })
+    mk.task.defer(function() mk.task.sleep(200) end)
+  end)))]],
+  { "full" }
+)
+
+check(
+  "run has no time limit for on_output if the program has exited by itself [slow]",
+  [[note(mk.exec.run({ "talk" }, { on_output = function() mk.task.sleep(70000) end }).code)]],
+  { 0 },
+  71000
+)
+
+check(
+  "run gives on_output one minute after timeout_ms [slow]",
+  [[note(select(2, pcall(mk.exec.run, { "server" }, { timeout_ms = 100, on_output = idle })).code)]],
+  { "timeout" },
+  61000
+)
+
+t.it(
+  "on_output has no time limit if the program has exited by itself, but status warns [slow]",
+  function()
+    local source = [[mk.task.scope(function()
+      mk.exec.spawn({ "talk" }, { on_output = function() mk.task.sleep(70000) note "stored" end })
+      mk.task.sleep(100)
+    end)]]
+    local c <close> = app.start(source, PROGRAMS)
+    c:run_for(65000)
+    t.match(t.ok(app.find_problem(c, "app_report")).cause, "on_output at app:2")
+    c:run_for(7000)
+    t.eq({ app.list_notes(c), app.find_problem(c, "app_report") }, { { "stored" } })
+  end,
+  { timeout_ms = 100000 }
+)
+
+t.it("a task that is killed while it captures output is reported once [slow]", function()
+  local source = [[mk.task.spawn(mk.task.defer, function() mk.exec.run { "stubborn" } end)]]
+  local c <close> = app.start(source, PROGRAMS)
+  c:run_for(7000)
+  t.eq(#c:events { name = "error" }, 1)
+end)
+
 -- ---- prepare -------------------------------------------------------------------------------------
 
 check(

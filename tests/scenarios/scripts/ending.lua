@@ -111,6 +111,9 @@ local CALLERS = {
   ["lock.with"] = in_block(function(fn, case)
     return mk.lock.with(case, fn)
   end),
+  on_output = in_block(function(fn)
+    return mk.exec.run({ "talk" }, { on_output = fn })
+  end),
   prepare = function(case, fn)
     local calls = 0
     local function prepare()

@@ -86,6 +86,10 @@ mk.http.route("POST", "/output", function()
   end)
   return { status = 200 }
 end)
+mk.http.route("POST", "/capture", function()
+  mk.exec.run({ "dump" }, { check = true, stderr = "capture" })
+  return { status = 200 }
+end)
 
 local function leak_forever()
   while true do

@@ -2,16 +2,17 @@
 --
 -- Each process is served by daemon tasks, which have no parent and therefore outlive its owner:
 --   monitor()      records the exit status;
---   log_lines()    copies a stream to the log;
---   collect()      captures a stream, for mk.exec.run only;
+--   drain()        reads a stream to its end;
 --   write_input()  writes the option `stdin`, for mk.exec.run only.
+--
+-- If a stream is captured for mk.exec.run or passed to on_output, a *reader* goes first. It is a child of the
+-- task that has started the program, and is canceled with it. drain() then takes over without on_output, so
+-- that the program can stop gracefully, and its last output is logged.
 --
 -- A process is running, then possibly stopping (`stopping_ms`), and finally ended (`exited`). It is
 -- *abandoned* if monitor() has ended without an exit status.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.api.lease.fence"
-local holds = require "moonkeeper.api.lease.holds"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 local task = require "moonkeeper.api.task"
 
@@ -19,11 +20,15 @@ local process = {}
 
 local PARTIAL_TEXT <const> = true -- for core.mark_error_harmless()
 local OUTPUT_MAX = 1 << 20
+local STREAMS = { "stdout", "stderr" }
+local UNRECEIVED_MAX = 16 -- A lasting task may start any number of programs without waiting for them.
 local LINE_MAX = 8192 -- A longer line is logged in pieces.
 local UTF8_CONTINUATION_MIN = 0x80
 local UTF8_CONTINUATION_MAX = 0xBF
 local LAST_ERRORS_BYTES = 1024 -- tail of stderr that is searched for the cause of a failure
 local WARN_INTERVAL_MS = 10000
+local ON_OUTPUT_MS = 60000 -- time for the remaining calls of on_output after the exit
+local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longer read"
 
 -- Processes ---------------------------------------------------------------------------------------
 
@@ -44,12 +49,20 @@ local WARN_INTERVAL_MS = 10000
 ---@field status { code: integer?, signal: string?, leftovers: string? }? Exit status, if it is known.
 ---@field output table<string, "capture"|"log"|"drop"> Treatment of each stream.
 ---@field offset table<string, integer> Number of bytes read from each stream.
----@field logged table<string, table> Event for each logged stream, which is set when the logging ends.
+---@field drained table<string, table> Event for each stream that is read in the background, set at its end.
+---@field has_ended table<string, true> The streams that have been read to their end.
+---@field readers mk.Task[]
+---@field unlogged table<string, string> Incomplete last line of each logged stream.
+---@field captured table<string, string[]> Chunks of each stream that mk.exec.run captures.
+---@field max_bytes integer? Limit of each of those streams.
 ---@field is_quiet boolean? True if the logged streams are read, but kept out of the log.
 ---@field on_output function?
 ---@field starter mk.Task? The task that has started it, unless the process belongs to the app.
 ---@field stop_error mk.Error? Set if the end of some exclusive work has stopped the program of its callback.
----@field work_id integer? The exclusive work under which on_output runs its programs.
+---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
+---@field open_calls integer Number of calls of on_output or the sink that have not returned.
+---@field output_error any First error of on_output or of a reader.
+---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
 ---@field tail_bytes integer?
 ---@field recent string? Last tail_bytes of both streams.
 ---@field recent_errors string? Last tail_bytes of stderr.
@@ -61,6 +74,8 @@ local Process = {}
 Process.__index = Process
 Process.__name = "process"
 
+-- By task, its processes with an `interruption`, or an `output_error` that neither run nor wait has received.
+local unreceived = setmetatable({}, { __mode = "k" })
 local is_end_of_work = setmetatable({}, { __mode = "k" }) -- set of the results of describe_end_of_work()
 
 --- Returns the error for a program that cannot "run" or "finish", because its exclusive work has ended.
@@ -89,16 +104,143 @@ local function get_status(p)
   return p.status
 end
 
--- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error on
--- timeout.
+local function add_unreceived(p)
+  local list = unreceived[p.starter] or {}
+  unreceived[p.starter] = list
+  if #list < UNRECEIVED_MAX then
+    table.insert(list, p)
+  end
+end
+
+local function fail_output(p, err)
+  if p.output_error then
+    return
+  end
+  p.output_error = err or "on_output has failed"
+  if p.starter then
+    add_unreceived(p)
+  end
+end
+
+-- Returns the `output_error`, which then no longer fails the starter.
+local function receive_output_error(p)
+  local list = p.output_error and unreceived[p.starter] or {}
+  for i, other in ipairs(list) do
+    if other == p then
+      table.remove(list, i)
+    end
+  end
+  return p.output_error
+end
+
+--- Returns the error that on_output leaves to the current task, or nil.
+function process.find_unreceived_error()
+  local list = unreceived[core.current()]
+  local p = list and list[1]
+  return p and (p.output_error or p.interruption)
+end
+
+-- Returns true if the output cannot end before the current task does, because on_output is waiting for it.
+local function is_within_on_output(p)
+  for _, reader in ipairs(p.readers) do
+    if core.lookup_inherited { [reader] = true } or core.is_awaited_by(reader) then
+      return true
+    end
+  end
+  return false
+end
+
+--- Waits up to ms until the streams that are read in the background have ended. Returns false on timeout.
+function process.wait_for_output(p, ms)
+  local until_ms = core.until_ms(ms)
+  for _, stream in ipairs(STREAMS) do
+    local left_ms = until_ms and math.max(0, until_ms - core.now_ms())
+    if p.drained[stream] and not p.drained[stream]:wait(left_ms) then
+      return false
+    end
+  end
+  return true
+end
+
+--- Returns true if a function has yet to receive some of the output.
+function process.has_pending_calls(p)
+  for _, drained in pairs(p.drained) do
+    if (p.on_output or p.sink) and not drained.is_set then
+      return true
+    end
+  end
+  return false
+end
+
+function process.cancel_on_output(p, reason)
+  for _, reader in ipairs(p.on_output and p.readers or {}) do
+    reader:cancel(reason)
+  end
+end
+
+-- Waits until ON_OUTPUT_MS after since_ms. Returns true if on_output has not finished by then.
+local function is_on_output_late(p, since_ms)
+  local left_ms = math.max(0, since_ms + ON_OUTPUT_MS - core.now_ms())
+  return p.on_output and not process.wait_for_output(p, left_ms)
+end
+
+-- Waits for the rest of the output of a process that has exited. If the process had to be stopped, its
+-- starter may no longer serve on_output, which therefore has a time limit.
+local function finish_output(p, since_ms)
+  if p.stopping_ms and is_on_output_late(p, since_ms) then
+    local cause = "on_output has not finished within a minute after its program was stopped"
+    core.mark_error_harmless(cause, PARTIAL_TEXT)
+    fail_output(p, core.error("timeout", ("%s: %s. %s"):format(p.program, cause, BLOCKED_REMEDY)))
+    process.cancel_on_output(p, "on_output has timed out")
+  end
+  process.wait_for_output(p)
+end
+
+--- Waits for the rest of the output, on behalf of a starter whose function has returned. If on_output has
+--- no time limit, `status` warns instead.
+function process.finish_output(p, since_ms)
+  if p.stopping_ms or not is_on_output_late(p, since_ms) then
+    return finish_output(p, since_ms)
+  end
+  local line = core.locate(p.on_output)
+  local key = "on_output:" .. line
+  core.health.report(key, {
+    severity = "warning",
+    cause = "a function has returned, but has waited for over a minute for on_output at " .. line,
+    remedy = BLOCKED_REMEDY,
+  })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      core.health.clear(key)
+    end,
+  })
+  process.wait_for_output(p)
+end
+
+-- Returns false on timeout.
+local function wait_for_exit(p, ms)
+  if p.exited:wait(ms) then
+    return true
+  end
+  p.timed_out_ms = math.floor(ms)
+  return false
+end
+
+-- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error.
 function Process:wait(ms)
   local _ <close> = label_wait(self)
-  if not self.exited:wait(ms) then
-    self.timed_out_ms = math.floor(ms)
+  local until_ms = core.until_ms(ms) or math.huge
+  if not wait_for_exit(self, ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
-  if self.stop_error then
-    return nil, self.stop_error -- The program may have answered the stop signal with code 0.
+  -- The last call of on_output may still fail. The wait is limited, because that call may in turn be
+  -- waiting for the caller.
+  if self.on_output and not is_within_on_output(self) then
+    process.wait_for_output(self, math.max(0, math.min(until_ms - core.now_ms(), ON_OUTPUT_MS)))
+  end
+  local output_error = receive_output_error(self)
+  if self.stop_error or output_error then
+    return nil, self.stop_error or output_error -- The program may have exited with code 0.
   end
   return get_status(self)
 end
@@ -174,23 +316,23 @@ local function read(p, stream, ms)
   end
   p.offset[stream] = p.offset[stream] + #data
   update_tails(p, stream, data)
-  if p.on_output then
-    -- An error in on_output must not end the reading task. The program would then block on a full pipe,
-    -- and mk.exec.run would never return.
-    local ok, failure, _, trace = callback.try(callback.call, p.on_output, data)
-    if not ok and is_end_of_work[failure] then -- The output belongs to work that is stopping.
-      core.log("info", "on_output has ended with its work", { program = p.program })
-    elseif not ok then
-      core.report_error("on_output", failure, trace)
-    end
-  end
-  return data, err
+  return data
 end
 
---- Waits until the logged streams have ended.
-function process.wait_until_logged(p)
-  for _, logged in pairs(p.logged) do
-    logged:wait()
+-- An error does not end the reading, and the next chunk is passed on as usual.
+local function call_with_output(p, fn, data)
+  p.open_calls = p.open_calls + 1
+  local ok, failure, _, trace = callback.try(callback.call, fn, data)
+  p.open_calls = p.open_calls - 1 -- A cancellation skips this.
+  if ok then
+    return
+  elseif is_end_of_work[failure] then -- The output belongs to work that is stopping.
+    core.log("info", "on_output has ended with its work", { program = p.program })
+  else
+    core.report_error("on_output", failure, trace)
+  end
+  if fn == p.on_output then
+    fail_output(p, failure)
   end
 end
 
@@ -201,17 +343,17 @@ function process.find_sandbox_hint(p)
   if p.user or not has_error_code then
     return nil
   end
-  if p.logged.stderr then
-    p.logged.stderr:wait()
+  if p.drained.stderr then
+    p.drained.stderr:wait()
   end
   return core.process_sandbox_hint(p.last_errors)
 end
 
 -- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
--- logged.
+-- read, unless on_output is the caller.
 function Process:tail()
-  if self.exited.is_set then
-    process.wait_until_logged(self)
+  if self.exited.is_set and not is_within_on_output(self) then
+    finish_output(self, core.now_ms())
   end
   local total_bytes = self.offset.stdout + self.offset.stderr
   if not self.recent or #self.recent == total_bytes then
@@ -255,6 +397,9 @@ function Process:read_line(ms)
     self.unread = self.unread:sub(self.from) .. (data or "")
     self.from = 1
     self.at_eof = not data
+    if data and self.on_output then
+      call_with_output(self, self.on_output, data)
+    end
   end
 end
 
@@ -283,26 +428,6 @@ local function set_on_exit(event)
   })
 end
 
-local function call_and_set(event, fn, ...)
-  local _ <close> = set_on_exit(event)
-  fn(...)
-end
-
--- Starts read_stream(p, ...) in a daemon task, and sets the event `done` when that task ends. If it calls
--- on_output, it has the leases of the process, and its end includes the deferred functions of on_output.
-local function start_reader(done, read_stream, p, ...)
-  if not p.on_output then
-    return core.start_daemon(call_and_set, done, read_stream, p, ...)
-  end
-  local reader = core.start_daemon(function(...)
-    core.set_work_id(p.work_id, p.starter)
-    read_stream(p, ...)
-  end, ...)
-  holds.add_heir(reader)
-  fence.share_context(reader)
-  core.start_daemon(call_and_set, done, core.wait_task, reader)
-end
-
 -- Logs the lines of a text. Returns an incomplete last line, unless the stream has ended.
 local function log_text(p, stream, text, is_at_eof)
   local from = 1
@@ -325,32 +450,95 @@ local function log_text(p, stream, text, is_at_eof)
   return text:sub(from)
 end
 
--- Logs each line of a stream until EOF. Runs as a daemon task.
-local function log_lines(p, stream)
-  local unread = ""
+-- Logs or captures a chunk, which is nil at the end of the stream.
+local function store(p, stream, data)
+  local chunks = p.captured[stream]
+  if chunks and data then
+    local room_bytes = p.max_bytes - (p.offset[stream] - #data)
+    if room_bytes > 0 then
+      chunks[#chunks + 1] = data:sub(1, room_bytes)
+    end
+  elseif p.output[stream] == "log" and not p.is_quiet then
+    p.unlogged[stream] = log_text(p, stream, p.unlogged[stream] .. (data or ""), not data)
+  end
+end
+
+-- Reads the rest of a stream, and passes each chunk to fn, if there is one.
+local function read_to_end(p, stream, fn)
   repeat
     local data = retry_while_busy(read, p, stream)
-    if data and not p.is_quiet then
-      unread = unread .. data
+    store(p, stream, data) -- This comes first, because fn can be canceled.
+    if data and fn then
+      call_with_output(p, fn, data)
     end
-    unread = log_text(p, stream, unread, not data)
   until not data
+  p.has_ended[stream] = true
+end
+
+-- The function of a reader.
+local function read_for_starter(p, stream)
+  local ok, err = task.try(read_to_end, p, stream, p.on_output)
+  if not ok then -- The output does not fit into memory.
+    p.captured = {}
+    fail_output(p, err)
+  end
+end
+
+-- A reader that was canceled with its starter is no error of the program, so that the starter's cleanup can
+-- still wait for the status. If that has cut a call short, however, the starter must not succeed.
+local function on_reader_failed(p, err)
+  if not p.starter or core.standing(p.starter) == "succeeding" then
+    fail_output(p, err)
+  elseif p.open_calls > 0 then
+    p.interruption = err
+    add_unreceived(p)
+  end
+end
+
+-- Runs as a daemon task. The end of a reader includes the deferred functions of on_output.
+local function drain(p, stream, reader)
+  local _ <close> = set_on_exit(p.drained[stream])
+  if reader then
+    core.wait_task(reader)
+    if core.failed(reader) then
+      on_reader_failed(p, select(2, reader:join()))
+    end
+  end
+  if not p.has_ended[stream] then
+    p.captured[stream] = nil
+    read_to_end(p, stream, p.sink)
+  end
+end
+
+local function start_reading(p, stream)
+  local reader
+  if p.on_output or p.captured[stream] then
+    reader = core.spawn_reader(read_for_starter, p, stream)
+    table.insert(p.readers, reader)
+  end
+  local drained = task.event()
+  core.start_daemon(drain, p, stream, reader)
+  p.drained[stream] = drained
 end
 
 --- Turns the description of a started program into an exec.Process, and starts to log its output.
 function process.new(p)
   p.exited = task.event()
-  p.logged = {}
+  p.drained = {}
+  p.has_ended = {}
+  p.readers = {}
+  p.open_calls = 0
+  p.captured = {}
+  p.unlogged = { stdout = "", stderr = "" }
   p.offset = { stdout = 0, stderr = 0 }
   p.last_errors = ""
   p.unread = ""
   p.from = 1
   p.at_eof = false
   setmetatable(p, Process)
-  for _, stream in ipairs { "stdout", "stderr" } do
+  for _, stream in ipairs(STREAMS) do
     if p.output[stream] == "log" then
-      p.logged[stream] = task.event()
-      start_reader(p.logged[stream], log_lines, p, stream)
+      start_reading(p, stream)
     end
   end
   return p
@@ -381,7 +569,7 @@ local function report_leftovers(p, name)
   return text
 end
 
---- Records the exit status, and returns when all output has been logged. Must run in a daemon task.
+--- Records the exit status, and returns when all output has been read. Must run in a daemon task.
 function process.monitor(p)
   local _ <close> = set_on_exit(p.exited)
   -- The status is an exit code, or a negated signal number.
@@ -400,8 +588,8 @@ function process.monitor(p)
     end
   end
   p.exited:set()
-  process.wait_until_logged(p)
-  if p.logged.stderr and not p.is_quiet then
+  process.wait_for_output(p)
+  if p.output.stderr == "log" and not p.is_quiet then
     local hint = process.find_sandbox_hint(p)
     if hint then
       core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint })
@@ -410,24 +598,6 @@ function process.monitor(p)
 end
 
 -- Running to completion ---------------------------------------------------------------------------
-
--- Captures up to max bytes of a stream and discards the rest.
-local function collect(p, stream, max, result)
-  local chunks = {}
-  local size = 0
-  local data = retry_while_busy(read, p, stream)
-  while data do
-    if size < max then
-      chunks[#chunks + 1] = data:sub(1, max - size)
-    end
-    size = size + #data
-    if size > max then
-      result.truncated = true
-    end
-    data = retry_while_busy(read, p, stream)
-  end
-  result[stream] = table.concat(chunks)
-end
 
 -- Writes the input and closes stdin. Errors are ignored because the process may exit early.
 local function write_input(p, input)
@@ -449,30 +619,27 @@ end
 function process.await_result(p, opts)
   local _ <close> = label_wait(p)
   local result = { timed_out = false, truncated = false }
-  local collected = {}
-  for stream, kind in pairs(p.output) do
-    if kind == "capture" then
-      local done = task.event()
-      collected[#collected + 1] = done
-      start_reader(done, collect, p, stream, opts.max_bytes or OUTPUT_MAX, result)
+  p.max_bytes = opts.max_bytes or OUTPUT_MAX
+  for _, stream in ipairs(STREAMS) do
+    if p.output[stream] == "capture" then
+      p.captured[stream] = {}
+      start_reading(p, stream)
     end
   end
   if opts.stdin then
     core.start_daemon(write_input, p, opts.stdin)
   end
-  local status = p:wait(opts.timeout_ms)
-  if not status then
-    result.timed_out = true
-    status = p:stop()
+  result.timed_out = not wait_for_exit(p, opts.timeout_ms) or not p.status
+  local status = p:stop()
+  finish_output(p, core.now_ms())
+  local output_error = receive_output_error(p) or p.interruption
+  if p.stop_error or output_error then
+    error(p.stop_error or output_error, 0)
   end
-  for _, done in ipairs(collected) do
-    done:wait()
-  end
-  if opts.on_output then
-    process.wait_until_logged(p)
-  end
-  if p.stop_error then
-    error(p.stop_error)
+  for stream, chunks in pairs(p.captured) do
+    p.captured[stream] = nil
+    result[stream] = p.has_ended[stream] and table.concat(chunks) -- A stopping app may have cut it short.
+    result.truncated = result.truncated or p.offset[stream] > p.max_bytes
   end
   if opts.tail_bytes then
     result.tail = p:tail()

@@ -52,11 +52,6 @@ function fence.enter_lease(task, lease)
   contexts[task] = context
 end
 
---- Gives the context of the current task to a new task that acts for it, but is not its child.
-function fence.share_context(task)
-  contexts[task] = find_context()
-end
-
 --- Keeps a new child of the current task out of the current context.
 function fence.clear_context(task)
   contexts[task] = NO_WORK
