@@ -4,13 +4,14 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
--- handle() notes its key, and returns a conflict for in/2. The first call waits, so that a batch forms.
+-- handle() notes its key, and returns the conflict of a repeated write for in/2. The first call waits, so
+-- that a batch forms.
 local PROLOGUE = [[
   local function handle(change)
     local key = change.key or change.args.key
     if key == "in/0" then return mk.task.sleep(1000) end
     note(key)
-    if key == "in/2" then return nil, { code = "conflict" } end
+    if key == "in/2" then return mk.kv.delete(key, { if_version = 0 }) end
   end
   local function loop(batch)
     for _, change in ipairs(batch) do
@@ -80,16 +81,47 @@ for name, consumer in pairs(CONSUMERS) do
   end)
 end
 
-t.it("a subscription fails visibly on a transaction of several changes [slow]", function()
-  local c <close> = start(CONSUMERS["a subscription"], "loop")
+local function write_together(c, ...)
   local ops = {}
-  for i = 2, 3 do
-    table.insert(ops, { op = "set", key = "in/" .. i, value = true })
+  for i, number in ipairs { ... } do
+    ops[i] = { op = "set", key = "in/" .. number, value = true }
   end
-  write(c, 1)
   t.ok(c:propose("kv", "txn", { ops = ops }))
-  c:run_for(13000)
-  t.match(list_handled(c), "^1 2 1 2 2 2")
-  local cause = t.ok(app.find_problem(c, "hook_failing")).cause
-  t.match(cause, "returned conflict for a transaction of 2 changes.*mk.task.map")
+end
+
+t.it("a transaction that returns a conflict is delivered one change at a time [slow]", function()
+  local c <close> = start(CONSUMERS["a subscription"], "loop")
+  write(c, 1)
+  write_together(c, 2, 3)
+  write(c, 4)
+  c:run_for(2000)
+  t.eq(list_handled(c), "1 2 1 2 2 3 4")
+  t.eq(t.ok(c:node(1):status()).problems, {})
 end)
+
+t.it("only the last change of a split transaction has the field `last` [slow]", function()
+  local handler =
+    "function(batch) note(tostring(batch[1].last)) return nil, { code = 'exists' } end"
+  local c <close> = app.start(CONSUMERS["a subscription"]:format(handler))
+  write_together(c, 1, 2, 3)
+  c:run_for(100)
+  t.eq(list_handled(c), "false false false true")
+end)
+
+for _, failure in ipairs { "error 'down'", "return mk.kv.retry 'down'" } do
+  t.it(
+    ("a change of a split transaction is repeated alone after %s [slow]"):format(failure),
+    function()
+      local handler = [[function(batch)
+      if batch[1].key == "in/3" and not has_failed then has_failed = true %s end
+      return loop(batch)
+    end]]
+      local c <close> = start(CONSUMERS["a subscription"], handler:format(failure))
+      write_together(c, 1, 2, 3, 4)
+      c:run_for(2000)
+      write_together(c, 5, 6)
+      c:run_for(100)
+      t.eq(list_handled(c), "1 2 1 2 3 4 5 6")
+    end
+  )
+end

@@ -40,7 +40,7 @@ local PERMANENT = {
 }
 
 local PARTIAL_TEXT <const> = true -- Only this part of an error is known to contain no secret.
-local SPLIT = {} -- the result of a call whose batch must be delivered one transaction at a time
+local SPLIT = {} -- the result of a call whose batch must be delivered again in smaller parts
 
 local subscription = {}
 
@@ -125,6 +125,7 @@ end
 ---@field id integer? ID of the subscription, once its settings are stored.
 ---@field acknowledged integer? Sequence number of the last acknowledged change.
 ---@field split_until integer? Sequence number up to which each batch is one transaction.
+---@field next_change integer? Position in the current transaction, if each of its changes is a call.
 local Consumer = {}
 Consumer.__index = Consumer
 
@@ -175,11 +176,14 @@ end
 
 -- Returns a retry request, SPLIT, or any other value if the batch has been handled. Raises the error of the
 -- handler.
-function Consumer:call_handler(items)
+function Consumer:call_handler(items, is_partial)
   if not items[1] then
     return nil
   end
   local changes = decode_batch(self.name, items)
+  if is_partial then
+    changes[1].last = false
+  end
   self.detector:begin_call()
   for _, item in ipairs(items) do
     if item.key then -- A gap has none.
@@ -197,25 +201,39 @@ function Consumer:call_handler(items)
   if result or not err or #items == 1 or core.map_errors()[changes] == err then
     return result
   end
-  if items[1].index ~= items[#items].index then
-    return SPLIT
-  end
-  local cause = "which may have left some unhandled. Continue with the next change after that error, or "
-    .. "return the results of mk.task.map over the batch"
-  core.mark_error_harmless(cause, PARTIAL_TEXT)
-  error(
-    ("the handler has returned %s for a transaction of %d changes, %s"):format(
-      err.code,
-      #items,
-      cause
-    ),
-    0
-  )
+  return SPLIT
 end
 
 function Consumer:find_batch_limit()
   local is_split = self.split_until and self.acknowledged < self.split_until
   return is_split and 1 or self.settings.batch
+end
+
+-- Calls the handler in a task of its own. Returns true and the result of call_handler(), or false, the error
+-- and its public text. `is_partial` is true for a single change after which its transaction continues.
+function Consumer:supervise_call(items, is_partial)
+  return supervise("subscription " .. self.name, self.call_handler, self, items, is_partial)
+end
+
+-- Like supervise_call(), but splits a single transaction into its changes if the handler requires that.
+-- The backlog cannot acknowledge a part of a transaction, so only `next_change` records the progress.
+function Consumer:attempt_batch(items)
+  if not self.next_change then
+    local ok, result, text = self:supervise_call(items)
+    if result ~= SPLIT or items[1].index ~= items[#items].index then
+      return ok, result, text
+    end
+    self.next_change = 1
+  end
+  while items[self.next_change] do
+    local is_partial = self.next_change < #items
+    local ok, result, text = self:supervise_call({ items[self.next_change] }, is_partial)
+    if not ok or getmetatable(result) == Retry then
+      return ok, result, text
+    end
+    self.next_change = self.next_change + 1
+  end
+  return true
 end
 
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
@@ -224,14 +242,13 @@ function Consumer:deliver_batch()
   local limit = self:find_batch_limit()
   local pause_ms = self.settings.retry_ms
   local failing_since_ms
+  self.next_change = nil
   while true do
     local batch, err = self:read_batch(limit)
     if not batch then
       return nil, err
     end
-    -- The handler runs in its own task. If it fails, `result` is the error and `text` its public form.
-    local ok, result, text =
-      supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    local ok, result, text = self:attempt_batch(batch.items)
     if ok and result == SPLIT then
       self.split_until = batch.sequence
       return self:deliver_batch()
