@@ -1,4 +1,5 @@
 -- mk.raft: proposals, queries and leadership control.
+local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local feedback = require "moonkeeper.util.feedback"
 local fence = require "moonkeeper.api.lease.fence"
@@ -25,13 +26,17 @@ local function check_ms(ms)
   return math.floor(ms)
 end
 
+local function propose_to_kv(method, machine, cmd, args, opts)
+  return conflicts.note(args, feedback.propose(method, machine, cmd, args, opts))
+end
+
 -- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.
 function raft.propose(machine, cmd, args, opts)
   if type(machine) ~= "string" or type(cmd) ~= "string" then
     error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  local send = machine == "kv" and feedback.propose or core.request
+  local send = machine == "kv" and propose_to_kv or core.request
   return fence.propose(request_timeout.apply(opts), function(resolved)
     return send("propose", machine, cmd, args, resolved)
   end)

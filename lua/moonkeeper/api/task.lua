@@ -7,6 +7,7 @@
 -- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
 -- CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes the scheduler's
 -- primitives.
+local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
 local Retry = require "moonkeeper.util.retry_request"
@@ -123,18 +124,24 @@ local function convert_retry(result, err)
   return result, err
 end
 
--- Returns the error of the earliest item. A callback that returns `conflict` or `exists` has not failed, so
--- those codes must not hide another error.
-local function select_error(errors, count)
-  local first
-  for index = 1, count do
-    local err = errors[index]
-    if err and not pcall(core.check_results, nil, err) then
-      return err
-    end
-    first = first or err
+-- A callback that returns `conflict` or `exists` may have succeeded, so those codes must not hide a failure.
+local function rank_error(err)
+  if not pcall(core.check_results, nil, err) then
+    return 1
   end
-  return first
+  return conflicts.is_lost_update(err) and 2 or 3
+end
+
+-- Returns the error with the lowest rank, and among those, that of the earliest item.
+local function select_error(errors, count)
+  local selected, selected_rank = nil, math.huge
+  for index = 1, count do
+    local rank = errors[index] and rank_error(errors[index])
+    if rank and rank < selected_rank then
+      selected, selected_rank = errors[index], rank
+    end
+  end
+  return selected
 end
 
 -- The function of a map's task. It starts the next call whenever one has ended, so a call needs one task.

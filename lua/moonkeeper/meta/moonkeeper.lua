@@ -21,6 +21,7 @@ mk.unstable = {}
 ---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"|string A state machine can have codes of its own.
 ---@field message string
 ---@field reason string? Distinguishes errors that share a code.
+---@field key string? For a `conflict` of the key-value store, the key whose condition has failed.
 ---@operator concat(string): string
 
 -- No value has this type, so the language server reports every option that is not declared.

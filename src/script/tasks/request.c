@@ -63,19 +63,28 @@ uint64_t request_send(struct script_host *host, const char *method, struct buffe
     return id;
 }
 
+/* Copies a string field of the reply, if it has one, to the error on top of the stack. Stack: [-0, +0]. */
+static void copy_error_field(lua_State *L, const struct task *task, const char *name)
+{
+    struct reader r = reader_of(view_get(slice_bytes(task->reply), name));
+    struct bytes value = read_str_or_bin(&r, SIZE_MAX);
+    if (r.err == ERR_OK) {
+        lua_pushlstring(L, (const char *)value.data, value.size);
+        lua_setfield(L, -2, name);
+    }
+}
+
 /* Pushes nil and the error of a reply. A state machine's error table arrives as the reply's result,
- * and can name a code of its own and a reason. */
+ * and can name a code of its own, a reason and the key of a conflict. */
 static int push_failure(lua_State *L, const struct task *task)
 {
     report_fail(L, task->reply_err, task->reply_message);
     char code[REASON_CODE_BYTES];
     lua_pushstring(L, reason_code_of(task->reply_err, slice_bytes(task->reply), code));
     lua_setfield(L, -2, "code");
-    struct reader r = reader_of(view_get(slice_bytes(task->reply), "reason"));
-    struct bytes reason = read_str_or_bin(&r, SIZE_MAX);
-    if (r.err == ERR_OK) {
-        lua_pushlstring(L, (const char *)reason.data, reason.size);
-        lua_setfield(L, -2, "reason");
+    copy_error_field(L, task, "reason");
+    if (task->reply_err == ERR_CONFLICT) {
+        copy_error_field(L, task, "key");
     }
     return 2;
 }

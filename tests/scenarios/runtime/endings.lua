@@ -77,7 +77,7 @@ end
 --              "success" if that holds only for a call that has succeeded.
 -- is_detached  The function's tasks belong to another task, so the call neither awaits nor cancels them.
 -- limits       The interruptions that apply in addition to a deployment and a shutdown.
-local ANY_CONFLICT = { conflict = true }
+local ANY_CONFLICT = { conflict = true, duplicate = true }
 local CALLERS = {
   ["commit hook"] = {
     judge = judge_delivery,
@@ -87,7 +87,8 @@ local CALLERS = {
   },
   subscription = {
     judge = judge_delivery,
-    tolerates = ANY_CONFLICT,
+    tolerates = { duplicate = true },
+    fails_on = { conflict = true },
     timers = "awaited",
     ends_hooks = true,
     stops_on = "failure",
@@ -142,6 +143,9 @@ local RESULTS = {
   ["nil, err"] = "failure",
   ["false, err"] = "failure",
   conflict = "conflict",
+  ["lost update"] = "conflict",
+  ["repeated write"] = "duplicate",
+  exists = "duplicate",
   ["raised error"] = "raised",
   ["raised conflict"] = "raised",
 }

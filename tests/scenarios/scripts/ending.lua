@@ -46,6 +46,15 @@ local ENDINGS = {
   conflict = function()
     return nil, { code = "conflict", message = "broken" }
   end,
+  ["lost update"] = function()
+    return mk.kv.set("in/1", true, { if_version = 1 })
+  end,
+  ["repeated write"] = function()
+    return mk.kv.set("in/1", true, { if_version = 0 })
+  end,
+  exists = function()
+    return nil, { code = "exists", message = "broken" }
+  end,
   ["raised error"] = function()
     error "broken"
   end,

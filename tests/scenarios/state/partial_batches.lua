@@ -125,3 +125,90 @@ for _, failure in ipairs { "error 'down'", "return mk.kv.retry 'down'" } do
     end
   )
 end
+
+-- ---- lost updates --------------------------------------------------------------------------------
+
+-- Each of these writes conflicts. The keys "old" and LONG exist, and `change` is no longer current.
+local WRITES = {
+  handled = {
+    "mk.kv.set('old', 1, { if_version = 0 })",
+    "mk.kv.set(LONG, 1, { if_version = 0 })",
+    "mk.kv.delete(change.key, { if_version = change.version })",
+    "mk.raft.propose('kv', 'set', { key = 'old', value = 1, if_version = 0 })",
+    "mk.kv.txn({}, { compare = { { key = 'old', version = 0 }, { key = 'new', version = 1 } } })",
+    "mk.kv.txn({}, { compare = { { key = 'old', created = 0 } } })",
+    "mk.kv.txn({}, { compare = { { prefix = 'old', version = 0 } } })",
+    "mk.kv.txn({}, { compare = { { key = change.key, version = change.version } } })",
+    "mk.kv.txn { { op = 'txn', ops = { { op = 'delete', key = 'old', if_version = 0 } } } }",
+    "mk.kv.txn({}, { compare = { { key = 'old', version = 1 } }, "
+      .. "otherwise = { { op = 'delete', key = 'old', if_version = 0 } } })",
+    "mk.task.with_timeout(1000, mk.kv.set, 'old', 1, { if_version = 0 })",
+    "mk.task.map({ 0, change.version }, 2, set_old)",
+    "mk.kv.txn({}, { compare = { { key = 'old', version = 1 } }, otherwise = {} })",
+  },
+  repeated = {
+    "mk.kv.set('old', 1, { if_version = 1 })",
+    "mk.kv.delete('old', { if_version = 1 })",
+    "mk.kv.txn({}, { compare = { { key = 'new', version = 0 }, { key = 'old', version = 1 } } })",
+    "mk.kv.txn({}, { compare = { { key = 'old', value = 2 } } })",
+    "mk.kv.txn({}, { compare = { { key = 'new', op = '>', version = 0 } } })",
+    "mk.kv.txn { { op = 'delete', key = 'new', if_version = 0 }, "
+      .. "{ op = 'delete', key = 'old', if_version = 1 } }",
+    "mk.kv.txn({ { op = 'delete', key = 'old', if_version = 1 } }, "
+      .. "{ otherwise = { { op = 'delete', key = 'old', if_version = 0 } } })",
+    "mk.task.map({ 0, change.version, 1 }, 1, set_old)",
+    "mk.task.map({ 'exists', 'conflict' }, 1, function(code) return nil, { code = code } end)",
+  },
+}
+
+for outcome, writes in pairs(WRITES) do
+  t.it(("a change is %s after the conflicts of that class [slow]"):format(outcome), function()
+    local source = [[
+      local LONG = ("k"):rep(1024)
+      local function set_old(version) return mk.kv.set("old", 1, { if_version = version }) end
+      local function subscribe(name, write)
+        local calls = 0
+        mk.kv.subscribe(name, "in/", function(changes)
+          if changes[1].type == "delete" then return note(calls == 1 and "handled" or "repeated") end
+          calls = calls + 1
+          assert(mk.kv.delete(changes[1].key))
+          if calls == 1 then return write(changes[1]) end
+        end, { batch = 1 })
+      end
+      mk.timer.after(100, function() mk.kv.set("old", 1) mk.kv.set(LONG, 1) end)]]
+    local expected = {}
+    for i, call in ipairs(writes) do
+      source = ("%s\nsubscribe('s%d', function(change) return %s end)"):format(source, i, call)
+      expected[i] = outcome
+    end
+    local c <close> = app.start(source)
+    write(c, 1)
+    c:run_for(1000)
+    t.eq(app.list_notes(c), expected)
+  end)
+end
+
+t.it("a conflict that keeps failing a subscription names the remedy [slow]", function()
+  local handler = "function() return mk.kv.delete('in/0', { if_version = 1 }) end"
+  local c <close> = start(CONSUMERS["a subscription"], handler)
+  c:run_for(13000)
+  t.match(t.ok(app.find_problem(c, "hook_failing")).cause, "otherwise = {}.*the key has version")
+end)
+
+t.it("a map that creates a key for each change survives a failover [slow]", function()
+  local source = [[
+    local function create_invoice(change)
+      mk.task.sleep(300)
+      return mk.kv.set("invoices/" .. change.key, true, { if_version = 0 })
+    end
+    mk.kv.subscribe("s", "in/", function(changes) return mk.task.map(changes, 1, create_invoice) end)]]
+  local c <close> = app.start(source, {}, 3)
+  write_together(c, 1, 2, 3)
+  c:run_for(450)
+  c:crash(c:wait_leader().id)
+  c:wait_leader()
+  write(c, 4)
+  c:run_for(10000)
+  t.eq(#t.ok(c:query("kv", "list", { prefix = "invoices/" })).items, 4)
+  t.eq(c:events { name = "error" }, {})
+end)

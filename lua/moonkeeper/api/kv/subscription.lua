@@ -4,6 +4,7 @@
 -- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
 -- follows a command that this node has applied.
 local callback = require "moonkeeper.util.callback"
+local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local feedback = require "moonkeeper.util.feedback"
@@ -40,6 +41,8 @@ local PERMANENT = {
 }
 
 local PARTIAL_TEXT <const> = true -- Only this part of an error is known to contain no secret.
+local LOST_UPDATE = "the handler has returned a conflict, so it is called again. If the write may have "
+  .. "happened already, use mk.kv.txn with otherwise = {}"
 local SPLIT = {} -- the result of a call whose batch must be delivered again in smaller parts
 
 local subscription = {}
@@ -190,6 +193,7 @@ function Consumer:call_handler(items, is_partial)
       self.detector:receive(item.key, item.index)
     end
   end
+  conflicts.begin_batch(items)
   local result, err = self.handler(changes, self.lead)
   if getmetatable(result) == Retry then
     return result
@@ -197,7 +201,11 @@ function Consumer:call_handler(items, is_partial)
     return err
   end
   core.check_results(result, err)
-  -- Only `conflict` and `exists` remain. Such an error may have ended the handler's loop early.
+  if not result and conflicts.is_lost_update(err) then
+    core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
+    error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
+  end
+  -- Only the errors of repeated writes remain. Such an error may have ended the handler's loop early.
   if result or not err or #items == 1 or core.map_errors()[changes] == err then
     return result
   end
