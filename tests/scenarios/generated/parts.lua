@@ -80,9 +80,23 @@ parts.HELPERS = {
   },
   {
     [[
+    local _, _, errors = mk.task.map({ false, true }, 1, function(is_last)
+      if is_last then return $next(arg) end
+      mk.task.current():cancel()
+      mk.task.sleep(1)
+    end)
+    $check not errors[2], errors[2] ]],
+  },
+  {
+    [[
     local function work() assert($next(arg)) end
     local function defer_work() mk.task.defer(function() mk.task.spawn(work) end) return true end
     $check $(mk.task.scope(defer_work)|mk.task.with_timeout(3600000, defer_work))]],
+  },
+  { 'mk.exec.run({ "talk" }, { on_output = function() return $next(arg) end })' },
+  {
+    '$check assert(mk.exec.spawn({ "talk" }, { on_output = function() return $next(arg) end })):wait()',
+    needs = "task",
   },
   { "mk.task.spawn(function() assert($next(arg)) end)", needs = "task", is_detached = true },
   { "mk.task.defer(function() assert($next(arg)) end)", needs = "task", interrupts = true },
@@ -102,7 +116,7 @@ end
 parts.REGISTRATIONS = {
   { "$check $next(arg)" },
   from_callback [[
-mk.health.monitor(function() assert($next()) end, { interval_ms = 1000 })
+mk.health.monitor($(|coroutine.wrap)(function() assert($next()) end), { interval_ms = 1000 })
 mk.task.sleep(9000)]],
   from_callback [[
 local event = "my." .. mk.time.now_ms()
@@ -110,6 +124,7 @@ mk.on(event, $next)
 mk.emit(event)
 mk.task.sleep(9000)]],
   from_callback 'mk.exec.run({ "server" }, { stdout = "$(log|capture)", on_output = $next })',
+  from_callback 'mk.exec.run({ "server" }, { on_output = coroutine.wrap($next) })',
   {
     "mk.timer.every(500, function() return $next() end)\nmk.task.sleep(9000)",
     needs = "timers",
@@ -402,9 +417,19 @@ parts.CONSUMERS = {
     mk.kv.subscribe("out", "in/", function(changes)
       for _, change in ipairs(changes) do
         $check $next(change.key)
-        if math.random(2) == 1 then return nil, { code = "$(conflict|exists)" } end
+        if math.random(2) == 1 then
+          return $(nil, { code = "exists" }|mk.kv.delete(change.key, { if_version = 0 }))
+        end
       end
     end)]],
+    gives = SUBSCRIPTION,
+  },
+  {
+    [[
+    mk.kv.subscribe("out", "in/", function(changes)
+      if math.random(3) == 1 then return mk.kv.delete(changes[1].key, { if_version = 1 }) end
+      return $next(changes[1].key)
+    end, { batch = 1 })]],
     gives = SUBSCRIPTION,
   },
   {
