@@ -319,6 +319,7 @@ t.it("work", function()
   t.ok(c:wait_leader():eval [[%s for _ = 1, %d do %s end return true]])
 end)
 """
+LIST = "local list = {} for i = 1, 100 do list[i] = 0 end"
 # The preparation, the operation and its count.
 SCRIPT_WORKLOADS = {
     "Write": ("", "assert(mk.kv.set('k', 1))", 1000),
@@ -333,6 +334,8 @@ SCRIPT_WORKLOADS = {
         5000,
     ),
     "Spawned task": ("", "mk.task.spawn(type, 1):join()", 5000),
+    "Map of 100 items, 4 at a time": (LIST, "mk.task.map(list, 4, type)", 50),
+    "The same with a wait in each call": (LIST, "mk.task.map(list, 4, mk.task.sleep)", 50),
     "Task of a queue": (
         "local q = mk.queue 'q' q:define('k', { run = function() end })",
         "assert(q:wait((assert(q:submit 'k'))))",
