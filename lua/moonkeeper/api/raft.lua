@@ -26,20 +26,29 @@ local function check_ms(ms)
   return math.floor(ms)
 end
 
-local function propose_to_kv(method, machine, cmd, args, opts)
-  return conflicts.note(args, feedback.propose(method, machine, cmd, args, opts))
-end
-
 -- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.
 function raft.propose(machine, cmd, args, opts)
   if type(machine) ~= "string" or type(cmd) ~= "string" then
     error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  local send = machine == "kv" and propose_to_kv or core.request
-  return fence.propose(request_timeout.apply(opts), function(resolved)
-    return send("propose", machine, cmd, args, resolved)
-  end)
+  opts = request_timeout.apply(opts)
+  local send = machine == "kv" and feedback.propose or core.request
+  local result, err
+  if fence.may_apply(opts) then
+    result, err = fence.propose(opts, function(resolved)
+      return send("propose", machine, cmd, args, resolved)
+    end)
+  else
+    result, err = send("propose", machine, cmd, args, opts)
+  end
+  if not err then
+    return result
+  end
+  if machine == "kv" then
+    conflicts.note(args, err)
+  end
+  return nil, err
 end
 
 -- Runs a read-only query of a state machine. Returns its result, or nil and an error.

@@ -47,14 +47,12 @@ local function add_versions(versions, write, key)
   end
 end
 
---- Returns the given results of a command of the key-value store, and remembers the cause of a conflict.
-function conflicts.note(args, ...)
-  local result, err = ...
-  if not result and err and err.code == "conflict" then
+--- Takes the error of a command of the key-value store, and remembers its cause if it is a conflict.
+function conflicts.note(args, err)
+  if err.code == "conflict" then
     required_versions[err] = {}
     add_versions(required_versions[err], args, err.key)
   end
-  return ...
 end
 
 --- Declares that the current task and its descendants handle these items of a backlog.

@@ -105,6 +105,11 @@ local function report_rejection(err)
   return nil, err
 end
 
+--- Returns false if propose() would send these options unchanged. The check is cheaper than that call.
+function fence.may_apply(opts)
+  return opts.fence ~= nil or next(contexts) or core.current_lead() or core.is_in_promotion()
+end
+
 --- Calls send() with the options of a proposal in the form that the node expects, and returns its results.
 --- Does not modify `opts`. Raises an error if the fence is invalid.
 ---@param send fun(opts: table): any, mk.Error?
