@@ -134,7 +134,8 @@ class Declaration:
         notes = [sentence(self.words)] if self.words else []
         for parameter, (type_, words) in self.params.items():
             detail = f" ({code(type_)})" if with_types and re.search(r'[{"]|\bt\.', type_) else ""
-            if words or detail:
+            # The reference explains t.NodeId once, because most methods take one.
+            if words or (detail and not type_.startswith("t.NodeId")):
                 notes.append(sentence([code(parameter) + detail + (f": {words}" if words else "")]))
         paragraphs = notes if with_types else [" ".join(notes)]
         return "<br>\n".join(

@@ -14,7 +14,7 @@ t.it("keeps counting after the leader crashes", function()
   local before = read_count(c)
   t.gt(before, 1, "the count before the crash")
 
-  c:crash(c:wait_leader().id, { host = true })
+  c:crash(c:wait_leader(), { host = true })
   c:wait_leader()
   c:run_for(3000)
   t.gt(read_count(c), before, "the count under the next leader")

@@ -153,6 +153,9 @@ function t.error_matches(fn, pattern, message) end
 ---@field script_memory_bytes integer? Memory limit per app.
 ---@field script_budget_ms integer? CPU time that a task may use without yielding.
 
+---A node's number, its name such as "n1", or the node itself.
+---@alias t.NodeId integer|string|t.Node
+
 ---@class t.Cluster
 ---@field n integer Initial number of members.
 ---@field hosts integer Number of initial members plus spares.
@@ -166,8 +169,8 @@ local Cluster = {}
 ---@return t.Cluster
 function t.cluster(options) end
 
----Returns the node with this number, whether or not it is running.
----@param id integer
+---Returns a node, whether or not it is running.
+---@param id t.NodeId
 ---@return t.Node
 function Cluster:node(id) end
 ---Returns all nodes, including the spares.
@@ -182,37 +185,37 @@ function Cluster:close() end
 ---Starts all stopped nodes, except unused spares, and raises an error on failure. With an ID, starts
 ---only that node and returns any error.
 ---@async
----@param id integer?
+---@param id t.NodeId?
 ---@return true?, mk.Error?
 function Cluster:start(id) end
 ---Starts a node that has stopped or crashed, like `c:start(id)`. Returns an error if the node is
 ---running.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@return true?, mk.Error?
 function Cluster:restart(id) end
 ---Stops a node gracefully, with a leadership transfer.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param opts { wait: boolean? }? With `wait = false`, returns when the shutdown begins.
 function Cluster:stop(id, opts) end
 ---Kills a node's process. Its guardian proves the exit to the peers, which fail over at once. The node
 ---stays down until `c:restart`.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param how { host: boolean?, auto_restart: boolean? }? With `host = true`, the host loses power: unsynced data is lost, and the peers notice only after a timeout. With `auto_restart = true`, the guardian restarts the process.
 function Cluster:crash(id, how) end
 ---Suspends a node's process, like SIGSTOP. Its programs keep running.
 ---@async
----@param id integer
+---@param id t.NodeId
 function Cluster:pause(id) end
 ---Lets a paused node continue.
 ---@async
----@param id integer
+---@param id t.NodeId
 function Cluster:resume(id) end
 ---Erases a node's disk. Raises an error if the node or its guardian is running.
 ---@async
----@param id integer
+---@param id t.NodeId
 function Cluster:wipe(id) end
 
 -- Apps --------------------------------------------------------------------------------------------
@@ -226,7 +229,7 @@ function t.settings(path, values) end
 ---Reloads a node's scripts, like SIGHUP. Changes made through `opts` persist across node restarts. With
 ---`force`, unchanged scripts are restarted too.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param opts { scripts: (string|table)[]?, config: (table|string)?, force: boolean? }? `scripts` and `config` are as in `t.cluster`. `config` alone keeps the scripts.
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
@@ -272,18 +275,18 @@ function Cluster:add_user(name, permissions) end
 ---Drains a node and waits until it can be stopped, like `moonkeeper drain`. After a timeout, the node is still
 ---draining, and the error lists the reasons to wait.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param timeout_ms integer? Default: 60000.
 ---@return true?, mk.Error?
 function Cluster:drain(id, timeout_ms) end
 ---Lets a drained node take work again.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@return table?, mk.Error?
 function Cluster:undrain(id) end
 ---Replaces the labels of a node.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param labels string[]
 ---@return table?, mk.Error?
 function Cluster:set_labels(id, labels) end
@@ -307,34 +310,34 @@ function Cluster:set_labels(id, labels) end
 ---Blocks the traffic from one node to another, in that direction only. As with TCP, data is held until
 ---the link is restored or the connection breaks.
 ---@async
----@param from integer
----@param to integer
+---@param from t.NodeId
+---@param to t.NodeId
 function Cluster:cut(from, to) end
 ---Reverses `c:cut`, or `c:partition` for one direction of one link. An isolated node remains isolated.
 ---@async
----@param from integer
----@param to integer
+---@param from t.NodeId
+---@param to t.NodeId
 function Cluster:mend(from, to) end
 ---Blocks all traffic between a node and the other nodes.
 ---@async
----@param id integer
+---@param id t.NodeId
 function Cluster:isolate(id) end
 ---Reverses `c:isolate`. Links that `c:cut` or `c:partition` has blocked remain blocked.
 ---@async
----@param id integer
+---@param id t.NodeId
 function Cluster:connect(id) end
 ---Returns true if `c:isolate` is in effect for the node.
----@param id integer
+---@param id t.NodeId
 ---@return boolean
 function Cluster:is_isolated(id) end
 ---Returns false if the link between two nodes is cut in either direction.
----@param a integer
----@param b integer
+---@param a t.NodeId
+---@param b t.NodeId
 ---@return boolean
 function Cluster:is_connected(a, b) end
 ---Blocks traffic between groups. A node listed in two groups can communicate with both.
 ---@async
----@param ... integer[] At least two lists of nodes.
+---@param ... t.NodeId[] At least two lists of nodes.
 function Cluster:partition(...) end
 ---Restores all links to their initial state.
 ---@async
@@ -342,16 +345,16 @@ function Cluster:heal() end
 ---Overrides the one-way latency of a link. Each frame is affected with the given probability. A
 ---probability of 0 removes the rule. For each message type, the latest rule applies.
 ---@async
----@param from integer? Default: all nodes.
----@param to integer? Default: all nodes.
+---@param from t.NodeId? Default: all nodes.
+---@param to t.NodeId? Default: all nodes.
 ---@param min_ms number
 ---@param max_ms number?
 ---@param opts { type: t.Message?, probability: number? }? `type` selects the messages (default: all), and `probability` defaults to 1.
 function Cluster:delay(from, to, min_ms, max_ms, opts) end
 ---Discards frames on a link. For each message type, the latest rule applies.
 ---@async
----@param from integer? Default: all nodes.
----@param to integer? Default: all nodes.
+---@param from t.NodeId? Default: all nodes.
+---@param to t.NodeId? Default: all nodes.
 ---@param p number Probability per frame; 0 removes the rule.
 ---@param opts { type: t.Message?, count: integer? }? `type` selects the messages (default: all), and `count` limits the number of discarded frames per link.
 function Cluster:drop(from, to, p, opts) end
@@ -360,18 +363,18 @@ function Cluster:drop(from, to, p, opts) end
 
 ---Skews a node's clock. Simulation only.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param offset_ms integer?
 ---@param ppm integer? Rate error; 200000 makes the clock run 20% fast.
 function Cluster:skew(id, offset_ms, ppm) end
 ---Steps the wall clock, as an administrator or NTP would. Simulation only.
 ---@async
----@param id integer? Default: all nodes.
+---@param id t.NodeId? Default: all nodes.
 ---@param wall_ms integer Unix time.
 function Cluster:set_wall(id, wall_ms) end
 ---Injects a disk fault. Simulation only.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param kind "ok"|"slow"|"stall"|"fsync_fail"|"write_fail"|"read_fail"|"torn"|"lost_names"|"full"|"flip"
 ---@param opts { ms: number?, bytes: integer?, file: string?, offset: integer?, of: "log"|"scripts"|nil }? `of` selects the log disk (the default) or the disk of `mk.fs`. `ms` applies to "slow" and "stall", `bytes` to "full", and `file` and `offset` to "flip".
 function Cluster:disk(id, kind, opts) end
@@ -385,7 +388,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field stderr string? Error output written at startup.
 ---@field stop_ms number? Delay between the stop signal and a clean exit. By default, the signal is fatal.
 ---@field ignores_stop boolean? Ignore all signals except SIGKILL.
----@field node integer? Override the program on this node only.
+---@field node t.NodeId? Override the program on this node only.
 ---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---@class t.Run
@@ -418,13 +421,13 @@ function Cluster:disk(id, kind, opts) end
 ---@async
 ---@param name string
 ---@param behavior (fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?)|t.ProgramOptions|nil
----@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean?, faults: t.FaultName[]? }? Requires a `behavior` function. `node`, `stop_ms`, `ignores_stop` and `faults` are as in `t.ProgramOptions`.
+---@param opts { node: t.NodeId?, stop_ms: number?, ignores_stop: boolean?, faults: t.FaultName[]? }? Requires a `behavior` function. `node`, `stop_ms`, `ignores_stop` and `faults` are as in `t.ProgramOptions`.
 function Cluster:program(name, behavior, opts) end
 ---Allows an account for the `user` option of simulated programs, on all nodes or on one. No account is
 ---allowed initially. `allowed = false` withdraws the permission for programs that have not started.
 ---@async
 ---@param name string
----@param opts { node: integer?, allowed: boolean? }? `node` selects one node.
+---@param opts { node: t.NodeId?, allowed: boolean? }? `node` selects one node.
 function Cluster:allow_user(name, opts) end
 ---Returns the simulated program runs in the order in which they started.
 ---@async
@@ -449,19 +452,19 @@ function Cluster:model_hosts() end
 ---@return integer[]
 function Hosts:holders(name) end
 ---Starts a unit, as an administrator would.
----@param id integer
+---@param id t.NodeId
 ---@param unit string
 function Hosts:start_unit(id, unit) end
 ---Ends a unit at once, as if its process had exited.
----@param id integer
+---@param id t.NodeId
 ---@param unit string
 function Hosts:kill_unit(id, unit) end
 ---Sets whether each start, restart and reload of a unit fails on a node.
----@param id integer
+---@param id t.NodeId
 ---@param is_broken boolean
 function Hosts:set_broken(id, is_broken) end
 ---Sets whether the interfaces of a node have a carrier. Its links to the other nodes are not affected.
----@param id integer
+---@param id t.NodeId
 ---@param is_up boolean
 function Hosts:set_link(id, is_up) end
 
@@ -483,14 +486,14 @@ function Hosts:set_link(id, is_up) end
 ---@field latency_ms number|[number, number]|nil Response time, or { min, max }.
 ---@field failure_rate number? Probability of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
 ---@field down boolean? Refuse all connections.
----@field blocked_nodes integer[]? Nodes that cannot reach the server.
+---@field blocked_nodes t.NodeId[]? Nodes that cannot reach the server.
 ---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
 ---plain HTTP requests from scripts are routed to the test, which accepts only the methods of
 ---`mk.http.route`. Partitions do not affect mock servers.
 ---@param url string
----@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?, faults: t.FaultName[]?}? A table combines `t.HttpResponse` and `t.HttpFailureOptions`. A function is called in a new task for each request that the server processes.
+---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: t.NodeId[]?, faults: t.FaultName[]?}? A table combines `t.HttpResponse` and `t.HttpFailureOptions`. A function is called in a new task for each request that the server processes.
 ---@param opts t.HttpFailureOptions? Requires a `behavior` function.
 function Cluster:http_server(url, behavior, opts) end
 
@@ -548,7 +551,7 @@ function Server:start() end
 
 ---@class t.ServerOptions
 ---@field latency_ms number|[integer, integer]|nil Delay of each reply, or { min, max }. Default: 1.
----@field blocked_nodes integer[]? Nodes that cannot reach the server.
+---@field blocked_nodes t.NodeId[]? Nodes that cannot reach the server.
 ---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---Defines a mock server for `mk.net.tcp` and `mk.net.connect`. Simulation only. Partitions do not
@@ -673,7 +676,7 @@ function Cluster:check_token_order(opts) end
 ---A fault and the action that triggers it. Without a filter, the fault begins after delay_ms.
 ---@class t.Fault: t.ActionFilter
 ---@field fault t.FaultName Fault to inject.
----@field target ("actor"|"leader"|"other"|integer)? Node to hit. Default: the acting node or, without one, the leader.
+---@field target ("actor"|"leader"|"other"|t.NodeId)? Node to hit. Default: the acting node or, without one, the leader.
 ---@field delay_ms number? Time from the action to the fault. Default: 0.
 ---@field for_ms number? Length of the fault. Default: 1000.
 ---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
@@ -729,7 +732,7 @@ function Cluster:explore(opts) end
 ---@field max_outage_ms number? Longest outage while a healthy eligible node has a quorum.
 ---@field max_unreported_ms number? Length of an outage from which `moonkeeper status` must report an error.
 ---@field clear_ms number? With max_unreported_ms, the time for errors to clear after the faults. Default: 60000.
----@field nodes (integer[]|fun(node: t.Node): boolean)? The eligible nodes. Default: all.
+---@field nodes (t.NodeId[]|fun(node: t.Node): boolean)? The eligible nodes. Default: all.
 ---@field stable_ms number? Time for which `working` must return true to end an outage. Default: 1000.
 ---@field poll_ms number? Sampling interval. Default: 100.
 ---@field name string? Name of the work in reports.
@@ -771,12 +774,12 @@ function Cluster:run_until(pred, timeout_ms, message) end
 ---unless a fault precedes it.
 ---@async
 ---@param timeout_ms number? Default: 5000.
----@param opts { among: integer[]? }? `among` lists the nodes to consider.
+---@param opts { among: t.NodeId[]? }? `among` lists the nodes to consider.
 ---@return t.Node
 function Cluster:wait_leader(timeout_ms, opts) end
 ---Returns the leader with the highest term.
 ---@async
----@param opts { among: integer[]? }? `among` lists the nodes to consider.
+---@param opts { among: t.NodeId[]? }? `among` lists the nodes to consider.
 ---@return t.Node?
 function Cluster:leader(opts) end
 
@@ -814,7 +817,7 @@ function Cluster:query(machine, name, args, opts) end
 ---Appends an opaque test entry to the leader's log.
 ---@async
 ---@param bytes string
----@param opts { node: integer?, timeout_ms: number? }? `node` selects the node to ask. Without it, `timeout_ms` limits the wait for a leader (default: 5000).
+---@param opts { node: t.NodeId?, timeout_ms: number? }? `node` selects the node to ask. Without it, `timeout_ms` limits the wait for a leader (default: 5000).
 ---@return integer? index, mk.Error? err, integer? term
 function Cluster:submit(bytes, opts) end
 ---Returns the number of nodes that have applied an entry, and the entry's payload.
@@ -827,19 +830,19 @@ function Cluster:committed(index) end
 
 ---Starts a spare node, adds it as a learner, and promotes it once it has caught up.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param opts { timeout_ms: number?, voter: boolean? }? `timeout_ms` limits each change (default: 5000). `voter = false` skips the promotion.
 ---@return table[]? members, mk.Error?
 function Cluster:add(id, opts) end
 ---Removes a member, and returns the remaining ones.
 ---@async
----@param id integer
+---@param id t.NodeId
 ---@param opts { timeout_ms: number? }? `timeout_ms` defaults to 5000.
 ---@return table[]? members, mk.Error?
 function Cluster:remove(id, opts) end
 ---Transfers the leadership.
 ---@async
----@param id integer? Default: the most up-to-date voter.
+---@param id t.NodeId? Default: the most up-to-date voter.
 ---@param opts { timeout_ms: number? }? `timeout_ms` defaults to 5000.
 ---@return any, mk.Error?
 function Cluster:transfer(id, opts) end
@@ -849,13 +852,13 @@ function Cluster:transfer(id, opts) end
 ---Returns the hook events so far in time order. Each has `time_ms`, `node`, `name`, `term` and its own
 ---fields.
 ---@async
----@param filter { name: string?, node: integer?, since_ms: number? }? Selects events by `name`, by `node`, and from the time `since_ms`.
+---@param filter { name: string?, node: t.NodeId?, since_ms: number? }? Selects events by `name`, by `node`, and from the time `since_ms`.
 ---@return table[]
 function Cluster:events(filter) end
 ---Returns the number and total size of the frames that nodes have sent to each other, including lost
 ---ones.
 ---@async
----@param filter { node: integer?, type: t.Message? }? Selects the sending `node` (default: all) and the `type` (default: "requests").
+---@param filter { node: t.NodeId?, type: t.Message? }? Selects the sending `node` (default: all) and the `type` (default: "requests").
 ---@return integer count, nil err, integer bytes
 function Cluster:rpcs(filter) end
 ---Fails the test if an invariant is violated. In real mode, checking a rule of Raft restarts the nodes.

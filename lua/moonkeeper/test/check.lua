@@ -121,8 +121,53 @@ function check.one_of(method, kind, value, known)
   usage_error(("%s: unknown %s '%s'; %s"):format(method, kind, value, hint))
 end
 
--- Validates and returns the options of a cluster method.
+-- Returns the number of a node that is given as an object or by its name. Returns any other value unchanged.
+function check.node_id(node)
+  if type(node) == "string" then
+    return tonumber(node:match "^n([1-9]%d*)$") or node
+  end
+  if type(node) == "table" and node.cluster then
+    return node.id
+  end
+  return node
+end
+
+-- Likewise, for a list.
+function check.node_ids(nodes)
+  if type(nodes) ~= "table" then
+    return nodes
+  end
+  local ids = {}
+  for key, node in pairs(nodes) do
+    ids[key] = check.node_id(node)
+  end
+  return ids
+end
+
+local NODE_OPTIONS = {
+  node = check.node_id,
+  target = check.node_id,
+  among = check.node_ids,
+  blocked_nodes = check.node_ids,
+  nodes = check.node_ids,
+}
+
+-- Returns a copy of the options in which all nodes are numbers.
+function check.number_nodes(opts)
+  if type(opts) ~= "table" then
+    return opts
+  end
+  local copy = {}
+  for name, value in pairs(opts) do
+    local convert = NODE_OPTIONS[name]
+    copy[name] = convert and convert(value) or value
+  end
+  return copy
+end
+
+-- Validates the options of a cluster method, and returns the result of number_nodes.
 function check.options(method, opts)
+  opts = check.number_nodes(opts)
   local err = names.option_error(opts, OPTIONS[method])
   if err then
     usage_error(method .. ": " .. err)

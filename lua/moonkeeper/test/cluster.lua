@@ -133,9 +133,9 @@ function Cluster:allow_errors(pattern)
   script_errors.allow(self, pattern or "")
 end
 
--- Raises a usage error for an unknown ID, so other methods also call it just to validate one.
+-- Raises a usage error for an unknown node, so other methods also call it just to validate one.
 function Cluster:node(id)
-  local node = self.members[id]
+  local node = self.members[check.node_id(id)]
   if not node then
     usage_error(("unknown node %s; expected 1 to %d"):format(tostring(id), self.hosts))
   end
@@ -150,7 +150,7 @@ end
 -- returns any error.
 function Cluster:start(id)
   if id then
-    return try("cluster_start", self.number, id)
+    return self:restart(id)
   end
   return must("cluster_start", self.number, id)
 end
@@ -265,20 +265,24 @@ local function update_link(c, from, to)
   disturb(c, "cluster_cut", from, to, is_cut(c, from, to))
 end
 
+-- Returns the numbers of both nodes.
 local function check_link(c, from, to)
-  if c:node(from) == c:node(to) then
+  from, to = c:node(from).id, c:node(to).id
+  if from == to then
     usage_error(("cannot link n%d to n%d: they are the same node"):format(from, to))
   end
+  return from, to
 end
 
 local function set_cut(c, from, to, cut)
-  check_link(c, from, to)
+  from, to = check_link(c, from, to)
   c.cuts[name_link(from, to)] = cut or nil
   update_link(c, from, to)
 end
 
 local function set_isolated(c, id, isolated)
-  c.isolated[c:node(id).id] = isolated or nil
+  id = c:node(id).id
+  c.isolated[id] = isolated or nil
   for other = 1, c.hosts do
     if other ~= id then
       update_link(c, id, other)
@@ -309,6 +313,7 @@ function Cluster:is_isolated(id)
 end
 
 function Cluster:is_connected(a, b)
+  a, b = self:node(a).id, self:node(b).id
   return a == b or not (is_cut(self, a, b) or is_cut(self, b, a))
 end
 
@@ -316,13 +321,14 @@ end
 local function check_groups(c, ...)
   local groups = { ... }
   for i = 1, math.max(2, select("#", ...)) do
-    if type(groups[i]) ~= "table" then
+    if type(groups[i]) ~= "table" or getmetatable(groups[i]) == Node then
       usage_error(
         ("partition(group, group, ...): expected a list of nodes such as {1, 2}, got %s"):format(
           tostring(groups[i])
         )
       )
     end
+    groups[i] = check.node_ids(groups[i])
     for _, id in ipairs(groups[i]) do
       c:node(id)
     end
@@ -364,12 +370,8 @@ local function each_link(c, from, to, fn)
   if from and to then
     check_link(c, from, to)
   end
-  if from then
-    c:node(from)
-  end
-  if to then
-    c:node(to)
-  end
+  from = from and c:node(from).id
+  to = to and c:node(to).id
   for f = from or 1, from or c.hosts do
     for t = to or 1, to or c.hosts do
       if f ~= t then

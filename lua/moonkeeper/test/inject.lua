@@ -97,7 +97,7 @@ end
 
 local function find_target_error(c, fault, kind)
   if not is_target(c, fault.target) then
-    return 'target must be "actor", "leader", "other" or a node number'
+    return 'target must be "actor", "leader", "other" or a node'
   end
   if kind.hits_all and fault.target then
     return fault.fault .. " affects all nodes, and accepts no target"
@@ -399,7 +399,7 @@ function inject.inject(c, fault)
     apps.check_settings(c, "inject", fault.settings)
     fault.mock = c.mock_names[fault.mock] or fault.mock
   end
-  return inject.arm(c, fault)
+  return inject.arm(c, check.number_nodes(fault))
 end
 
 function inject.wait_action(c, filter, timeout_ms)

@@ -427,7 +427,7 @@ local function to_predicate(c, nodes)
   end
   local is_list = type(nodes) == "table" and #nodes > 0
   if nodes ~= nil and not is_list then
-    expect.usage_error "monitor: nodes must be a list of node numbers or a function"
+    expect.usage_error "monitor: nodes must be a list of nodes or a function"
   end
   for _, id in ipairs(nodes or {}) do
     c:node(id) -- This raises an error for an unknown node.
