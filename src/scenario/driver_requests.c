@@ -21,6 +21,7 @@ static const struct {
     {"message_types", action_message_types, FREE},
     {"mock_calls", action_mock_calls, FREE},
     {"locate_source", action_locate_source, FREE},
+    {"real_path", action_real_path, FREE},
     {"list_lua_files", action_list_lua_files, FREE},
     {"read_settings", action_read_settings, FREE},
     {"read_source", action_read_source, FREE},

@@ -13,6 +13,7 @@ local bundle = {}
 ---@class bundle.FileSystem
 ---@field read fun(path: string): string?, string? Returns the contents, or nil and a message.
 ---@field list fun(path: string): string[]? Returns the Lua files below a directory; nil for other paths.
+---@field real_path fun(path: string): string? Returns the absolute path without symbolic links.
 
 local function raise(format, ...)
   error(format:format(...), 0)
@@ -31,6 +32,28 @@ local function collect_script(fs, script)
   return main, dependencies.collect(fs, directory, main, read(fs, script))
 end
 
+--- Returns the name of the app in a directory whose path has no trailing slash.
+---@param fs bundle.FileSystem
+function bundle.name_directory(fs, directory)
+  local name = directory:match "[^/]*$"
+  if name == "." or name == ".." then
+    name = (fs.real_path(directory) or ""):match "[^/]*$"
+  end
+  return (name:gsub("[^%w_.-]", "_"))
+end
+
+--- Returns the file name of a directory's main script, or nil and a message.
+---@param fs bundle.FileSystem
+function bundle.find_main(fs, directory, name)
+  for _, main in ipairs { "init.lua", "main.lua", name .. ".lua" } do
+    if fs.read(directory .. "/" .. main) then
+      return main
+    end
+  end
+  local message = "%s contains no main script; name it init.lua, main.lua or %s.lua"
+  return nil, message:format(directory, name)
+end
+
 local function collect_directory(fs, directory, paths, name)
   local files = {}
   for _, path in ipairs(paths) do
@@ -39,12 +62,11 @@ local function collect_directory(fs, directory, paths, name)
       files[path] = read(fs, directory .. "/" .. path)
     end
   end
-  for _, main in ipairs { "init.lua", "main.lua", name .. ".lua" } do
-    if files[main] then
-      return main, files
-    end
+  local main, message = bundle.find_main(fs, directory, name)
+  if not main then
+    raise("%s", message)
   end
-  raise("%s contains no main script; name it init.lua, main.lua or %s.lua", directory, name)
+  return main, files
 end
 
 --- Reads an app from one of three sources: a script and its dependencies, a directory, or "bundled:NAME".

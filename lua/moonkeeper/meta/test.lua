@@ -112,8 +112,8 @@ function t.error_matches(fn, pattern, message) end
 -- Clusters ----------------------------------------------------------------------------------------
 
 ---@class t.Script
----@field script string File name or "bundled:NAME".
----@field name string? App name. Default: the file name without .lua.
+---@field script string A script, a directory or "bundled:NAME".
+---@field name string? App name. Default: that of the directory, or of the file without .lua.
 ---@field config (table|string)? App settings, or the name of their file. Default: the cluster's `config`.
 ---@field lua_path string? Additional module search path, such as "lib/?.lua;lib/?/init.lua".
 
@@ -138,7 +138,7 @@ function t.error_matches(fn, pattern, message) end
 ---@field event_history boolean? Keep the event history. Default: false, unlike in a node's configuration.
 ---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }? Same as in a node's configuration.
 ---@field limits t.Limits? Resource limits of each node.
----@field scripts (string|t.Script)[]? Scripts to run on every node.
+---@field scripts (string|t.Script)[]? Local apps of every node.
 ---@field config (table|string)? Settings of the scripts that have none of their own, or the name of their file.
 ---@field logs table<integer, integer[]>? Initial log of each node, as a list of entry terms.
 
@@ -242,10 +242,11 @@ function Cluster:allow_errors(pattern) end
 ---a quorum, and tries again if the version is rolled back during a fault of c:explore.
 ---A node that is down loads the version when it returns.
 ---@async
----@param name string
+---@param name string Can be omitted, as in `c:deploy(source, opts)`. Default: as in `t.Script`.
 ---@param source string A script, a directory or "bundled:NAME".
 ---@param opts { config: (table|string)?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings or names their file (default: none), and `trial_ms` is the length of the trial period.
 ---@return integer?, mk.Error?
+---@overload async fun(self: t.Cluster, source: string, opts: table?): integer?, mk.Error?
 function Cluster:deploy(name, source, opts) end
 ---Waits for the latest rollout of an app to end, and returns the same results as c:deploy().
 ---@async

@@ -45,7 +45,11 @@ function fs.list(path)
   return paths
 end
 
--- ---- options of local apps ----------------------------------------------------------------------
+function fs.real_path(path)
+  return (core.request("real_path", path))
+end
+
+-- ---- sources ------------------------------------------------------------------------------------
 
 local function copy(fields)
   local result = {}
@@ -57,9 +61,6 @@ end
 
 -- Returns the path at which the driver finds a source, which may be next to the test file.
 local function locate(path)
-  if type(path) ~= "string" then
-    return path
-  end
   local located, err = core.request("locate_source", path)
   if not located then
     expect.usage_error(err.message)
@@ -67,16 +68,67 @@ local function locate(path)
   return located
 end
 
-local function locate_script(script)
-  if type(script) ~= "table" then
-    return locate(script)
+-- Returns the name that a node gives to an unnamed app, such as "pay" for "apps/pay.lua".
+local function derive_app_name(script)
+  local file = script:match "[^/:]*$"
+  local stem = file:gsub("(.)%.[^.]*$", "%1")
+  return (stem:gsub("[^%w_.-]", "_"))
+end
+
+local function is_directory(path)
+  return path ~= "" and fs.real_path(path .. "/") ~= nil
+end
+
+---@class test.Source
+---@field path string The script or directory, as the driver finds it.
+---@field name string The name of the app.
+---@field script string? The main script, if there is one.
+---@field problem string? Otherwise, the message for that.
+
+---@return test.Source
+local function inspect_directory(path, name)
+  local directory = path:gsub("/+$", "")
+  name = name or bundle.name_directory(fs, directory)
+  local main, problem = bundle.find_main(fs, directory, name)
+  return { path = path, name = name, script = main and directory .. "/" .. main, problem = problem }
+end
+
+-- Finds a script or a directory. Without `name`, the app has the same name as under `moonkeeper dev`.
+---@return test.Source
+local function locate_app(origin, name)
+  local path = locate(origin)
+  if not is_directory(path) then
+    return { path = path, name = name or derive_app_name(path), script = path }
   end
+  local source = inspect_directory(path, name)
+  -- "." exists in both places. It means the test's directory if the working directory has no app.
+  local nearby = (core.config().path:match "^.*/" or "") .. origin
+  if not source.script and not origin:find "^/" and is_directory(nearby) then
+    return inspect_directory(nearby, name)
+  end
+  return source
+end
+
+-- ---- options of local apps ----------------------------------------------------------------------
+
+-- Returns an item of the option `scripts` as a table that names the main script.
+local function locate_script(script)
+  if type(script) == "string" then
+    script = { script = script }
+  end
+  if type(script) ~= "table" or type(script.script) ~= "string" then
+    return script
+  end
+  local source = locate_app(script.script, script.name and tostring(script.name))
   local located = copy(script)
-  located.script = locate(script.script)
+  if source.script ~= source.path then
+    located.name = script.name or source.name -- The driver would name the app after its main script.
+  end
+  located.script = source.script or expect.usage_error(source.problem)
   -- If the script was found next to the test file, its modules are also looked for there.
-  if located.script ~= script.script and type(script.lua_path) == "string" then
+  if source.path ~= script.script and type(script.lua_path) == "string" then
     -- If "a.lua" was found as "tests/a.lua", then "lib/?.lua" becomes "lib/?.lua;tests/lib/?.lua".
-    local directory = located.script:sub(1, -#script.script - 1)
+    local directory = source.path:sub(1, -#script.script - 1)
     located.lua_path = script.lua_path:gsub("[^;]+", function(template)
       if not template:find "^/" then
         return template .. ";" .. directory .. template
@@ -198,16 +250,15 @@ local function is_explored(entry)
 end
 
 -- Returns a test.Deployment and the arguments of its command, or raises a usage error.
-local function prepare_deployment(name, origin, opts)
+local function prepare_deployment(source, origin, opts)
   local config = app_settings.from_option(opts.config) or {}
   if type(config) ~= "table" then
     expect.usage_error "deploy: config must be a table or the name of a settings file"
   end
-  local path = locate(origin)
   local deployment = { origin = origin, trial_ms = opts.trial_ms }
   local ok, args = pcall(function()
-    deployment.bundle = bundle.collect(fs, name, path, config)
-    return build_args(name, deployment)
+    deployment.bundle = bundle.collect(fs, source.name, source.path, config)
+    return build_args(source.name, deployment)
   end)
   if not ok then
     expect.usage_error("deploy: " .. tostring(args))
@@ -231,11 +282,16 @@ local function roll_out_despite_faults(c, args, opts)
 end
 
 function apps.deploy(c, name, origin, opts)
-  if type(name) ~= "string" or type(origin) ~= "string" then
+  if type(origin) ~= "string" and opts == nil then
+    name, origin, opts = nil, name, origin
+  end
+  if type(name or "") ~= "string" or type(origin) ~= "string" then
     expect.usage_error "deploy(name, source, opts): name and source must be strings"
   end
   opts = check.options("deploy", opts) or {}
-  local deployment, args = prepare_deployment(name, origin, opts)
+  local source = locate_app(origin, name)
+  name = source.name
+  local deployment, args = prepare_deployment(source, origin, opts)
   -- A fault must not deploy the previous version over this one.
   local previous = c.deployed[name]
   c.deployed[name] = nil
@@ -299,18 +355,11 @@ function apps.redeploy(c, node)
   end)
 end
 
--- Returns the name that a node gives to an unnamed app, such as "pay" for "apps/pay.lua".
-local function derive_app_name(script)
-  local file = script:match "[^/:]*$"
-  local stem = file:gsub("(.)%.[^.]*$", "%1")
-  return (stem:gsub("[^%w_.-]", "_"))
-end
-
 -- Returns a node's local apps in the table form of the option `scripts`, with their names and settings.
 local function list_local_apps(node)
   local list = {}
   for i, script in ipairs(node.apps.scripts or {}) do
-    local app = type(script) == "table" and copy(script) or { script = script }
+    local app = copy(script)
     app.name = app.name or derive_app_name(app.script)
     app.config = app.config or node.apps.config or {}
     list[i] = app

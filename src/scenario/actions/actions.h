@@ -86,6 +86,7 @@ void action_trace(struct test_request *a);
 void action_locate_source(struct test_request *a);
 void action_list_lua_files(struct test_request *a);
 void action_read_settings(struct test_request *a);
+void action_real_path(struct test_request *a);
 void action_read_source(struct test_request *a);
 void action_read_users_machine(struct test_request *a);
 void action_prepare_deploy(struct test_request *a);

@@ -1,6 +1,7 @@
 /* Actions that support c:deploy(). Paths are relative to the working directory. */
 #include <limits.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 
@@ -70,6 +71,20 @@ void action_locate_source(struct test_request *a)
     write_text(&out, path);
     test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
+}
+
+/* real_path [path] -> the absolute path without symbolic links, or nil if it does not exist */
+void action_real_path(struct test_request *a)
+{
+    char path[PATH_MAX], resolved[PATH_MAX];
+    test_request_next_text(a, path, sizeof path);
+    if (realpath(path, resolved) == NULL) {
+        test_request_reply_nil(a);
+        return;
+    }
+    struct buffer out = {0};
+    write_text(&out, resolved);
+    test_request_reply_buffer(a, &out);
 }
 
 /* list_lua_files [directory] -> relative paths */

@@ -99,6 +99,45 @@ class Scenarios(InDirectory):
         )
         self.expect(0, ["test", "p"], "1 passed")
 
+    def test_app_in_a_directory_has_the_same_name_as_under_dev(self):
+        scenario = """local function check(c, name)
+          c:run_until(function() return c:node(1):call(name, "part") == "mine" end, 5000)
+        end
+        for _, source in ipairs { "..", "../../my shop/" } do
+          t.it("local", function()
+            local scripts = { source, { script = source, name = "other" } }
+            local c <close> = t.cluster { n = 1, scripts = scripts }
+            c:start()
+            check(c, "my_shop")
+            check(c, "other")
+          end)
+          t.it("deployed", function()
+            local c <close> = t.cluster { n = 1 }
+            c:start()
+            t.ok(c:deploy(source, { trial_ms = 100 }))
+            check(c, "my_shop")
+            t.ok(c:deploy "../main.lua")
+            check(c, "main")
+          end)
+        end"""
+        app = """local part = require "part"
+        require("moonkeeper").command("part", function() return part end, { help = "a" })"""
+        self.write(
+            {
+                "outer/my shop/main.lua": app,
+                "outer/my shop/part.lua": 'return "mine"',
+                "outer/my shop/tests/a_test.lua": HEAD + scenario,
+            }
+        )
+        for directory in "outer", "my shop", "tests":
+            os.chdir(directory)
+            self.expect(0, ["test", "."], "4 passed")
+
+    def test_directory_in_scripts_needs_a_main_script(self):
+        scenario = 't.it("a", function() t.cluster { scripts = { "." } } end)'
+        self.write({"p/a_test.lua": HEAD + scenario})
+        self.expect(1, ["test", "p"], "a_test.lua:2: p/. contains no main script", "or p.lua")
+
     def test_scenario_with_a_broken_or_computed_helper_is_not_skipped(self):
         computed = 'local t = require(("moonkeeper.%s"):format "test")\n'
         app = '#!/usr/bin/env lua\n-- require "moonkeeper.test"\n-- t.it("a")\n' + NOT_A_TEST

@@ -467,7 +467,7 @@ t.it("a cluster rejects invalid arguments, and returns errors if no node is runn
   t.match(select(2, pcall(c.wait_leader, c, 10)).message, "no leader within 10 ms\n  n1: ")
   t.match(select(2, pcall(c.allow_errors, c, 7)), "pattern must be a string")
   t.match(select(2, pcall(node.query, node, "kv")), "must be strings")
-  t.match(select(2, pcall(c.deploy, c, "name")), "must be strings")
+  t.match(select(2, pcall(c.deploy, c, "name", 7, {})), "must be strings")
   t.match(select(2, pcall(c.program, c, "a", {}, {})), "third argument")
   for _, call in ipairs {
     { "the same node", "delay", 1, 1, 5 },

@@ -11,7 +11,7 @@ local FILE_BYTES_MAX = 16 << 20
 local check = {}
 
 ---@type bundle.FileSystem The files of this host.
-local fs = { list = cli.list_lua_files }
+local fs = { list = cli.list_lua_files, real_path = cli.real_path }
 check.fs = fs
 
 -- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
@@ -46,20 +46,12 @@ function check.note_missing_modules(name, app)
   end
 end
 
-local function derive_app_name(directory)
-  local name = directory:match "[^/]*$"
-  if name == "." or name == ".." then
-    name = (cli.real_path(directory) or ""):match "[^/]*$"
-  end
-  return (name:gsub("[^%w_.-]", "_"))
-end
-
 --- Reads the app in a directory, for src/cli/dev/app_source.c. Unlike a bundle, the result has the paths of
 --- this host.
 ---@return { name: string, script: string, files: table<string, string> }
 function check.read_directory(path)
   local directory = path:gsub("/+$", "")
-  local name = derive_app_name(directory)
+  local name = bundle.name_directory(fs, directory)
   local app = bundle.collect(fs, name, path)
   check.note_missing_modules(name, app)
   local files = {}
