@@ -244,7 +244,7 @@ function Cluster:allow_errors(pattern) end
 ---@async
 ---@param name string Can be omitted, as in `c:deploy(source, opts)`. Default: as in `t.Script`.
 ---@param source string A script, a directory or "bundled:NAME".
----@param opts { config: (table|string)?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings or names their file (default: none), and `trial_ms` is the length of the trial period.
+---@param opts { config: (table|string)?, replace: table<string, string>?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings or names their file (default: none), `replace` maps paths within the app to the files that take their place, and `trial_ms` is the length of the trial period.
 ---@return integer?, mk.Error?
 ---@overload async fun(self: t.Cluster, source: string, opts: table?): integer?, mk.Error?
 function Cluster:deploy(name, source, opts) end

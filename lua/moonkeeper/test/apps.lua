@@ -249,21 +249,35 @@ local function is_explored(entry)
   return entry.is_explored
 end
 
+-- Implements the option `replace` of c:deploy.
+local function replace_files(files, name, replacements)
+  for _, path in ipairs(names.sorted_keys(replacements)) do
+    local key = name .. "/" .. path
+    check.one_of("deploy: replace", "file", key, names.sorted_keys(files))
+    local text, message = fs.read(locate(tostring(replacements[path])))
+    files[key] = text or expect.usage_error("deploy: replace: " .. message)
+  end
+end
+
+-- Returns the result of fn(...), and turns its error into a usage error.
+local function call_or_fail(fn, ...)
+  local ok, result = pcall(fn, ...)
+  if not ok then
+    expect.usage_error("deploy: " .. tostring(result))
+  end
+  return result
+end
+
 -- Returns a test.Deployment and the arguments of its command, or raises a usage error.
 local function prepare_deployment(source, origin, opts)
   local config = app_settings.from_option(opts.config) or {}
   if type(config) ~= "table" then
     expect.usage_error "deploy: config must be a table or the name of a settings file"
   end
-  local deployment = { origin = origin, trial_ms = opts.trial_ms }
-  local ok, args = pcall(function()
-    deployment.bundle = bundle.collect(fs, source.name, source.path, config)
-    return build_args(source.name, deployment)
-  end)
-  if not ok then
-    expect.usage_error("deploy: " .. tostring(args))
-  end
-  return deployment, args
+  local contents = call_or_fail(bundle.collect, fs, source.name, source.path, config)
+  replace_files(contents.files, source.name, opts.replace or {})
+  local deployment = { origin = origin, bundle = contents, trial_ms = opts.trial_ms }
+  return deployment, call_or_fail(build_args, source.name, deployment)
 end
 
 -- A fault of c:explore can make a correct version fail its trial. Like an operator, the test then tries again

@@ -47,7 +47,7 @@ local OPTIONS = {
   tcp_server = { latency_ms = true, blocked_nodes = "table" },
   udp_server = { latency_ms = true, blocked_nodes = "table" },
   reload = { scripts = "table", config = true, force = "boolean" },
-  deploy = { config = true, trial_ms = "number", wait = "boolean" },
+  deploy = { config = true, replace = "table", trial_ms = "number", wait = "boolean" },
   explore = {
     for_ms = "number",
     faults = "table",

@@ -138,6 +138,30 @@ class Scenarios(InDirectory):
         self.write({"p/a_test.lua": HEAD + scenario})
         self.expect(1, ["test", "p"], "a_test.lua:2: p/. contains no main script", "or p.lua")
 
+    def test_deployment_can_replace_a_module(self):
+        scenario = """t.it("a", function()
+          local c <close> = t.cluster { n = 1 }
+          c:start()
+          local function deploy(source, path, file)
+            return c:deploy(source, { replace = { [path] = file } })
+          end
+          t.ok(deploy("../shop", "lib/dns.lua", "fake.lua"))
+          t.ok(deploy("../shop/main.lua", "lib/dns.lua", "fake.lua"))
+          t.error_matches(function() deploy("../shop", "lib/dsn.lua", "fake.lua") end,
+            "unknown file 'shop/lib/dsn.lua'; did you mean 'shop/lib/dns.lua'")
+          t.error_matches(function() deploy("../shop", "lib/dns.lua", "absent.lua") end,
+            "cannot open absent.lua")
+        end)"""
+        self.write(
+            {
+                "shop/main.lua": 'assert(require "lib.dns" == "fake")',
+                "shop/lib/dns.lua": 'return "real"',
+                "tests/fake.lua": 'return "fake"',
+                "tests/a_test.lua": HEAD + scenario,
+            }
+        )
+        self.expect(0, ["test", "tests"], "1 passed")
+
     def test_scenario_with_a_broken_or_computed_helper_is_not_skipped(self):
         computed = 'local t = require(("moonkeeper.%s"):format "test")\n'
         app = '#!/usr/bin/env lua\n-- require "moonkeeper.test"\n-- t.it("a")\n' + NOT_A_TEST
