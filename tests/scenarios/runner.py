@@ -361,6 +361,22 @@ class Failures(Runner):
             output = self.assert_fails(body + "c:run_for(3000) t.fail 'late'", "late")
             self.assertNotIn("reads the wall clock", output)
 
+    def test_repeated_error_is_printed_once_with_a_count_and_its_frames(self):
+        script = """local mk, count = require "moonkeeper", 0
+        local function fail() count = count + 1 error("order " .. count, 2) end
+        mk.timer.every(1000, function() fail() end)
+        mk.timer.every(1000, function() fail() end)
+        mk.timer.every(3000, function() mk.log.info "tick" end)"""
+        self.file(script, "app.lua")
+        body = "local c = t.cluster { n = 2, scripts = { 'app.lua' } } c:start() c:run_for(6500)"
+        events = self.assert_fails(body, "uncaught error").partition("recent events")[2]
+        for line in 3, 4:
+            self.assertEqual(len(re.findall(rf'app.lua:{line}: order \d+"\n', events)), 1, events)
+            self.assertRegex(events, rf"\n +/.*/app.lua:2: in .*\n +/.*/app.lua:{line}: in ")
+        self.assertEqual(events.count("(12 times until 6."), 2, events)
+        self.assertEqual(events.count("tick"), 4, events)
+        self.assertNotIn("\\n", events)
+
     def test_background_task_error_fails_the_test(self):
         self.assert_fails(
             "require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"
