@@ -295,6 +295,9 @@ void report_case(const struct suite *s, const struct suite_case *c,
         buffer_add_format(out, ", trace hash %016" PRIx64, c->trace_hash);
     }
     buffer_add_format(out, "%s\n", color_code(style, PLAIN));
+    if (style->shows_output) {
+        add_indented(out, INDENT, buffer_bytes(&c->first_result.log));
+    }
     add_indented(out, INDENT, buffer_bytes(&c->notes));
 }
 

@@ -9,6 +9,7 @@ struct report_style {
     bool real;
     uint32_t timeout_scale; /* timeout multiplier; 0 for none */
     bool hashes;            /* print trace hashes */
+    bool shows_output;      /* also print the output of tests that pass */
     const char *program;    /* shell-quoted executable name for rerun commands */
 };
 

@@ -64,7 +64,7 @@ struct scenario_result {
     struct buffer where;      /* "file.lua:12", or empty */
     struct buffer trace;      /* Lua's traceback; may be empty */
     struct buffer timeline;   /* FAILED: recent events */
-    struct buffer log;        /* FAILED: test output */
+    struct buffer log;        /* test output */
     struct buffer coverage;   /* input for line_coverage_merge() */
     struct buffer recordings; /* output of recording_write() for each cluster */
     struct buffer faults;     /* a line of text for each aimed fault */

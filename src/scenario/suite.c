@@ -250,7 +250,7 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     switch (result.outcome) {
     case SCENARIO_PASSED:
         c->passed++;
-        if (run.records && number == 0) {
+        if (number == 0) {
             c->first_result = result;
             result = (struct scenario_result){0};
         }

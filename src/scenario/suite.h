@@ -44,7 +44,7 @@ struct suite_case {
     /* The result of the lowest failing seed, or the distinct failures that a search found. */
     struct scenario_result *failures;
     uint32_t failures_count;
-    struct scenario_result first_result; /* first seed's result, if it passed and was recorded */
+    struct scenario_result first_result; /* first seed's result, if it passed */
     struct buffer skip_reason;
     struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
     uint64_t exploration_seed;

@@ -377,6 +377,12 @@ class Failures(Runner):
         self.assertEqual(events.count("tick"), 4, events)
         self.assertNotIn("\\n", events)
 
+    def test_output_of_a_passing_test_is_shown_on_request(self):
+        text = HEAD + 't.it("prints", function() print "hello" end, { seeds = 3 })\n'
+        self.assertNotIn("hello", self.run_text(text).stdout)
+        self.assertEqual(self.run_text(text, "--show-output").stdout.count("hello"), 1)
+        self.assert_usage_error("--format", self.file(text), "--show-output", "--format", "tap")
+
     def test_background_task_error_fails_the_test(self):
         self.assert_fails(
             "require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"

@@ -28,7 +28,7 @@ struct test {
     const char *coverage_path, *report_path;
     const char *filter, *filter_out; /* the last values, which may come from the environment */
     bool coverage, coverage_builtin;
-    bool list;
+    bool list, shows_output;
     bool shows_progress;      /* the terminal displays a progress line */
     uint64_t progress_due_us; /* time of the next progress line in a log; 0 before a search */
     uint64_t seed;
@@ -370,12 +370,16 @@ static int run_command(struct test *t, int count, char **argv)
     if (t->options.schedule != NULL && t->options.real) {
         return cli_usage_error(cli, "--schedule works only in simulation; remove --real");
     }
+    if (t->shows_output && t->format != FORMAT_TEXT) {
+        return cli_usage_error(cli, "--show-output cannot be combined with --format");
+    }
     t->options.records = t->report_path != NULL;
     t->options.tmp_dir = getenv("TMPDIR");
     t->style = (struct report_style){.color = cli->color,
                                      .real = t->options.real,
                                      .timeout_scale = t->options.timeout_scale,
                                      .hashes = t->options.trace != NULL,
+                                     .shows_output = t->shows_output,
                                      .program = cli->program};
     return load_and_run(t, count, argv);
 }
@@ -395,6 +399,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
          &t.filter, NULL},
         {"filter-out", 0, "TEXT", "omit tests whose name contains TEXT; can be repeated",
          &t.filter_out, NULL},
+        {"show-output", 0, NULL, "show what a passing test prints with its first seed", NULL,
+         &t.shows_output},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
          NULL},
         {"report", 0, "FILE", "write an HTML page with a timeline of each node", &t.report_path,
