@@ -33,6 +33,7 @@ struct dev {
     bool stopping;
     int exit_code;
     uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time; 0 if running */
+    bool is_down[LOCAL_NODES_MAX];           /* not restarted until the user types "start" */
 };
 
 static void on_line(void *ctx, unsigned node, const char *text)
@@ -59,7 +60,7 @@ static void on_line(void *ctx, unsigned node, const char *text)
 static void on_node_exit(void *ctx, unsigned node, int exit_status)
 {
     struct dev *d = ctx;
-    if (d->stopping) {
+    if (d->stopping || d->is_down[node]) {
         return;
     }
     const char *id = local_cluster_id(d->cluster, node);
@@ -87,39 +88,82 @@ static void on_token(void *ctx, const char *token)
             token);
 }
 
-/* Handles console input: "kill" kills the leader, "kill n2" kills the named node, and "reset"
- * starts again with empty data. */
-static void on_input(void *ctx, const char *text)
-{
-    struct dev *d = ctx;
-    char id[16] = "";
-    unsigned followers, node = local_cluster_size(d->cluster);
-    bool is_kill = strncmp(text, "kill", 4) == 0 && (text[4] == 0 || text[4] == ' ');
-    if (is_kill) {
-        sscanf(text + 4, " %15s", id);
-        node = id[0] == 0 ? local_cluster_leader(d->cluster, &followers)
-                          : local_cluster_find(d->cluster, id);
-    }
-    if (node < local_cluster_size(d->cluster) && local_cluster_is_running(d->cluster, node)) {
-        fprintf(stderr, "moonkeeper dev: sending SIGKILL to %s\n",
-                local_cluster_id(d->cluster, node));
-        local_cluster_kill(d->cluster, node, false);
-    } else if (is_kill) {
-        fprintf(stderr, "moonkeeper dev: %s is running\n",
-                id[0] != 0 ? "no such node" : "no leader");
-    } else if (strcmp(text, "reset") == 0) {
-        d->should_reset = true;
-    } else if (text[0] != 0) {
-        fprintf(stderr, "moonkeeper dev: type kill, kill n2 or reset\n");
-    }
-}
-
 static void start_node(struct dev *d, unsigned node)
 {
     struct errmsg errmsg = {""};
     d->restart_at_us[node] = 0;
+    d->is_down[node] = false;
     if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
         d->exit_code = cli_fail(d->cli, ERR_IO, errmsg.text, NULL);
+    }
+}
+
+/* Carries out "kill", "down" or "pause". An empty ID selects the leader. */
+static void begin_fault(struct dev *d, const char *command, const char *id)
+{
+    struct local_cluster *c = d->cluster;
+    unsigned followers;
+    unsigned node = id[0] == 0 ? local_cluster_leader(c, &followers) : local_cluster_find(c, id);
+    if (node == local_cluster_size(c) || !local_cluster_is_running(c, node)) {
+        fprintf(stderr, "moonkeeper dev: %s is running\n",
+                id[0] != 0 ? "no such node" : "no leader");
+        return;
+    }
+    id = local_cluster_id(c, node);
+    if (strcmp(command, "kill") == 0) {
+        fprintf(stderr, "moonkeeper dev: sending SIGKILL to %s\n", id);
+        local_cluster_kill(c, node, false);
+    } else if (strcmp(command, "down") == 0) {
+        fprintf(stderr, "moonkeeper dev: %s is down until you type \"start\"\n", id);
+        d->is_down[node] = true;
+        local_cluster_kill(c, node, true);
+    } else {
+        fprintf(stderr, "moonkeeper dev: %s is paused until you type \"resume\"\n", id);
+        local_cluster_pause(c, node, true);
+    }
+}
+
+/* Carries out "start" or "resume". An empty ID selects all nodes. */
+static void end_fault(struct dev *d, const char *command, const char *id)
+{
+    struct local_cluster *c = d->cluster;
+    const unsigned named = local_cluster_find(c, id);
+    if (id[0] != 0 && named == local_cluster_size(c)) {
+        fprintf(stderr, "moonkeeper dev: there is no such node\n");
+        return;
+    }
+    for (unsigned node = 0; node < local_cluster_size(c); node++) {
+        if (id[0] != 0 && node != named) {
+            continue;
+        }
+        if (strcmp(command, "resume") == 0) {
+            local_cluster_pause(c, node, false);
+        } else if (local_cluster_is_running(c, node)) {
+            d->is_down[node] = false; /* If it is still exiting, on_node_exit() restarts it. */
+        } else {
+            start_node(d, node);
+        }
+    }
+}
+
+static void on_input(void *ctx, const char *text)
+{
+    struct dev *d = ctx;
+    char command[16] = "", id[16] = "";
+    /* A node that was paused or started during a shutdown would never exit. */
+    if (d->stopping || sscanf(text, "%15s %15s", command, id) < 1) {
+        return;
+    }
+    if (strcmp(command, "kill") == 0 || strcmp(command, "down") == 0 ||
+        strcmp(command, "pause") == 0) {
+        begin_fault(d, command, id);
+    } else if (strcmp(command, "start") == 0 || strcmp(command, "resume") == 0) {
+        end_fault(d, command, id);
+    } else if (strcmp(text, "reset") == 0) {
+        d->should_reset = true;
+    } else {
+        fprintf(stderr, "moonkeeper dev: type reset, or kill, down, start, pause or resume and "
+                        "optionally a node\n");
     }
 }
 
@@ -159,15 +203,17 @@ static void print_banner(const struct dev *d, const struct local_options *o)
     if (strcmp(client, "127.0.0.1:7117") != 0) {
         snprintf(flag, sizeof flag, " -e %s", client);
     }
-    printf(
-        "\n"
-        "In another terminal:\n"
-        "  %s status%s\n"
-        "  %s kv set greeting hello%s\n"
-        "  %s kv get greeting%s\n"
-        "and in a browser: http://%s\n"
-        "Type \"kill\" to kill the leader or \"kill n2\" to kill n2. Ctrl-C stops all nodes.\n\n",
-        program, flag, program, flag, program, flag, local_cluster_http(c, 0));
+    printf("\n"
+           "In another terminal:\n"
+           "  %s status%s\n"
+           "  %s kv set greeting hello%s\n"
+           "  %s kv get greeting%s\n"
+           "and in a browser: http://%s\n"
+           "Type \"kill\" to kill the leader or \"kill n2\" to kill n2. Likewise, \"down\" fails a "
+           "host\n"
+           "until \"start\", and \"pause\" suspends a node until \"resume\". Ctrl-C stops all "
+           "nodes.\n\n",
+           program, flag, program, flag, program, flag, local_cluster_http(c, 0));
     fflush(stdout);
 }
 
@@ -320,6 +366,9 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
             "addresses and data_dir of a node configuration are ignored.\n\n"
             "An app in DIR has the NAME of that directory. Its main script is init.lua, main.lua "
             "or NAME.lua.\n\n"
+            "Type \"kill\" to crash the leader, which restarts at once. \"down\" imitates the "
+            "failure of its host until you type \"start\", and \"pause\" suspends it until you "
+            "type \"resume\". To select another node, add its ID, as in \"down n2\".\n\n"
             "Type \"reset\" to start again with empty data, for example after editing a state "
             "machine without changing its version.",
         .flags = flags,

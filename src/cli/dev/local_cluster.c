@@ -362,6 +362,15 @@ void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
     }
 }
 
+void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused)
+{
+    const struct child *guardian = c->nodes[node].guardian;
+    pid_t child = guardian != NULL ? process_first_child(child_pid(guardian)) : 0;
+    if (child > 1) {
+        kill(child, is_paused ? SIGSTOP : SIGCONT);
+    }
+}
+
 enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
@@ -448,6 +457,9 @@ void local_cluster_stop(struct local_cluster *c)
     child_free(c->token.command);
     c->token.command = NULL;
     c->stopping = true;
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        local_cluster_pause(c, i, false);
+    }
     c->last = local_cluster_leader(c, &followers);
     for (unsigned i = 0; i < c->options.nodes; i++) {
         if (i != c->last) {

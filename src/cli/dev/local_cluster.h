@@ -54,6 +54,8 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
 /* Sends SIGKILL to a node. If guardian is set, kills the guardian first to simulate a host
  * failure. */
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
+/* Suspends a node's process, or lets it continue. Its guardian and its programs keep running. */
+void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused);
 /* Makes all running nodes reload their scripts, with the current settings. Errors: IO. */
 enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg);
 /* Deletes the data of all nodes after a shutdown, so that they can start as a new cluster. */

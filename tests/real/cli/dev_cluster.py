@@ -169,6 +169,48 @@ class Dev(unittest.TestCase):
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
 
+    def type(self, line, pattern):
+        """Enters a command, and returns the match of the pattern in the output that follows."""
+        offset = len(self.output())
+        self.process.stdin.write(line.encode() + b"\n")
+        self.process.stdin.flush()
+        return wait_until(lambda: re.search(pattern, self.output()[offset:]), 30, pattern)
+
+    def start_for_typing(self):
+        self.start(stdin=subprocess.PIPE)
+        self.addCleanup(self.process.stdin.close)
+        wait_until(lambda: self.output().count(" ready ") == 3, 20, "three nodes")
+
+    def test_node_stays_down_until_it_is_started(self):
+        self.start_for_typing()
+        self.type("down n2", "n2 is down")
+        wait_until(lambda: len(self.children()) == 2, 20, "the exit of the guardian")
+        self.type("start n9", "there is no such node")
+        self.assertNotIn("restarting in", self.output())
+        self.type("start", "n2 ready ")
+        self.type("down n3\nstart n3", "n3 ready ")
+        self.process.send_signal(signal.SIGINT)
+        self.assertEqual(self.process.wait(20), 0)
+
+    def count_paused_nodes(self):
+        count = 0
+        for guardian in self.children():
+            with open(f"/proc/{guardian}/task/{guardian}/children") as f:
+                node = f.read().split()[0]
+            with open(f"/proc/{node}/status") as f:
+                count += "State:\tT" in f.read()
+        return count
+
+    def test_paused_node_continues_on_resume_and_for_the_shutdown(self):
+        self.start_for_typing()
+        self.type("pause n1\npause n2", "n2 is paused")
+        wait_until(lambda: self.count_paused_nodes() == 2, 20, "two paused nodes")
+        self.type("resume n1", "")
+        wait_until(lambda: self.count_paused_nodes() == 1, 20, "one paused node")
+        self.process.send_signal(signal.SIGINT)
+        self.assertEqual(self.process.wait(20), 0)
+        self.assertEqual(self.output().count(" stopped\n"), 3, self.output())
+
     def test_configuration_applies_except_for_addresses_and_paths(self):
         script = os.path.join(self.directory, "extra.lua")
         with open(script, "w") as f:
