@@ -18,6 +18,7 @@ static const struct {
     {"scenario_exploration", action_exploration, FREE},
     {"scenario_branch", action_branch, FREE},
     {"scenario_extend", action_extend, FREE},
+    {"scenario_omit_clocks", action_omit_clocks, FREE},
     {"message_types", action_message_types, FREE},
     {"mock_calls", action_mock_calls, FREE},
     {"locate_source", action_locate_source, FREE},

@@ -250,7 +250,7 @@ struct target_vtable {
     void (*timeline)(struct target *t, uint32_t lines_max, struct buffer *out);
     /* Appends a newline and a sentence for each possible cause of a failure: a function that waits
      * for a task or timer, or a script that depends on the wall clocks. May be NULL. */
-    void (*list_hints)(struct target *t, struct buffer *out);
+    void (*list_hints)(struct target *t, bool omits_clocks, struct buffer *out);
     /* Sets the callback for new timeline lines. NULL disables it. */
     void (*set_live)(struct target *t, void (*live)(void *ctx, const char *line), void *ctx);
     /* Returns true if `close` would complete no request, so that the test cannot tell when it is

@@ -361,6 +361,19 @@ class Failures(Runner):
             output = self.assert_fails(body + "c:run_for(3000) t.fail 'late'", "late")
             self.assertNotIn("reads the wall clock", output)
 
+    def test_failure_omits_the_clocks_if_they_agree_or_the_script_has_a_mistake(self):
+        start = "local c <close> = t.cluster { n = %d, scripts = { 'app.lua' } } c:start() "
+        script = "os.time() require('moonkeeper').timer.after(500, function() %s end)"
+        for nodes, step, code, is_shown in (
+            (2, "", "error 'late'", True),
+            (1, "", "error 'late'", True),
+            (2, "c:set_wall(nil, 1800000000000) ", "error 'late'", False),
+            (2, "", "return #nil", False),
+        ):
+            self.file(script % code, "app.lua")
+            output = self.assert_fails(start % nodes + step + "c:run_for(1000)", "uncaught error")
+            self.assertEqual("reads the wall clock" in output, is_shown, output)
+
     def test_repeated_error_is_printed_once_with_a_count_and_its_frames(self):
         script = """local mk, count = require "moonkeeper", 0
         local function fail() count = count + 1 error("order " .. count, 2) end

@@ -373,6 +373,9 @@ function script_errors.collect(c)
     end
     is_listed[key] = true
   end
+  if first_error and is_programming_error(first_error) then
+    core.notify "scenario_omit_clocks" -- Their offsets would distract from the mistake.
+  end
   return first_error ~= nil
 end
 

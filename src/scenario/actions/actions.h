@@ -10,6 +10,7 @@
 
 void action_loaded(struct test_request *a);
 void action_ended(struct test_request *a);
+void action_omit_clocks(struct test_request *a);
 
 /* ---- cluster.c ----------------------------------------------------------------------- */
 

@@ -114,3 +114,10 @@ void action_ended(struct test_request *a)
                                                          : SCENARIO_FAILED;
     test_request_reply_nil(a);
 }
+
+/* scenario_omit_clocks [] */
+void action_omit_clocks(struct test_request *a)
+{
+    a->driver->omits_clocks = true;
+    test_request_reply_nil(a);
+}

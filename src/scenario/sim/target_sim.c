@@ -168,6 +168,19 @@ static void sim_timeline(struct target *target, uint32_t lines_max, struct buffe
     cluster_timeline(target_sim_of(target)->cluster, lines_max, out);
 }
 
+/* A single node's clock can differ only from the test's. */
+static bool can_clocks_differ(const struct target_sim *t)
+{
+    const uint32_t count = cluster_nodes(t->cluster);
+    const int64_t first_ms = target_sim_wall_ms(&t->target, 1);
+    for (uint32_t node = 2; node <= count; node++) {
+        if (llabs(target_sim_wall_ms(&t->target, node) - first_ms) > 1) {
+            return true;
+        }
+    }
+    return count == 1;
+}
+
 static void add_clock_hint(const struct target_sim *t, const char *reader, struct buffer *out)
 {
     struct stage *stage = &t->stage->stage;
@@ -180,7 +193,7 @@ static void add_clock_hint(const struct target_sim *t, const char *reader, struc
     buffer_add_format(out, "; c:set_wall(nil, unix_ms) sets the clocks of all nodes");
 }
 
-static void sim_list_hints(struct target *target, struct buffer *out)
+static void sim_list_hints(struct target *target, bool omits_clocks, struct buffer *out)
 {
     const struct target_sim *t = target_sim_of(target);
     const char *clock_reader = NULL;
@@ -191,7 +204,7 @@ static void sim_list_hints(struct target *target, struct buffer *out)
             clock_reader = sim_process_wall_clock_reader(p);
         }
     }
-    if (clock_reader != NULL) {
+    if (clock_reader != NULL && !omits_clocks && can_clocks_differ(t)) {
         add_clock_hint(t, clock_reader, out);
     }
 }
