@@ -126,6 +126,32 @@ class Search(ScriptTest):
         output = self.run_test("c:explore { for_ms = 1000, runs = 1, max_faults = 1 }", code=0)
         self.assertRegex(output, r"; not hit: pay.lua:\d, pay.lua:\d, pay.lua:\d")
 
+    def test_short_search_aims_at_the_hooks_of_a_settled_cluster(self):
+        script = """local mk = require "moonkeeper"
+          mk.on("%s", function() mk.http.post "http://bank.example/" end)"""
+        body = """c:run_for(2000)
+          c:explore { for_ms = 5000, runs = %d }
+          for _, request in ipairs(c:http_requests()) do t.ne(request.status, 503) end"""
+        for event, runs in (
+            ("leader_ready", 2),
+            ("step_down", 2),
+            ("quorum_lost", 4),
+            ("node_offline", 8),
+        ):
+            with self.subTest(event):
+                output = self.run_test(body % runs, "--seed", "1", code=1, script=script % event)
+                self.assertRegex(list_schedules(output)[0][-1], r"error status .*pay.lua:2")
+
+    def test_short_search_aims_at_the_start_of_a_singleton_on_a_follower(self):
+        script = """local mk = require "moonkeeper"
+          mk.singleton("s", function() mk.http.post "http://bank.example/" mk.task.sleep(1e9) end)"""
+        body = """c:run_for(2000)
+          local holder = c:http_requests()[1].node
+          if c:leader().id == holder then t.ok(c:transfer()) end
+          c:explore { for_ms = 2000, runs = 4, faults = { "crash", "http_error" } }
+          for _, request in ipairs(c:http_requests()) do t.ne(request.status, 503) end"""
+        self.assertIn("error status", self.run_test(body, "--seed", "1", code=1, script=script))
+
     def test_failure_without_faults_is_not_searched(self):
         output = self.run_test('c:explore { for_ms = 1000 } t.fail "always"', code=1)
         self.assertIn("failed with 2 of 2 seeds", output)

@@ -60,12 +60,14 @@ local explore = {}
 ---@field faults string[] The kinds of faults to try.
 ---@field runs integer Number of schedules to try.
 ---@field max_faults integer The greatest length of a schedule.
+---@field allow_inconclusive boolean?
 ---@field hits explore.Hit[]?
 ---@field sites survey.Site[]?
 ---@field mocks table[]? See Survey:complete.
 ---@field limits_ms integer[]? The TTLs and timeouts that the scripts have used.
 ---@field longest_ttl_ms integer? The longest of those TTLs, or 0.
----@field has_singletons boolean?
+---@field leader integer? The leader at the end of the interval.
+---@field holders integer[]? The nodes that hold a singleton at that time.
 
 ---@type explore.Candidate[]? Nil in the first run. Only a trunk has more than one.
 local candidates
@@ -125,6 +127,7 @@ local function new_interval(c, opts)
     faults = select_faults(opts),
     runs = opts.runs or DEFAULT_RUNS,
     max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
+    allow_inconclusive = opts.allow_inconclusive,
   }
 end
 

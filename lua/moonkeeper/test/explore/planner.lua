@@ -7,6 +7,7 @@
 --   survey      One run's description of a site. Its `filter` has the fields that aim a fault there.
 --   source      A run that has reached a site, with the occurrences in that run.
 --   hit         The record of when, and on which node, a fault of a run occurred.
+--   aim         One occurrence, with its source.
 --   move        A kind of fault at a site, such as a crash after that POST. Each use of it is a try.
 --
 -- A search can afford far fewer runs than there are moves, occurrences and durations, so each move has a
@@ -17,6 +18,9 @@
 --   2. copies the seed of that run, and the faults that began before the occurrence;
 --   3. adds the fault of the move;
 --   4. adds the best moves at later occurrences, up to a random length of the schedule.
+--
+-- A short search cannot rely on weights to hit a reaction, which is a call that a probe (probes.lua) has
+-- caused. Each reaction therefore first gets the BASIC_FAULTS, one in each schedule.
 --
 -- The simulation is deterministic, so a schedule that repeats the first faults of an earlier run also repeats
 -- its actions up to the next fault. That lets the planner aim at recovery code that only a fault can reach.
@@ -48,6 +52,31 @@ local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- has probably never been tested.
 local RECOVERY_WEIGHT = 0.4
 local ERROR_HANDLING_WEIGHT = 1.5
+
+local FAILURES = { "http_error", "exit_error", "file_error", "refuse", "lose_request" }
+-- The distinct ways in which a call can go wrong, with the most revealing first. Each uses the first of its
+-- faults that is possible.
+local BASIC_FAULTS = {
+  -- The call fails without an effect.
+  { point = "before", names = FAILURES, applies_to_reads = true },
+  -- Another node takes over before the call is made.
+  { point = "before", names = { "pause" } },
+  -- The script forgets that it has made the call.
+  { point = "after", names = { "crash", "power_loss" } },
+  -- The call fails although it has taken effect.
+  { point = "before", names = { "partial_output", "reset", "lose_reply" } },
+  -- The call fails, and no later event leads to another one.
+  { point = "before", names = FAILURES, hits_last = true },
+  -- The leader changes during the call.
+  { point = "before", names = { "transfer", "partition" } },
+  -- The call is never made.
+  { point = "before", names = { "crash", "power_loss" } },
+  -- The call returns an error instead of a status.
+  { point = "before", names = { "refuse", "start_error" } },
+  -- Later calls overtake it.
+  { point = "before", names = { "late_request", "slow_reply" } },
+}
+local WEIGHTED_PERIOD = 4 -- One in this many schedules follows the weights even while basic faults remain.
 
 -- Successive tries of a move cycle through these targets and statuses.
 -- The actor is the node that makes the call, and "other" is a different node.
@@ -104,14 +133,21 @@ local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
 ---@field limits_ms integer[] The TTLs and timeouts of the scripts, sorted.
 ---@field has_limit table<integer, true> The same values as a set.
 ---@field planned table<string, true> The seeds and texts of all schedules so far.
+---@field basic_tries {move: planner.Move, aim: table}[] The basic faults that remain to be tried, in that order.
+---@field turns integer Number of calls of next().
 local Planner = {}
 Planner.__index = Planner
 
 local function new()
-  return setmetatable(
-    { moves = {}, sites = {}, limits_ms = {}, has_limit = {}, planned = {} },
-    Planner
-  )
+  return setmetatable({
+    moves = {},
+    sites = {},
+    limits_ms = {},
+    has_limit = {},
+    planned = {},
+    basic_tries = {},
+    turns = 0,
+  }, Planner)
 end
 
 local function pick(list)
@@ -138,7 +174,7 @@ local function is_possible(name, survey, interval)
   local kind = get_kind(name)
   -- The fault named "move" moves singletons to another node. It is unrelated to the moves of the planner.
   if name == "move" then
-    return interval.has_singletons
+    return #interval.holders > 0
   end
   if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then
     return false
@@ -525,8 +561,132 @@ local function plan_move(self, move)
   return { seed = source.run.seed, faults = faults }
 end
 
+-- Records a schedule. Returns false if it has been planned before.
+---@param self planner.Planner
+local function claim(self, run)
+  local text = run.seed .. " " .. schedule.format(run.faults)
+  local is_new = not self.planned[text]
+  self.planned[text] = true
+  return is_new
+end
+
+-- ---- basic faults --------------------------------------------------------------------------------
+
+local function get_call_key(site)
+  return site.interval .. " " .. site.survey.ordinary_key
+end
+
+-- Returns true if the site is a call of a script that, without faults, is not made in the second half of the
+-- interval. That admits the hooks of the first election, and excludes continual work.
+---@param self planner.Planner
+local function is_reaction(self, site)
+  local at = site.survey.filter.at
+  if site.survey.role ~= "script" or not at or at:find "^moonkeeper/" then
+    return false
+  end
+  local ordinary = self.sites[get_call_key(site)]
+  local source = ordinary and ordinary.sources[1]
+  if not source or #source.run.faults > 0 then
+    return true
+  end
+  local interval = source.run.intervals[site.interval]
+  return source.occurrences[#source.occurrences].time_ms < interval.start_ms + interval.for_ms / 2
+end
+
+-- Returns { first, last } for each call with which the scripts have reacted to a probe. These are the aims at
+-- its first occurrence in the first such probe, and at its last occurrence in the last one.
+---@param self planner.Planner
+local function list_reactions(self, probes)
+  local reactions = {}
+  local by_key = {}
+  local function add(aim)
+    local key = get_call_key(aim.source.site)
+    local reaction = by_key[key]
+    if not reaction then
+      by_key[key] = { first = aim, last = aim }
+      table.insert(reactions, by_key[key])
+      return
+    end
+    -- The sources of a run are not in the order of time, because a call can have two sites.
+    local first, last = reaction.first, reaction.last
+    if aim.source.run == first.source.run and aim.occurrence.nth < first.occurrence.nth then
+      reaction.first = aim
+    end
+    if aim.source.run ~= last.source.run or aim.occurrence.nth > last.occurrence.nth then
+      reaction.last = aim
+    end
+  end
+  for _, run in ipairs(probes) do
+    for _, source in ipairs(run.sources or {}) do
+      for _, occurrence in ipairs(source.occurrences) do
+        local follows_fault = run.hits[1] and occurrence.time_ms >= run.hits[1].time_ms
+        if follows_fault and is_reaction(self, source.site) then
+          add { source = source, occurrence = occurrence }
+        end
+      end
+    end
+  end
+  return reactions
+end
+
+-- Returns the move that causes a basic fault at a site, or nil.
+local function find_basic_move(site, basic)
+  local survey = site.survey
+  if
+    survey.filter.point ~= basic.point or (survey.kind == "read" and not basic.applies_to_reads)
+  then
+    return nil
+  end
+  for _, name in ipairs(basic.names) do
+    for _, move in ipairs(site.moves) do
+      if move.fault == name then
+        return move
+      end
+    end
+  end
+end
+
+--- Makes the following schedules try the basic faults at the calls that the probes have caused.
+---@param probes search.Run[]
+function Planner:aim_at_reactions(probes)
+  local reactions = list_reactions(self, probes)
+  for _, basic in ipairs(BASIC_FAULTS) do
+    for _, reaction in ipairs(reactions) do
+      local aim = basic.hits_last and reaction.last or reaction.first
+      local move = find_basic_move(aim.source.site, basic)
+      if move then
+        table.insert(self.basic_tries, { move = move, aim = aim })
+      end
+    end
+  end
+end
+
+-- Returns a schedule that ends with the move, because a later fault could repair the damage, or nil.
+---@param self planner.Planner
+local function plan_basic_try(self, move, aim)
+  local run = aim.source.run
+  local interval = run.intervals[move.site.interval]
+  if interval.max_faults == 1 then
+    return nil
+  end
+  local fault = make_fault(self, move, aim.occurrence, interval)
+  count_try(move)
+  local at_actor = schedule.change(fault, { target = false, delay_ms = false })
+  return { seed = run.seed, faults = { run.faults[1], at_actor } }
+end
+
+-- ---- the next schedule ---------------------------------------------------------------------------
+
 --- Returns a new schedule as { seed, faults }, or nil if no further one can be found.
 function Planner:next()
+  self.turns = self.turns + 1
+  while self.basic_tries[1] and self.turns % WEIGHTED_PERIOD ~= 0 do
+    local try = table.remove(self.basic_tries, 1)
+    local run = plan_basic_try(self, try.move, try.aim)
+    if run and claim(self, run) then
+      return run
+    end
+  end
   for _ = 1, PLAN_ATTEMPTS_MAX do
     local best
     for _, move in ipairs(self.moves) do
@@ -539,9 +699,7 @@ function Planner:next()
     end
     local run = plan_move(self, best)
     count_try(best)
-    local text = run and run.seed .. " " .. schedule.format(run.faults)
-    if text and not self.planned[text] then
-      self.planned[text] = true
+    if run and claim(self, run) then
       return run
     end
   end

@@ -5,13 +5,15 @@
 -- ones. The outcome therefore does not depend on the number of parallel jobs.
 --
 -- A run is one execution of the test with a seed and a schedule. planner.lua and ../explore.lua define the
--- other terms. The function at the end of this file has four steps:
+-- other terms. The function at the end of this file has five steps:
 --
 --   1. Run the test without faults, so that the planner learns the sites.
---   2. Run the planner's schedules. It learns further sites from each run that passes.
---   3. Group the failed runs by their message, and reduce each group to its simplest schedules.
---   4. Summarize the failures, the lines that were hit, and the findings (outages and tolerated errors).
+--   2. Run the probes (probes.lua), so that it also learns the sites that follow a change of leader.
+--   3. Run the planner's schedules. It learns further sites from each run that passes.
+--   4. Group the failed runs by their message, and reduce each group to its simplest schedules.
+--   5. Summarize the failures, the lines that were hit, and the findings (outages and tolerated errors).
 local findings = require "moonkeeper.test.explore.findings"
+local list_probes = require "moonkeeper.test.explore.probes"
 local minimize = require "moonkeeper.test.explore.minimize"
 local new_planner = require "moonkeeper.test.explore.planner"
 local schedule = require "moonkeeper.test.explore.schedule"
@@ -395,12 +397,21 @@ return function(driver)
   end
   self:run_batch(faultless_runs)
 
+  -- Half of the budget remains for aiming at what the probes reveal.
+  if faultless_runs[1].sources then
+    local probes = list_probes(faultless_runs[1], budget // 2)
+    self.runs_count = self:run_batch(probes)
+    self.planner:aim_at_reactions(probes)
+  end
+
+  -- Even a short search has a second batch, which can aim at the error handling that the first has reached.
+  local batch_runs = math.min(BATCH_RUNS, (budget + 1) // 2)
   while self.runs_count < budget and not self.is_interrupted do
     driver.progress(
       ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
     )
     local batch = {}
-    for _ = 1, math.min(BATCH_RUNS, budget - self.runs_count) do
+    for _ = 1, math.min(batch_runs, budget - self.runs_count) do
       batch[#batch + 1] = self.planner:next()
     end
     if #batch == 0 then

@@ -172,16 +172,17 @@ local function find_possible(action, mock)
   return possible
 end
 
-local function has_singletons(c)
+local function list_holders(c)
+  local holders = core.array {}
   for _, node in ipairs(c:nodes()) do
     if #maintenance.list_singletons(node) > 0 then
-      return true
+      table.insert(holders, node.id)
     end
   end
-  return false
+  return holders
 end
 
---- Adds `sites`, `limits_ms`, `longest_ttl_ms`, `has_singletons` and `mocks`, a list of
+--- Adds `sites`, `limits_ms`, `longest_ttl_ms`, `leader`, `holders` and `mocks`, a list of
 --- { name, kind, possible }, to an interval that has ended. Only then is it known which programs run until
 --- they are stopped.
 function Survey:complete(interval)
@@ -210,7 +211,9 @@ function Survey:complete(interval)
   for limit_ms in pairs(self.limits_ms) do
     table.insert(interval.limits_ms, limit_ms)
   end
-  interval.has_singletons = has_singletons(c)
+  local leader = c:leader()
+  interval.leader = leader and leader.id
+  interval.holders = list_holders(c)
 end
 
 return new
