@@ -49,7 +49,7 @@ set_tests_properties(scenarios/apps_together
 math(EXPR explorations_timeout "3 * ${scenarios_timeout}")
 add_test(NAME explorations/known_bugs
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
-                 KnownBugs Recipes
+                 KnownBugs HookBugs Recipes
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 add_test(NAME explorations/own_code COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})

@@ -581,6 +581,31 @@ class KnownBugs(unittest.TestCase):
         self.assertEqual(result.stdout.count("none failed"), len(self.list_bugs()))
 
 
+class HookBugs(unittest.TestCase):
+    """Explores the scripts in bugs/hooks/ with 32 schedules, and with each seed in MK_SEEDS."""
+
+    FILE = os.path.join(HERE, "bugs", "hooks.lua")
+    SEEDS = os.environ.get("MK_SEEDS", "1").split()
+
+    def test_95_percent_of_the_searches_find_their_bug(self):
+        searches, misses = 0, []
+        for seed in self.SEEDS:
+            output = run(self.FILE, "--filter", "buggy", "--seed", seed).stdout
+            for result in re.split(r"(?m)^  (?=ok |FAIL )", output)[1:]:
+                self.assertIn("explored 32 schedules", result)
+                searches += 1
+                if "BUG: " not in result:
+                    misses.append(f"seed {seed}: {result}")
+        print(f"{searches - len(misses)} of {searches} searches found their bug")
+        self.assertGreaterEqual(searches, 45)
+        self.assertLessEqual(len(misses), 0.05 * searches, "".join(misses))
+
+    def test_every_corrected_script_passes(self):
+        for seed in self.SEEDS:
+            result = run(self.FILE, "--filter", "corrected", "--seed", seed)
+            self.assertEqual(result.returncode, 0, result.stdout)
+
+
 class ExampleTest(ScriptTest):
     def save_examples(self, *pages):
         for path in pages:
