@@ -295,7 +295,13 @@ static int search(lua_State *L)
     lua_pushliteral(L, "moonkeeper.test.explore.search");
     lua_call(L, 1, 1);
     push_runner(L, 1);
-    lua_call(L, 1, 2);
+    lua_call(L, 1, 3);
+    if (!lua_isnil(L, -1)) {
+        struct scenario_result inconclusive = {.outcome = SCENARIO_FAILED, .seed = o->run.seed};
+        buffer_add_format(&inconclusive.message, "%s", lua_tostring(L, -1));
+        o->on_failure(o->ctx, &inconclusive);
+    }
+    lua_pop(L, 1);
 
     /* The search keeps only a summary of its failures, so run those again for the report.
      * They run alone, as they do for a user who replays them. */

@@ -16,7 +16,8 @@ struct search_options {
     /* Called for every run, in no particular order. The result is borrowed. */
     void (*on_run)(void *ctx, const struct scenario_result *result, uint64_t duration_us);
     /* Called after the search for each distinct failure, with the result of its shortest
-     * schedule. After an interrupt (see jobs.h), the result has no log, actions or recording. */
+     * schedule. After an interrupt (see jobs.h), the result has no log, actions or recording.
+     * An inconclusive search is a failure with only a message. */
     void (*on_failure)(void *ctx, struct scenario_result *result_take);
     /* Called with a short description of the current step. */
     void (*on_progress)(void *ctx, const char *text);

@@ -114,6 +114,7 @@ class Search(ScriptTest):
         output = self.run_test(body, code=0)
         self.assertRegex(output, r"explored \d schedules with \d faults: none failed .*not a proof")
         self.assertRegex(output, r"faults hit \d of the 4 lines that made calls")
+        self.assertNotIn("tolerated", output)
 
     def test_max_runs_only_shortens_a_search(self):
         for limit, runs in ("2", 2), ("9", 3), ("0", 3):
@@ -123,8 +124,32 @@ class Search(ScriptTest):
             self.assertIn(f"explored {runs} schedules", output)
 
     def test_lines_that_were_not_hit_are_listed(self):
-        output = self.run_test("c:explore { for_ms = 1000, runs = 1, max_faults = 1 }", code=0)
-        self.assertRegex(output, r"; not hit: pay.lua:\d, pay.lua:\d, pay.lua:\d")
+        body = 'c:explore { for_ms = 1000, runs = 1, faults = { "http_error" } }'
+        self.assertRegex(
+            self.run_test(body, code=0),
+            r"; not hit: pay.lua:4, pay.lua:6, pay.lua:8\n +to hit more lines, increase `runs`",
+        )
+
+    def test_search_that_hits_no_call_is_inconclusive(self):
+        """The only fault that is permitted is needed to cause the call."""
+        script = """local mk = require "moonkeeper"
+          mk.on("step_down", function() mk.http.post "http://bank.example/" end)"""
+        body = 'c:run_for(1000) c:explore { for_ms = 1000, runs = 2, max_faults = 1, faults = { "transfer" }, %s }'
+        self.assertRegex(
+            self.run_test(body % "", code=1, script=script),
+            r"(?s)inconclusive, because no fault hit a call.*`max_faults`.*allow_inconclusive",
+        )
+        self.run_test(body % "allow_inconclusive = true", code=0, script=script)
+        self.run_test(body % "", "--schedule", '{fault="transfer"}', code=0, script=script)
+        self.assertIn("no app made a call", self.run_test(body % "", code=0, script=""))
+
+    def test_broken_mock_hits_the_calls_that_it_spoils(self):
+        """Four faults cannot be aimed at ten lines, but each spoils the calls of all."""
+        line = '\nmk.timer.every(100, function() mk.http.get "http://bank.example/" end)'
+        script = 'local mk = require "moonkeeper"' + 10 * line
+        options = 'for_ms = 1000, runs = 4, max_faults = 1, faults = { "dependency_down" }'
+        output = self.run_test("c:explore { %s }" % options, code=0, script=script)
+        self.assertIn("faults hit 10 of the 10 lines", output)
 
     def test_short_search_aims_at_the_hooks_of_a_settled_cluster(self):
         script = """local mk = require "moonkeeper"
@@ -242,7 +267,8 @@ class Search(ScriptTest):
           c:explore { for_ms = 1000, runs = 4, faults = { "refuse", "host_error", "crash" }, exclude = { "crash" } }
           t.eq(#c:http_requests(), 1)"""
         self.assertIn(
-            "none of the faults was possible", self.run_test(body % '"http_error"', code=0)
+            "inconclusive, because none of the faults was possible",
+            self.run_test(body % '"http_error"', code=1),
         )
         self.assertIn("was refused a connection", self.run_test(body % '"refuse"', code=1))
 

@@ -719,6 +719,7 @@ function Cluster:wait_action(filter, timeout_ms) end
 ---@field settings table<string, table>? For the fault reconfigure, new top-level settings by app.
 ---@field max_faults integer? Maximum number of faults in one run. Default: 4.
 ---@field runs integer? Number of schedules to try, shared by the test's seeds. Default: 480.
+---@field allow_inconclusive boolean? Pass even if no fault was possible, or none hit a call of an app.
 
 ---Like run_for, but the runner repeats the test with different faults during the interval, and reports the
 ---shortest schedules that make it fail. Returns when all faults are healed and there is a leader, which can

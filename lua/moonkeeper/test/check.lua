@@ -49,6 +49,7 @@ local OPTIONS = {
   reload = { scripts = "table", config = true, force = "boolean" },
   deploy = { config = true, replace = "table", trial_ms = "number", wait = "boolean" },
   explore = {
+    allow_inconclusive = "boolean",
     for_ms = "number",
     faults = "table",
     exclude = "table",

@@ -7,35 +7,31 @@
 -- outage is a period in which monitored work was down; it is cut short if the test failed before it ended.
 local findings = {}
 
--- Returns the position of the item whose field has the value, or else the position for a new item.
-local function find_position(list, field, value)
-  for position, item in ipairs(list) do
-    if item[field] == value then
+-- Returns the position of the outage with this name, or else the position for a new one.
+local function find_position(outages, name)
+  for position, outage in ipairs(outages) do
+    if outage.name == name then
       return position
     end
   end
-  return #list + 1
+  return #outages + 1
 end
 
---- Adds the findings of a run to `sum`, which keeps each distinct error and the longest outage of each work.
-function findings.merge(sum, found, run_description)
-  for _, err in ipairs(found.tolerated) do
-    local position = find_position(sum.tolerated, "key", err.key)
-    sum.tolerated[position] = sum.tolerated[position] or err
-  end
-  for _, outage in ipairs(found.outages) do
-    local position = find_position(sum.outages, "name", outage.name)
-    if not sum.outages[position] or sum.outages[position].length_ms < outage.length_ms then
-      sum.outages[position] = outage
+--- Adds the outages of a run to `longest`, which keeps the longest outage of each work.
+function findings.merge_outages(longest, outages, run_description)
+  for _, outage in ipairs(outages) do
+    local position = find_position(longest, outage.name)
+    if not longest[position] or longest[position].length_ms < outage.length_ms then
+      longest[position] = outage
       outage.run = run_description
     end
   end
 end
 
---- Returns one line for each finding. Each line ends with a newline.
-function findings.describe(found)
+--- Returns one line for each outage. Each line ends with a newline.
+function findings.describe_outages(outages)
   local lines = {}
-  for _, outage in ipairs(found.outages) do
+  for _, outage in ipairs(outages) do
     table.insert(
       lines,
       ("longest outage of %s: %.1f s%s%s\n"):format(
@@ -46,6 +42,12 @@ function findings.describe(found)
       )
     )
   end
+  return table.concat(lines)
+end
+
+--- Describes a single run. A search omits the tolerated errors, which could be mistaken for its coverage.
+function findings.describe(found)
+  local lines = { findings.describe_outages(found.outages) }
   for _, err in ipairs(found.tolerated) do
     table.insert(lines, ("tolerated: %s\n"):format(err.text))
   end

@@ -11,7 +11,7 @@
 --   2. Run the probes (probes.lua), so that it also learns the sites that follow a change of leader.
 --   3. Run the planner's schedules. It learns further sites from each run that passes.
 --   4. Group the failed runs by their message, and reduce each group to its simplest schedules.
---   5. Summarize the failures, the lines that were hit, and the findings (outages and tolerated errors).
+--   5. Summarize the failures, the lines that were hit, and the outages.
 local findings = require "moonkeeper.test.explore.findings"
 local list_probes = require "moonkeeper.test.explore.probes"
 local minimize = require "moonkeeper.test.explore.minimize"
@@ -22,6 +22,8 @@ local BATCH_RUNS = 32
 local FAILURES_MAX = 8 -- distinct failures that are minimized and reported
 local ATTEMPTS_MAX = 4 -- runs that are minimized for each failure
 local LINES_SHOWN = 8
+local INCONCLUSIVE = "the search is inconclusive, because %s.\n"
+  .. "To accept this result, pass allow_inconclusive = true to c:explore."
 
 ---@class search.Run One execution of the test. Search:execute adds the results.
 ---@field seed integer
@@ -53,7 +55,7 @@ local LINES_SHOWN = 8
 ---@field lines string[] The lines of scripts that have made calls.
 ---@field is_line_seen table<string, true> The same lines as a set.
 ---@field is_line_hit table<string, true> The lines at which a fault has occurred.
----@field findings table
+---@field outages table[] The longest outage of each work; see findings.lua.
 ---@field is_interrupted boolean?
 local Search = {}
 Search.__index = Search
@@ -251,6 +253,9 @@ function Search:count_coverage(run)
         self.is_line_seen[line] = true
         table.insert(self.lines, line)
       end
+      if line and site.has_fault then
+        self.is_line_hit[line] = true
+      end
     end
   end
   for _, fault in ipairs(list_hit_faults(run)) do
@@ -265,16 +270,21 @@ local function count_of(count, noun)
   return ("%d %s%s"):format(count, noun, count == 1 and "" or "s")
 end
 
-function Search:describe_lines()
-  if #self.lines == 0 then
-    return "no app made a call during c:explore"
-  end
+function Search:list_missed_lines()
   local missed = {}
   for _, line in ipairs(self.lines) do
     if not self.is_line_hit[line] then
       table.insert(missed, line)
     end
   end
+  return missed
+end
+
+function Search:describe_lines()
+  if #self.lines == 0 then
+    return "no app made a call during c:explore"
+  end
+  local missed = self:list_missed_lines()
   local text = ("faults hit %d of the %s that made calls"):format(
     #self.lines - #missed,
     count_of(#self.lines, "line")
@@ -283,7 +293,7 @@ function Search:describe_lines()
     return text
   end
   table.sort(missed)
-  return ("%s; not hit: %s%s"):format(
+  return ("%s; not hit: %s%s\nto hit more lines, increase `runs`"):format(
     text,
     table.concat(missed, ", ", 1, math.min(#missed, LINES_SHOWN)),
     #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or ""
@@ -335,10 +345,29 @@ function Search:summarize(failures)
       )
     )
   end
-  if #self.findings.outages == 0 then
+  if #self.outages == 0 then
     table.insert(lines, "outages were not measured; see c:monitor")
   end
-  return table.concat(lines, "\n") .. "\n" .. findings.describe(self.findings)
+  return table.concat(lines, "\n") .. "\n" .. findings.describe_outages(self.outages)
+end
+
+-- Returns why a search in which no run has failed shows nothing about the scripts, or nil.
+function Search:find_inconclusive_reason()
+  if self.failed_runs > 0 or self.is_interrupted then
+    return nil
+  end
+  for _, interval in ipairs(self.driver.report.intervals) do
+    if interval.allow_inconclusive then
+      return nil
+    end
+  end
+  if self.faults_count == 0 then
+    return "none of the faults was possible. Permit others in `faults` of c:explore or of the mocks, "
+      .. "or let the apps make their calls during `for_ms`"
+  end
+  if #self.lines > 0 and #self:list_missed_lines() == #self.lines then
+    return "no fault hit a call of an app. Increase `runs` or `max_faults`, or permit other `faults`"
+  end
 end
 
 -- ---- the search ----------------------------------------------------------------------------------
@@ -349,7 +378,8 @@ function Search:run_batch(runs)
   for _, run in ipairs(runs) do
     self:count_coverage(run)
     if run.findings then
-      findings.merge(self.findings, run.findings, describe_run(run.seed, list_hit_faults(run)))
+      local description = describe_run(run.seed, list_hit_faults(run))
+      findings.merge_outages(self.outages, run.findings.outages, description)
     end
     if run.failure then
       self:add_failure(run)
@@ -373,6 +403,7 @@ end
 ---@param driver search.Driver
 ---@return string summary
 ---@return table[] failures { seed, schedule, failure }
+---@return string? message Fails the test although no run has failed.
 return function(driver)
   local self = setmetatable({
     driver = driver,
@@ -385,7 +416,7 @@ return function(driver)
     lines = {},
     is_line_seen = {},
     is_line_hit = {},
-    findings = { tolerated = {}, outages = {} },
+    outages = {},
   }, Search)
   math.randomseed(driver.first_seed)
   local budget = compute_budget(driver)
@@ -420,5 +451,6 @@ return function(driver)
     self.runs_count = self.runs_count + self:run_batch(batch)
   end
   local failures = self:minimize_failures()
-  return self:summarize(failures), failures
+  local reason = self:find_inconclusive_reason()
+  return self:summarize(failures), failures, reason and INCONCLUSIVE:format(reason)
 end

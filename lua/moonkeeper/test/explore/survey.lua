@@ -33,6 +33,7 @@ local OCCURRENCES_MAX = 8 -- per site
 ---@field ordinary_key string For a recovery site, the key of the site with the other occurrences.
 ---@field possible table<string, true> The faults of dependencies that can hit the call.
 ---@field occurrences survey.Occurrence[] A sample.
+---@field has_fault boolean? Whether a fault has spoiled one of the calls, even if it was not aimed at them.
 ---@field count integer Number of all occurrences.
 ---@field stride integer Distance between the occurrences in the sample.
 
@@ -146,6 +147,7 @@ function Survey:add(action)
   local site_key = is_recovery and key .. " recovery" or key
   local site = self.by_key[site_key] or add_site(self, site_key, key, action)
   add_occurrence(site, { nth = nth, time_ms = action.time_ms, node = action.node })
+  site.has_fault = site.has_fault or action.has_fault
 
   if action.ttl_ms > 0 then
     self.limits_ms[action.ttl_ms] = true
