@@ -489,6 +489,20 @@ class Readme(Runner):
         end
       end)"""
 
+    # A paused leader can send the request of its hook after its successor has sent one.
+    STALE_DNS = """local mk = require "moonkeeper"
+      mk.on("leader_elected", function(ev)
+        if not ev.is_self then return end
+        mk.http.post("http://dns.example/", { body = ev.leader_id, timeout_ms = 2000 })
+      end)"""
+    REPEATED_DNS = """local mk = require "moonkeeper"
+      mk.while_leader("dns", function()
+        while true do
+          mk.http.post("http://dns.example/", { body = mk.info().id, timeout_ms = 1000 })
+          mk.task.sleep(1000)
+        end
+      end)"""
+
     def test_every_example_passes(self):
         tests = self.save_examples(counter="count")
         self.assertGreaterEqual(len(tests), 5)
@@ -500,6 +514,12 @@ class Readme(Runner):
         # The search begins only if the run without faults passes.
         self.assertRegex(output, r"explored \d+ schedules with \d+ faults: \d+ failed")
         self.assertIn("was received 2 times", output)
+
+    def test_the_incident_example_finds_the_stale_record(self):
+        self.save_examples(counter="count")
+        self.file(self.STALE_DNS, "dns.lua")
+        output = self.run_examples("incident_test.lua", code=1)
+        self.assertRegex(output, r"n\d was paused before POST http://dns.example/")
 
     def test_the_queue_example_finishes_its_task(self):
         with open(
@@ -525,6 +545,7 @@ class Readme(Runner):
         """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""
         self.file(self.INVOICES.replace("KEY", "count") % "invoices", "invoices_previous.lua")
         self.file(self.INVOICES.replace("KEY", counter) % "sender", "invoices.lua")
+        self.file(self.REPEATED_DNS, "dns.lua")
         with open(
             os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/guide/testing.md")
         ) as f:
