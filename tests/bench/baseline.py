@@ -7,6 +7,7 @@
     ./do bench baseline --scripts OTHER_BINARY      instructions per write, hook call and task of a script
     ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
     ./do bench baseline --manual OTHER_BINARY       CPU time of the first scenarios of the manual
+    ./do bench baseline --schedule OTHER_BINARY     CPU time of the README's scenario with a fixed schedule
 
 Counting requires valgrind. --instructions and --check build each commit with the flags of this build, and
 leave profiles for callgrind_annotate in build-bench/baseline/profiles/."""
@@ -16,6 +17,7 @@ import json
 import os
 import pathlib
 import re
+import resource
 import shutil
 import statistics
 import subprocess
@@ -77,12 +79,10 @@ end, { timeout_ms = (MINUTES + 1) * 60000 })
 
 
 def measure_cpu_s(*command, check=True, stdout=sys.stderr):
-    before = os.times()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(command, check=check, stdout=stdout)
-    after = os.times()
-    return (
-        after.children_user + after.children_system - before.children_user - before.children_system
-    )
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 def compare_days(current, baseline, hours=24):
@@ -93,26 +93,47 @@ def compare_days(current, baseline, hours=24):
     print(f"CPU seconds for {hours} h: {new:.1f}, baseline {old:.1f}; ratio {new / old:.2f}")
 
 
-def compare_manual(current, baseline, rounds=7):
-    """Runs the scenarios of the README and of "The API at a glance". The first is meant to fail."""
-    binaries = [os.path.abspath(binary) for binary in (current, baseline)]
+@contextlib.contextmanager
+def enter_examples(*pages):
+    """Changes to a temporary directory that has the examples of the pages."""
     with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
-        for page in "README.md", "lua/guide/at-a-glance.md":
+        for page in pages:
             text = pathlib.Path(SOURCE, page).read_text()
             for code, name in re.findall(r"```lua\n(-- (\w+\.lua).*?)```", text, re.DOTALL):
                 pathlib.Path(name).write_text(code)
+        yield
+
+
+def compare_tests(title, binaries, arguments, rounds, check):
+    ratios = []
+    for _ in range(int(rounds)):
+        new, old = (
+            measure_cpu_s(binary, "test", *arguments, check=check, stdout=subprocess.DEVNULL)
+            for binary in binaries
+        )
+        ratios.append(new / old)
+    print(
+        f"{title}: median ratio of CPU time {statistics.median(ratios):.2f} "
+        f"(range {min(ratios):.2f} to {max(ratios):.2f})"
+    )
+
+
+def compare_manual(current, baseline, rounds=7):
+    """Runs the scenarios of the README and of "The API at a glance". The first is meant to fail."""
+    binaries = [os.path.abspath(binary) for binary in (current, baseline)]
+    with enter_examples("README.md", "lua/guide/at-a-glance.md"):
         for scenario in sorted(pathlib.Path().glob("*_test.lua")):
-            ratios = []
-            for _ in range(int(rounds)):
-                new, old = (
-                    measure_cpu_s(binary, "test", scenario, check=False, stdout=subprocess.DEVNULL)
-                    for binary in binaries
-                )
-                ratios.append(new / old)
-            print(
-                f"{scenario}: median ratio of CPU time {statistics.median(ratios):.2f} "
-                f"(range {min(ratios):.2f} to {max(ratios):.2f})"
-            )
+            compare_tests(scenario, binaries, [scenario], rounds, check=False)
+
+
+def compare_schedule(current, baseline, rounds=7):
+    """Unlike a search, a fixed schedule gives both builds the same work."""
+    binaries = [os.path.abspath(binary) for binary in (current, baseline)]
+    schedule = '{fault="crash", delay_ms=1500}'
+    with enter_examples("README.md"):
+        for seeds in "1", "32":
+            arguments = ["pay_test.lua", "--jobs", "1", "--seeds", seeds, "--schedule", schedule]
+            compare_tests(f"--seeds {seeds}", binaries, arguments, rounds, check=True)
 
 
 # ---- instruction counts ----------------------------------------------------------------------------
@@ -419,6 +440,8 @@ def main(current, *arguments):
         return compare_days(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     if arguments[0] == "--manual":
         return compare_manual(current, *arguments[1:]) if len(arguments) > 1 else __doc__
+    if arguments[0] == "--schedule":
+        return compare_schedule(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     return compare_times(current, *arguments)
 
 
