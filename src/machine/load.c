@@ -16,10 +16,12 @@
 /* Budget for running and validating the main chunk, which blocks the node's event loop. */
 enum { LOAD_INSTRUCTIONS_MAX = 1000000 };
 
+#define FIRST_CHUNK_NAME "=machine" /* until the name of the state machine is known */
+
 struct load_context {
     struct machines *m;
     struct bytes source;
-    struct buffer translated;
+    struct buffer translated; /* empty if the bytecode is cached */
     struct buffer bytecode;
     struct machine *machine;
     struct errmsg *errmsg;
@@ -47,16 +49,46 @@ static bool is_bundled(const struct machine *machine)
            strcmp(name, AUTH_APPS_MACHINE) == 0 || strcmp(name, AUTH_JOBS_MACHINE) == 0;
 }
 
-/* Replaces the compiled chunk on top of the stack with its normalized form. [-1, +1, e] */
-static void normalize_chunk(lua_State *L, struct load_context *l)
+/* Sets l->bytecode to the normalized form of l->translated. [-0, +0, e] */
+static void compile_translation(lua_State *L, struct load_context *l, const char *chunk_name)
 {
+    const struct meter before = l->m->run.meter;
+    const struct bytes text = buffer_bytes(&l->translated);
+    if (luaL_loadbufferx(L, (const char *)text.data, text.size, chunk_name, "t") != LUA_OK) {
+        lua_error(L);
+    }
+    l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
     struct errmsg reason;
     buffer_clear(&l->bytecode);
     if (machine_bytecode_normalize(L, -1, &l->bytecode, &reason) != ERR_OK) {
         luaL_error(L, "%s", reason.text);
     }
     lua_pop(L, 1);
-    if (luaL_loadbufferx(L, (const char *)l->bytecode.data, l->bytecode.size, "", "b") != LUA_OK) {
+}
+
+/* Yields the same bytecode as compile_translation(), for the cache of a simulation. */
+static void compile_for_cache(lua_State *scratch, struct bytes source, const char *chunk_name,
+                              struct buffer *out)
+{
+    struct buffer text = {0};
+    struct errmsg ignored;
+    if (machine_source_translate(source, &text, &ignored) != ERR_OK ||
+        luaL_loadbufferx(scratch, (const char *)text.data, text.size, chunk_name, "t") != LUA_OK ||
+        machine_bytecode_normalize(scratch, -1, out, &ignored) != ERR_OK) {
+        buffer_clear(out);
+    }
+    buffer_close(&text);
+}
+
+/* Pushes the normalized chunk. [-0, +1, e] */
+static void push_chunk(lua_State *L, struct load_context *l, const char *chunk_name)
+{
+    struct bytes bytecode = compile_get_cached(compile_for_cache, l->source, chunk_name);
+    if (bytecode.size == 0) {
+        compile_translation(L, l, chunk_name);
+        bytecode = buffer_bytes(&l->bytecode);
+    }
+    if (luaL_loadbufferx(L, (const char *)bytecode.data, bytecode.size, "", "b") != LUA_OK) {
         lua_error(L);
     }
 }
@@ -64,12 +96,7 @@ static void normalize_chunk(lua_State *L, struct load_context *l)
 /* Compiles and runs the source under chunk_name, and pushes its result. */
 static void run_source(lua_State *L, struct load_context *l, const char *chunk_name)
 {
-    const struct meter before = l->m->run.meter;
-    if (compile_chunk(L, buffer_bytes(&l->translated), chunk_name) != LUA_OK) {
-        lua_error(L);
-    }
-    l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
-    normalize_chunk(L, l);
+    push_chunk(L, l, chunk_name);
     lua_rawgeti(L, LUA_REGISTRYINDEX, l->m->environment_ref);
     lua_setupvalue(L, -2, 1); /* _ENV, the one upvalue of every main function */
     lua_call(L, 0, 1);
@@ -221,7 +248,7 @@ static enum err load(lua_State *L, void *ctx)
 {
     struct load_context *l = ctx;
     /* Run once to get the name, then again with that chunk name so that errors read "kv:12:". */
-    run_source(L, l, "=machine");
+    run_source(L, l, FIRST_CHUNK_NAME);
     enum err e = read_info(L, l);
     if (e != ERR_OK) {
         return e;
@@ -266,7 +293,10 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
                           MACHINE_SOURCE_BYTES_MAX);
     }
     struct load_context l = {.m = m, .source = source, .errmsg = errmsg};
-    enum err e = machine_source_translate(source, &l.translated, errmsg);
+    enum err e = ERR_OK;
+    if (compile_get_cached(compile_for_cache, source, FIRST_CHUNK_NAME).size == 0) {
+        e = machine_source_translate(source, &l.translated, errmsg);
+    }
     if (e == ERR_OK) {
         l.machine = NEW(struct machine);
         l.machine->init_ref = LUA_NOREF;
