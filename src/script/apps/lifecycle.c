@@ -69,6 +69,14 @@ static int compile(lua_State *L, struct open_args *open_args)
     return 0;
 }
 
+/* Loading the API leaves little garbage, but Lua would collect each time the heap has doubled. A
+ * negative step lets the state allocate that much before the collector starts. */
+static void postpone_first_collection(lua_State *L, size_t limit_bytes)
+{
+    enum { API_KIB = 1024, LIMIT_DIVISOR = 8 };
+    lua_gc(L, LUA_GCSTEP, -(int)min_u64(API_KIB, limit_bytes / 1024 / LIMIT_DIVISOR));
+}
+
 /* Makes the modules that are written in C available to require. Stack: [-0, +0]. */
 static void preload_bindings(lua_State *L)
 {
@@ -119,6 +127,7 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     }
     app->main = L;
     thread_init(L, app);
+    postpone_first_collection(L, app->memory.limit_bytes);
     lua_pushcfunction(L, open_state);
     lua_pushlightuserdata(L, &open_args);
     int status = lua_pcall(L, 1, 0, 0);
