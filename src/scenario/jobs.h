@@ -42,7 +42,7 @@ struct jobs_options {
 enum err jobs_run(const struct jobs_options *options, struct errmsg *errmsg);
 
 /* Does the work that each child would otherwise repeat, because its caches are lost when it exits.
- * jobs_run() calls this if it has enough jobs. */
+ * Also prepares the heap for them. jobs_run() calls this if it has enough jobs. */
 void jobs_warm_caches(void);
 
 /* Catches SIGINT and SIGTERM, unless they are ignored. After either, jobs_run() kills the running
