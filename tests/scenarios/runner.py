@@ -434,6 +434,42 @@ class Failures(Runner):
         self.fail("no test process started")
 
 
+class Strictness(Runner):
+    """A test must not pass although it has verified less than its author thinks."""
+
+    def run_app(self, app, body, *flags, code):
+        self.file('local mk = require "moonkeeper"\n' + app, "app.lua")
+        text = f"""{HEAD}local mk = require "moonkeeper"
+t.it("it", function()
+  local c <close> = t.cluster {{ n = 1, scripts = {{ "app.lua" }} }}
+  c:http_server("http://a/", {{}}) c:program("job", {{ run_ms = 1 }}) c:start() c:run_for(500)
+  {body}
+end)"""
+        return self.run_text(text, *flags, code=code).stdout
+
+    def test_task_that_is_still_running_fails_the_test(self):
+        output = self.run_app("", "mk.task.spawn(c.run_for, c, 1000)", code=1)
+        self.assertRegex(output, r"test.lua:6: this task .* join, .* mk.task.spawn_daemon")
+        for ending in "spawn(%s):join()", "spawn(%s):cancel()", "spawn_daemon(%s)":
+            self.run_app("", "mk.task." + ending % "c.run_for, c, 1000", code=0)
+        self.run_app("", "local _ <close> = mk.task.spawn(c.run_for, c, 1000)", code=0)
+
+    def test_tasks_of_the_framework_may_still_be_running(self):
+        body = """c:monitor { working = function() return true end, max_outage_ms = 1000 }
+          c:inject { fault = "pause", delay_ms = 5000, for_ms = 10 }
+          c:http_server("http://b/", function() c:run_for(5000) end)
+          c:node(1):eval [[mk.http.get("http://b/", { timeout_ms = 100 })]]"""
+        self.run_app("", body, code=0)
+
+    def test_error_of_a_daemon_fails_the_test(self):
+        output = self.run_app("", "mk.task.spawn_daemon(t.eq, 1, 2) c:run_for(1)", code=1)
+        self.assertIn("got 1, expected 2", output.split("test output")[0])
+        workload = (
+            "mk.task.spawn_daemon(function() while true do c:node(1):term() c:run_for(1) end end)"
+        )
+        self.run_app("", workload + " c:close() c:run_for(10)", code=0)
+
+
 class Formats(Runner):
     def test_tap_output(self):
         output = self.run_text(TWO + SKIPS, "--format", "tap", code=1).stdout

@@ -476,6 +476,11 @@ function core.json.encode(...) end
 ---@return any ...
 function core.locate(...) end
 
+-- locate_running_work() -> "FILE:LINE" of the mk.task.spawn whose task the current one would have to
+-- wait for, or nil. Ignores canceled tasks. (src/script/api/task.c)
+---@return any ...
+function core.locate_running_work(...) end
+
 -- log(level, message, fields?) (src/script/api/node.c)
 ---@return any ...
 function core.log(...) end
@@ -895,10 +900,10 @@ function core.spawn_daemon(...) end
 ---@return any ...
 function core.spawn_daemon_work(...) end
 
--- spawn_in_scope(fn, ...) -> Task. Spawns a child of the task that owns the current task's timers.
--- (src/script/api/spawn.c)
+-- spawn_fixture(fn, ...) -> Task. Spawns a task of the test framework, as a child of the task that
+-- owns the current task's timers. (src/script/api/spawn.c)
 ---@return any ...
-function core.spawn_in_scope(...) end
+function core.spawn_fixture(...) end
 
 -- spawn_keeper(fn, ...) -> that keeper, or nil if its work has ended (src/script/api/spawn.c)
 ---@return any ...
@@ -934,7 +939,7 @@ function core.spawn_shared(...) end
 ---@return any ...
 function core.spawn_supervised(...) end
 
--- spawn_timer(fn, repeats) -> Task. Like spawn_in_scope, for the task behind an mk.timer.
+-- spawn_timer(fn, repeats) -> Task. Like spawn_fixture, for the task behind an mk.timer.
 -- (src/script/api/spawn.c)
 ---@return any ...
 function core.spawn_timer(...) end

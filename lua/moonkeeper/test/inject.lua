@@ -361,7 +361,7 @@ function inject.arm(c, fault, schedule)
   if fault.heal_at then
     heal_trigger = actions.trigger(c, fault.heal_at)
   end
-  self.task = core.spawn_in_scope(run_injection, self, trigger, heal_trigger)
+  self.task = core.spawn_fixture(run_injection, self, trigger, heal_trigger)
   return self
 end
 

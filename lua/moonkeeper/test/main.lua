@@ -7,6 +7,9 @@ local explore = require "moonkeeper.test.explore"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
+local UNFINISHED_TASK = "this task was still running when the test ended, so its assertions may not have "
+  .. "run; wait for it with join, or start it with mk.task.spawn_daemon"
+
 local setup = core.config()
 
 local function load_file()
@@ -35,19 +38,33 @@ local function run_isolated(fn, ...)
   return task:join()
 end
 
+-- A daemon has no parent that could fail. Its errors do not count once its cluster has been closed under it.
+local daemon_error
+local function note_daemon_error(event)
+  if not daemon_error and not script_errors.are_clusters_closed() then
+    daemon_error = event.message
+  end
+end
+
 -- Runs a test in a scope. An error in any of its tasks fails the test.
 local function run_case(case)
   local report
+  core.on("error", note_daemon_error)
   local child = core.spawn_as("scope", function()
     core.spawn(mocks.serve)
     report = cases.run(case, setup.mode, setup.seed)
+    -- The task cannot be awaited, because the test has usually closed its cluster.
+    local where = report.outcome == "passed" and core.locate_running_work()
+    if where then
+      report = { outcome = "failed", where = where, message = UNFINISHED_TASK }
+    end
     core.cancel_children("test finished")
     core.join_children()
   end)
   local _, err = child:join()
   local has_located_failure = report and report.outcome == "failed" and report.where
-  if core.failed(child) and not has_located_failure then
-    report = expect.describe(err)
+  if (core.failed(child) or daemon_error) and not has_located_failure then
+    report = expect.describe(err or daemon_error)
     report.outcome = "failed"
   end
   -- An uncaught script error, or a replayed fault that never occurred, can still fail the test.

@@ -93,7 +93,7 @@ function mocks.serve()
       if handlers[call[1]].is_inline then
         run_handler(table.unpack(call))
       else
-        core.spawn_in_scope(run_handler, table.unpack(call))
+        core.spawn_fixture(run_handler, table.unpack(call))
       end
     end
   end

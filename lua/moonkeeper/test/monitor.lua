@@ -462,7 +462,7 @@ function monitor.start(c, opts)
   self.longest = { name = self.name, length_ms = 0 }
   table.insert(monitor.outages, self.longest)
   table.insert(c.monitors, self)
-  core.spawn_in_scope(self.run, self)
+  core.spawn_fixture(self.run, self)
   return self
 end
 

@@ -123,6 +123,16 @@ function script_errors.track(c)
   allowed[c] = { table.unpack(STOP_TIMEOUTS) }
 end
 
+--- Returns true if the test has had clusters, and has closed them all.
+function script_errors.are_clusters_closed()
+  for _, c in ipairs(clusters) do
+    if not c.closed then
+      return false
+    end
+  end
+  return #clusters > 0
+end
+
 function script_errors.allow(c, pattern)
   table.insert(allowed[c], pattern)
 end

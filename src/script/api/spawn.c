@@ -213,13 +213,14 @@ static int spawn_in_scope(lua_State *L, enum task_role role)
     return 1;
 }
 
-/* spawn_in_scope(fn, ...) -> Task. Spawns a child of the task that owns the current task's timers. */
-static int core_spawn_in_scope(lua_State *L)
+/* spawn_fixture(fn, ...) -> Task. Spawns a task of the test framework, as a child of the task that owns
+ * the current task's timers. */
+static int core_spawn_fixture(lua_State *L)
 {
-    return spawn_in_scope(L, TASK_WORK);
+    return spawn_in_scope(L, TASK_FIXTURE);
 }
 
-/* spawn_timer(fn, repeats) -> Task. Like spawn_in_scope, for the task behind an mk.timer. */
+/* spawn_timer(fn, repeats) -> Task. Like spawn_fixture, for the task behind an mk.timer. */
 static int core_spawn_timer(lua_State *L)
 {
     const bool repeats = lua_toboolean(L, 2);
@@ -297,7 +298,7 @@ void api_spawn_add(lua_State *L)
         {"spawn", core_spawn},
         {"spawn_work", core_spawn_work},
         {"spawn_named", core_spawn_named},
-        {"spawn_in_scope", core_spawn_in_scope},
+        {"spawn_fixture", core_spawn_fixture},
         {"spawn_timer", core_spawn_timer},
         {"spawn_daemon", core_spawn_daemon},
         {"spawn_daemon_work", core_spawn_daemon_work},

@@ -656,6 +656,20 @@ static int core_join_work(lua_State *L)
     return ending_join_work(L, require_joiner(L), on_children_finished);
 }
 
+/* locate_running_work() -> "FILE:LINE" of the mk.task.spawn whose task the current one would have to
+ * wait for, or nil. Ignores canceled tasks. */
+static int core_locate_running_work(lua_State *L)
+{
+    const struct task *child;
+    TAILQ_FOREACH (child, &thread_app(L)->host->current->children, sibling) {
+        if (child->role == TASK_WORK && child->canceled == ERR_OK) {
+            lua_pushfstring(L, "%s:%d", child->origin.file, child->origin.line);
+            return 1;
+        }
+    }
+    return 0;
+}
+
 /* cancel_children(reason) */
 static int core_cancel_children(lua_State *L)
 {
@@ -763,6 +777,7 @@ void api_task_add(lua_State *L)
         {"usage_error", core_usage_error},
         {"join_children", core_join_children},
         {"join_work", core_join_work},
+        {"locate_running_work", core_locate_running_work},
         {"cancel_children", core_cancel_children},
         {"defer", core_defer},
         {"count_defers", core_count_defers},

@@ -26,6 +26,7 @@ const struct task_role_info task_roles[TASK_ROLES] = {
     [TASK_KEEPER] = {"helper", TRAIT_SPAWNED},
     [TASK_READER] = {"helper", TRAIT_SPAWNED | TRAIT_AWAITS_WORK | TRAIT_OWNER},
     [TASK_WORK] = {"task", WORK},
+    [TASK_FIXTURE] = {"task", WORK},
     [TASK_TIMER] = {"timer", WORK | TRAIT_TIMER},
     [TASK_REPEATING_TIMER] = {"timer", WORK | TRAIT_TIMER},
     [TASK_SCOPE] = {"helper", SCOPE},

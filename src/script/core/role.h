@@ -18,11 +18,12 @@ enum task_role {
     TASK_STREAM, /* a route that has lifted its time limit */
 
     /* Lua starts these. */
-    TASK_HELPER, /* serves the library, and keeps no call open */
-    TASK_KEEPER, /* a helper that owns the programs of a callback (exclusive.h) */
-    TASK_READER, /* captures a stream of a program, or passes it to on_output */
-    TASK_WORK,   /* mk.task.spawn, or the call of a callback */
-    TASK_TIMER,  /* starts the call of mk.timer.after */
+    TASK_HELPER,  /* serves the library, and keeps no call open */
+    TASK_KEEPER,  /* a helper that owns the programs of a callback (exclusive.h) */
+    TASK_READER,  /* captures a stream of a program, or passes it to on_output */
+    TASK_WORK,    /* mk.task.spawn, or the call of a callback */
+    TASK_FIXTURE, /* in a test, runs a mock, a fault or a monitor */
+    TASK_TIMER,   /* starts the call of mk.timer.after */
     TASK_REPEATING_TIMER,
     TASK_SCOPE,
     TASK_MAP,        /* starts the calls of mk.task.map */

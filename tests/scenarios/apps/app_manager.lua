@@ -442,8 +442,15 @@ t.describe("a participant", function()
 end)
 
 t.describe("the list of deployments", function()
-  t.it("is read again after a failed query", function()
+  local function load_deployments()
     local node, step = load_module "manager.deployments"
+    return node, function()
+      return fakes.start(step)
+    end
+  end
+
+  t.it("is read again after a failed query", function()
+    local node, step = load_deployments()
     node.state.deployments = 1
     t.eq({ step(), node.is_caught_up }, { RETRY_MS })
     node.replies.list = {}
@@ -451,7 +458,7 @@ t.describe("the list of deployments", function()
   end)
 
   t.it("marks the node as caught up only after its apps have started", function()
-    local node, step = load_module "manager.deployments"
+    local node, step = load_deployments()
     step()
     node.state.deployments, node.replies.list = 1, { app = { current = version(1) } }
     t.eq({ step(), step(), node.is_caught_up }, { 0, RETRY_MS })

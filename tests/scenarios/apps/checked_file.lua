@@ -35,7 +35,7 @@ local function restart()
   problems, refused = {}, nil
   checked_file = fakes.require("moonkeeper.work.checked_file", replacements)
   kept_files = fakes.require("moonkeeper.apps.manager.kept_files", replacements)
-  kept_files.start()
+  fakes.start(kept_files.start)
 end
 
 local function it(name, body)

@@ -80,7 +80,7 @@ local function await_run(c, callback)
   local count = #c:programs "work"
   return c:run_until(function()
     for _, node in ipairs(callback.poke and c:nodes() or {}) do
-      mk.task.spawn(callback.poke, node)
+      mk.task.spawn_daemon(callback.poke, node)
     end
     c:run_for(2000)
     return c:programs("work")[count + 1]

@@ -250,7 +250,7 @@ t.describe("locks", function()
     c:wait_leader()
     for round, ttls_ms in ipairs { { 2000, 60000 }, { 60000, 2000 }, { 2000, 60000 } } do
       local first = round % 3 + 1
-      mk.task.spawn(function()
+      mk.task.spawn_daemon(function()
         c:node(first):eval(([[
           mk.lock.with("outer%d", { ttl_ms = %d }, function()
             mk.lock.with("inner%d", { ttl_ms = %d }, function() mk.exec.run { "job" } end)

@@ -1,5 +1,21 @@
 -- Unit tests of built-in modules whose rules are difficult to reach through a cluster.
+local mk = require "moonkeeper"
+
 local fakes = {}
+
+-- Calls fn(...) like the main chunk of an app, whose tasks need not end. Returns its results.
+function fakes.start(fn, ...)
+  local has_returned, results = mk.task.event(), nil
+  mk.task.spawn_daemon(function(...)
+    results = table.pack(pcall(fn, ...))
+    has_returned:set()
+  end, ...)
+  has_returned:wait()
+  if not results[1] then
+    error(results[2], 0)
+  end
+  return table.unpack(results, 2, results.n)
+end
 
 -- Loads a module, and any dependencies that the test runner has not loaded, with replacements for other
 -- modules. Each test runs in its own process, so the result affects no other test.
@@ -9,7 +25,7 @@ function fakes.require(name, replacements)
     originals[replaced], package.loaded[replaced] = package.loaded[replaced], fake
   end
   package.loaded[name] = nil
-  local module = require(name)
+  local module = fakes.start(require, name)
   for replaced, original in pairs(originals) do
     package.loaded[replaced] = original
   end
@@ -21,7 +37,7 @@ function fakes.extend(name, members)
   return setmetatable(members, { __index = require(name) })
 end
 
--- Makes pairs() run backward. The simulator visits keys in order, which would hide a missing sort.
+-- Makes pairs() run backward. A test visits keys in order, which would hide a missing sort.
 function fakes.reverse_pairs()
   local ordered_pairs = pairs
   function _G.pairs(map)

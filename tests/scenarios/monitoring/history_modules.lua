@@ -313,7 +313,7 @@ t.describe("the store", function()
     local modules = { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
     modules["moonkeeper.util.find_member"] = fakes.require("moonkeeper.util.find_member", modules)
     local store = fakes.require("moonkeeper.apps.history.store", modules)
-    store.start()
+    fakes.start(store.start)
     store.wait_loaded()
     return store, core
   end
@@ -354,7 +354,7 @@ t.describe("the store", function()
       { "one", { record("b", 1), record("a", 1) } },
       { "two", {} },
     } do
-      t.ok(core.receive({ incarnation = message[1], records = message[2] }, "n2"))
+      t.ok(fakes.start(core.receive, { incarnation = message[1], records = message[2] }, "n2"))
       mk.task.sleep(6000)
     end
     add(store, "c")

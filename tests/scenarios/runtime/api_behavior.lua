@@ -326,7 +326,7 @@ t.describe("mk.machine.load", function()
       failure(NEWER),
       "cannot use the newer version 2 of state machine m, which lacks a command"
     )
-    local machine = t.ok(new_sm(READY, MIGRATING, MIGRATING, READY).load "m")
+    local machine = t.ok(fakes.start(new_sm(READY, MIGRATING, MIGRATING, READY).load, "m"))
     t.eq({ machine:propose "a", machine:query "b" }, { "a", "b" })
     for _, method in ipairs { "propose", "query" } do
       t.match(select(2, pcall(machine[method], machine, 7)), "must be a string")
@@ -336,7 +336,7 @@ t.describe("mk.machine.load", function()
 
   t.it("reports a state machine that the app can no longer use", function()
     local sm, core = new_sm(READY, READY)
-    t.ok(sm.load "m")
+    t.ok(fakes.start(sm.load, "m"))
     for _, step in ipairs {
       { { NEWER, NEWER }, 2, "cannot use" },
       { { { code = "timeout" } }, 2, "cannot use" },

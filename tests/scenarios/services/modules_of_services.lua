@@ -278,7 +278,7 @@ t.describe("notify.collector", function()
       hooks[name](fields)
       mk.task.sleep(wait_ms or 10)
     end
-    fakes.require("notify.collector", { moonkeeper = node }).start({
+    fakes.start(fakes.require("notify.collector", { moonkeeper = node }).start, {
       prefix = "notify",
       url = "u",
       headers = { authorization = "secret" },
