@@ -469,6 +469,19 @@ end)"""
         )
         self.run_app("", workload + " c:close() c:run_for(10)", code=0)
 
+    def test_programming_error_of_a_queued_function_fails_the_test(self):
+        app = 'local q = mk.queue "q" q:define("k", function(args) %s end) mk.task.spawn(q.submit, q, "k")'
+        for bug in "return args.x", 'mk.kv.get("k", { raed = 1 })':
+            output = self.run_app(app % bug, "", code=1)
+            self.assertRegex(output, r"(?s)app.lua:2: .*This is a programming error")
+        self.run_app(app % "return args.x", "c:allow_errors 'attempt to index'", code=0)
+        for failure in (
+            "error 'refused'",
+            "return nil, 'refused'",
+            "pcall(function() return args.x end)",
+        ):
+            self.run_app(app % failure, "", code=0)
+
 
 class Formats(Runner):
     def test_tap_output(self):

@@ -3,6 +3,7 @@
 --
 -- A command runs in its own task, and only for a caller that has its permission. If it fails, the caller
 -- receives the error, and the app is not affected.
+local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.util.error_text"
 local names = require "moonkeeper.util.names"
@@ -124,7 +125,7 @@ local function run_protected(command, request)
   local fn = command.fn
   core.set_work_id(command.work_id)
   core.begin_run(fn) -- Records the call in the app's trace, where fail_run() marks it as failed.
-  local ok, outcome = pcall(call_function, fn, request)
+  local ok, outcome = callback.call_observed("command " .. request.text, call_function, fn, request)
   if not ok or outcome.error then
     core.fail_run()
   end

@@ -587,6 +587,11 @@ function core.now_ms(...) end
 ---@return any ...
 function core.observe(...) end
 
+-- observe_failure(where, err, traceback?): lets a scenario check that the error of a callback, which
+-- the library treats as an ordinary failure, is not a programming error (src/script/api/node.c)
+---@return any ...
+function core.observe_failure(...) end
+
 -- observe_lease(name, is_held, key?, token?): see script_observer (src/script/api/node.c)
 ---@return any ...
 function core.observe_lease(...) end

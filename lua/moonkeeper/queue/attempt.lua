@@ -14,6 +14,7 @@
 -- An ending is the reason why an attempt ends, such as { outcome = "timeout", error = ... }. README.md
 -- defines the other terms.
 local Retry = require "moonkeeper.util.retry_request"
+local callback = require "moonkeeper.util.callback"
 local config = require "moonkeeper.api.config"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
@@ -146,6 +147,7 @@ local function call_function(self, input)
     result, err = nil, tostring(result)
   end
   if not result and err then
+    core.observe_failure(self.executor.queue.hooks.describe(run), err)
     return { outcome = "failed", error = describe_error(self, err) }, err
   end
   if not self.ending or self.ending.is_planned then
@@ -235,7 +237,8 @@ end
 -- Returns nil and an error after a failure, so that the task cancels its children.
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
-  local ok, ending, err = pcall(fn, self, ...)
+  local where = self.executor.queue.hooks.describe(self.run)
+  local ok, ending, err = callback.call_observed(where, fn, self, ...)
   if not ok or err then
     core.check() -- Raises an error if this task was canceled.
     if is_interrupted(self) then

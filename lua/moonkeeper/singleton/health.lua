@@ -29,15 +29,15 @@ end
 ---   true, result, second_result   if it has returned
 ---   false, err, text              if it has failed; `text` describes `err`, unless a child task raised it
 ---   nothing                       if it has timed out, in which case it is killed
-function health.call(fn, limit_ms)
-  local text
+function health.call(where, fn, limit_ms)
+  local text, trace
   local call = core.spawn(pcall, task.scope, function()
     -- callback.try() is like pcall(), but an error is followed by its text.
-    local ok, result_or_err, second_result_or_text = callback.try(fn)
+    local ok, result_or_err, second_result_or_text, traceback = callback.try(fn)
     if ok then
       return result_or_err, second_result_or_text
     end
-    text = second_result_or_text
+    text, trace = second_result_or_text, traceback
     error(result_or_err, 0)
   end)
   local returned, result_or_err, second_result
@@ -46,6 +46,9 @@ function health.call(fn, limit_ms)
     returned, result_or_err, second_result = call:join(math.max(0, until_ms - unblocked_time_ms()))
   until call:is_done() or unblocked_time_ms() >= until_ms
   if call:is_done() then
+    if not returned then
+      core.observe_failure(where, result_or_err, trace)
+    end
     return returned or false, result_or_err, text or second_result
   end
   core.set_expiry(call, 0) -- An expiry in the past kills the task.
@@ -59,7 +62,7 @@ end
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
   -- A check passes by returning a true value. Otherwise, its second result may give the reason.
-  local returned, verdict_or_err, reason = health.call(self.check, self.interval_ms)
+  local returned, verdict_or_err, reason = health.call("check", self.check, self.interval_ms)
   if returned == nil then
     return "the health check timed out"
   end
@@ -101,7 +104,7 @@ local function call_prepare(fn)
     has_results:set()
   end)
   has_results:wait()
-  return call, table.unpack(results, 1, 3)
+  return call, table.unpack(results, 1, 4)
 end
 
 -- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
@@ -109,11 +112,12 @@ local function prepare(self, on_change)
   self.is_preparing = true
   self.check_failure = "it is still being prepared"
   for attempt = 1, math.huge do
-    local call, returned, err, text = call_prepare(self.prepare)
+    local call, returned, err, text, trace = call_prepare(self.prepare)
     self.is_preparing = nil
     if returned then
       return
     end
+    core.observe_failure("prepare", err, trace)
     self.check_failure = "prepare raised an error: " .. describe_error("prepare", err, text)
     on_change(self)
     core.wait_task(call)

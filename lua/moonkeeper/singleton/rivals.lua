@@ -81,7 +81,7 @@ end
 
 local function compute_rank(self)
   -- `returned` is nil after a timeout. It is false after an error, which `rank` then holds.
-  local returned, rank = health.call(self.rank, self.interval_ms)
+  local returned, rank = health.call("rank", self.rank, self.interval_ms)
   if returned and rank == nil then
     return LOWEST_RANK
   end

@@ -5,6 +5,9 @@
 -- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
 -- from what happened to the app's calls, and not from the message.
 --
+-- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if they
+-- are programming errors.
+--
 -- From the first fault on, note_call records the suspect calls, which are those that may have failed. When
 -- the cluster closes, collect passes each error since that fault to find_objection, which has the rules.
 -- Finally, amend adds the first error that was not tolerated to the report.
@@ -105,6 +108,8 @@ local FORWARDING_MODULES = { "^api/task", "^api/lease", "^api/lock", "^singleton
 ---@field from_ms integer Time of that fault.
 ---@field calls table<string, script_errors.SuspectCall[]> By "NODE/APP".
 ---@field last_ms table<string, number> Time of the last call at each site.
+
+local PROGRAMMING_OBJECTION = "This is a programming error. "
 
 local script_errors = {}
 
@@ -285,7 +290,7 @@ local function find_objection(c, event)
     return nil
   end
   if is_programming_error(event) then
-    return "This is a programming error. "
+    return PROGRAMMING_OBJECTION
   end
   if not runs_again(c, event) then
     return "Nothing runs this code again. "
@@ -361,6 +366,16 @@ function script_errors.wait_for_recovery(c)
   end
 end
 
+local function find_faulty_callback(c)
+  for _, event in
+    ipairs(assert(core.request("cluster_events", c.number, { name = "callback_failed" })))
+  do
+    if is_programming_error(event) and not matches_any(event.message, allowed[c]) then
+      return event
+    end
+  end
+end
+
 -- Examines a cluster's script errors. The cluster must still be open. Returns true if the test has failed.
 function script_errors.collect(c)
   local is_listed = {}
@@ -382,6 +397,10 @@ function script_errors.collect(c)
       table.insert(script_errors.tolerated, { key = key, text = text })
     end
     is_listed[key] = true
+  end
+  if not first_error then
+    first_error = find_faulty_callback(c)
+    first_objection = PROGRAMMING_OBJECTION
   end
   if first_error and is_programming_error(first_error) then
     core.notify "scenario_omit_clocks" -- Their offsets would distract from the mistake.

@@ -81,6 +81,15 @@ function callback.try(fn, ...)
   return false, result, text or describe_error(result), trace
 end
 
+--- Calls fn(...) like pcall, for a callback whose error is only an ordinary failure. A scenario still sees
+--- the error, and fails if it is a programming error.
+function callback.call_observed(where, fn, ...)
+  return xpcall(fn, function(err)
+    core.observe_failure(where, err, traceback(nil, 2))
+    return err
+  end, ...)
+end
+
 -- ---- periodic calls ------------------------------------------------------------------------------
 
 --- Returns a function that calls fn once, in a new task, waits for it, and returns true if it has succeeded.

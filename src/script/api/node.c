@@ -701,6 +701,17 @@ static int core_report_error(lua_State *L)
     return 0;
 }
 
+/* observe_failure(where, err, traceback?): lets a scenario check that the error of a callback, which the
+ * library treats as an ordinary failure, is not a programming error */
+static int core_observe_failure(lua_State *L)
+{
+    const char *where = luaL_checkstring(L, 1), *traceback = luaL_optstring(L, 3, "");
+    if (thread_app(L)->host->options.simulated) { /* The conversion can run code of the script. */
+        uncaught_observe_failure(thread_app(L), where, report_text(L, 2), traceback);
+    }
+    return 0;
+}
+
 /* ---- registration ---------------------------------------------------------------------------- */
 
 void api_prepare(lua_State *L, struct bytes config)
@@ -762,6 +773,7 @@ void api_node_add(lua_State *L)
         {"saved", core_saved},
         {"log", core_log},
         {"report_error", core_report_error},
+        {"observe_failure", core_observe_failure},
         {"add_secret", core_add_secret},
         {"mask_secrets", core_mask_secrets},
         {"has_secrets", core_has_secrets},

@@ -185,7 +185,8 @@ local TABLE = {
     "mk.ConfigRule check",
     "mk.config.declare { use = { type = 'string', check = fn }, "
       .. "returned = { type = 'string' }, "
-      .. "hangs = { type = 'boolean' }, is_early = { type = 'boolean' }, list = { type = 'table' } }",
+      .. "has_bug = { type = 'boolean' }, hangs = { type = 'boolean' }, "
+      .. "is_early = { type = 'boolean' }, list = { type = 'table' } }",
     "once rejected",
     "once",
     is_early = true,
@@ -293,9 +294,9 @@ t.it("the table has every parameter and option that takes a function", function(
   t.eq(listed, list_declared())
 end)
 
--- `fault` has the settings `hangs` and `returned` of SCRIPT.
-local function check_row(row, fault, expected)
-  local c <close> = start()
+-- Causes a call of the row's function. `fault` has the settings `hangs`, `has_bug` and `returned` of SCRIPT.
+local function start_row(row, fault)
+  local c = start()
   if row.is_compacted then
     write(c)
     t.ok(c:node(1):eval [[require("moonkeeper.core").request "snapshot"]])
@@ -303,6 +304,7 @@ local function check_row(row, fault, expected)
   local config = {
     use = row[2],
     hangs = fault.hangs,
+    has_bug = fault.has_bug,
     returned = fault.returned,
     list = { { name = "a" } },
     is_early = row.is_early,
@@ -312,6 +314,11 @@ local function check_row(row, fault, expected)
   if row.trigger then
     row.trigger(c, config)
   end
+  return c
+end
+
+local function check_row(row, fault, expected)
+  local c <close> = start_row(row, fault)
   c:run_for(7000)
   local early = errors(c)
   c:run_for(fault.hangs and 90000 or 6000)
@@ -355,6 +362,16 @@ for _, row in ipairs(TABLE) do
   t.it(row[1] .. " hangs [slow]", function()
     check_row(row, { hangs = true }, row[4])
   end, { timeout_ms = 200000 })
+  t.it(row[1] .. " has a bug that a scenario sees, unless the script catches it [slow]", function()
+    local c <close> = start_row(row, { has_bug = true })
+    c:run_for(3000)
+    local seen = {}
+    for i, name in ipairs { "error", "callback_failed" } do
+      seen[i] = t.ok(core.request("cluster_events", c.number, { name = name }))
+    end
+    local is_seen = mk.json.encode(seen):find "attempt to index a nil value" ~= nil
+    t.eq(is_seen, row[1] ~= "mk.task.try fn")
+  end)
 end
 
 -- ---- details -------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ local repaired = mk.task.event()
 
 local function fn()
   mk.emit "my.call"
-  if mk.config.get "hangs" then repaired:wait() end
+  if mk.config.get "hangs" then repaired:wait() elseif mk.config.get "has_bug" then return returned.field end
   if not repaired.is_set and not returned then error { message = "broken" } end -- It has no line of its own.
   if not repaired.is_set then return nil, { code = returned, message = "broken" } end
 end

@@ -39,6 +39,7 @@ t.it(
 
 t.it("the commands of clients and operators do not fail a trial [slow]", function()
   local c <close>, node = start()
+  c:allow_errors "faulty:2:"
   local deployment = mk.task.spawn(deploy, c)
   c:run_for(1000)
   t.eq(select(2, c:propose("faulty", "crash")).code, "machine_error")

@@ -226,8 +226,9 @@ local function collect_reasons()
   local reasons = {}
   local runs = 0
   for _, fn in ipairs(reporters) do
-    local ok, list = task.try(callback.call, fn)
+    local ok, list = callback.call_observed("on_drain", callback.call, fn)
     if not ok then
+      core.check() -- A cancellation is not a failure.
       list = { "its drain function failed: " .. core.public_error("on_drain", list) }
     end
     list = list or {}
