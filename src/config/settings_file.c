@@ -41,7 +41,8 @@ static int evaluate_protected(lua_State *L)
 {
     luaL_openlibs(L);
     value_open(L);
-    ordered_open(L); /* Otherwise, a list built with pairs would differ in each deployment. */
+    /* Otherwise, a list built with pairs would differ in each deployment. */
+    ordered_open(L, (struct ordered_options){0});
     const struct bytes sandbox = embed_find(SANDBOX);
     if (luaL_loadbuffer(L, (const char *)sandbox.data, sandbox.size, "=" SANDBOX) != LUA_OK) {
         return lua_error(L);

@@ -29,3 +29,11 @@ void target_options_free(struct target_options *o)
         free(o);
     }
 }
+
+void target_add_order_hint(const char *location, struct buffer *out)
+{
+    buffer_add_format(out,
+                      "\n%s uses pairs or next on keys that are neither numbers nor strings; their "
+                      "order can differ between runs with the same seed",
+                      location);
+}

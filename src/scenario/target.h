@@ -340,4 +340,7 @@ struct stage_real_options {
 enum err stage_new_real(const struct stage_real_options *options, struct stage **out,
                         struct errmsg *errmsg);
 
+/* Appends the hint that the code at "FILE:LINE" can make a failure irreproducible. */
+void target_add_order_hint(const char *location, struct buffer *out);
+
 #endif

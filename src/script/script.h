@@ -149,6 +149,8 @@ struct script_observer {
     void (*lease)(void *ctx, const char *name, bool is_held);
     /* Called when code that the user has written reads the wall clock. */
     void (*wall_clock)(void *ctx, const char *file, int line);
+    /* Called when such code iterates over keys whose order depends on addresses. */
+    void (*unordered_keys)(void *ctx, const char *file, int line);
     /* Called by script_host_reply(), which discards the reply if the result is false. */
     bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };
@@ -172,6 +174,7 @@ struct script_options {
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
      * modules. */
     bool simulated;
+    uint64_t order_seed; /* In simulation, the seed of pairs(); see sandbox/ordered.h. */
     /* Without a preempt port, the CPU time that tasks may use at one instant before it is charged
      * to the clock. 0 charges all of it. */
     uint64_t free_cpu_us;

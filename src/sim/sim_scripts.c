@@ -336,9 +336,15 @@ static void observe_wall_clock(void *ctx, const char *file, int line)
     snprintf(p->wall_clock_reader, sizeof p->wall_clock_reader, "%s:%d", file, line);
 }
 
+static void observe_unordered_keys(void *ctx, const char *file, int line)
+{
+    struct sim_process *p = ((struct sim_scripts *)ctx)->process;
+    snprintf(p->unordered_loop, sizeof p->unordered_loop, "%s:%d", file, line);
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
-static struct script_host *new_host(struct sim_scripts *s)
+static struct script_host *new_host(struct sim_scripts *s, uint64_t seed)
 {
     const struct sim_process_options *o = &s->process->options;
     return script_host_new(&(struct script_options){
@@ -351,6 +357,7 @@ static struct script_host *new_host(struct sim_scripts *s)
         .files = sim_files_port(s->process->files),
         .log = &s->log,
         .simulated = true,
+        .order_seed = seed,
         .no_route_message = "no app route matches this path; built-in endpoints require "
                             "moonkeeper test --real, but node:metrics() works in simulation",
         .node = {.id = o->node.name,
@@ -372,6 +379,7 @@ static struct script_host *new_host(struct sim_scripts *s)
                      .event = observe_event,
                      .lease = observe_lease,
                      .wall_clock = observe_wall_clock,
+                     .unordered_keys = observe_unordered_keys,
                      .accepts_reply = accepts_reply},
     });
 }
@@ -400,7 +408,7 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     s->exec = sim_exec_new(p, ~seed);
     s->http = sim_http_new(p, seed ^ UINT64_C(0x687474702e6c7561));
     s->sockets = sim_sockets_new(p, seed ^ UINT64_C(0x6e65742e6c7561));
-    s->host = new_host(s);
+    s->host = new_host(s, seed);
     sim_sockets_set_host(s->sockets, s->host);
     sim_exec_set_host(s->exec, s->host);
     sim_http_set_host(s->http, s->host);

@@ -482,6 +482,48 @@ end)"""
         ):
             self.run_app(app % failure, "", code=0)
 
+    def list_orders(self, expression):
+        """Returns the values of an expression in an app, for several seeds that are each run twice."""
+        app = 'mk.emit("my.order", %s)' % expression
+        orders = []
+        for seed in "1122334455":
+            body = 't.fail("<" .. c:events({ name = "my.order" })[1].payload .. ">")'
+            orders.append(re.search("<(.*)>", self.run_app(app, body, "--seed", seed, code=1))[1])
+        self.assertEqual(orders[0::2], orders[1::2])
+        return set(orders)
+
+    def test_seed_determines_the_order_of_string_keys_in_an_app(self):
+        walk = "(function(t) local s = '' for k in %s do s = s .. k end return s end) "
+        walk += "{ [9] = 1, [-1] = 1, [5] = 1, a = 1, b = 1, c = 1, d = 1 }"
+        orders = self.list_orders(walk % "pairs(t)")
+        self.assertGreater(len(orders), 2)
+        self.assertEqual({order[:4] + "".join(sorted(order[4:])) for order in orders}, {"-159abcd"})
+        self.assertEqual(self.list_orders(walk % "next, t"), orders)
+        source = "return " + walk % "pairs(t)"
+        body = f"t.eq({{ load([[{source}]])(), c:node(1):eval [[{source}]] }}, {{ '-159abcd', '-159abcd' }})"
+        self.run_app("", body, "--seeds", "3", code=0)
+
+    def test_long_sort_is_reproducible(self):
+        # The smallest elements are where Lua looks for its first pivot, so it then picks one at random.
+        sort = """(function()
+          local list = {}
+          for i = 1, 2000 do list[i] = { key = 10 + i % 7, id = i } end
+          list[1].key, list[1000].key, list[2000].key = 1, 2, 3
+          table.sort(list, function(a, b) return a.key < b.key end)
+          for i = 2, 2000 do assert(list[i - 1].key <= list[i].key) end
+          assert(not pcall(table.sort, list, function(a, b) return a.key <= b.key end))
+          return list[100].id .. " " .. list[1500].id
+        end)()"""
+        self.assertEqual(len(self.list_orders(sort)), 1)
+
+    def test_failure_says_if_an_order_depends_on_addresses(self):
+        for iterator in "pairs(%s)", "next, %s":
+            loop = "for _ in %s do end " % iterator
+            unordered = loop % "{ [print] = 1, [{}] = 2 }"
+            self.assertIn("app.lua:2 uses pairs", self.run_app(unordered, "t.fail()", code=1))
+            self.assertIn("test.lua:6 uses pairs", self.run_app("", unordered + "t.fail()", code=1))
+            self.assertNotIn("pairs", self.run_app(loop % "{ 1, a = 2 }", "t.fail()", code=1))
+
 
 class Formats(Runner):
     def test_tap_output(self):

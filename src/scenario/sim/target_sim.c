@@ -193,9 +193,24 @@ static void add_clock_hint(const struct target_sim *t, const char *reader, struc
     buffer_add_format(out, "; c:set_wall(nil, unix_ms) sets the clocks of all nodes");
 }
 
+static const char *find_unordered_loop(const struct target_sim *t)
+{
+    for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
+        const char *loop = sim_process_unordered_loop(target_sim_process(t, node));
+        if (loop != NULL) {
+            return loop;
+        }
+    }
+    return NULL;
+}
+
 static void sim_list_hints(struct target *target, bool omits_clocks, struct buffer *out)
 {
     const struct target_sim *t = target_sim_of(target);
+    const char *unordered_loop = find_unordered_loop(t);
+    if (unordered_loop != NULL) {
+        target_add_order_hint(unordered_loop, out);
+    }
     const char *clock_reader = NULL;
     for (uint32_t node = 1; node <= cluster_nodes(t->cluster); node++) {
         struct sim_process *p = target_sim_process(t, node);

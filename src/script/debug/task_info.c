@@ -91,16 +91,28 @@ void task_info_set_origin(lua_State *L, struct task *task)
     }
 }
 
-int64_t task_info_read_wall_ms(lua_State *L)
+/* Passes the caller of the running C function to an optional callback of the observer, if the user has
+ * written that caller. */
+static void observe_caller(lua_State *L, void (*observe)(void *ctx, const char *file, int line))
 {
     const struct app *app = thread_app(L);
-    const struct script_observer *observer = &app->host->options.observer;
     lua_Debug caller;
-    if (observer->wall_clock != NULL && !is_bundled_path(app->path) &&
-        lua_getstack(L, 1, &caller) && lua_getinfo(L, "Sl", &caller) && is_script_frame(&caller)) {
-        observer->wall_clock(observer->ctx, task_info_file(&caller), caller.currentline);
+    if (observe != NULL && !is_bundled_path(app->path) && lua_getstack(L, 1, &caller) &&
+        lua_getinfo(L, "Sl", &caller) && is_script_frame(&caller)) {
+        observe(app->host->options.observer.ctx, task_info_file(&caller), caller.currentline);
     }
-    return clock_wall_ms(app->host->options.clock);
+}
+
+int64_t task_info_read_wall_ms(lua_State *L)
+{
+    const struct script_options *options = &thread_app(L)->host->options;
+    observe_caller(L, options->observer.wall_clock);
+    return clock_wall_ms(options->clock);
+}
+
+void task_info_observe_unordered(lua_State *L)
+{
+    observe_caller(L, thread_app(L)->host->options.observer.unordered_keys);
 }
 
 /* Returns the task's thread at a nesting depth of at most nest_count. Depth 0 is the innermost. */

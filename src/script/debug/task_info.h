@@ -19,6 +19,9 @@ void task_info_set_origin(lua_State *L, struct task *task);
 /* Returns the Unix time in ms for the running C function. Tells the observer if the user's script is
  * its caller. Stack: [-0, +0]. */
 int64_t task_info_read_wall_ms(lua_State *L);
+/* Tells the observer if the user's script has called the running C function, whose result depends on
+ * addresses. Stack: [-0, +0]. */
+void task_info_observe_unordered(lua_State *L);
 
 /* Appends {id, parent, app, kind, label, origin, wait, target, location, traceback, age_ms,
  * wait_ms, due_ms, canceled, internal}. The task must not be running. */

@@ -2,34 +2,75 @@
 
 #include <lauxlib.h>
 #include <stdlib.h>
+#include <xxhash.h>
 
 #include "lua/value.h"
 
-static int compare(const void *a, const void *b)
+struct ranked_key {
+    struct value_key key;
+    uint64_t rank; /* Hash of a string under a seed, or 0. */
+};
+
+/* The running function must have the options as its first upvalue. */
+static const struct ordered_options *get_options(lua_State *L)
 {
-    return value_key_compare(a, b);
+    return lua_touserdata(L, lua_upvalueindex(1));
+}
+
+/* Returns false if the key at index has no defined order. */
+static bool read_key(lua_State *L, int index, uint64_t seed, struct ranked_key *out)
+{
+    if (!value_key_get(L, index, &out->key)) {
+        return false;
+    }
+    out->rank = 0;
+    if (seed != 0 && out->key.kind == VALUE_KEY_STRING) {
+        out->rank = XXH3_64bits_withSeed(out->key.string.data, out->key.string.size, seed);
+    }
+    return true;
+}
+
+static int compare(const void *left, const void *right)
+{
+    const struct ranked_key *a = left, *b = right;
+    if (a->rank != b->rank) {
+        return a->rank < b->rank ? -1 : 1;
+    }
+    return value_key_compare(&a->key, &b->key);
+}
+
+static void note_unordered_keys(lua_State *L)
+{
+    const struct ordered_options *options = get_options(L);
+    if (options->on_unordered != NULL) {
+        options->on_unordered(L);
+    }
 }
 
 /* Replaces the list of keys on top of the stack with a sorted one. Stack: [-1, +1]. */
 static void sort_keys(lua_State *L, lua_Integer count)
 {
     int unsorted = lua_gettop(L); /* keeps the borrowed strings alive */
-    struct value_key *keys = lua_newuserdatauv(L, (size_t)count * sizeof *keys, 0);
+    const uint64_t seed = get_options(L)->seed;
+    struct ranked_key *keys = lua_newuserdatauv(L, (size_t)count * sizeof *keys, 0);
     lua_createtable(L, (int)count, 0);
     /* Keys without a defined order fill the result from its end. */
     lua_Integer ordered = 0, last = count;
     for (lua_Integer i = count; i >= 1; i--) {
         lua_rawgeti(L, unsorted, i);
-        if (value_key_get(L, -1, &keys[ordered])) {
+        if (read_key(L, -1, seed, &keys[ordered])) {
             ordered++;
             lua_pop(L, 1);
         } else {
             lua_rawseti(L, -2, last--);
         }
     }
+    if (count - ordered > 1) {
+        note_unordered_keys(L);
+    }
     qsort(keys, (size_t)ordered, sizeof *keys, compare);
     for (lua_Integer i = 0; i < ordered; i++) {
-        value_key_push(L, &keys[i]);
+        value_key_push(L, &keys[i].key);
         lua_rawseti(L, -2, i + 1);
     }
     lua_replace(L, unsorted);
@@ -98,13 +139,14 @@ static int ordered_pairs(lua_State *L)
 
 /* Finds the least ordered key above `after`, which may be NULL, in the table at index 1. Stack:
  * [-0, +0]. */
-static bool find_successor(lua_State *L, const struct value_key *after, struct value_key *out)
+static bool find_successor(lua_State *L, const struct ranked_key *after, struct ranked_key *out)
 {
+    const uint64_t seed = get_options(L)->seed;
     bool found = false;
     for (lua_pushnil(L); lua_next(L, 1) != 0; lua_pop(L, 1)) {
-        struct value_key key;
-        if (value_key_get(L, -2, &key) && (after == NULL || value_key_compare(&key, after) > 0) &&
-            (!found || value_key_compare(&key, out) < 0)) {
+        struct ranked_key key;
+        if (read_key(L, -2, seed, &key) && (after == NULL || compare(&key, after) > 0) &&
+            (!found || compare(&key, out) < 0)) {
             *out = key;
             found = true;
         }
@@ -118,11 +160,11 @@ static int ordered_next(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_settop(L, 2);
-    struct value_key previous, key = {0};
+    struct ranked_key previous, key = {0};
     bool is_first = lua_isnil(L, 2);
-    if (is_first || value_key_get(L, 2, &previous)) {
+    if (is_first || read_key(L, 2, get_options(L)->seed, &previous)) {
         if (find_successor(L, is_first ? NULL : &previous, &key)) {
-            value_key_push(L, &key);
+            value_key_push(L, &key.key);
             lua_pushvalue(L, -1);
             lua_rawget(L, 1);
             return 2;
@@ -130,7 +172,8 @@ static int ordered_next(lua_State *L)
         lua_pushnil(L); /* The keys without a defined order follow. */
     }
     for (; lua_next(L, 1) != 0; lua_pop(L, 1)) {
-        if (!value_key_get(L, -2, &key)) {
+        if (!value_key_get(L, -2, &key.key)) {
+            note_unordered_keys(L);
             return 2;
         }
     }
@@ -145,10 +188,13 @@ int ordered_raw_next(lua_State *L)
     return lua_next(L, 1) != 0 ? 2 : 0;
 }
 
-void ordered_open(lua_State *L)
+void ordered_open(lua_State *L, struct ordered_options options)
 {
-    lua_pushcfunction(L, ordered_pairs);
-    lua_setglobal(L, "pairs");
-    lua_pushcfunction(L, ordered_next);
-    lua_setglobal(L, "next");
+    static const luaL_Reg functions[] = {
+        {"pairs", ordered_pairs}, {"next", ordered_next}, {NULL, NULL}};
+    lua_pushglobaltable(L);
+    struct ordered_options *copy = lua_newuserdatauv(L, sizeof *copy, 0);
+    *copy = options;
+    luaL_setfuncs(L, functions, 1);
+    lua_pop(L, 1);
 }

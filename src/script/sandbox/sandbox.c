@@ -374,6 +374,9 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     string_bounded_open(L);
     luaL_requiref(L, LUA_TABLIBNAME, luaopen_table, 1);
     table_bounded_open(L);
+    if (simulated) {
+        table_sort_open(L);
+    }
     luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 1);
     luaL_requiref(L, LUA_COLIBNAME, coroutine_open, 1);
     luaL_requiref(L, LUA_DBLIBNAME, debug_open, 1);
@@ -385,7 +388,11 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     modules_open(L, app);
     shell_open(L);
     if (simulated) {
-        ordered_open(L);
+        /* The code of an eval is part of the test. */
+        const uint64_t seed =
+            app->kind == SCRIPT_APP_EVAL ? 0 : thread_app(L)->host->options.order_seed;
+        ordered_open(
+            L, (struct ordered_options){.seed = seed, .on_unordered = task_info_observe_unordered});
         hide_loaded_modules(L);
     }
 }

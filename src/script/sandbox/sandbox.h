@@ -23,6 +23,8 @@ int debug_open(lua_State *L);
  * [-0, +0]. */
 void string_bounded_open(lua_State *L);
 void table_bounded_open(lua_State *L);
+/* table_sort.c: makes the sort of the library on top of the stack deterministic. Stack: [-0, +0]. */
+void table_sort_open(lua_State *L);
 /* Replaces functions in the library on top of the stack. Each wrapper receives the original as an
  * upvalue. Stack: [-0, +0]. */
 void sandbox_wrap(lua_State *L, const luaL_Reg *functions);

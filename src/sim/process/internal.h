@@ -61,6 +61,7 @@ struct sim_process {
     struct sim_executor executor;
     uint64_t host_crashes;
     char wall_clock_reader[80]; /* see sim_process_wall_clock_reader() */
+    char unordered_loop[80];    /* see sim_process_unordered_loop() */
 
     struct guardian_page page;
     bool guardian;                /* alive */

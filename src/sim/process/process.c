@@ -306,6 +306,11 @@ const char *sim_process_wall_clock_reader(const struct sim_process *p)
     return p->wall_clock_reader[0] != 0 ? p->wall_clock_reader : NULL;
 }
 
+const char *sim_process_unordered_loop(const struct sim_process *p)
+{
+    return p->unordered_loop[0] != 0 ? p->unordered_loop : NULL;
+}
+
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request)
 {
     return has_scripts(p) ? script_host_http(sim_scripts_host(p->scripts), request) : 0;

@@ -160,6 +160,8 @@ bool sim_process_eval(struct sim_process *p, const struct script_eval *eval);
 void sim_process_list_open_calls(struct sim_process *p, struct buffer *out);
 /* Returns "FILE:LINE" of the latest read of the host's wall clock by a user's script, or NULL. */
 const char *sim_process_wall_clock_reader(const struct sim_process *p);
+/* Likewise for its latest iteration over keys whose order depends on addresses. */
+const char *sim_process_unordered_loop(const struct sim_process *p);
 
 /* Wraps script_host_http(). Returns 0 if the script host is missing. Otherwise done is
  * called exactly once. */
