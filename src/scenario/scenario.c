@@ -46,7 +46,8 @@ void scenario_file_close(struct scenario_file *file)
 #define SENT_BUFFERS(r)                                                                     \
     {                                                                                       \
         &(r)->message, &(r)->where, &(r)->trace, &(r)->timeline, &(r)->log, &(r)->coverage, \
-            &(r)->recordings, &(r)->faults, &(r)->actions, &(r)->notes, &(r)->exploration   \
+            &(r)->recordings, &(r)->faults, &(r)->actions, &(r)->notes, &(r)->exploration,  \
+            &(r)->checks                                                                    \
     }
 
 void scenario_result_close(struct scenario_result *r)

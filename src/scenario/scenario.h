@@ -70,6 +70,7 @@ struct scenario_result {
     struct buffer faults;     /* a line of text for each aimed fault */
     struct buffer actions;    /* lines of text: the scripts' actions around those faults */
     struct buffer notes;      /* lines of text: the longest outages and the tolerated errors */
+    struct buffer checks;     /* input for matches_add_run() */
     /* The MessagePack report of c:explore for the search, or empty if the test did not explore. */
     struct buffer exploration;
     /* Copied from the run by scenario_result_of_job(). */

@@ -32,6 +32,7 @@ void suite_close(struct suite *s)
         buffer_close(&c->skip_reason);
         buffer_close(&c->exploration);
         buffer_close(&c->notes);
+        matches_close(&c->matches);
     }
     free(s->files);
     free(s->cases);
@@ -218,6 +219,30 @@ static void add_totals(struct suite *s, struct suite_case *c, const struct scena
     c->simulated_us += result->simulated_us;
     c->trace_hash += result->trace_hash;
     line_coverage_merge(&s->coverage, buffer_bytes(&result->coverage));
+    matches_add_run(&c->matches, buffer_bytes(&result->checks));
+}
+
+static void fail_unmatched(struct suite_case *c, const struct check_match *check)
+{
+    for (uint64_t number = 0; number < c->runs; number++) {
+        struct scenario_result result = {.outcome = SCENARIO_FAILED,
+                                         .seed = c->first_seed + number};
+        replace(&result.where, &check->where);
+        replace(&result.message, &check->message);
+        add_failed_seed(c, &result);
+        scenario_result_close(&result);
+    }
+}
+
+/* Reports a test whose runs have all ended. */
+static void finish_case(const struct runner *r, struct suite_case *c)
+{
+    const struct check_match *unmatched = matches_find_unmatched(&c->matches);
+    /* A single schedule may well prevent all effects. */
+    if (unmatched != NULL && c->failed == 0 && c->skipped == 0 && r->options->schedule == NULL) {
+        fail_unmatched(c, unmatched);
+    }
+    r->observer->done(r->observer->ctx, r->suite, c);
 }
 
 /* A search starts from runs without faults, so it is pointless if one of those has failed. */
@@ -265,11 +290,11 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     }
     scenario_result_close(&result);
     for (; r->reported < r->suite->cases_count; r->reported++) {
-        const struct suite_case *next = &r->suite->cases[r->reported];
+        struct suite_case *next = &r->suite->cases[r->reported];
         if (next->done < next->runs || needs_search(r, next)) {
             break;
         }
-        r->observer->done(r->observer->ctx, r->suite, next);
+        finish_case(r, next);
     }
     return true;
 }
@@ -363,7 +388,7 @@ enum err suite_run(struct suite *s, const struct suite_options *options,
             mark_interrupted(c);
         }
         if (err == ERR_OK) {
-            observer->done(observer->ctx, s, c);
+            finish_case(&r, c);
         }
     }
     s->duration_us = clock_now_us(&clock) - start_us;

@@ -3,6 +3,7 @@
 #ifndef MK_SCENARIO_SUITE_H
 #define MK_SCENARIO_SUITE_H
 
+#include "scenario/matches.h"
 #include "scenario/scenario.h"
 
 /* Matches the tests whose names contain one of the texts. */
@@ -49,6 +50,7 @@ struct suite_case {
     struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
     uint64_t exploration_seed;
     uint64_t search_runs;
+    struct matches matches;
     struct buffer
         notes; /* lines of text: the summary of the search, or the notes of the first seed */
 };

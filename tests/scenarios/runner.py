@@ -482,6 +482,27 @@ end)"""
         ):
             self.run_app(app % failure, "", code=0)
 
+    def test_check_that_matches_nothing_fails_and_lists_what_it_has_seen(self):
+        app = 'mk.task.spawn(function() mk.http.get "http://a/pay" mk.exec.run { "job", "7" } end)'
+        output = self.run_app(app, 'c:check_at_most_once { url = "http://a/payments" }', code=1)
+        self.assertRegex(
+            output, r"test.lua:6: .* no request for http://a/payments.*\n +GET http://a/pay "
+        )
+        for check in "check_no_overlap", "check_token_order", "check_at_most_once":
+            body = 'c:%s { program = "job", where = function() end, %%s }' % check
+            self.assertIn("  job 7\n", self.run_app(app, body % "", code=1))
+            self.run_app(app, body % "allow_empty = true", code=0)
+
+    def test_check_must_match_in_one_of_the_runs(self):
+        app = 'mk.timer.every(100, function() mk.http.get "http://a/" end)'
+        body = 'c:check_at_most_once { url = "http://a/", key = tostring, where = function() return %s end }'
+        body_of_seed = body % 'require("moonkeeper.core").config().seed == 2'
+        self.run_app(app, body_of_seed, "--seeds", "3", code=0)
+        self.run_app(app, body_of_seed, "--seed", "3", code=1)
+        searched = "c:explore { for_ms = 500, runs = 8, faults = { 'crash' } } " + body
+        self.run_app(app, searched % "c:node(1):term() > 1", code=0)
+        self.run_app(app, searched % "false", code=1)
+
     def list_orders(self, expression):
         """Returns the values of an expression in an app, for several seeds that are each run twice."""
         app = 'mk.emit("my.order", %s)' % expression

@@ -580,6 +580,7 @@ function Cluster:udp_server(address, fn, opts) end
 ---@field url string? Requests with this URL prefix, if they were served with a status below 400.
 ---@field where (fun(effect: t.Effect): any)? Selects only the effects for which it returns a true value.
 ---@field key (fun(effect: t.Effect): string|number)? Groups the effects, for example by job ID.
+---@field allow_empty boolean? Accept that the check selects no effect in any run of the test, which otherwise fails.
 
 ---@class t.ExpectedEffects: t.Effects
 ---@field keys (string|number)[] Keys that must occur.

@@ -79,14 +79,26 @@ local OPTIONS = {
   events = { name = "string", node = "number", since_ms = "number" },
   rpcs = { node = "number", type = "string" },
   http = { headers = "table", timeout_ms = "number", user = true },
-  check_no_overlap = { program = true, where = "function", key = "function" },
-  check_at_most_once = { program = true, url = "string", where = "function", key = "function" },
+  check_no_overlap = {
+    program = true,
+    where = "function",
+    key = "function",
+    allow_empty = "boolean",
+  },
+  check_at_most_once = {
+    program = true,
+    url = "string",
+    where = "function",
+    key = "function",
+    allow_empty = "boolean",
+  },
   check_at_least_once = {
     program = true,
     url = "string",
     where = "function",
     key = "function",
     keys = "table",
+    allow_empty = "boolean",
   },
   check_token_order = {
     program = true,
@@ -94,6 +106,7 @@ local OPTIONS = {
     where = "function",
     key = "function",
     token = "function",
+    allow_empty = "boolean",
   },
 }
 

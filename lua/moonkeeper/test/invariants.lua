@@ -3,15 +3,21 @@
 --
 -- Here, a run is one execution of a mock program. Each check selects runs or HTTP requests, groups them by
 -- the result of the option `key`, and examines each group separately. It returns what it has selected.
+--
+-- A check that selects nothing passes. The runner fails the test if that happens in all of its runs.
 local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
 local mocks = require "moonkeeper.test.mocks"
+local names = require "moonkeeper.util.names"
 
 local ITEMS_SHOWN = 5
 local HTTP_ERROR_MIN = 400
 
 local invariants = {}
+
+local checks = {} -- by name: { name, where, message }, as src/scenario/matches.h describes
 
 -- Formats a time like the timeline of a failed test.
 local function seconds(ms)
@@ -20,6 +26,7 @@ end
 
 -- An effect is a program run or an HTTP request. Each kind has these functions:
 --   list(c, method, opts)  Returns the effects that the options select, and a name for them.
+--   list_seen(c)           Returns a set of texts that summarize all effects.
 --   identify(effect)       Returns a text that is the same for repetitions of the effect.
 --   describe(effect)       Returns a line for the failure report.
 local runs = { noun = "run", verb = "started" }
@@ -27,14 +34,14 @@ local requests = { noun = "request", verb = "received" }
 
 function runs.list(c, method, opts)
   local wanted = {}
-  local names = opts.program
-  if type(names) ~= "table" then
-    names = { names }
+  local programs = opts.program
+  if type(programs) ~= "table" then
+    programs = { programs }
   end
-  if #names == 0 then
+  if #programs == 0 then
     expect.usage_error(method .. ": the list of programs is empty")
   end
-  for _, name in ipairs(names) do
+  for _, name in ipairs(programs) do
     if not mocks.is_program(c, name) then
       expect.usage_error(
         ("%s: unknown program %s; define it with c:program"):format(method, diff.show(name))
@@ -48,7 +55,7 @@ function runs.list(c, method, opts)
       found[#found + 1] = run
     end
   end
-  return found, table.concat(names, " or ")
+  return found, table.concat(programs, " or ")
 end
 
 function runs.identify(run)
@@ -56,6 +63,14 @@ function runs.identify(run)
     return run.name
   end
   return run.name .. " " .. run.arguments
+end
+
+function runs.list_seen(c)
+  local seen = {}
+  for _, run in ipairs(c:programs()) do
+    seen[runs.identify(run)] = true
+  end
+  return seen
 end
 
 function runs.describe(run)
@@ -112,6 +127,15 @@ function requests.identify(request)
   return request.method .. " " .. request.url .. " " .. request.body
 end
 
+function requests.list_seen(c)
+  local seen = {}
+  for _, request in ipairs(c:http_requests()) do
+    local outcome = request.served and request.status or "not served"
+    seen[("%s %s (%s)"):format(request.method, request.url, outcome)] = true
+  end
+  return seen
+end
+
 function requests.describe(request)
   local outcome = "did not receive a response"
   if request.delivered then
@@ -124,6 +148,53 @@ function requests.describe(request)
     seconds(request.at_ms),
     outcome
   )
+end
+
+-- Returns a headline with one indented line per detail.
+local function format_failure(headline, details)
+  local lines = { headline .. ":" }
+  for i = 1, math.min(#details, ITEMS_SHOWN) do
+    lines[i + 1] = "  " .. details[i]
+  end
+  if #details > ITEMS_SHOWN then
+    lines[#lines + 1] = ("  and %d more"):format(#details - ITEMS_SHOWN)
+  end
+  return table.concat(lines, "\n")
+end
+
+local function describe_unmatched(c, selection, opts)
+  local kind = selection.kind
+  local seen = names.sorted_keys(kind.list_seen(c))
+  local headline = ("%s has matched no %s for %s%s"):format(
+    selection.method,
+    kind.noun,
+    selection.subject,
+    opts.where and " that `where` accepts" or ""
+  )
+  local text = headline .. ", and has seen none at all"
+  if #seen > 0 then
+    text = format_failure(headline .. ", but has seen", seen)
+  end
+  return text .. "\nIf that is expected, pass allow_empty = true."
+end
+
+local function record_match(c, selection, opts)
+  local where = expect.location() or ""
+  local name = ("%s %s"):format(where, selection.subject)
+  if #selection.effects > 0 or opts.allow_empty then
+    checks[name] = { name, where, "" }
+  elseif not checks[name] then
+    checks[name] = { name, where, describe_unmatched(c, selection, opts) }
+  end
+end
+
+--- Returns the field `checks` of the test's report.
+function invariants.encode_checks()
+  local list = core.array {}
+  for _, record in pairs(checks) do
+    table.insert(list, record)
+  end
+  return core.msgpack.encode(list)
 end
 
 -- Validates the options, and returns { method, kind, subject, effects } with the effects in time order.
@@ -147,7 +218,9 @@ local function select_effects(c, method, opts)
       effects[#effects + 1] = effect
     end
   end
-  return { method = method, kind = kind, subject = subject, effects = effects }
+  local selection = { method = method, kind = kind, subject = subject, effects = effects }
+  record_match(c, selection, opts)
+  return selection
 end
 
 -- A missing key is an error, because ignoring the effect would let a misspelled field pass the check.
@@ -177,16 +250,8 @@ local function for_key(key)
   return " for the key " .. diff.show(key)
 end
 
--- Fails the test with a headline and one indented line per detail.
 local function fail(headline, details)
-  local lines = { headline .. ":" }
-  for i = 1, math.min(#details, ITEMS_SHOWN) do
-    lines[i + 1] = "  " .. details[i]
-  end
-  if #details > ITEMS_SHOWN then
-    lines[#lines + 1] = ("  and %d more"):format(#details - ITEMS_SHOWN)
-  end
-  expect.raise(table.concat(lines, "\n"))
+  expect.raise(format_failure(headline, details))
 end
 
 function invariants.no_overlap(c, opts)

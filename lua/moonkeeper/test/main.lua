@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
 local explore = require "moonkeeper.test.explore"
+local invariants = require "moonkeeper.test.invariants"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
@@ -68,7 +69,9 @@ local function run_case(case)
     report.outcome = "failed"
   end
   -- An uncaught script error, or a replayed fault that never occurred, can still fail the test.
-  return explore.amend(script_errors.amend(report))
+  report = explore.amend(script_errors.amend(report))
+  report.checks = invariants.encode_checks()
+  return report
 end
 
 local list, load_err = run_isolated(load_file)

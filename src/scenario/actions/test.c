@@ -72,7 +72,7 @@ void action_loaded(struct test_request *a)
 
 /* Test result reported by Lua. */
 struct reported {
-    struct bytes outcome, message, where, trace, notes;
+    struct bytes outcome, message, where, trace, notes, checks;
 };
 
 static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
@@ -82,6 +82,7 @@ static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
                           : bytes_is(key, "message") ? &reported->message
                           : bytes_is(key, "where")   ? &reported->where
                           : bytes_is(key, "notes")   ? &reported->notes
+                          : bytes_is(key, "checks")  ? &reported->checks
                                                      : &reported->trace;
     *field = read_str_or_bin(r, UINT32_MAX);
     return true;
@@ -93,13 +94,13 @@ static void set_text(struct buffer *out, struct bytes text)
     buffer_add_bytes(out, text);
 }
 
-/* scenario_ended or scenario_unloadable [{outcome, message, where, trace, notes}] */
+/* scenario_ended or scenario_unloadable [{outcome, message, where, trace, notes, checks}] */
 void action_ended(struct test_request *a)
 {
     struct reported reported = {0};
     struct driver *d = a->driver;
     if (!test_request_next_fields(a, parse_result_field, &reported,
-                                  "outcome, message, where, trace, notes")) {
+                                  "outcome, message, where, trace, notes, checks")) {
         driver_fail(d, NULL, "test reported a malformed result");
         return;
     }
@@ -109,6 +110,7 @@ void action_ended(struct test_request *a)
     set_text(&r->where, reported.where);
     set_text(&r->trace, reported.trace);
     set_text(&r->notes, reported.notes);
+    set_text(&r->checks, reported.checks);
     r->outcome = bytes_is(reported.outcome, "passed")    ? SCENARIO_PASSED
                  : bytes_is(reported.outcome, "skipped") ? SCENARIO_SKIPPED
                                                          : SCENARIO_FAILED;

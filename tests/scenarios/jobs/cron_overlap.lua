@@ -192,7 +192,7 @@ t.describe("the task of a job [slow]", function()
     end, 5000, "the run is about to submit its task")
     c:delay(1, 2, 4500, 4500)
     c:run_for(8000)
-    t.eq({ cron.runs(c, "job")[1].state, count_starts(c) }, { "interrupted", 0 })
+    t.eq({ cron.runs(c, "job")[1].state, #c:programs "work" }, { "interrupted", 0 })
   end, ONCE)
 
   t.it("continues with the run of a removed job while another job starts", function()
