@@ -136,6 +136,7 @@ end
 local function select_error(errors, count)
   local selected, selected_rank = nil, math.huge
   for index = 1, count do
+    core.reset_budget()
     local rank = errors[index] and rank_error(errors[index])
     if rank and rank < selected_rank then
       selected, selected_rank = errors[index], rank
@@ -167,7 +168,8 @@ local function run_calls(list, count, limit, fn, results, errors)
     if core.failed(child) then -- It was canceled. Any other failure has canceled this task.
       results[index], errors[index] = child:join()
     elseif holds.list(child)[1] then
-      custodian = custodian or core.spawn(core.sleep, math.huge)
+      -- Its wait reveals the deadlock of a later call that requests one of those locks.
+      custodian = custodian or core.spawn(core.wait_task, core.current())
       holds.pass(child, custodian, results[index], list[index], fn)
     end
   end

@@ -396,24 +396,7 @@ static int core_call_failed(lua_State *L)
     return 1;
 }
 
-/* Returns true if the task at index 1 has interrupted or skipped a deferred function of the script,
- * as opposed to one of the library. Stack: [-0, +0]. */
-static bool has_unfinished_deferred(lua_State *L)
-{
-    const int top = lua_gettop(L);
-    bool is_found = false;
-    if (lua_getiuservalue(L, 1, TASK_UV_DEFERRED) == LUA_TTABLE) {
-        const lua_Integer last = (lua_Integer)lua_rawlen(L, -1);
-        for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last && !is_found; i++) {
-            is_found =
-                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && !task_info_is_library_function(L, -1);
-            lua_pop(L, 1);
-        }
-    }
-    lua_settop(L, top);
-    return is_found;
-}
-
+/* The task must also be at index 1. */
 static const char *name_outcome(lua_State *L, const struct task *task)
 {
     if (task->role == TASK_RUN && task->ending.is_interrupted) {
@@ -426,9 +409,9 @@ static const char *name_outcome(lua_State *L, const struct task *task)
         return "pending";
     }
     if (task->outcome == TASK_WAS_KILLED) {
-        const bool had_finished = task->ending.phase >= TASK_STOPPING_CHILDREN &&
-                                  task->ending.result != RESULT_RAISED &&
-                                  task->ending.fault == FAULT_NONE && !has_unfinished_deferred(L);
+        const bool had_finished =
+            task->ending.phase >= TASK_STOPPING_CHILDREN && task->ending.result != RESULT_RAISED &&
+            task->ending.fault == FAULT_NONE && !ending_has_unfinished_deferred(L, 1);
         return had_finished ? "lingered" : "failed";
     }
     if (task->outcome == TASK_WAS_CANCELED) {

@@ -42,11 +42,9 @@ static int on_error(lua_State *L)
         }
         failure_before_unwind(L, task, 1);
     } else if (!is_cancellation && !failure_is_superseded(task)) {
-        /* A deferred function failed. The task keeps its first error, so report this error now
+        /* A deferred function failed. The task keeps its first error, so handle this error now
          * unless it only repeats the cancellation. */
-        const char *traceback = lua_tostring(L, -1);
-        task->app->host->on_uncaught(task->app, task, task->where, report_text(L, 1), traceback,
-                                     task->app->errors + 1);
+        failure_on_later_error(L, task, 1, lua_tostring(L, -1));
     }
     lua_settop(L, 1);
     return 1;
@@ -279,6 +277,22 @@ static bool has_deferred(lua_State *L, struct task *task)
     lua_getiuservalue(L, -1, TASK_UV_DEFERRED);
     const bool is_found = lua_rawlen(L, -1) > 0;
     lua_pop(L, 2);
+    return is_found;
+}
+
+bool ending_has_unfinished_deferred(lua_State *L, int index)
+{
+    const int top = lua_gettop(L);
+    bool is_found = false;
+    if (lua_getiuservalue(L, index, TASK_UV_DEFERRED) == LUA_TTABLE) {
+        const lua_Integer last = (lua_Integer)lua_rawlen(L, -1);
+        for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last && !is_found; i++) {
+            is_found =
+                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && !task_info_is_library_function(L, -1);
+            lua_pop(L, 1);
+        }
+    }
+    lua_settop(L, top);
     return is_found;
 }
 

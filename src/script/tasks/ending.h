@@ -79,6 +79,10 @@ bool ending_is_waiting(const struct task *task);
  * must reset ending.awaited. Use only as `return ending_join_work(...)`. */
 int ending_join_work(lua_State *L, struct task *task, lua_KFunction k);
 
+/* Returns true if the task at index has interrupted or skipped a deferred function of the script, as opposed to
+ * one of the library. Stack: [-0, +0]. */
+bool ending_has_unfinished_deferred(lua_State *L, int index);
+
 /* Cancels a new task if its parent is stopping its children. */
 void ending_on_spawn(struct task *task);
 /* Records in its canceled ancestors that the task has not finished, if it is work. */

@@ -382,17 +382,48 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     lua_settop(L, top);
 }
 
+static void fail_scope(lua_State *L, const struct task *task, int index)
+{
+    task->parent->ending.is_own_error = true;
+    fail_ancestor(L, task, task->parent, index);
+}
+
+/* Returns true for a canceled call of a map that has done all of its cleanup before it was killed, as
+ * happens if its program ignores the stop signal. */
+static bool has_only_lingered(lua_State *L, struct task *task)
+{
+    if (task->role != TASK_MAP_CALL || task->canceled == ERR_OK ||
+        task->outcome != TASK_WAS_KILLED) {
+        return false;
+    }
+    const bool has_cleaned_up = task_push(L, task) && !ending_has_unfinished_deferred(L, -1);
+    lua_pop(L, 1);
+    return has_cleaned_up;
+}
+
 /* Returns false if the error is left to a joining task, or if it is not an error at all. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
-    const enum destination destination = find_destination(task);
+    enum destination destination = find_destination(task);
+    if (destination == TO_SCOPE && has_only_lingered(L, task)) {
+        destination = TO_REPORT;
+    }
     if (destination == TO_SCOPE) {
-        task->parent->ending.is_own_error = true;
-        fail_ancestor(L, task, task->parent, index);
+        fail_scope(L, task, index);
     } else if (destination == TO_REPORT) {
         report_uncaught(L, task, index);
     }
     return destination == TO_SCOPE || destination == TO_REPORT;
+}
+
+void failure_on_later_error(lua_State *L, struct task *task, int index, const char *traceback)
+{
+    if (task->role == TASK_MAP_CALL && fails_its_scope(task)) {
+        fail_scope(L, task, index);
+    } else {
+        task->app->host->on_uncaught(task->app, task, task->where, report_text(L, index), traceback,
+                                     task->app->errors + 1);
+    }
 }
 
 /* Expects the task at stack index 1 and its error at index 2. */

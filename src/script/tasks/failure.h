@@ -2,7 +2,8 @@
  *
  * 1. If the parent is an mk.task.scope, the scope is canceled and raises the error. This excludes
  *    helper tasks that are being joined, such as a nested scope, whose caller raises the error,
- *    and readers, whose error belongs to their program.
+ *    and readers, whose error belongs to their program. A canceled call of a map fails the map only
+ *    if one of its deferred functions has failed or was skipped.
  * 2. If another task is joining the failed task, that task receives the error.
  * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled and
  *    could have caught it. This excludes errors that a task raises in response to the cancellation,
@@ -57,6 +58,10 @@ void failure_on_raise(lua_State *L, struct task *task, int index);
 /* Applies the rules to the error at index for a task that has finished, unless failure_on_raise()
  * has already passed on the error. Stack: [-0, +0]. Raises: out of memory. */
 void failure_on_finish(lua_State *L, struct task *task, int index);
+
+/* Reports the error at index, which a deferred function has raised after the task's first error. If the
+ * task is a canceled call of a map, fails the map instead. Stack: [-0, +0]. */
+void failure_on_later_error(lua_State *L, struct task *task, int index, const char *traceback);
 
 /* Called for each task that a cancellation reaches, parents first. Records whether the task's error
  * could have been caught, which is no longer visible once its caller has unwound. */

@@ -47,6 +47,50 @@ check(
 )
 
 check(
+  "map also stops if the deferred function of a canceled call fails [slow]",
+  [[note(select(2, pcall(mk.task.map, { 1, 2 }, 1, function(n)
+    note(n)
+    mk.task.defer(function() error("still down", 0) end)
+    mk.task.current():cancel "watchdog"
+    idle()
+  end)))]],
+  { 1, "still down" }
+)
+
+check(
+  "map continues after it has killed a canceled call, unless that skips a deferred function [slow]",
+  [[for _, cleanup in ipairs { false, idle } do
+    local ok, _, err = pcall(mk.task.map, { "stubborn", "talk" }, 1, function(program)
+      local call = mk.task.current()
+      local _ <close> = mk.timer.after(100, function() call:cancel "watchdog" end)
+      if cleanup then mk.task.defer(cleanup) end
+      note(program)
+      return mk.exec.run { program }
+    end)
+    note(ok and err.code)
+  end]],
+  { "stubborn", "talk", "canceled", "stubborn", false },
+  15000
+)
+
+check(
+  "map ranks 30,000 errors within the CPU budget [slow]",
+  [[local list = {}
+  for i = 1, 30000 do list[i] = i end
+  mk.task.spawn(function() note((select(2, mk.task.map(list, 4, function(i) return nil, i end)))) end)]],
+  { 1 },
+  5000
+)
+
+check(
+  "a call of map cannot wait for a lock that an earlier call has returned [slow]",
+  [[mk.task.sleep(200)
+  local ok, err = pcall(mk.task.map, { "a", "a" }, 1, function(name) return mk.lock.acquire(name) end)
+  note { ok, tostring(err):match "not reentrant" }]],
+  { { false, "not reentrant" } }
+)
+
+check(
   "the calls of a map count as part of the main chunk until one of them waits [slow]",
   [[mk.task.map({ 1, 2, 3 }, 1, function(n)
     note(require("moonkeeper.core").starts_with_node())
