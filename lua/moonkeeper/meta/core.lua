@@ -416,6 +416,11 @@ function core.is_declaring(...) end
 ---@return any ...
 function core.is_deploying_settings(...) end
 
+-- is_in_deferred() -> true if the current task is running its deferred functions
+-- (src/script/api/task.c)
+---@return any ...
+function core.is_in_deferred(...) end
+
 -- is_in_promotion() -> true in a hook whose event says that this node has become the leader, and then
 -- also whether that leadership has ended (src/script/api/lead.c)
 ---@return any ...

@@ -695,6 +695,13 @@ static int core_count_defers(lua_State *L)
     return 1;
 }
 
+/* is_in_deferred() -> true if the current task is running its deferred functions */
+static int core_is_in_deferred(lua_State *L)
+{
+    lua_pushboolean(L, task_is_in_deferred(task_require_waitable(L)));
+    return 1;
+}
+
 void api_task_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
@@ -764,6 +771,7 @@ void api_task_add(lua_State *L)
         {"cancel_children", core_cancel_children},
         {"defer", core_defer},
         {"count_defers", core_count_defers},
+        {"is_in_deferred", core_is_in_deferred},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

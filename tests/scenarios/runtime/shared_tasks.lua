@@ -165,6 +165,31 @@ check(
 )
 
 check(
+  "wait does not spend the time of a deferred function on on_output [slow]",
+  [[note(mk.task.scope(function()
+    local function store() mk.task.sleep(7000) note "stored" end
+    local process = mk.exec.spawn({ "server" }, { on_output = store })
+    mk.task.defer(function() process:kill "TERM" process:wait() end)
+    mk.task.sleep(100)
+    return "done"
+  end))]],
+  { "stored", "done" },
+  8000
+)
+
+check(
+  "on_output has one minute after its program was killed [slow]",
+  [[note(select(2, pcall(mk.task.scope, function()
+    local process = mk.exec.spawn({ "server" }, { on_output = idle })
+    mk.task.sleep(100)
+    process:kill()
+    process:wait(100)
+  end)).code)]],
+  { "timeout" },
+  61000
+)
+
+check(
   "the output is read to its end after on_output has been canceled [slow]",
   [[local process
   mk.task.with_timeout(5, function()

@@ -184,10 +184,15 @@ local function is_on_output_late(p, since_ms)
   return p.on_output and not process.wait_for_output(p, left_ms)
 end
 
+-- A script can also stop a program with Process:kill.
+local function was_stopped(p)
+  return p.stopping_ms or p.status and p.status.signal
+end
+
 -- Waits for the rest of the output of a process that has exited. If the process had to be stopped, its
 -- starter may no longer serve on_output, which therefore has a time limit.
 local function finish_output(p, since_ms)
-  if p.stopping_ms and is_on_output_late(p, since_ms) then
+  if was_stopped(p) and is_on_output_late(p, since_ms) then
     local cause = "on_output has not finished within a minute after its program was stopped"
     core.mark_error_harmless(cause, PARTIAL_TEXT)
     fail_output(p, core.error("timeout", ("%s: %s. %s"):format(p.program, cause, BLOCKED_REMEDY)))
@@ -199,7 +204,7 @@ end
 --- Waits for the rest of the output, on behalf of a starter whose function has returned. If on_output has
 --- no time limit, `status` warns instead.
 function process.finish_output(p, since_ms)
-  if p.stopping_ms or not is_on_output_late(p, since_ms) then
+  if was_stopped(p) or not is_on_output_late(p, since_ms) then
     return finish_output(p, since_ms)
   end
   local line = core.locate(p.on_output)
@@ -234,8 +239,8 @@ function Process:wait(ms)
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
   -- The last call of on_output may still fail. The wait is limited, because that call may in turn be
-  -- waiting for the caller.
-  if self.on_output and not is_within_on_output(self) then
+  -- waiting for the caller. A deferred function has too little time, so its task waits afterward.
+  if self.on_output and not is_within_on_output(self) and not core.is_in_deferred() then
     process.wait_for_output(self, math.max(0, math.min(until_ms - core.now_ms(), ON_OUTPUT_MS)))
   end
   local output_error = receive_output_error(self)
@@ -580,7 +585,7 @@ function process.monitor(p)
     else
       p.status = { signal = core.signal_name(-status) }
     end
-    if p.stopping_ms or p.status.signal then
+    if was_stopped(p) then
       note_timeout(p)
     end
     if leftover_name and not p.stopping_ms then
