@@ -244,7 +244,8 @@ function mk.task.try(fn, ...) end
 function mk.task.scope(fn, ...) end
 -- Runs fn, waits for the tasks that it spawned, and returns its results. If that takes more than ms
 -- milliseconds, cancels them and returns nil and a `timeout` error. In both cases, all tasks and
--- processes started by fn have finished when the call returns.
+-- processes started by fn have finished when the call returns. After a timeout, the deferred functions of
+-- fn have [five seconds](tasks.md#cancellation).
 ---@async
 ---@param ms number
 ---@param fn async fun(...): ...
@@ -253,6 +254,7 @@ function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) for the items of a list, each in a task of its own, and returns the results in order.
 -- If any call is canceled, or returns nil or false and an error, `results` is nil. `errors` then has the errors
 -- by index, and `partial` has the results. `err` is the first error, but `conflict` and `exists` rank last.
+-- If a call or its deferred function raises an error, the other calls are canceled, and `map` raises it.
 ---@async
 ---@generic T, R
 ---@param list T[]
@@ -710,7 +712,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field renew_ms integer? Renewal interval. Default: normally 2000, or at most a tenth of an explicit TTL.
 ---@field stall_tolerance_ms integer? Longest [stall](../../conf/guide/timeouts.md) that the holder survives. Cannot be combined with `ttl_ms`. Default: the node's setting.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
----@field prepare (async fun(): ...)? Runs before the first `check`, without its time limit, and again after an error. Its tasks, timers and programs end, and its deferred functions run, when it fails or the singleton is stopped. The trial of a deployment waits for it.
+---@field prepare (async fun(): ...)? Runs on every candidate before the first `check`, without its time limit, and is repeated until it returns without an error. Its tasks, timers and programs end, and its deferred functions run, when it fails or the singleton is stopped. Daemons, monitors and singletons belong to the app instead. Nothing restarts a task or program that fails later. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
 ---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
 
@@ -769,7 +771,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 ---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
----@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. No more of the stream is read until the function returns. See [its errors and lifetime](tasks.md#the-calls-of-on_output).
+---@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr, which need not be a whole line. No more of the stream is read until the function returns. See [its errors and lifetime](tasks.md#the-calls-of-on_output).
 ---@field quiet boolean? Do not log the output. It still reaches `on_output` and `tail`.
 ---@field stdin_file string? Path of a regular file, not a symbolic link, to use as standard input. It is opened as the node's user and from the node's working directory, regardless of `user` and `cwd`. The simulator ignores it.
 
