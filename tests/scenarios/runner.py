@@ -632,6 +632,7 @@ class Readme(Runner):
         self.file(self.STALE_DNS, "dns.lua")
         output = self.run_examples("incident_test.lua", code=1)
         self.assertRegex(output, r"n\d was paused before POST http://dns.example/")
+        self.assertNotIn("crash", output, "the schedule has a fault that the test does not permit")
 
     def test_the_queue_example_finishes_its_task(self):
         with open(

@@ -41,13 +41,23 @@ local function round_up_to_seconds(ms)
   return (ms + 999) // 1000 * 1000
 end
 
+local function permits_crash(interval)
+  for _, name in ipairs(interval and interval.faults or {}) do
+    if name == "crash" then
+      return true
+    end
+  end
+  return false
+end
+
 -- Returns arguments for schedule.change, in which false removes a field and nil leaves it as it is.
-local function list_simplifications(fault)
+local function list_simplifications(fault, intervals)
+  local may_crash = KINDS[fault.fault].is_outage and permits_crash(intervals[fault.interval or 1])
   return {
     { heal_at = false }, -- End after for_ms, and not at an action.
     { delay_ms = fault.call == nil and fault.delay_ms }, -- A fault without an action needs its delay.
     { target = false }, -- Hit the node that makes the call.
-    { fault = KINDS[fault.fault].is_outage and "crash" or nil },
+    { fault = may_crash and "crash" or nil },
     { nth = false },
     { point = fault.point == "effect" and "after" or nil },
     { for_ms = false },
@@ -57,7 +67,7 @@ end
 
 -- Returns the schedules that are simpler than the given one, with the shortest first: each fault alone, all
 -- faults but one, and all faults with one of them simplified.
-local function list_candidates(faults)
+local function list_candidates(faults, intervals)
   local candidates = {}
   if #faults > 1 then
     for i = #faults, 1, -1 do
@@ -72,7 +82,7 @@ local function list_candidates(faults)
     end
   end
   for i, fault in ipairs(faults) do
-    for _, changes in ipairs(list_simplifications(fault)) do
+    for _, changes in ipairs(list_simplifications(fault, intervals)) do
       local variant = copy_list(faults)
       variant[i] = schedule.change(fault, changes)
       table.insert(candidates, variant)
@@ -99,14 +109,15 @@ end
 
 --- Returns the simplest failing run that was found.
 ---@param failed table A run with `seed` and `faults`.
+---@param intervals explore.Interval[] They have the faults that the test permits.
 ---@param execute fun(runs: table[]) Executes runs, and adds the results to them.
 ---@param has_same_failure fun(run: table): boolean
-return function(failed, execute, has_same_failure)
+return function(failed, intervals, execute, has_same_failure)
   local tried = { [schedule.format(failed.faults)] = true }
   local count = 0
 
   local function find_simpler()
-    local candidates = list_candidates(failed.faults)
+    local candidates = list_candidates(failed.faults, intervals)
     local position = 1
     while candidates[position] and count < RUNS_MAX do
       local batch = {}

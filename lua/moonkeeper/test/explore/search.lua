@@ -213,7 +213,7 @@ function Search:minimize_group(runs)
   for _, run in ipairs(runs) do
     if attempts < ATTEMPTS_MAX and not find_explanation(run, minimal_runs) then
       attempts = attempts + 1
-      local minimal = minimize(run, execute, has_same_failure)
+      local minimal = minimize(run, self.driver.report.intervals, execute, has_same_failure)
       if not find_explanation(minimal, minimal_runs) then
         insert_by_complexity(minimal_runs, minimal)
       end
