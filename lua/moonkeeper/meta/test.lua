@@ -865,6 +865,7 @@ function Cluster:events(filter) end
 ---@return integer count, nil err, integer bytes
 function Cluster:rpcs(filter) end
 ---Fails the test if an invariant is violated. In real mode, checking a rule of Raft restarts the nodes.
+---"linearizable" knows only the test's own writes, so do not name it if the test reads what an app writes.
 ---@async
 ---@param rule "election_safety"|"log_matching"|"leader_completeness"|"state_machine_safety"|"durability"|"linearizable"|nil Naming one rule of Raft checks all five.
 function Cluster:check(rule) end
