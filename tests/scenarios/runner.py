@@ -469,9 +469,17 @@ end)"""
         )
         self.run_app("", workload + " c:close() c:run_for(10)", code=0)
 
+    def test_daemon_may_fail_only_because_its_cluster_is_closed(self):
+        other = "local other <close> = t.cluster { n = 1 } other:start() "
+        write = "while true do t.ok(c:propose('kv', 'set', { key = 'k', value = 1 })) end"
+        workload = f"mk.task.spawn_daemon(function() {write} end) c:run_for(5) "
+        self.run_app("", other + workload + "c:close() other:run_for(100)", code=0)
+        mistake = "mk.task.sleep(1) mk.task.spawn_daemon(t.eq, 1, 2) mk.task.sleep(1)"
+        self.run_app("", "c:close() " + mistake, code=1)
+
     def test_programming_error_of_a_queued_function_fails_the_test(self):
         app = 'local q = mk.queue "q" q:define("k", function(args) %s end) mk.task.spawn(q.submit, q, "k")'
-        for bug in "return args.x", 'mk.kv.get("k", { raed = 1 })':
+        for bug in "return args.x", 'mk.kv.get("k", { raed = 1 })', "mk.lock.with(nil, print)":
             output = self.run_app(app % bug, "", code=1)
             self.assertRegex(output, r"(?s)app.lua:2: .*This is a programming error")
         self.run_app(app % "return args.x", "c:allow_errors 'attempt to index'", code=0)

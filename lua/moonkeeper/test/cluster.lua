@@ -48,6 +48,7 @@ end
 ---@field timeout_scale number Multiplier from --timeout-scale.
 ---@field is_starting boolean True in a real cluster until it has a leader or the test disturbs it.
 ---@field closed boolean?
+---@field closed_ms integer? When the closing has ended.
 ---@field isolated table<integer, true> The nodes that are disconnected from all others.
 ---@field cuts table<string, true> The links that are cut, by "FROM>TO".
 ---@field mocks table<string, test.Mock> By program name, URL or address (mocks.lua).
@@ -233,6 +234,7 @@ local function close(c, has_failed)
   c.closed = true
   -- The last argument tells the driver whether to check the invariants.
   local _, err = core.request("cluster_close", c.number, not has_failed)
+  c.closed_ms = core.now_ms()
   if err and not has_failed then
     expect.raise(err.message)
   end

@@ -39,10 +39,10 @@ local function run_isolated(fn, ...)
   return task:join()
 end
 
--- A daemon has no parent that could fail. Its errors do not count once its cluster has been closed under it.
+-- A daemon has no parent that could fail. It is expected to fail if its cluster is closed under it.
 local daemon_error
 local function note_daemon_error(event)
-  if not daemon_error and not script_errors.are_clusters_closed() then
+  if not daemon_error and not script_errors.is_due_to_close(event.message) then
     daemon_error = event.message
   end
 end

@@ -128,14 +128,15 @@ function script_errors.track(c)
   allowed[c] = { table.unpack(STOP_TIMEOUTS) }
 end
 
---- Returns true if the test has had clusters, and has closed them all.
-function script_errors.are_clusters_closed()
+--- Returns true if the closing of a cluster explains an error that a task of the test has just raised.
+--- Requests fail in various ways during that step, and with the same message afterward.
+function script_errors.is_due_to_close(message)
   for _, c in ipairs(clusters) do
-    if not c.closed then
-      return false
+    if c.closed and core.now_ms() <= (c.closed_ms or math.huge) then
+      return true
     end
   end
-  return #clusters > 0
+  return message:find "the cluster is closed" ~= nil
 end
 
 function script_errors.allow(c, pattern)
