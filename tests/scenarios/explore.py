@@ -143,6 +143,13 @@ class Search(ScriptTest):
         self.run_test(body % "", "--schedule", '{fault="transfer"}', code=0, script=script)
         self.assertIn("no app made a call", self.run_test(body % "", code=0, script=""))
 
+    def test_each_interval_needs_a_possible_fault(self):
+        impossible = 'c:explore { for_ms = 500, runs = 4, faults = { "file_error" }, %s } '
+        body = 'c:explore { for_ms = 1000, runs = 4, faults = { "http_error" } } ' + impossible
+        self.assertIn("none of the faults was possible", self.run_test(body % "", code=1))
+        self.run_test(body % "allow_inconclusive = true", code=0)
+        self.run_test(impossible % "allow_inconclusive = true" + impossible % "", code=1)
+
     def test_broken_mock_hits_the_calls_that_it_spoils(self):
         """Four faults cannot be aimed at ten lines, but each spoils the calls of all."""
         line = '\nmk.timer.every(100, function() mk.http.get "http://bank.example/" end)'

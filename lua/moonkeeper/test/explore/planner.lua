@@ -310,6 +310,16 @@ function Planner:learn(run)
   end)
 end
 
+--- Returns true if some fault is possible in the interval with this number.
+function Planner:has_moves(interval_number)
+  for _, move in ipairs(self.moves) do
+    if move.site.interval == interval_number then
+      return true
+    end
+  end
+  return false
+end
+
 -- ---- choosing one fault --------------------------------------------------------------------------
 
 local function stop_short_of(timeout_ms)

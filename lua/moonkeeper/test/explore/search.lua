@@ -356,17 +356,16 @@ function Search:find_inconclusive_reason()
   if self.failed_runs > 0 or self.is_interrupted then
     return nil
   end
-  for _, interval in ipairs(self.driver.report.intervals) do
-    if interval.allow_inconclusive then
-      return nil
+  local has_missed_all = #self.lines > 0 and #self:list_missed_lines() == #self.lines
+  for number, interval in ipairs(self.driver.report.intervals) do
+    if not interval.allow_inconclusive then
+      if self.faults_count == 0 or not self.planner:has_moves(number) then
+        return "none of the faults was possible. Permit others in `faults` of c:explore or of the mocks, "
+          .. "or let the apps make their calls during `for_ms`"
+      elseif has_missed_all then
+        return "no fault hit a call of an app. Increase `runs` or `max_faults`, or permit other `faults`"
+      end
     end
-  end
-  if self.faults_count == 0 then
-    return "none of the faults was possible. Permit others in `faults` of c:explore or of the mocks, "
-      .. "or let the apps make their calls during `for_ms`"
-  end
-  if #self.lines > 0 and #self:list_missed_lines() == #self.lines then
-    return "no fault hit a call of an app. Increase `runs` or `max_faults`, or permit other `faults`"
   end
 end
 
