@@ -490,6 +490,28 @@ end)"""
         ):
             self.run_app(app % failure, "", code=0)
 
+    def test_programming_error_in_a_reload_fails_the_test(self):
+        for registration in "mk.on_reload(%s)", "mk.config.on_change(%s)":
+            body = "c:reload(1, { config = { a = 1 } })"
+            output = self.run_app(registration % "function() return #nil end", body, code=1)
+            self.assertRegex(output, r"(?s)app.lua:2: .*This is a programming error")
+            self.run_app(registration % "function() error 'refused' end", body, code=0)
+
+    def test_programming_error_of_a_deposed_hook_fails_the_test(self):
+        app = 'mk.on("leader_ready", function() mk.task.sleep(2000) %s end)'
+        body = """local other <close> = t.cluster { scripts = { "app.lua" } }
+          other:start() other:wait_leader() other:run_for(100) t.ok(other:transfer())
+          other:run_for(1950) c:allow_errors()"""
+        output = self.run_app(app % "if not mk.raft.is_leader() then return #nil end", body, code=1)
+        self.assertIn("This is a programming error", output)
+        self.run_app(app % "assert(mk.raft.is_leader())", body, code=0)
+
+    def test_checks_on_one_line_are_told_apart_by_their_filters(self):
+        body = """local function check(where) c:check_at_most_once { url = "http://a/", where = where } end
+          check(function() return true end)
+          check(function() return false end)"""
+        self.run_app('mk.task.spawn(mk.http.get, "http://a/")', body, code=1)
+
     def test_check_that_matches_nothing_fails_and_lists_what_it_has_seen(self):
         app = 'mk.task.spawn(function() mk.http.get "http://a/pay" mk.exec.run { "job", "7" } end)'
         output = self.run_app(app, 'c:check_at_most_once { url = "http://a/payments" }', code=1)

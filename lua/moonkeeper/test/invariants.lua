@@ -180,7 +180,8 @@ end
 
 local function record_match(c, selection, opts)
   local where = expect.location() or ""
-  local name = ("%s %s"):format(where, selection.subject)
+  local filter = opts.where and core.locate(opts.where)
+  local name = ("%s %s %s"):format(where, selection.subject, filter)
   if #selection.effects > 0 or opts.allow_empty then
     checks[name] = { name, where, "" }
   elseif not checks[name] then

@@ -5,8 +5,8 @@
 -- fault explains it and the work recovers. Libraries reword errors freely. The explanation therefore comes
 -- from what happened to the app's calls, and not from the message.
 --
--- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if they
--- are programming errors.
+-- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if
+-- they are programming errors.
 --
 -- From the first fault on, note_call records the suspect calls, which are those that may have failed. When
 -- the cluster closes, collect passes each error since that fault to find_objection, which has the rules.
@@ -88,7 +88,7 @@ local PROGRAMMING_ERRORS = {
 }
 
 -- The modules of the library that call a script's functions, and raise their errors again.
-local FORWARDING_MODULES = { "^api/task", "^api/lease", "^api/lock", "^singleton" }
+local FORWARDING_MODULES = { "^api/task", "^api/lease", "^singleton" }
 
 ---@class script_errors.Event An uncaught error.
 ---@field node integer
@@ -250,7 +250,7 @@ local function is_programming_error(event)
   if not raiser or matches_any(raiser, FORWARDING_MODULES) then
     return false
   end
-  return event.message:find "^%S+:%d+: " ~= nil
+  return matches_any(event.message, { "^%S+:%d+: ", "^[^:]+%.lua:%d+: " }) -- A path may have spaces.
 end
 
 -- Any long pause can make a hook, a route or a reload callback exceed its time limit.

@@ -85,7 +85,7 @@ end
 --- the error, and fails if it is a programming error.
 function callback.call_observed(where, fn, ...)
   return xpcall(fn, function(err)
-    core.observe_failure(where, err, traceback(nil, 2))
+    core.observe_failure(where, err, traceback(nil, 3))
     return err
   end, ...)
 end

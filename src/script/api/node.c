@@ -707,7 +707,7 @@ static int core_observe_failure(lua_State *L)
 {
     const char *where = luaL_checkstring(L, 1), *traceback = luaL_optstring(L, 3, "");
     if (thread_app(L)->host->options.simulated) { /* The conversion can run code of the script. */
-        uncaught_observe_failure(thread_app(L), where, report_text(L, 2), traceback);
+        report_observe_failure(thread_app(L), where, report_text(L, 2), traceback);
     }
     return 0;
 }

@@ -97,8 +97,10 @@ static int encode_saved(lua_State *L)
                    save_args->task->canceled != ERR_OK ? save_args->task->cancel_reason
                                                        : save_args->task->kill_reason);
     } else if (save_args->task->outcome == TASK_FAILED) {
+        const char *message = report_text(L, -1);
+        report_observe_failure(h->old, "mk.on_reload", message, "");
         err_format(&h->errmsg, ERR_REJECTED, "mk.on_reload callback failed: %s",
-                   report_withhold(h->old, "mk.on_reload", report_text(L, -1), NULL));
+                   report_withhold(h->old, "mk.on_reload", message, NULL));
     } else {
         struct errmsg errmsg = {0};
         if (lua_istable(L, -1)) {

@@ -18,8 +18,10 @@ static int read_outcome(lua_State *L)
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_RESULT);
     if (task->outcome == TASK_FAILED) {
+        const char *message = report_text(L, -1);
+        report_observe_failure(r->app, task->where, message, "");
         err_format(r->errmsg, ERR_REJECTED, "%s",
-                   report_withhold(r->app, task->where, report_text(L, -1), NULL));
+                   report_withhold(r->app, task->where, message, NULL));
         r->outcome = RECONFIGURE_REJECTED;
     } else if (task->outcome == TASK_RETURNED && lua_istable(L, -1)) {
         lua_rawgeti(L, -1, 1);

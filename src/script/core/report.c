@@ -10,6 +10,7 @@
 #include "script/core/secrets.h"
 #include "script/hooks/hook.h"
 #include "wire/reason.h"
+#include "wire/writer.h"
 
 #define ERROR_TYPE "moonkeeper.error" /* Registry key of the metatable. */
 
@@ -234,6 +235,31 @@ void report_log_uncaught(const struct app *app, const struct task *task, const s
 }
 
 /* A user can make a faulty handler fail with every request. */
+void report_write_uncaught(struct buffer *out, const struct app *app, const struct uncaught *e)
+{
+    write_map(out, 5);
+    write_text_field(out, "app", app->name);
+    write_text_field(out, "where", e->where);
+    write_text_field(out, "message", e->message);
+    write_text_field(out, "traceback", e->traceback);
+    write_u64_field(out, "count", e->count);
+}
+
+void report_observe_failure(const struct app *app, const char *where, const char *message,
+                            const char *traceback)
+{
+    const struct script_options *options = &app->host->options;
+    if (!options->simulated || options->observer.event == NULL) {
+        return;
+    }
+    const struct uncaught e = {.where = where, .message = message, .traceback = traceback};
+    struct buffer fields = {0};
+    report_write_uncaught(&fields, app, &e);
+    options->observer.event(options->observer.ctx, "callback_failed", app->host->view.term,
+                            buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
 void report_log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e)
 {
     if (log_limit_allows_burst(&app->error_lines, host_now_us(app->host), ERROR_LINES_MAX)) {

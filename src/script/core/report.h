@@ -50,6 +50,13 @@ struct uncaught {
     uint64_t suppressed; /* errors omitted from the log since the previous line */
 };
 
+/* Appends the fields of the event "error". */
+void report_write_uncaught(struct buffer *out, const struct app *app, const struct uncaught *e);
+/* Passes the error of a callback that has only failed, such as a queued function, to the observer of a
+ * simulation, as the event "callback_failed". No hook receives that event. */
+void report_observe_failure(const struct app *app, const char *where, const char *message,
+                            const char *traceback);
+
 /* Logs an uncaught error. task may be NULL. */
 void report_log_uncaught(const struct app *app, const struct task *task, const struct uncaught *e);
 /* Likewise, unless the app has logged too many errors recently. */

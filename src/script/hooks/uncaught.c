@@ -11,23 +11,13 @@
 #include "script/tasks/span.h"
 #include "wire/writer.h"
 
-static void write_fields(struct buffer *out, const struct app *app, const struct uncaught *e)
-{
-    write_map(out, 5);
-    write_text_field(out, "app", app->name);
-    write_text_field(out, "where", e->where);
-    write_text_field(out, "message", e->message);
-    write_text_field(out, "traceback", e->traceback);
-    write_u64_field(out, "count", e->count);
-}
-
 static void emit_uncaught(const struct app *app, const struct uncaught *e)
 {
     if (strncmp(e->where, "hook error/", strlen("hook error/")) == 0) {
         return; /* prevent an error hook from triggering itself */
     }
     struct buffer fields = {0};
-    write_fields(&fields, app, e);
+    report_write_uncaught(&fields, app, e);
     hooks_emit(app->host, "error", buffer_bytes(&fields));
     buffer_close(&fields);
 }
@@ -83,19 +73,4 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
     }
     report_log_uncaught_limited(app, task, e);
     emit_uncaught(app, &public);
-}
-
-void uncaught_observe_failure(const struct app *app, const char *where, const char *message,
-                              const char *traceback)
-{
-    const struct script_options *options = &app->host->options;
-    if (options->observer.event == NULL) {
-        return;
-    }
-    const struct uncaught e = {.where = where, .message = message, .traceback = traceback};
-    struct buffer fields = {0};
-    write_fields(&fields, app, &e);
-    options->observer.event(options->observer.ctx, "callback_failed", app->host->view.term,
-                            buffer_bytes(&fields));
-    buffer_close(&fields);
 }

@@ -11,9 +11,4 @@
 void uncaught_handle(struct app *app, const struct task *task, const char *where,
                      const char *message, const char *traceback, uint64_t count);
 
-/* Passes the error of a callback that has only failed, such as a queued function, to the observer of a
- * simulation, as the event "callback_failed". No hook receives that event. */
-void uncaught_observe_failure(const struct app *app, const char *where, const char *message,
-                              const char *traceback);
-
 #endif

@@ -336,10 +336,12 @@ static void dismiss_superseded(lua_State *L, struct task *task, int index)
     if (owner != NULL && owner->promotion_term != 0) {
         fail_owner(L, task, index);
     }
+    const char *message = report_text(L, index);
+    report_observe_failure(task->app, task->where, message, "");
     const struct log_field fields[] = {
         log_text("app", task->app->name),
         log_text("where", task->where),
-        log_text("err", report_text(L, index)),
+        log_text("err", message),
     };
     report_log(task->app, LOG_LEVEL_WARN,
                bytes_of_string("hook failed after its node had stopped leading"), fields,
