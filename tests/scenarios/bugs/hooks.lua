@@ -85,6 +85,7 @@ local goals = {
   failed_takeover = checked_by_mock,
   repeated_notice = checked_by_mock,
   repeated_page = checked_by_mock,
+  skipped_mount = checked_by_mock,
 }
 
 goals.stale_upstream = on_each_host(function(settings, _, leader)

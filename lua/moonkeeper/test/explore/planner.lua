@@ -65,6 +65,10 @@ local BASIC_FAULTS = {
   { point = "after", names = { "crash", "power_loss" } },
   -- The call fails although it has taken effect.
   { point = "before", names = { "partial_output", "reset", "lose_reply" } },
+  -- The request arrives after its timeout, and after those of other nodes.
+  { point = "before", names = { "late_request" } },
+  -- The call keeps failing, on every node that takes over.
+  { point = "before", names = { "dependency_down", "host_error" } },
   -- The call fails, and no later event leads to another one.
   { point = "before", names = FAILURES, hits_last = true },
   -- The leader changes during the call.
@@ -74,7 +78,7 @@ local BASIC_FAULTS = {
   -- The call returns an error instead of a status.
   { point = "before", names = { "refuse", "start_error" } },
   -- Later calls overtake it.
-  { point = "before", names = { "late_request", "slow_reply" } },
+  { point = "before", names = { "slow_reply" } },
 }
 local WEIGHTED_PERIOD = 4 -- One in this many schedules follows the weights even while basic faults remain.
 
@@ -133,7 +137,7 @@ local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
 ---@field limits_ms integer[] The TTLs and timeouts of the scripts, sorted.
 ---@field has_limit table<integer, true> The same values as a set.
 ---@field planned table<string, true> The seeds and texts of all schedules so far.
----@field basic_tries {move: planner.Move, aim: table}[] The basic faults that remain to be tried, in that order.
+---@field basic_tries {move: planner.Move, aim: table}[] The remaining basic faults, in order.
 ---@field turns integer Number of calls of next().
 local Planner = {}
 Planner.__index = Planner
