@@ -53,7 +53,7 @@ void slots_close(struct slots *s)
 
 bool slots_next(const struct slots *s, int64_t after_ms, int64_t *next_ms)
 {
-    return cron_next(&s->cron, s->zone, after_ms, next_ms);
+    return after_ms <= CRON_TIME_MAX_MS && cron_next(&s->cron, s->zone, after_ms, next_ms);
 }
 
 static int64_t offset_at(const struct slots *s, int64_t at_s)

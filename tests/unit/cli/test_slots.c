@@ -81,6 +81,9 @@ static void invalid_time_is_rejected(void **state)
         assert_int_equal(slots_parse_time(&s, wrong[i], &at_ms, &errmsg), ERR_INVALID);
         assert_non_null(strstr(errmsg.text, "expected a format such as 2026-03-29"));
     }
+    int64_t late_ms;
+    assert_int_equal(slots_parse_time(&s, "9999-12-31 23:59 -12:00", &late_ms, NULL), ERR_OK);
+    assert_false(slots_next(&s, late_ms, &late_ms));
     slots_close(&s);
 }
 
