@@ -8,6 +8,7 @@
 enum {
     MINUTE_S = 60,
     HOURS_PER_DAY = 24,
+    DAYS_PER_WEEK = 7,
     MINUTES_PER_HOUR = 60,
     /* Maximum difference between two UTC offsets. */
     OFFSET_RANGE_S = 2 * SECONDS_PER_DAY + 4 * 3600,
@@ -44,11 +45,27 @@ static int64_t next_time_of_day(const struct cron *c, int64_t from)
     return hour >= 0 ? hour * MINUTES_PER_HOUR + next_set_bit(c->minutes, 0) : -1;
 }
 
-static bool day_matches(const struct cron *c, int64_t days, unsigned day)
+static bool has_weekday(const struct cron *c, unsigned week, unsigned weekday)
 {
-    bool by_date = has_bit(c->days, day);
-    bool by_weekday = has_bit(c->weekdays, civil_weekday(days));
+    return has_bit(c->weekdays, week * CRON_WEEK_BITS + weekday);
+}
+
+/* `last` is the last day of the month. */
+static bool day_matches(const struct cron *c, int64_t days, unsigned day, unsigned last)
+{
+    const unsigned weekday = civil_weekday(days);
+    bool by_date = has_bit(c->days, day) || (day == last && has_bit(c->days, CRON_LAST_DAY));
+    bool by_weekday = has_weekday(c, CRON_EVERY_WEEK, weekday) ||
+                      has_weekday(c, (day - 1) / DAYS_PER_WEEK + 1, weekday) ||
+                      (day + DAYS_PER_WEEK > last && has_weekday(c, CRON_LAST_WEEK, weekday));
     return c->either_day ? by_date || by_weekday : by_date && by_weekday;
+}
+
+bool cron_matches_day(const struct cron *cron, int64_t days)
+{
+    const struct civil_date date = civil_from_days(days);
+    return has_bit(cron->months, date.month) &&
+           day_matches(cron, days, date.day, civil_month_days(date.year, date.month));
 }
 
 /* Returns the first matching day at or after days, or NEVER. */
@@ -58,7 +75,7 @@ static int64_t next_day(const struct cron *c, int64_t days)
     while (date.year <= YEARS_MAX) {
         unsigned last = civil_month_days(date.year, date.month);
         for (; has_bit(c->months, date.month) && date.day <= last; date.day++, days++) {
-            if (day_matches(c, days, date.day)) {
+            if (day_matches(c, days, date.day, last)) {
                 return days;
             }
         }
@@ -142,14 +159,22 @@ static int64_t next_hourly_run(const struct cron *c, const struct time_zone *zon
     }
 }
 
+static int64_t next_run(const struct cron *c, const struct time_zone *zone, int64_t after_s)
+{
+    if (c->interval_s > 0) {
+        const int64_t next_s = (civil_floor_div(after_s, c->interval_s) + 1) * c->interval_s;
+        return next_s <= CRON_TIME_MAX_MS / 1000 ? next_s : NEVER;
+    }
+    return c->hours == ALL_HOURS ? next_hourly_run(c, zone, after_s)
+                                 : next_fixed_run(c, zone, after_s);
+}
+
 bool cron_next(const struct cron *cron, const struct time_zone *zone, int64_t after_ms,
                int64_t *next_ms)
 {
     ASSERT(after_ms >= CRON_TIME_MIN_MS);
     ASSERT(after_ms <= CRON_TIME_MAX_MS);
-    int64_t after_s = civil_floor_div(after_ms, 1000);
-    int64_t next_s = cron->hours == ALL_HOURS ? next_hourly_run(cron, zone, after_s)
-                                              : next_fixed_run(cron, zone, after_s);
+    int64_t next_s = next_run(cron, zone, civil_floor_div(after_ms, 1000));
     if (next_s == NEVER) {
         return false;
     }

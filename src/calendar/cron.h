@@ -5,6 +5,9 @@
  * with an optional step: "1,15", "mon-fri", "8-18/2". The aliases are @hourly, @daily (@midnight),
  * @weekly, @monthly and @yearly (@annually).
  *
+ * As in Quartz, the day "L" is the last of its month, and the weekdays "mon#2" and "monL" are the second
+ * and the last Monday. "@every 20h" fires at the multiples of its interval since the Unix epoch.
+ *
  * As in crontab(5), if neither day field starts with *, either may match; otherwise both must.
  *
  * At a DST transition, an expression that matches every hour follows elapsed time: skipped times do
@@ -19,19 +22,27 @@
 #include "base/err.h"
 #include "calendar/time_zone.h"
 
-/* Each field is a bit set. */
+enum { CRON_LAST_DAY = 0, CRON_EVERY_WEEK = 0, CRON_LAST_WEEK = 6, CRON_WEEK_BITS = 8 };
+
+/* Either an interval, or a bit set for each field. */
 struct cron {
+    int64_t interval_s; /* or 0 */
     uint64_t minutes;
     uint32_t hours;
-    uint32_t days;     /* bit 1 is the first day of the month */
-    uint32_t months;   /* bit 1 is January */
-    uint32_t weekdays; /* bit 0 is Sunday */
-    bool either_day;   /* match days OR weekdays instead of AND */
+    uint32_t days;   /* bit 1 is the first day of the month; see also CRON_LAST_DAY */
+    uint32_t months; /* bit 1 is January */
+    /* CRON_WEEK_BITS for each of CRON_EVERY_WEEK, the weeks 1 to 5 and CRON_LAST_WEEK, starting with
+     * Sunday. */
+    uint64_t weekdays;
+    bool either_day; /* match days OR weekdays instead of AND */
 };
 
 /* Parses an expression. Errors: INVALID if the expression is malformed or can never match, such as
  * "0 0 30 2 *". */
 enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg);
+
+/* Returns true if the fields select the day, which is counted from 1970-01-01. */
+bool cron_matches_day(const struct cron *cron, int64_t days);
 
 /* Supported range: years 0 to 9999. */
 #define CRON_TIME_MIN_MS INT64_C(-62167219200000)

@@ -1,6 +1,7 @@
 #include <ctype.h>
 #include <stdarg.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <strings.h>
 
@@ -8,13 +9,15 @@
 #include "calendar/civil.h"
 #include "calendar/cron.h"
 
-enum { FIELDS = 5, TEXT_MAX = 256 };
+enum { FIELDS = 5, TEXT_MAX = 256, WEEKS_MAX = 5, INTERVAL_DAYS_MAX = 3650 };
 #define SPACE " \t\r\n"
+#define EVERY "@every"
 
 struct field {
     const char *name;
     unsigned min, max;
     const char *const *names; /* NULL-terminated names starting at min; NULL if numeric only */
+    char unit;                /* in an interval, or 0 */
 };
 
 static const char *const month_names[] = {"jan", "feb", "mar", "apr", "may", "jun", "jul",
@@ -23,11 +26,11 @@ static const char *const weekday_names[] = {"sun", "mon", "tue", "wed", "thu", "
 
 enum { MINUTE, HOUR, DAY, MONTH, WEEKDAY };
 static const struct field fields[FIELDS] = {
-    [MINUTE] = {"minute", 0, 59, NULL},
-    [HOUR] = {"hour", 0, 23, NULL},
-    [DAY] = {"day of month", 1, 31, NULL},
-    [MONTH] = {"month", 1, 12, month_names},
-    [WEEKDAY] = {"day of week", 0, 7, weekday_names},
+    [MINUTE] = {"minute", 0, 59, NULL, 'm'},
+    [HOUR] = {"hour", 0, 23, NULL, 'h'},
+    [DAY] = {"day of month", 1, 31, NULL, 'd'},
+    [MONTH] = {"month", 1, 12, month_names, 0},
+    [WEEKDAY] = {"day of week", 0, 7, weekday_names, 0},
 };
 
 static const struct {
@@ -84,14 +87,27 @@ static enum err parse_number(struct parse *p, unsigned *out)
     return ERR_OK;
 }
 
+/* Returns true if the text begins with an "L" that ends a word. */
+static bool is_last_mark(const char *text)
+{
+    return toupper((unsigned char)text[0]) == 'L' && !isalpha((unsigned char)text[1]);
+}
+
 static enum err parse_name(struct parse *p, unsigned *out)
 {
+    enum { NAME_BYTES = 3 };
     size_t size = 0;
     while (isalpha((unsigned char)p->at[size])) {
         size++;
     }
+    if (p->field == &fields[WEEKDAY] && is_last_mark(p->at + size - 1)) {
+        size--;
+    }
+    if (size == 0) {
+        return fail(p, "L must follow a weekday, as in friL");
+    }
     for (unsigned i = 0; p->field->names != NULL && p->field->names[i] != NULL; i++) {
-        if (size == 3 && strncasecmp(p->at, p->field->names[i], size) == 0) {
+        if (size == NAME_BYTES && strncasecmp(p->at, p->field->names[i], size) == 0) {
             p->at += size;
             *out = p->field->min + i;
             return ERR_OK;
@@ -129,16 +145,40 @@ static enum err parse_step(struct parse *p, unsigned *out)
     const char *begin = p->at;
     unsigned value = parse_digits(p);
     if (value == 0 || value > p->field->max) {
-        return fail(p, "the step '%.*s' is outside the range 1-%u", (int)strcspn(begin, ","), begin,
-                    p->field->max);
+        char remedy[TEXT_MAX] = "";
+        if (value > 0 && p->field->unit != 0) {
+            snprintf(remedy, sizeof remedy, "; for a longer interval, write " EVERY " %.*s%c",
+                     (int)(p->at - begin), begin, p->field->unit);
+        }
+        return fail(p, "the step '%.*s' is outside the range 1-%u%s", (int)strcspn(begin, ","),
+                    begin, p->field->max, remedy);
     }
     *out = value;
     return ERR_OK;
 }
 
-/* "*", "5", "1-5", "8-18/2" */
+/* Parses the "#2" or "L" that follows a weekday. */
+static enum err parse_week(struct parse *p, unsigned weekday, uint64_t *set)
+{
+    unsigned week = CRON_LAST_WEEK;
+    if (*p->at++ == '#') {
+        week = parse_digits(p);
+        if (week < 1 || week > WEEKS_MAX) {
+            return fail(p, "# must be followed by a number from 1 to %d", WEEKS_MAX);
+        }
+    }
+    *set |= UINT64_C(1) << (week * CRON_WEEK_BITS + weekday % 7);
+    return ERR_OK;
+}
+
+/* "*", "5", "1-5", "8-18/2", "L", "5#2", "5L" */
 static enum err parse_item(struct parse *p, uint64_t *set)
 {
+    if (p->field == &fields[DAY] && is_last_mark(p->at)) {
+        p->at++;
+        *set |= UINT64_C(1) << CRON_LAST_DAY;
+        return ERR_OK;
+    }
     struct {
         unsigned from, to, step;
     } range = {p->field->min, p->field->max, 1};
@@ -148,6 +188,9 @@ static enum err parse_item(struct parse *p, uint64_t *set)
         p->at++;
     } else {
         e = parse_value(p, &range.from);
+        if (e == ERR_OK && p->field == &fields[WEEKDAY] && (*p->at == '#' || is_last_mark(p->at))) {
+            return parse_week(p, range.from, set);
+        }
         range.to = range.from;
         single = *p->at != '-';
         if (e == ERR_OK && !single) {
@@ -189,6 +232,53 @@ static enum err parse_field(struct parse *p, uint64_t *set)
     }
 }
 
+/* ---- intervals ------------------------------------------------------------------------------- */
+
+/* Returns the length of a unit in seconds, or 0. */
+static int64_t find_unit_s(char unit)
+{
+    switch (unit) {
+    case 's':
+        return 1;
+    case 'm':
+        return 60;
+    case 'h':
+        return 3600;
+    case 'd':
+        return SECONDS_PER_DAY;
+    default:
+        return 0;
+    }
+}
+
+/* "@every 20h", "@every 1h30m" */
+static enum err parse_interval(const char *whole, struct cron *out, struct errmsg *errmsg)
+{
+    const int64_t max_s = (int64_t)INTERVAL_DAYS_MAX * SECONDS_PER_DAY;
+    const char *at = whole + strlen(EVERY);
+    at += strspn(at, SPACE);
+    int64_t interval_s = 0;
+    do {
+        char *unit;
+        const int64_t count = strtoll(at, &unit, 10);
+        if (!isdigit((unsigned char)*at) || find_unit_s(*unit) == 0) {
+            return err_format(
+                errmsg, ERR_INVALID,
+                "cron expression '%s': expected an interval such as 90m, 20h, 1h30m or 10d", whole);
+        }
+        interval_s += (count > max_s ? max_s + 1 : count) * find_unit_s(*unit);
+        at = unit + 1;
+    } while (*at != 0);
+    if (interval_s == 0 || interval_s % 60 != 0 || interval_s > max_s) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cron expression '%s': the interval must be a whole number of minutes, "
+                          "from 1m up to %dd",
+                          whole, INTERVAL_DAYS_MAX);
+    }
+    *out = (struct cron){.interval_s = interval_s};
+    return ERR_OK;
+}
+
 /* ---- whole expression ------------------------------------------------------------------------ */
 
 /* Expands an alias such as "@daily". Leaves other text unchanged. */
@@ -212,8 +302,9 @@ static enum err expand_alias(const char **text, struct errmsg *errmsg)
     }
     const char *nearest = nearest_name(whole, names, ALIASES);
     return err_format(errmsg, ERR_INVALID, "cron expression '%s': unknown alias; %s%s", whole,
-                      nearest != NULL ? "did you mean "
-                                      : "use @hourly, @daily, @weekly, @monthly or @yearly",
+                      nearest != NULL
+                          ? "did you mean "
+                          : "use @hourly, @daily, @weekly, @monthly, @yearly or @every 20h",
                       nearest != NULL ? nearest : "");
 }
 
@@ -232,12 +323,12 @@ static unsigned split(char *text, char *words[FIELDS])
     return count;
 }
 
-/* Returns true if a selected day exists in a selected month. */
+/* Returns true if the expression selects any day. These 28 years have every possible calendar. */
 static bool has_valid_date(const struct cron *c)
 {
-    for (unsigned month = 1; month <= 12; month++) {
-        uint32_t all = (uint32_t)((UINT64_C(1) << (civil_month_days(2000, month) + 1)) - 1);
-        if ((c->months >> month & 1) != 0 && (c->days & all) != 0) {
+    const int64_t end = civil_days(2028, 1, 1);
+    for (int64_t days = civil_days(2000, 1, 1); days < end; days++) {
+        if (cron_matches_day(c, days)) {
             return true;
         }
     }
@@ -260,14 +351,18 @@ static enum err parse_fields(struct parse *p, char *words[FIELDS], struct cron *
         .hours = (uint32_t)sets[HOUR],
         .days = (uint32_t)sets[DAY],
         .months = (uint32_t)sets[MONTH],
-        .weekdays = (uint32_t)((sets[WEEKDAY] | sets[WEEKDAY] >> 7) & 0x7f),
+        .weekdays = sets[WEEKDAY] | (sets[WEEKDAY] >> 7 & 1), /* 7 is also Sunday. */
         .either_day = words[DAY][0] != '*' && words[WEEKDAY][0] != '*',
     };
-    if (!out->either_day && !has_valid_date(out)) {
-        p->field = &fields[DAY];
+    if (has_valid_date(out)) {
+        return ERR_OK;
+    }
+    p->field = &fields[DAY];
+    if (strcmp(words[WEEKDAY], "*") == 0) {
         return fail(p, "'%s' never occurs in month '%s'", words[DAY], words[MONTH]);
     }
-    return ERR_OK;
+    return fail(p, "'%s' never occurs in month '%s' on the weekday '%s'", words[DAY], words[MONTH],
+                words[WEEKDAY]);
 }
 
 /* Copies text without surrounding whitespace. Returns false if it is too long. */
@@ -292,6 +387,9 @@ enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg)
     if (!trim(text, whole)) {
         return err_format(errmsg, ERR_INVALID, "cron expression: longer than %d characters",
                           TEXT_MAX - 1);
+    }
+    if (strncasecmp(whole, EVERY, strlen(EVERY)) == 0) {
+        return parse_interval(whole, out, errmsg);
     }
     const char *body = whole;
     enum err e = expand_alias(&body, errmsg);

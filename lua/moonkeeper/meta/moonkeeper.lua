@@ -302,7 +302,7 @@ function Schedule:next(after_ms) end
 ---@class mk.CronOptions: mk.Options
 ---@field tz string? IANA time zone name, or "local" for the node's time zone. Default: "UTC".
 
--- Five fields (minute hour day-of-month month day-of-week), or @hourly, @daily, @weekly, @monthly, @yearly.
+-- Five fields (minute hour day-of-month month day-of-week), or a shorthand such as @daily or @every 20h.
 ---@class mk.cron
 mk.cron = {}
 -- Parses a cron expression. On failure, the error identifies the invalid field.

@@ -26,6 +26,20 @@ t.describe("cron", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
+  t.it("keeps the slots of an interval through elections and reloads [slow]", function(mode)
+    local job = { name = "a", schedule = "@every 50m", tz = "Asia/Kathmandu" }
+    local c <close> = cron.cluster(mode, { job })
+    c:program("job", { run_ms = 1000 })
+    cron.set_clocks(c, "2024-01-01 12:05") -- 45 minutes after a multiple of the interval
+    c:start()
+    for _ = 1, 4 do
+      c:run_for(35 * MINUTE)
+      t.ok(c:transfer())
+      t.ok(c:reload(c:wait_leader(10 * MINUTE), { force = true }))
+    end
+    t.eq(cron.states(c, "a"), { "12:10 ok", "13:00 ok", "13:50 ok" })
+  end, { modes = SIM, timeout_ms = DAY })
+
   t.it("can be loaded from its source file, including its modules [slow]", function(mode)
     local c <close> = cron.cluster(
       mode,

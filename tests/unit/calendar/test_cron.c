@@ -76,6 +76,22 @@ static void fields_follow_crontab_semantics(void **state)
     EXPECT("0 12 1 1 *", &utc, "1960-06-01 00:00", "1961-01-01 12:00");
 }
 
+static void days_can_be_counted_within_their_month(void **state)
+{
+    (void)state;
+    struct time_zone utc;
+    time_zone_utc(&utc);
+    EXPECT("0 0 L * *", &utc, "2024-01-31 00:00", "2024-02-29 00:00", "2024-03-31 00:00",
+           "2024-04-30 00:00");
+    EXPECT("0 0 15,l feb *", &utc, "2023-01-01 00:00", "2023-02-15 00:00", "2023-02-28 00:00");
+    EXPECT("0 0 * * mon#1,FriL", &utc, "2024-03-01 00:00", "2024-03-04 00:00", "2024-03-29 00:00",
+           "2024-04-01 00:00", "2024-04-26 00:00");
+    EXPECT("0 0 * * 5L", &utc, "2024-05-01 00:00", "2024-05-31 00:00"); /* a Friday */
+    EXPECT("0 0 * * 7#2,7L", &utc, "2024-03-01 00:00", "2024-03-10 00:00", "2024-03-31 00:00");
+    EXPECT("0 0 * feb thu#5", &utc, "2024-03-01 00:00", "2052-02-29 00:00");
+    EXPECT("0 0 L * sat#5", &utc, "2024-03-01 00:00", "2024-03-30 00:00", "2024-03-31 00:00");
+}
+
 static void next_occurrence_is_strictly_later(void **state)
 {
     (void)state;
@@ -135,6 +151,22 @@ static void hourly_schedule_follows_elapsed_time(void **state)
     free(berlin);
 }
 
+static void interval_is_counted_from_the_epoch_in_any_zone(void **state)
+{
+    (void)state;
+    struct time_zone *berlin = load_system_zone("Europe/Berlin");
+    EXPECT("@every 20h", berlin, "1969-12-31 03:59", "1969-12-31 04:00", "1970-01-01 00:00",
+           "1970-01-01 20:00");
+    EXPECT("@every 1d", berlin, "2024-03-30 12:00", "2024-03-31 00:00", "2024-04-01 00:00");
+    EXPECT(" @Every  1h30m ", berlin, "2024-10-27 00:00", "2024-10-27 01:30", "2024-10-27 03:00");
+    EXPECT("@every 120s", berlin, "2024-01-01 00:01", "2024-01-01 00:02");
+    struct cron cron;
+    int64_t next_ms;
+    assert_int_equal(cron_parse("@every 1m", &cron, NULL), ERR_OK);
+    assert_false(cron_next(&cron, berlin, CRON_TIME_MAX_MS, &next_ms));
+    free(berlin);
+}
+
 static void expect_error(const char *spec, const char *message)
 {
     struct cron cron;
@@ -176,7 +208,26 @@ static void errors_report_field_and_cause(void **state)
     expect_error("0 0 30,31 2 */2", "never occurs");
     expect_error("@hourli", "did you mean @hourly");
     expect_error("@reboot", "not supported; put startup code");
-    expect_error("@every 5m", "use @hourly");
+    expect_error("@sometimes", "use @hourly");
+    expect_error("*/90 * * * *", "for a longer interval, write @every 90m");
+    expect_error("0 */36 * * *", "for a longer interval, write @every 36h");
+    expect_error("@every", "expected an interval such as");
+    expect_error("@every 5", "expected an interval such as");
+    expect_error("@every 1.5h", "expected an interval such as");
+    expect_error("@every 500ms", "expected an interval such as");
+    expect_error("@every 90s", "a whole number of minutes");
+    expect_error("@every 0m", "a whole number of minutes");
+    expect_error("@every 3651d", "up to 3650d");
+    expect_error("@every 18446744073709551617m", "up to 3650d");
+    expect_error("0 0 L-3 * *", "day of month: unexpected character '-'");
+    expect_error("0 0 LW * *", "day of month: 'LW' is not a number");
+    expect_error("0 0 5L * *", "day of month: unexpected character 'L'");
+    expect_error("0 0 * janL *", "month: unknown name 'janL'");
+    expect_error("0 0 * * L", "day of week: L must follow a weekday");
+    expect_error("0 0 * * mon#0", "day of week: # must be followed by a number from 1 to 5");
+    expect_error("0 0 * * mon#6", "day of week: # must be followed by a number from 1 to 5");
+    expect_error("0 0 * * mon-fri#1", "day of week: unexpected character '#'");
+    expect_error("0 0 */30 * mon#2", "'*/30' never occurs in month '*' on the weekday 'mon#2'");
     struct cron cron;
     assert_int_equal(cron_parse("0 0 31 2 mon", &cron, NULL), ERR_OK); /* Still matches Mondays. */
     assert_int_equal(cron_parse("0 0 31 1,2 *", &cron, NULL), ERR_OK);
@@ -232,7 +283,31 @@ struct random_spec {
     char text[192];
     bool minutes[64], hours[64], days[64], months[64], weekdays[64];
     bool day_star, weekday_star, every_hour;
+    bool has_last_day;
+    int counted_weekday;
+    int weekday_number; /* for "#", or -1 for "L", or 0 */
 };
+
+/* Adds "L" to the days, and "W#N" or "WL" to the weekdays, each in half of the cases. */
+static void add_counted_days(struct rng *rng, struct random_spec *s, char *days, char *weekdays)
+{
+    s->has_last_day = random_below(rng, 2) == 0;
+    if (s->has_last_day) {
+        strcat(days, ",L");
+    }
+    const unsigned weekday = random_below(rng, 8), number = random_below(rng, 12);
+    s->counted_weekday = (int)weekday % 7;
+    s->weekday_number = 0;
+    if (number < 6) {
+        memset(s->weekdays, 0, sizeof s->weekdays);
+        s->weekday_star = false;
+        s->weekday_number = number == 0 ? -1 : (int)number;
+        sprintf(weekdays, "%u#%u", weekday, number);
+        if (number == 0) {
+            strcpy(weekdays + 1, "L");
+        }
+    }
+}
 
 static void random_spec(struct rng *rng, struct random_spec *s)
 {
@@ -248,6 +323,7 @@ static void random_spec(struct rng *rng, struct random_spec *s)
     s->day_star = random_field(rng, 1, 31, parts[2], s->days);
     random_field(rng, 1, 12, parts[3], s->months);
     s->weekday_star = random_field(rng, 0, 6, parts[4], s->weekdays);
+    add_counted_days(rng, s, parts[2], parts[4]);
     s->every_hour = true;
     for (int i = 0; i < 24; i++) {
         s->every_hour = s->every_hour && s->hours[i];
@@ -256,17 +332,41 @@ static void random_spec(struct rng *rng, struct random_spec *s)
              parts[4]);
 }
 
+static int month_of(int64_t day)
+{
+    const time_t at = (time_t)(day * SECONDS_PER_DAY);
+    struct tm tm;
+    return gmtime_r(&at, &tm)->tm_mon;
+}
+
+/* Counts the steps of this length that stay within the month of the day. */
+static int count_steps(int64_t day, int64_t step)
+{
+    int count = 0;
+    while (month_of(day + (count + 1) * step) == month_of(day)) {
+        count++;
+    }
+    return count;
+}
+
 static bool matches(const struct random_spec *s, int64_t local_minute)
 {
     static int64_t known_day = INT64_MAX;
     static struct tm tm;
+    static bool is_last_day, is_in_last_week;
+    static int week;
     int64_t day = local_minute / 1440;
     if (day != known_day) {
         time_t at = (time_t)(day * SECONDS_PER_DAY);
         gmtime_r(&at, &tm);
         known_day = day;
+        is_last_day = month_of(day + 1) != tm.tm_mon;
+        is_in_last_week = count_steps(day, 7) == 0;
+        week = count_steps(day, -7) + 1;
     }
-    bool by_date = s->days[tm.tm_mday], by_weekday = s->weekdays[tm.tm_wday];
+    bool is_counted = s->weekday_number < 0 ? is_in_last_week : s->weekday_number == week;
+    bool by_date = s->days[tm.tm_mday] || (s->has_last_day && is_last_day);
+    bool by_weekday = s->weekdays[tm.tm_wday] || (is_counted && tm.tm_wday == s->counted_weekday);
     bool day_ok = s->day_star || s->weekday_star ? by_date && by_weekday : by_date || by_weekday;
     return s->minutes[local_minute % 60] && s->hours[local_minute / 60 % 24] && day_ok &&
            s->months[tm.tm_mon + 1];
@@ -325,7 +425,7 @@ static void next_occurrence_matches_brute_force_scan(void **state)
         "Europe/Berlin",  "America/New_York", "Australia/Lord_Howe", "Pacific/Apia",
         "America/Havana", "Antarctica/Troll", "Africa/Casablanca",   "Asia/Kathmandu",
     };
-    enum { SPECS = 12 };
+    enum { SPECS = 16 };
     struct rng rng;
     rng_seed(&rng, 7);
     for (size_t i = 0; i < sizeof zone_names / sizeof zone_names[0]; i++) {
@@ -347,10 +447,12 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(fields_follow_crontab_semantics),
+        cmocka_unit_test(days_can_be_counted_within_their_month),
         cmocka_unit_test(next_occurrence_is_strictly_later),
         cmocka_unit_test(skipped_time_fires_at_dst_transition),
         cmocka_unit_test(repeated_time_fires_once),
         cmocka_unit_test(hourly_schedule_follows_elapsed_time),
+        cmocka_unit_test(interval_is_counted_from_the_epoch_in_any_zone),
         cmocka_unit_test(errors_report_field_and_cause),
         cmocka_unit_test(next_occurrence_matches_brute_force_scan),
     };
