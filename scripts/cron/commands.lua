@@ -304,9 +304,19 @@ local function print_failure_output(runs)
   end
 end
 
+-- Returns the runs of a job. For a manual run, the queue stores the time of the request as slot_ms.
+local function list_runs(queue, job)
+  local runs = queue:list("runs", { kind = job.name })
+  for _, run in ipairs(runs) do
+    local time = format_text(run.slot):match "^(%d+%-%d+%-%d+T[%d:]+Z)%+"
+    run.slot_ms = time and job.schedule:parse(time) or run.slot_ms
+  end
+  return runs
+end
+
 local function show_history(args, flags)
   local job = fetch_job(flags, args[1])
-  local runs = open(flags):list("runs", { kind = job.name })
+  local runs = list_runs(open(flags), job)
   local rows = {}
   for i, run in ipairs(runs) do
     runs[i] = view.run(run)
@@ -340,7 +350,7 @@ local function find_run(queue, job, slot)
     end
   end
   local found
-  for _, run in ipairs(queue:list("runs", { kind = job.name })) do
+  for _, run in ipairs(list_runs(queue, job)) do
     local is_match = not slot or slot == run.id or slot == job.schedule:text(run.slot_ms)
     local is_latest = not found or (run.started_ms or 0) >= (found.started_ms or 0)
     if is_match and is_latest then
@@ -379,12 +389,23 @@ local function confirm(message, record)
   cli.print(record)
 end
 
+-- Any time is accepted, because the schedule may have been different then.
+local function parse_slot(job, text)
+  local slot_ms = job.schedule:parse(text)
+  if not job.is_unparsed and job.schedule:next(slot_ms - 1) ~= slot_ms then
+    local time = job.schedule:text(slot_ms)
+    cli.note(("warning: %s is not one of the scheduled times of %s"):format(time, job.name))
+  end
+  return slot_ms
+end
+
 local function run_job(args, flags)
   local queue = open(flags)
   local job, reply = fetch_job(flags, args[1])
-  -- The time comes from the cluster, because this host's clock may differ. The queue adds a suffix that makes
-  -- the slot unique.
-  local time = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
+  -- The present time comes from the cluster, because this host's clock may differ. The queue adds a suffix
+  -- that makes the slot unique.
+  local slot_ms = flags.slot and parse_slot(job, flags.slot) or reply.wall_ms
+  local time = os.date("!%Y-%m-%dT%H:%M:%SZ", slot_ms // 1000)
   local created = queue:command("submit", { kind = job.name, slot = time })
   local see_history = format_command(flags, "history " .. job.name)
   local slot = extract_slot(created.id)
@@ -597,6 +618,11 @@ return {
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies. "
       .. "Exits with status 6 if the run is skipped.",
     flags = {
+      {
+        "slot",
+        "TIME",
+        'time to pass as the slot, e.g. "2026-03-29 02:30"; job time zone, or Z for UTC (default: now)',
+      },
       {
         "wait",
         false,

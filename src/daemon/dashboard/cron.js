@@ -23,7 +23,12 @@ const toJob = (kind) => ({
   ...kind.cursor, ...kind.policy.details, ...kind,
   running: kind.current?.node && kind.current, removed: kind.is_removed, paused_by: kind.pause?.user,
 });
-const toRun = (run) => (["queued", "running"].includes(run.state) ? run : { ...run, state: run.outcome });
+// For a manual run, slot_ms is the time of the request, and the slot has a suffix.
+const toRun = (run) => ({
+  ...run,
+  state: ["queued", "running"].includes(run.state) ? run.state : run.outcome,
+  slot_ms: Date.parse(String(run.slot).split("+")[0]) || run.slot_ms,
+});
 
 const countFailures = (job) =>
   ["failed", "timeout", "killed", "interrupted"].map((state) => job.counts?.[state])

@@ -2,7 +2,9 @@
 """Tests bundled:cron and the `moonkeeper cron` subcommands on real processes."""
 import json
 import os
+import re
 import sys
+import time
 import unittest
 import urllib.error
 import urllib.request
@@ -135,6 +137,30 @@ class Cron(unittest.TestCase):
         self.assertRegex(done.stdout, r"2027-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertRegex(done.stdout, r"2028-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
+
+    def test_manual_run_for_a_slot_does_not_use_up_that_slot(self):
+        argv = "{ 'sh', '-c', 'echo {slot} >> %s' }"
+        settings = "{ name = 'close', schedule = '0 23 L * *', tz = 'Europe/Berlin', argv = %s }"
+        node = self.start(lambda out: [settings % argv % out], n=1)
+        next_ms = wait_until(lambda: self.listed(node, "close"), 10, "the job")["next_ms"]
+        upcoming = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(next_ms // 1000))
+        for slot, is_scheduled in (
+            ("2024-02-29 23:00", True),
+            ("2024-02-29", False),
+            (upcoming, True),
+        ):
+            done = self.cron(node, "run", "close", "--slot", slot, "--wait")
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertEqual("is not one of the scheduled times" in done.stderr, not is_scheduled)
+        slots = [re.fullmatch(r"(.*)\+[0-9a-f]+", line[0])[1] for line in self.starts()]
+        self.assertEqual(slots, ["2024-02-29T22:00:00Z", "2024-02-28T23:00:00Z", upcoming])
+        self.assertEqual(self.listed(node, "close")["next_ms"], next_ms)
+        self.assertRegex(
+            self.cron(node, "history", "close").stdout, r"2024-02-29 23:00 \+01:00 +ok"
+        )
+        self.assertEqual(self.cron(node, "logs", "close", "2024-02-29 23:00 +01:00").returncode, 0)
+        self.assertEqual(self.cron(node, "run", "close", "--slot", "yesterday").returncode, 2)
+        self.assertEqual(len(self.history(node, "close")), 3)
 
     def test_records_can_be_read_without_a_quorum(self):
         node = self.start(
