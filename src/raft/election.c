@@ -183,6 +183,12 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
 
 void election_after_quorum_loss(struct raft *r)
 {
+    /* A node that receives votes but cannot replicate would win every election. The others' timers
+     * expire within one timeout, and the second one lets them repeat a split vote. */
+    if (r->commit_index < r->lead.noop_index) {
+        election_schedule(r, 2 * r->options.election_max_us);
+        return;
+    }
     /* The former leader may be the only node that can win when the outage ends. It has the longest
      * log, and its delayed heartbeats can renew the promises to it. A pre-vote disturbs nobody. */
     if (r->options.prevote) {

@@ -176,7 +176,8 @@ void election_reset_timer(struct raft *r);
 void election_start_timer(struct raft *r);
 /* Schedules an early campaign, staggered by node ID. */
 void election_schedule_staggered(struct raft *r);
-/* Schedules an immediate pre-vote of a leader that has stepped down for lack of a quorum. */
+/* Schedules the campaign of a leader that has stepped down for lack of a quorum. It starts a pre-vote
+ * at once if it has committed in its term, and otherwise lets the others campaign first. */
 void election_after_quorum_loss(struct raft *r);
 /* Schedules the first election of a new cluster when a peer connects. */
 void election_peer_reachable(struct raft *r);
