@@ -273,8 +273,7 @@ function Sender:step()
     return wait_ms
   end
   -- The events that have accumulated behind the rate limit are sent as one.
-  if was_throttled and #pending > 1 then
-    self.outbox:summarize(pending)
+  if was_throttled and self.outbox:summarize(pending) then
     return 0
   end
   if self.outbox:extract(pending[1], must_wait) then

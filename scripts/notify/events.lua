@@ -20,7 +20,7 @@ local app = mk.info().app
 ---@field token integer? Fencing token of the leader that finished it.
 ---@field position integer? For a summary, its place in the queue: the log index of its first event.
 ---@field count integer? For a summary, the number of events that it replaces.
----@field events table[]? For a summary, the first of those events.
+---@field events notify.Part[]? For a summary, those events. Release 0.9 listed only the first 100.
 
 local events = {}
 

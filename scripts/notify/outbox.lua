@@ -5,10 +5,10 @@
 -- it again. When old keys are deleted, the *watermark*, their highest term and log index, takes on that role.
 local mk = require "moonkeeper"
 local is_unique = require("notify.events").is_unique
+local summary = require "notify.summary"
 
 local BATCH = 100 -- events modified per command
 local RETRY_MS = 100
-local SUMMARY_TEXT = "%d events, most recent: %s"
 
 ---@class notify.Item A cached event.
 ---@field key string
@@ -208,44 +208,45 @@ function Outbox:close(item, state)
   }
 end
 
--- Replaces a batch of pending events with one summary event.
+-- Replaces the first pending events with one summary. Returns false if there are not several of them. The
+-- batch ends at an earlier summary, so that each summary can list all of its events.
 function Outbox:summarize(pending)
-  local last = math.min(#pending, BATCH)
-  local summary = {
-    id = ("summary-%d-%d"):format(pending[1].version, pending[last].version),
+  local parts = {}
+  local ops = {}
+  for i, item in ipairs(pending) do
+    if i > BATCH or item.value.event == "summary" then
+      break
+    end
+    parts[i] = summary.new_part(item.value)
+    ops[i] = build_finish_op(item, "summarized", self.lead)
+  end
+  if #parts < 2 then
+    return false
+  end
+  local event = {
+    id = ("summary-%d-%d"):format(pending[1].version, pending[#parts].version),
     event = "summary",
+    text = summary.describe(parts, #parts),
     term = self.lead.term,
     details = {},
-    events = {},
-    count = 0,
+    events = parts,
+    count = #parts,
     position = get_position(pending[1]),
     observed_by = mk.info().id,
     observed_ms = mk.time.wall_ms(),
     state = "pending",
   }
-  local ops = {}
-  for i = 1, last do
-    local value = pending[i].value
-    -- An earlier summary contributes its own list. All events are counted, but at most BATCH are listed.
-    local parts = value.events
-      or { { id = value.id, text = value.text, time_ms = value.observed_ms } }
-    summary.count = summary.count + (value.count or 1)
-    local listed_count = math.min(#parts, BATCH - #summary.events)
-    table.move(parts, 1, listed_count, #summary.events + 1, summary.events)
-    ops[i] = build_finish_op(pending[i], "summarized", self.lead)
-  end
-  summary.text = SUMMARY_TEXT:format(summary.count, pending[last].value.text)
-  ops[#ops + 1] =
-    { op = "set", key = self.keys.events .. summary.id, value = summary, if_version = 0 }
+  ops[#ops + 1] = { op = "set", key = self.keys.events .. event.id, value = event, if_version = 0 }
   self:commit(ops)
+  return true
 end
 
 -- Takes the events that must wait out of a pending summary, and makes them pending again. Returns false if
 -- there are none.
-function Outbox:extract(summary, must_wait)
+function Outbox:extract(record, must_wait)
   local ops = {}
   local kept = {}
-  for _, part in ipairs(summary.value.events or {}) do
+  for _, part in ipairs(record.value.events or {}) do
     local item = self.items[self.keys.events .. part.id]
     if item and must_wait(item.value) then
       table.insert(ops, build_update_op(item, { state = "pending" }))
@@ -256,12 +257,12 @@ function Outbox:extract(summary, must_wait)
   if #ops == 0 then
     return false
   end
-  local count = summary.value.count - #ops
+  local count = record.value.count - #ops
   if #kept == 0 then
-    table.insert(ops, { op = "delete", key = summary.key, if_version = summary.version })
+    table.insert(ops, { op = "delete", key = record.key, if_version = record.version })
   else
-    local text = SUMMARY_TEXT:format(count, kept[#kept].text)
-    table.insert(ops, build_update_op(summary, { events = kept, count = count, text = text }))
+    local text = summary.describe(kept, count)
+    table.insert(ops, build_update_op(record, { events = kept, count = count, text = text }))
   end
   self:commit(ops)
   return true

@@ -2,6 +2,7 @@
 -- accepts the event. Most 4xx statuses reject it permanently, and every other failure is temporary.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
+local summary = require "notify.summary"
 
 local OUTPUT_BYTES = 1024
 
@@ -102,7 +103,7 @@ function receiver.send(settings, event, token)
     term = event.term,
     time_ms = event.observed_ms,
     details = event.details,
-    events = event.events,
+    events = event.events and summary.export(event.events),
     count = event.count,
     changes = event.changes,
     token = token,

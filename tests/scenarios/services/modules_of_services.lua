@@ -108,10 +108,10 @@ true nil
     id=summary-2-3 observed_by=n1 observed_ms=1000000 position=2 state=pending term=2 text=2 events, most
     recent: a} false
 > local many = {}
->> for i = 1, 120 do many[i] = { key = "k", version = i, value = { count = 2, events = { 1, 2, 3 } } } end
+>> for i = 1, 120 do many[i] = { key = "k", version = i, value = { text = "a" } } end
 >> box:summarize(many)
 >> return #last_ops, last_ops[101].value.count, #last_ops[101].value.events
-101 200 100
+101 100 100
 > function done(id, version, fields)
 >>   fields.state, fields.finished_ms = "accepted", NOW - 10
 >>   return event(id, version, fields)
