@@ -121,7 +121,8 @@ local texts = {
     return ("%s was promoted to voter"):format(ev.id)
   end,
   member_removed = function(ev)
-    return ("%s was removed"):format(ev.id)
+    -- A host that has lost its quorum may never return to report a recovery.
+    return ("%s was removed, which ends its quorum alarms"):format(ev.id)
   end,
   singleton_failover = function(ev)
     local move = ev.payload

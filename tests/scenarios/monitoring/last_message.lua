@@ -93,6 +93,18 @@ t.describe("the messages about a quorum [slow]", function()
     end
   end, LONG)
 
+  t.it("end with the removal of a host that does not return", function()
+    local c <close>, id, receiver = start { events = { "member_removed", table.unpack(QUORUM) } }
+    c:isolate(id)
+    c:run_for(10000)
+    c:crash(id, { host = true })
+    t.ok(c:remove(id))
+    c:run_for(5000)
+    t.eq(quorum_messages(receiver, id), "lost")
+    local last = receiver.log[#receiver.log]
+    t.match(last.text, ("n%d was removed, which ends its quorum alarms"):format(id))
+  end, LONG)
+
   t.it("include the recovery of a node that cannot write", function()
     local c <close>, id, receiver = start { events = QUORUM, prefix = "own" }
     c:disk(id, "full")

@@ -266,7 +266,10 @@ t.describe("membership changes", function()
     for i, notice in ipairs(notices.received(c)) do
       texts[i] = notice.text:match "^%b[] (.*)"
     end
-    t.eq(texts, { "n4 was added", "n4 was promoted to voter", "n4 was removed" })
+    t.eq(
+      texts,
+      { "n4 was added", "n4 was promoted to voter", "n4 was removed, which ends its quorum alarms" }
+    )
   end, { modes = { "sim", "real" }, seeds = 5 })
 end)
 
