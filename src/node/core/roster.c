@@ -27,6 +27,13 @@ const struct membership *roster_members(const struct node *n)
     return raft_pos_before(committed, n->roster.received.pos) ? &n->roster.received.members : NULL;
 }
 
+const struct membership *roster_newest_members(const struct node *n)
+{
+    const struct roster *received = &n->roster.received;
+    return raft_pos_before(node_last_pos(n), received->pos) ? &received->members
+                                                            : members_current(n);
+}
+
 /* Returns true if the log may list members whose removal the roster no longer records. */
 static bool log_may_predate_removals(const struct node *n)
 {

@@ -4,7 +4,7 @@
  * yet (thesis §4.1), and must reject removed members that its log still lists. It therefore also
  * keeps a roster: the membership according to a more up-to-date log. A roster comes from the join
  * response, which is persisted, or from an authenticated member. It expires when the local commit
- * index reaches its position. It affects only connections, never quorums. */
+ * index reaches its position. It affects only connections and health, never Raft's quorums. */
 #ifndef MK_NODE_CORE_ROSTER_H
 #define MK_NODE_CORE_ROSTER_H
 
@@ -21,6 +21,8 @@ struct roster_state {
 void roster_load(struct node *n);
 /* Returns the members of the received roster, or NULL if it has expired or there is none. */
 const struct membership *roster_members(const struct node *n);
+/* Returns the members of the received roster if it is ahead of the log, or else those of the log. */
+const struct membership *roster_newest_members(const struct node *n);
 /* Returns the newest record of a trusted member, or NULL. Valid until the membership changes. */
 const struct membership_member *roster_find(const struct node *n, raft_id id);
 /* Returns true if the removal of this member is known to be committed. */

@@ -232,10 +232,9 @@ struct voters {
     unsigned unwritable; /* Reachable, but with a full or failing disk. */
 };
 
-static struct voters count_voters(struct node *n)
+static struct voters count_voters(struct node *n, const struct membership *members)
 {
     struct voters v = {0};
-    const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         if (!members->at[i].voter) {
             continue;
@@ -256,7 +255,7 @@ static struct voters count_voters(struct node *n)
 bool health_has_leader(struct node *n)
 {
     if (node_is_leader(n)) {
-        struct voters v = count_voters(n);
+        struct voters v = count_voters(n, members_current(n));
         return v.reachable > v.total / 2;
     }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
@@ -289,7 +288,8 @@ void health_check_quorum(struct node *n, struct problems *out)
     if (!is_in_service(n)) {
         return;
     }
-    struct voters v = count_voters(n);
+    /* The log of a new or lagging node may list voters that have been replaced since. */
+    struct voters v = count_voters(n, roster_newest_members(n));
     if (v.total > 0 && v.reachable <= v.total / 2 && !health_has_leader(n)) {
         problems_add(out, PROBLEM_NO_QUORUM, "",
                      "no leader is available: only %u of %u voters can be reached", v.reachable,
@@ -319,7 +319,8 @@ static int compare_origins(const void *left, const void *right)
 static struct majority_clock find_majority(struct node *n, const int64_t *origins_ms, size_t count)
 {
     struct majority_clock majority = {0};
-    for (size_t first = 0, last = count_voters(n).total / 2; last < count; first++, last++) {
+    unsigned voters = count_voters(n, members_current(n)).total;
+    for (size_t first = 0, last = voters / 2; last < count; first++, last++) {
         if (origins_ms[last] - origins_ms[first] > MAJORITY_CLOCK_TOLERANCE_MS) {
             continue;
         }

@@ -160,6 +160,40 @@ t.describe("a node without a leader", function()
   end, SIM)
 end)
 
+t.describe("a new member whose log lists replaced voters", function()
+  -- Returns a cluster in which n2 has been replaced, and n3 has been removed and wiped.
+  local function start_replacement()
+    local c = t.cluster {}
+    c:start()
+    local function remove(id)
+      wait_healthy(c)
+      t.ok(c:remove(id))
+      c:crash(id, { host = true })
+      c:wipe(id)
+      c:wait_leader()
+    end
+    remove(2)
+    t.ok(c:add(2))
+    remove(3)
+    return c
+  end
+
+  t.it("does not report no_quorum while it waits for the leader's entries", function()
+    local c <close> = start_replacement()
+    c:drop(nil, 3, 1, { type = "append" })
+    t.ok(c:add(3, { voter = false }))
+    for _ = 1, 20 do
+      t.eq(find_problem(c:node(3), "no_quorum"), nil)
+      c:run_for(250)
+    end
+    t.ok(find_problem(c:node(3), "no_leader"))
+    c:crash(2, { host = true })
+    t.match(wait_problem(c:node(3), "no_quorum").cause, "only 1 of 2 voters")
+    c:restart(2)
+    c:heal()
+  end, SIM)
+end)
+
 t.describe("the impact of a problem", function()
   t.it(
     "is redundancy for an unreachable member, whatever that member's apps report [slow]",
