@@ -25,6 +25,7 @@
 -- calls read(), want() and stage(), and reloads the service. It then calls commit(), or restore() if the
 -- reload has failed.
 local mk = require "moonkeeper"
+local failure = require "template.failure"
 
 local job = mk.unstable.job
 
@@ -69,7 +70,11 @@ local function check_access(operation, result, err)
     return nil
   end
   local verb = operation == "is_exposed" and "inspect" or operation
-  error(("cannot %s a file: %s"):format(verb, err.message), 0)
+  local message = ("cannot %s a file: %s"):format(verb, err.message)
+  if err.code == "too_large" then
+    error(message, 0)
+  end
+  error(failure.new(message, failure.FILES))
 end
 
 -- Performs an operation as the template's user.

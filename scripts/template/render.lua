@@ -1,5 +1,6 @@
 -- Renders templates on a node. All templates of a service see the cluster at the same revision.
 local mk = require "moonkeeper"
+local failure = require "template.failure"
 local language = require "template.language"
 local view = require "template.view"
 
@@ -10,9 +11,7 @@ local PRESENCE_MS = 3000
 local render = {}
 
 local function check_read(result, err)
-  if err then
-    error("cannot read the cluster's state: " .. err, 0)
-  end
+  failure.check_request("read the cluster's state", err)
   return result
 end
 

@@ -13,6 +13,7 @@
 --   waiting    Another host keeps the turn.
 --   failing    The update has failed on this host.
 local mk = require "moonkeeper"
+local failure = require "template.failure"
 local files = require "template.files"
 local settings = require "template.settings"
 local turn = require "template.turn"
@@ -26,14 +27,13 @@ local REPAIR_MS = 10000 -- longest pause of a service that is not current
 local TOPIC_DIGITS = 32
 local NO_KEY <const> = false -- A retrier can track failures by key, but a service has only one kind of call.
 
-local FAILURE_REMEDY = "Correct the keys, the template or the service. "
-  .. "To see the result, run moonkeeper template render FILE DESTINATION"
 local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at fault, drain it"
 
 ---@class template.Service
 ---@field definition template.Definition
 ---@field state "starting"|"current"|"waiting"|"failing"
 ---@field reason string? Why the service is waiting or failing.
+---@field remedy string? The remedy for its last failure.
 ---@field report_ms integer? When the lack of a successful update becomes a problem.
 ---@field progress template.Progress
 ---@field changed mk.TaskEvent
@@ -77,7 +77,8 @@ end
 -- keeps the turn, if there is one.
 ---@param self template.Service
 local function update_placed_templates(self)
-  assert(mk.cluster.labels()) -- waits until the labels are known
+  local _, err = mk.cluster.labels() -- waits until the labels are known
+  failure.check_request("read the labels", err)
   local placed = {}
   for _, spec in ipairs(self.definition.templates) do
     if job.allows(settings.placement(spec)) then
@@ -104,6 +105,7 @@ local function attempt(self)
   if not ok then
     self.state = "failing"
     self.reason = tostring(result) -- the error, as with pcall
+    self.remedy = failure.get_remedy(result)
   elseif result then
     self.state = "waiting"
     local keeper_id = result
@@ -215,7 +217,7 @@ function service.find_problem(self)
   end
   local cause = describe(self, self.reason or SLOW_STEPS[self.progress.step])
   if self.state == "failing" then
-    return { severity = "error", cause = cause, remedy = FAILURE_REMEDY }
+    return { severity = "error", cause = cause, remedy = self.remedy }
   elseif self.state == "waiting" then
     return { severity = "warning", cause = cause, remedy = WAIT_REMEDY }
   elseif self.progress.step == "queued" then

@@ -6,6 +6,7 @@
 -- the key when it is up to date. That key keeps the turn through failures, restarts and deployments. Each
 -- serial template has such a key, and any of them holds up the whole service.
 local mk = require "moonkeeper"
+local failure = require "template.failure"
 local settings = require "template.settings"
 
 -- A restart or a stall of the node must not pass a bad rendering on to the next host.
@@ -28,9 +29,7 @@ end
 
 local function read(spec)
   local id, err, record = mk.kv.get(turn.key(spec))
-  if err then
-    error("cannot read the turn: " .. err, 0)
-  end
+  failure.check_request("read the turn", err)
   return id, record and record.version
 end
 
@@ -50,9 +49,7 @@ end
 --- Calls fn(lock) while no other host does.
 function turn.with_lock(fn)
   local _, err = mk.lock.with(lock_name, fn)
-  if err then
-    error("cannot hold the turn: " .. err, 0)
-  end
+  failure.check_request("hold the turn", err)
 end
 
 -- Returns the ID of the node that keeps the turn, or nil. If two nodes have a key each, both may proceed,
@@ -85,9 +82,7 @@ function turn.take(definition, specs, lock)
   for _, spec in ipairs(specs) do
     if spec.serial then
       local _, err = mk.kv.set(turn.key(spec), me, { fence = lock, reserve = true })
-      if err then
-        error("cannot take the turn: " .. err, 0)
-      end
+      failure.check_request("take the turn", err)
     end
   end
   return nil
@@ -99,9 +94,7 @@ function turn.release(definition)
     local id, version = read(spec)
     if id == me then
       local _, err = mk.kv.delete(turn.key(spec), { if_version = version })
-      if err then
-        error("cannot end the turn: " .. err, 0)
-      end
+      failure.check_request("end the turn", err)
     end
   end
 end

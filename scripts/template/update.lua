@@ -17,6 +17,7 @@
 -- A `set` lists the files (template.File) that take part in the update, and template.files changes them as
 -- one. For services and the turn, see template.service and template.turn.
 local mk = require "moonkeeper"
+local failure = require "template.failure"
 local files = require "template.files"
 local programs = require "template.programs"
 local render = require "template.render"
@@ -33,7 +34,7 @@ local NO_LOCK <const> = nil
 
 ---@class template.Rejection Contents whose reload has failed.
 ---@field digest string
----@field reason string
+---@field reason any See template.failure.
 ---@field count integer Consecutive failures of these contents.
 ---@field until_ms integer End of the pause before they are tried again.
 
@@ -49,7 +50,7 @@ local NO_LOCK <const> = nil
 ---@field specs template.Spec[] The templates that apply to this host.
 ---@field progress template.Progress
 ---@field files template.File[] One for each of `specs`.
----@field failure string? Why the renderings cannot be installed.
+---@field failure any Why the renderings cannot be installed; see template.failure.
 ---@field keeper string? ID of the other node that keeps the turn.
 
 local update = {}
@@ -66,9 +67,10 @@ end
 -- One invalid rendering holds back all, because the files may depend on each other.
 ---@param self template.Update
 local function fail_rendering(self, file, reason)
-  self.failure = tostring(reason)
+  self.failure = reason
   if #self.definition.templates > 1 then
-    self.failure = ("%s: %s"):format(file.spec.destination, self.failure)
+    local message = ("%s: %s"):format(file.spec.destination, reason)
+    self.failure = failure.new(message, failure.get_remedy(reason))
   end
   discard_renderings(self)
 end

@@ -366,6 +366,37 @@ t.describe("a failure [slow]", function()
     hosts:expect("c", { 1 })
   end)
 
+  it("has a remedy that fits its cause", function()
+    local hosts <close> = Hosts.new()
+    local c = hosts.c
+    local other = Hosts.spec { destination = "/etc/web/other.conf", serial = true }
+    for _, templates in ipairs { { Hosts.spec() }, { Hosts.spec(), other } } do
+      local function expect(remedy)
+        c:run_until(function()
+          c:run_for(1000)
+          for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+            if problem.cause:find "cannot update" and problem.remedy:find(remedy) then
+              return true
+            end
+          end
+        end, 90000, remedy)
+      end
+      hosts:set "a"
+      t.ok(
+        c:deploy("web", "bundled:template", { config = { templates = templates }, trial_ms = 0 })
+      )
+      hosts:set "invalid"
+      expect "^Correct the keys"
+      c:isolate(1)
+      expect "^Resolve the cluster's other problems"
+      c:connect(1)
+      c:disk(1, "full", { of = "scripts", bytes = 20000 })
+      hosts:set(("b"):rep(50000))
+      expect "^Check the free space"
+      c:disk(1, "ok")
+    end
+  end)
+
   it("to write the file does not prevent the repair of the service", function()
     local hosts <close> = Hosts.new { check = false }
     hosts.broken[1] = true
