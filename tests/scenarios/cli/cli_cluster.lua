@@ -216,6 +216,30 @@ cluster c: 3 of 3 nodes reachable, quorum is 2
     end
   )
 
+  t.it("does not blame a rollout for an app that a starting node lacks", function()
+    local apps = { { app = "a", kind = "deployed", hash = "h", version = 1, singletons = {} } }
+    local cli = fake_cli.new {
+      status = status("n1", { apps = apps }),
+      ["status n2"] = status("n2", { problems = { problem("catching_up", "critical") } }),
+      ["status n3"] = status("n3", { apps = apps }),
+    }
+    cli:run "status"
+    cli:expect [[
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1
+n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
+n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
+
+cluster c: 3 of 3 nodes reachable, quorum is 2
+n2: catching_up
+  critical (catching_up): fix
+app "a" differs between nodes: version 1 (h) on n1, n3; missing on n2
+  hint: n2 is starting, and loads the app when it has caught up with a leader
+exit 1
+]]
+  end)
+
   t.it("reports apps that differ between nodes or fail on anonymous requests", function()
     local function app(name, kind, hash, errors)
       return {

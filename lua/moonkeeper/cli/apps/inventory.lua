@@ -13,6 +13,8 @@ local survey = require "moonkeeper.cli.survey"
 local POLL_MS = 100
 local SWITCH_TIMEOUT_MS = 60000
 local STYLES = { running = "good", starting = "warn", disabled = "dim" }
+-- The problems of a node that has started, but may not know the deployed apps yet.
+local IS_STARTING = { not_joined = true, no_quorum = true, no_leader = true, catching_up = true }
 local NONE = { "-", "dim" }
 
 local inventory = {}
@@ -133,6 +135,20 @@ local function list_variants(cluster, name, is_deployed)
   return labels
 end
 
+-- Returns the ID of a node that lacks a deployed app because it is starting, or nil.
+local function find_starting_node(cluster, name)
+  for _, node in ipairs(cluster.nodes) do
+    if describe(node, name, true).state == "missing" then
+      for _, problem in ipairs(node.status.problems) do
+        if IS_STARTING[problem.code] then
+          return node.id
+        end
+      end
+    end
+  end
+  return nil
+end
+
 --- Prints a warning for each app that is not the same on all reachable nodes.
 function inventory.print_differences(cluster)
   local names, deployed = list_names(cluster, {})
@@ -140,7 +156,13 @@ function inventory.print_differences(cluster)
     local variants = list_variants(cluster, name, deployed[name])
     if #variants > 1 then
       cli.alert("warn", 'app "%s" differs between nodes: %s', name, table.concat(variants, "; "))
-      if deployed[name] then
+      local starting_id = deployed[name] and find_starting_node(cluster, name)
+      if starting_id then
+        cli.printf(
+          "  hint: %s is starting, and loads the app when it has caught up with a leader",
+          starting_id
+        )
+      elseif deployed[name] then
         cli.printf "  hint: This is expected during a rollout. To follow it, run moonkeeper apps list"
       else
         cli.printf "  hint: To run the same app on every node, use moonkeeper apps deploy instead of node.lua"
