@@ -26,6 +26,9 @@ local SETTLE_MS = 600000
 local saved -- the contents of the file, once it has been read
 local exact_due_ms = core.now_ms() + EXACT_MS
 
+local UNREADABLE_REMEDY = "Check the permissions of DATA_DIR/files. If the file is damaged, move it and its "
+  .. "copy aside; the hooks then skip all entries up to the present"
+
 ---@class positions.Review
 ---@field serial integer? Identifies the load of the app. Nil if the app is absent.
 ---@field since_ms integer When that load was first seen.
@@ -33,8 +36,8 @@ local exact_due_ms = core.now_ms() + EXACT_MS
 
 local reviews = {} ---@type table<string, positions.Review> By app that is deployed or has idle positions.
 
-local function report(cause)
-  host.set_problem("hook_positions_failed", "", cause)
+local function report(cause, remedy)
+  host.set_problem("hook_positions_failed", "", cause, remedy)
 end
 
 local function import(contents)
@@ -52,7 +55,9 @@ local function load()
   if err and err.code == "not_found" then
     _, err = import ""
   end
-  report(err and ("commit hooks cannot start, because %s is unreadable: %s"):format(FILE, err))
+  local cause = err
+    and ("commit hooks cannot start, because %s is unreadable: %s"):format(FILE, err)
+  report(cause, UNREADABLE_REMEDY)
 end
 
 local function describe_write_error(path, err)
