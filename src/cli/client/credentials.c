@@ -14,6 +14,7 @@
 #include "cli/client/client.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
+#include "daemon/provision.h"
 #include "net/address.h"
 #include "os/read_file.h"
 #include "wire/view.h"
@@ -144,8 +145,27 @@ void credentials_search_again(void)
     has_searched_for_socket = false;
 }
 
-/* Returns the socket path under MOONKEEPER_DATA_DIR or the system-wide data directory, or "" if it
- * is missing or inaccessible. */
+/* Returns MOONKEEPER_DATA_DIR or the system-wide data directory. The result may point into config,
+ * which the caller must close. */
+static const char *find_data_dir(struct config *config)
+{
+    const char *data_dir = cli_getenv("data-dir");
+    if (data_dir == NULL && access(PATHS_CONFIG, R_OK) == 0 &&
+        config_load_partial(PATHS_CONFIG, config, NULL) == ERR_OK) {
+        data_dir = config->data_dir;
+    }
+    return data_dir != NULL ? data_dir : PATHS_DATA;
+}
+
+static bool was_local_node_removed(void)
+{
+    struct config config = {0};
+    bool was_removed = provision_check_not_removed(find_data_dir(&config), NULL) != ERR_OK;
+    config_close(&config);
+    return was_removed;
+}
+
+/* Returns the path of the local node's socket, or "" if it is missing or inaccessible. */
 static const char *find_socket(void)
 {
     static char path[ADDRESS_TEXT_MAX];
@@ -155,12 +175,7 @@ static const char *find_socket(void)
     has_searched_for_socket = true;
     struct config config = {0};
     struct address address;
-    const char *data_dir = cli_getenv("data-dir");
-    if (data_dir == NULL && access(PATHS_CONFIG, R_OK) == 0 &&
-        config_load_partial(PATHS_CONFIG, &config, NULL) == ERR_OK) {
-        data_dir = config.data_dir;
-    }
-    data_dir = data_dir != NULL ? data_dir : PATHS_DATA;
+    const char *data_dir = find_data_dir(&config);
     if (daemon_local_address(data_dir, &address, NULL) == ERR_OK && is_listening(&address)) {
         address_text(&address, path);
     }
@@ -279,6 +294,10 @@ const char *credentials_hint(const struct cli *cli)
     if (cli->token != NULL) {
         return "Use another node with --endpoints HOST:PORT. If the token's nodes were "
                "replaced, run moonkeeper users refresh as root on a node's host";
+    }
+    if (was_local_node_removed()) {
+        return "The local node was removed from the cluster. To rejoin, use an empty data "
+               "directory and a new invitation (moonkeeper invite)";
     }
     if (geteuid() != 0 && access(PATHS_DATA, F_OK) == 0) {
         return "Use sudo. Users other than root and the node's own user need a token "

@@ -518,6 +518,10 @@ class Rules(unittest.TestCase):
             used_token = self.token
             self.check(JOINED.format(**hosts))
             node.wait(TIMEOUT)
+            on_removed_host = {"MOONKEEPER_DATA_DIR": "b", "MOONKEEPER_ENDPOINTS": ""}
+            self.assertIn(
+                "The local node was removed", moonkeeper("status", env=on_removed_host).stderr
+            )
             for command in f"join {used_token}", "init":
                 self.assertIn(
                     "was removed from the cluster", self.cli(f"{command} {hosts['b']}").stderr
