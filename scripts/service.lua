@@ -5,6 +5,7 @@
 --   service.holder      starting, keeping and stopping a group on the node that holds it
 --   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group
+--   service.carrier     whether the holder stays while an interface has no carrier
 --   service.probe       the setting `check`, which bundled:worker also has
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease

@@ -371,6 +371,11 @@ function Singleton:keep(find_remains)
   return candidate.keep(self.current, find_remains)
 end
 
+-- Lets the holder outlast failed checks; see singleton.health.
+function Singleton:excuse_checks(may_stay)
+  self.may_stay = may_stay
+end
+
 -- Sets the name and the remedy in the warning about a node that fails the health check.
 function Singleton:describe(description, remedy)
   self.description = description

@@ -162,6 +162,11 @@ function unstable.lease.clear_problems(lease)
   return lease:clear_problems()
 end
 
+--- Returns when the latest successful renewal was sent, on the clock of mk.time.now_ms().
+function unstable.lease.renewed_ms(lease)
+  return lease.renewed_ms
+end
+
 --- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
 function unstable.lease.wait_renewal(lease, ms)
   return lease:wait_renewal(ms)
@@ -223,6 +228,12 @@ end
 --- canceled. If stop() returns nil and a reason, the handover fails, and this node keeps the singleton.
 function unstable.singleton.guard_handovers(singleton, stop)
   return singleton:guard_handovers(stop)
+end
+
+--- Calls may_stay(held) whenever a failed check would make the holder unhealthy. If the result is true, the
+--- holder remains healthy until the next check. The time limit of the check does not apply.
+function unstable.singleton.excuse_checks(singleton, may_stay)
+  return singleton:excuse_checks(may_stay)
 end
 
 --- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node. If

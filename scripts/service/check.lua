@@ -5,6 +5,7 @@
 -- `vip` is one of the group's addresses, and `states` has the properties of each unit from `systemctl show`.
 local mk = require "moonkeeper"
 local address = require "service.address"
+local carrier = require "service.carrier"
 local interface = require "service.interface"
 local orders = require "service.orders"
 local parts = require "service.parts"
@@ -154,15 +155,9 @@ function check.node(group)
   if obstacle then
     return nil, obstacle
   end
-  local checked = {}
-  for _, vip in ipairs(group.addresses) do
-    if not checked[vip.interface] then
-      local is_up, reason = interface.check_link(vip)
-      if not is_up then
-        return nil, reason
-      end
-    end
-    checked[vip.interface] = true
+  local is_up, reason = carrier.check(group)
+  if not is_up then
+    return nil, reason
   end
   if group.has_units or group.may_be_detached then
     return true

@@ -18,6 +18,7 @@
 -- group has a singleton, which runs holder.run() on one node, and a task, watch_group(), on every node.
 local mk = require "moonkeeper"
 local address = require "service.address"
+local carrier = require "service.carrier"
 local check = require "service.check"
 local guards = require "service.guards"
 local holder = require "service.holder"
@@ -101,6 +102,9 @@ local RELEASE_POLL_MS = 100
 ---@field failed_stop table? From a failed stop until the units have stayed up again: { reason, start_error }.
 ---@field was_kept boolean? Whether the node had kept the group when the latest tenure began.
 ---@field may_be_mounted boolean? Whether a stop has failed, in this tenure or before the node kept the group.
+--- Written by service.carrier:
+---@field carrier_loss service.CarrierLoss? Set while an interface has no carrier.
+---@field carrier_loss_ended mk.TaskEvent The holder clears it when it restores the addresses.
 --- Written by service.maintenance:
 ---@field may_be_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
@@ -453,6 +457,11 @@ local function start_singleton(group)
     remedy = "Repair the unit or the interface, or exclude this node with the nodes setting"
   end
   mk.unstable.singleton.describe(group.singleton, group.title, remedy)
+  if group.has_units then
+    mk.unstable.singleton.excuse_checks(group.singleton, function(held)
+      return carrier.may_stay(group, held)
+    end)
+  end
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
@@ -461,6 +470,7 @@ function groups.start(kind, title, group)
   group.kind = kind
   group.title = title
   group.inspected = mk.task.event()
+  group.carrier_loss_ended = mk.task.event()
   group.created_ms = mk.time.now_ms()
   rollout.record_version(group)
   complete_settings(group)
@@ -542,7 +552,9 @@ function groups.open(kind)
     has_labels:set()
   end)
   parts.listen(find_group)
-  if not kind.has_units then
+  if kind.has_units then
+    carrier.listen(find_group)
+  else
     nonexclusive.listen(find_group)
   end
   monitor.start()

@@ -140,8 +140,7 @@ local function keep_alive(extend, group, held, extended)
 end
 
 -- Tells the neighboring hosts that the address is now here. They may miss that, so it is repeated after 1 s,
--- 2 s, 4 s and so on. The series restarts after an error, and when a former holder that has also had the
--- address sets vip.is_contested.
+-- 2 s, 4 s and so on. The series restarts after an error, and when vip.is_contested is set.
 local function announce(group, vip)
   local max_ms = group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
   local count = 0 -- announcements in the current series
@@ -194,6 +193,18 @@ end
 local function extend_addresses(group, held, coprocesses)
   for _, vip in ipairs(group.addresses) do
     extend_address(group, held, vip, coprocesses)
+  end
+end
+
+-- Runs forever. While an interface had no carrier, a network manager may have removed its addresses, and the
+-- switch may have forgotten them. The next renewal of the lease can be an election away.
+local function restore_addresses(group, held)
+  while group.carrier_loss_ended:wait() do
+    group.carrier_loss_ended:clear()
+    extend_addresses(group, held)
+    for _, vip in ipairs(group.addresses) do
+      vip.is_contested:set()
+    end
   end
 end
 
@@ -627,6 +638,7 @@ local function run_managed(group, held)
   mk.task.spawn(keep_alive, extend_addresses, group, held, assigned)
   assigned:wait()
   if group.has_units then
+    mk.task.spawn(restore_addresses, group, held)
     start_timer(group, held)
   end
   check_step(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.

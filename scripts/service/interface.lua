@@ -84,7 +84,7 @@ function interface.check_permission(vip, user)
   return run_ip({ "ip", "link", "set", "dev", vip.interface }, user)
 end
 
--- Verifies that the interface is up and has a carrier.
+-- Verifies that the interface is up and has a carrier. If it exists but has none, the third result is true.
 function interface.check_link(vip)
   local cache = links_up or {}
   local now_ms = mk.time.now_ms()
@@ -96,7 +96,7 @@ function interface.check_link(vip)
     return nil, err
   end
   if not link:find "[<,]LOWER_UP[,>]" then
-    return nil, ("the link of %s is down"):format(mk.unstable.config.conceal(vip.interface))
+    return nil, ("the link of %s is down"):format(mk.unstable.config.conceal(vip.interface)), true
   end
   cache[vip.interface] = now_ms
   return true

@@ -9,6 +9,8 @@ local orders = require "service.orders"
 local INTERVAL_MS = 1000
 -- A condition is reported only after it has lasted for one of these times.
 local WAITING_MS = 3000
+local NO_CARRIER_MS = 10000
+local ANNOUNCE_RETRY_MS = 2000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
 local UNOBSERVED_MS = 30000 -- systemd does not answer while it reloads its configuration.
 
@@ -41,8 +43,10 @@ local function find_holder_problem(group)
     }
   end
   for _, vip in ipairs(group.addresses) do
-    if vip.announce_error then
+    if vip.announce_error and not (group.has_units and group.carrier_loss) then
       return {
+        -- It can also fail before a check notices a lost carrier, and until the address has been restored.
+        after_ms = group.has_units and group.interval_ms + ANNOUNCE_RETRY_MS or nil,
         cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
         remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf",
       }
@@ -89,6 +93,13 @@ local function add_unit_problems(group, problems)
       remedy = ("Run as root on that host: systemctl stop '%s'. If that fails, reboot the host"):format(
         unit
       ),
+    }
+  end
+  if group.has_units and group.carrier_loss and group.singleton:held() then
+    problems[group.name .. "/carrier"] = {
+      after_ms = NO_CARRIER_MS,
+      cause = ("%s is unreachable, because %s"):format(group.title, group.carrier_loss.reason),
+      remedy = "Repair the network of this host or of a standby",
     }
   end
   if group.observe_error then

@@ -29,6 +29,7 @@ from web_service import (
 )
 
 TTL_SECONDS = 19
+CARRIER_LOSS_SECONDS = 5  # longer than the checks need to fail
 KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
 SELECTION = [
     (signal.SIGKILL, ("node",)),
@@ -234,6 +235,25 @@ class Service(HostsTest):
                 self.expect_move()
             finally:
                 self.holder.heal()
+
+    def test_short_loss_of_the_carrier_stops_nothing(self):
+        host, nginx = self.holder, self.holder.processes("nginx.service")
+        for unplugged in [host], self.hosts.nodes:
+            for x in unplugged:
+                x.cut()
+            time.sleep(CARRIER_LOSS_SECONDS)
+            host.sh(f"ip address flush to {ADDRESS}")  # as a network manager may do
+            for x in unplugged:
+                x.heal()
+            self.assertIs(wait_ready(self.hosts, after_fault=True), host)
+            self.assertEqual(host.processes("nginx.service"), nginx)
+
+    def test_lasting_loss_of_the_carrier_moves_the_group(self):
+        self.holder.cut()
+        try:
+            self.expect_move()
+        finally:
+            self.holder.heal()
 
     def test_power_cut(self):
         self.holder.power_cut()

@@ -16,6 +16,7 @@ local task = require "moonkeeper.api.task"
 ---@field check_failure string Why a check last failed.
 ---@field failed_check_ms integer? When that check began.
 ---@field is_preparing boolean? True during the first call of the option `prepare`.
+---@field may_stay function? Returns true if the holder remains healthy although `fall` has been reached.
 
 local health = {}
 
@@ -125,6 +126,11 @@ local function prepare(self, on_change)
   end
 end
 
+-- An excused failure still counts toward `fall`, so the first one without an excuse takes effect at once.
+local function is_excused(self)
+  return not self.has_passed and self.current and self.may_stay and self.may_stay(self.current)
+end
+
 --- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
   if self.prepare then
@@ -146,7 +152,7 @@ function health.monitor(self, on_change)
       self.failed_check_ms = began_ms
     end
     local required_streak = has_passed and self.rise or self.fall
-    local flips = has_passed ~= self.healthy and streak >= required_streak
+    local flips = has_passed ~= self.healthy and streak >= required_streak and not is_excused(self)
     if flips then
       health.set(self, has_passed)
     end
