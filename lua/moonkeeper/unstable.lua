@@ -237,8 +237,8 @@ function unstable.singleton.excuse_checks(singleton, may_stay)
 end
 
 --- Lets healthy work that is stopping for a restart, a deployment or a shutdown stay on this node. If
---- find_remains() returns a value, the other nodes wait for this one for up to `ttl_ms`. Returns that value,
---- or nil if they do not wait.
+--- find_remains() returns a list of names, the other nodes wait for this one for up to `ttl_ms`. Returns that
+--- list, or nil if they do not wait.
 function unstable.singleton.keep(singleton, find_remains)
   return singleton:keep(find_remains)
 end

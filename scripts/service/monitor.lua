@@ -5,6 +5,7 @@
 local mk = require "moonkeeper"
 local guards = require "service.guards"
 local orders = require "service.orders"
+local parts = require "service.parts"
 
 local INTERVAL_MS = 1000
 -- A condition is reported only after it has lasted for one of these times.
@@ -84,11 +85,26 @@ local function find_problem(group)
   return group.singleton:held() and find_holder_problem(group)
 end
 
+-- Returns the time after which a running unit is stray, or nil if the group cannot start on another host.
+local function find_stray_delay_ms(group)
+  if group.singleton:held() then
+    return nil
+  end
+  if not parts.is_kept(group) then
+    return STRAY_MS
+  end
+  -- Without a leader, this node would not see the reservation expire.
+  if not mk.raft.status().leader_id then
+    return group.singleton.ttl_ms
+  end
+end
+
 local function add_unit_problems(group, problems)
   local unit = group.stray_unit
-  if unit and not group.singleton:held() then
+  local stray_ms = unit and find_stray_delay_ms(group)
+  if stray_ms then
     problems[group.name .. "/stray"] = {
-      after_ms = STRAY_MS,
+      after_ms = stray_ms,
       cause = ("%s is running on this node, which does not hold %s"):format(unit, group.title),
       remedy = ("Run as root on that host: systemctl stop '%s'. If that fails, reboot the host"):format(
         unit

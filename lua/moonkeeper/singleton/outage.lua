@@ -24,6 +24,8 @@
 --   no `working_ms`      it is starting or stopping   after DOWN_MS: warning if planned, otherwise error
 --   `working_ms` is set  the work is up, so far       error only if failures have kept it down for DOWN_MS
 --   `is_stable`          the work has stayed up       none; the outage ends
+--
+-- A kept singleton (see singleton.reservation) is an error after DOWN_MS, even without a holder.
 local claims = require "moonkeeper.work.claims"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -295,6 +297,25 @@ local function describe_transition(self, held)
   }
 end
 
+-- Returns the problem of a singleton that a node has kept, or nil. Unlike other planned stops, this one has
+-- failed, and no other node may take over.
+local function describe_kept(self, outage)
+  local kept = reservation.get(self.name)
+  if not kept or not kept.is_kept then
+    return nil
+  end
+  -- The cause outlasts the reservation, so that the error continues until the work is up.
+  outage.cause = ("it was kept on %s, where %s has not stopped"):format(
+    kept.node,
+    table.concat(kept.remains, ", ")
+  )
+  local problem = describe_outage(self, outage.cause)
+  problem.remedy = ("Find what delays its restart on %s, such as a job that the node waits for"):format(
+    kept.node
+  )
+  return problem
+end
+
 local function is_holder_overdue(self, outage, now_ms)
   local limit_ms = NO_HOLDER_MS + outages.rise_ms(self)
   return now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
@@ -309,6 +330,10 @@ local function find_problem(self, outage, progress, find_obstacle)
   -- 1.5 s, it counts as down for 9.5 s.
   local down_ms = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms
   local is_long = down_ms >= DOWN_MS
+  local kept_problem = is_long and describe_kept(self, outage)
+  if kept_problem then
+    return kept_problem
+  end
   if not progress and is_holder_overdue(self, outage, now_ms) then
     local problem = find_missing_holder(self, find_obstacle)
     -- That call yields, so a holder may have appeared, to which the rules below apply.

@@ -7,7 +7,7 @@
 -- A holder that has failed to undo its work *keeps* the singleton with a reservation that has `is_kept`. That
 -- one has the singleton's TTL, is also renewed while the node shuts down, and outlasts the node's exit. The
 -- node never declines it, and renews it from its next claim until the work has resumed or failed. It also
--- names the `app` and its own `lease`, and describes what `remains` of the work.
+-- names the `app` and its own `lease`, and lists by name what `remains` of the work.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"

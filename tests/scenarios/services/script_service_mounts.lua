@@ -119,6 +119,53 @@ t.it("a service stays if other work delays the restart of its node [slow]", func
   expect_stay(hosts)
 end, LONG)
 
+local function find_outage(c, node)
+  for _, problem in ipairs(t.ok(c:node(node):status()).problems) do
+    if problem.impact == "work" and problem.cause:find "service/db" then
+      return problem.cause
+    end
+  end
+end
+
+t.it("the other nodes report a kept service once it has been down for 10 s [slow]", function()
+  local hosts <close>, c, net = start()
+  add_slow_service(hosts)
+  c:stop(1, { wait = false })
+  c:run_for(9000)
+  t.eq(find_outage(c, 2), nil)
+  c:run_for(3000)
+  for _ = 1, 6 do
+    t.match(find_outage(c, 2), "kept on n1, where srv.mount has not stopped")
+    t.match(find_outage(c, 3), "kept on n1")
+    t.ok(not net:problems(1):find "srv.mount is running")
+    c:run_for(1000)
+  end
+  c:stop(1)
+  t.ok(c:restart(1))
+  expect_stay(hosts)
+  t.eq(find_outage(c, 2), nil)
+end, LONG)
+
+for _, is_isolated in ipairs { false, true } do
+  local name = "a kept mount is stray once the service may start elsewhere [slow]: "
+  t.it(name .. (is_isolated and "its node is cut off" or "its host is unhealthy"), function()
+    local _ <close>, c, net =
+      start { addresses = { { address = "10.0.0.100/24", interface = "eth0" } } }
+    local function is_stray()
+      return net:problems(1):find "srv.mount is running on this node"
+    end
+    c:stop(1)
+    net.link_down[1] = true
+    t.ok(c:restart(1))
+    c:run_for(TTL_MS - 3000)
+    t.ok(not is_stray())
+    if is_isolated then
+      c:isolate(1)
+    end
+    c:run_until(is_stray, TTL_MS + 5000, "the mount is reported")
+  end, LONG)
+end
+
 t.it("a service stays if it is stopped again before its units have started [slow]", function()
   local hosts <close>, c = start()
   hosts.show_ms = 500
