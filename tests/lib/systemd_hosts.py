@@ -23,7 +23,7 @@ from hosts import CLIENT, HTTP, INSIDE, PEER, Network, create_bridge, ip, namesp
 
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(command.BINARY).parent
-PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, polkitd, procps, sudo"
+PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, polkitd, procps, psmisc, sudo"
 ENVIRONMENT = {
     "PATH": "/usr/local/bin:/usr/sbin:/usr/bin",
     "HOME": "/root",

@@ -325,6 +325,83 @@ class Service(HostsTest):
         wait_ready(self.hosts, after_fault=True)
 
 
+class MountUsers(HostsTest):
+    """Runs the recipe of scripts/service.md that ends the other users of a mount."""
+
+    @classmethod
+    def prepare(cls):
+        super().prepare()
+        section = (SOURCE / "scripts/service.md").read_text().split("## Ending the other users")[1]
+        script, unit, config = re.findall(r"```\w+\n(.*?)```", section, re.S)[:3]
+        for x in cls.hosts.nodes:
+            x.write("/usr/local/bin/end-mount-users", script, mode="755")
+            x.write("/etc/systemd/system/mount-users@.service", unit)
+            x.write(
+                "/etc/systemd/system/srv.mount", "[Mount]\nWhat=tmpfs\nWhere=/srv\nType=tmpfs\n"
+            )
+            x.sh("systemctl daemon-reload; systemctl enable --now moonkeeper-runner@root.socket")
+        cls.hosts.deploy("service", "bundled:service", config)
+
+    def setUp(self):
+        self.holder = self.wait_holder(self.hosts.nodes)
+        self.holder.eventually("moonkeeper services start files")
+
+    def wait_holder(self, candidates):
+        return poll(
+            lambda: next((x for x in candidates if x.succeeds("mountpoint -q /srv")), None),
+            "the mount",
+        )
+
+    def start_user(self, directory):
+        """Starts a process that has its working directory there. Returns the name of its unit."""
+        unit = f"user-{time.monotonic_ns()}.service"
+        self.holder.sh(
+            f"systemd-run --unit={unit} -p Type=exec -p WorkingDirectory={directory} sleep 600"
+        )
+        return unit
+
+    @contextlib.contextmanager
+    def expect_move_despite_a_user(self):
+        user, bystander = self.start_user("/srv"), self.start_user("/")
+        yield
+        self.wait_holder(self.hosts.others(self.holder))
+        self.assertFalse(self.holder.succeeds("mountpoint -q /srv"))
+        self.assertEqual(self.holder.processes(user), [])
+        self.assertTrue(self.holder.processes(bystander))
+
+    def test_move_without_users(self):
+        self.holder.sh("moonkeeper singletons move service/files")
+
+    def test_move(self):
+        with self.expect_move_despite_a_user():
+            self.holder.sh("moonkeeper singletons move service/files")
+
+    def test_killed_node(self):
+        with self.expect_move_despite_a_user():
+            kill_together(lambda: find_processes(self.holder, ["node"]))
+
+    def test_lost_lease(self):
+        self.addCleanup(self.holder.heal)
+        with self.expect_move_despite_a_user():
+            self.holder.partition()
+
+    def test_nothing_is_killed_without_a_file_system_of_its_own(self):
+        host = self.holder
+        host.sh("mkdir -p /mnt/disk /mnt/path; mount -t tmpfs tmpfs /mnt/disk; mkdir /mnt/disk/a")
+        users = [self.start_user(path) for path in ("/mnt/path", "/mnt/disk/a")]
+        for setup in (
+            "true",
+            "mount --bind /mnt/disk /mnt/path",
+            "umount /mnt/path; mount --bind /mnt/disk/a /mnt/path",
+            "umount --lazy /mnt/disk",
+        ):
+            with self.subTest(setup=setup):
+                host.sh(setup)
+                host.sh("systemctl start mount-users@mnt-path; systemctl stop mount-users@mnt-path")
+                self.assertFalse(host.succeeds("systemctl is-failed mount-users@mnt-path"))
+                self.assertTrue(all(map(host.processes, users)))
+
+
 class PromotionScripts(HostsTest):
     """Runs the example of scripts/service.md."""
 
