@@ -22,6 +22,7 @@ NAMES = [
     "partition",
     "one_way_partition",
     "link_failure",
+    "carrier_loss",
     "drain",
     "drain_and_upgrade",
     "drain_and_reboot",
@@ -36,6 +37,7 @@ NAMES = [
 STOP_S = 120  # A shutdown waits for the cron runs.
 STEP_DOWN_S = 3  # time for a leader to notice that it has lost its quorum
 DURATIONS_S = [0.5, 2, 4, 7, 12, 26]  # on both sides of the election timeout and of the leases
+TOLERATED_S = [2, 4, 7]  # within the stall tolerance
 LONG_S, AVAILABLE_S = 12, 45
 DEPLOYMENTS = 12  # more than the number of versions that a cluster keeps
 
@@ -193,6 +195,23 @@ class Faults:
         host.cut()
         self.hold()
         host.heal()
+
+    def carrier_loss(self):
+        """Unplugs the holder of the service, or all hosts, for a time that the service must survive."""
+        running = {x: pids for x in self.hosts.nodes if (pids := x.processes("nginx.service"))}
+        unplugged = self.rng.choice([list(running), self.hosts.nodes])
+        self.log(f"  targets: {', '.join(host.name for host in unplugged)}")
+        for host in unplugged:
+            host.cut()
+        self.hold(TOLERATED_S)
+        for host in unplugged:
+            host.heal()
+        self.test.await_progress(AVAILABLE_S)
+        if any(host.processes("nginx.service") != pids for host, pids in running.items()):
+            # After the previous fault, the service may still have been due to return to its host.
+            events = self.administrator.run("events").stdout
+            ends = re.findall(r"(?:released|lost|holds) the singleton service/web.*", events)
+            assert ends and "preferred node" in ends[-1], f"the service was stopped: {ends[-1:]}"
 
     def drain(self):
         with self.drained(self.choose(self.hosts.nodes)):
