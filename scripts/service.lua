@@ -3,6 +3,7 @@
 --
 --   service.group       shared settings, and the singleton of a group
 --   service.holder      starting, keeping and stopping a group on the node that holds it
+--   service.phases      the phases of the holder, and their transitions
 --   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group
 --   service.carrier     whether the holder stays while an interface has no carrier

@@ -93,7 +93,7 @@ local RELEASE_POLL_MS = 100
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
 --- Written by service.holder:
----@field phase string? State of the holder. It is meaningful only while the singleton is held.
+---@field phase string? See service.phases. It is meaningful only while the singleton is held.
 ---@field tenure mk.Holder? The latest tenure in which the group began to start.
 ---@field timer service.Timer? nil if the lease unit has ended.
 ---@field is_unresponsive boolean? Whether the holder's latest attempt to observe the units has failed.

@@ -14,16 +14,7 @@
 -- be on two hosts at once, so it has no cleanup command, and its lifetime does not depend on the lease.
 --
 -- service.group describes groups and their parts. A *tenure* is one period as the holder, and `held` is its
--- mk.Holder. During a tenure, group.phase is one of these states:
---
---   Phase       Meaning                                         Next phase
---   starting    The parts are starting, or the check has yet    waiting, running, unmanaged or stopping
---               to pass.
---   waiting     Another group has locked one of the parts.      starting
---   running     The parts are up, and are being monitored.      starting (if someone restarts a unit),
---                                                               unmanaged or stopping
---   unmanaged   The parts run on their own during maintenance.  starting
---   stopping    The tenure is ending, and the units stop.       none
+-- mk.Holder. service.phases lists the values of group.phase and their transitions.
 --
 -- For a move, a drain or a return to a preferred node, the units stop before the tenure ends. If that fails,
 -- the phase returns to "starting", and the holder keeps trying to start them instead of giving up.
@@ -44,6 +35,7 @@ local monitor = require "service.monitor"
 local nonexclusive = require "service.nonexclusive"
 local orders = require "service.orders"
 local parts = require "service.parts"
+local phases = require "service.phases"
 local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
@@ -278,7 +270,7 @@ local function stop_units(group, held)
   if group.phase == "unmanaged" then
     return
   end
-  group.phase = "stopping"
+  phases.set(group, "stopping")
   if not held:is_valid() then
     return
   end
@@ -433,7 +425,7 @@ local function allow_restart(group, health, next_ms)
     health.restart_until_ms = mk.time.now_ms() + group.stop_ms + group.start_ms
   end
   health.warmup_end_ms = math.min(health.restart_until_ms, next_ms + group.warmup_ms)
-  group.phase = "starting"
+  phases.set(group, "starting")
 end
 
 -- When the warmup runs out, asks service.warmup for more time, which may be 0.
@@ -457,7 +449,7 @@ local function record_success(group, health)
   health.failures = 0
   health.restart_until_ms = nil
   health.extension_ms = nil
-  group.phase = "running"
+  phases.set(group, "running")
 end
 
 local function is_warming_up(group, health)
@@ -579,7 +571,7 @@ local function restart_units(group, started)
     end
     group.failed_stop.start_error = reason
     rollout.reject_if_new(group, reason) -- The singleton does not fail, so it cannot end the trial.
-    group.phase = "starting"
+    phases.set(group, "starting")
     group.singleton:set_starting(true, reason)
     mk.task.sleep(RESTART_RETRY_MS)
   end
@@ -609,7 +601,7 @@ local function supervise_units(group, started)
       return true
     end
     group.failed_stop = { reason = reason }
-    group.phase = "starting"
+    phases.set(group, "starting")
     group.singleton:set_starting(true)
     runner = mk.task.spawn(restart_units, group, started)
     if stop_error then
@@ -624,7 +616,7 @@ end
 local function run_managed(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
-  group.phase = "starting"
+  phases.set(group, "starting")
   group.is_adopted = group.may_be_detached
   mk.task.defer(function()
     group.failed_stop = nil
@@ -648,16 +640,16 @@ local function run_managed(group, held)
     started:wait()
   else
     group.singleton:set_starting(false)
-    group.phase = "running"
+    phases.set(group, "running")
   end
   maintenance.wait_until_marked(group, held)
-  group.phase = "unmanaged"
+  phases.set(group, "unmanaged")
   mk.unstable.task.cancel_children "the group is unmanaged"
 end
 
 -- Leaves the parts to themselves. Returns when the order for maintenance has been withdrawn.
 local function run_unmanaged(group, held)
-  group.phase = "unmanaged"
+  phases.set(group, "unmanaged")
   check_step(group, maintenance.detach(group, held))
   group.singleton:set_starting(false)
   orders.wait(function()
@@ -705,7 +697,7 @@ end
 function holder.run(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
-  group.phase = "starting"
+  phases.set(group, "starting")
   monitor.track_lease(group, held.lease)
   group.was_kept = group.has_units and parts.is_kept(group)
   group.may_be_mounted = group.was_kept
@@ -724,14 +716,14 @@ function holder.run(group, held)
   end
   group.tenure = held
   local is_locked = parts.lock(group, held, function()
-    group.phase = "waiting"
+    phases.set(group, "waiting")
   end)
   if not is_locked and group.may_be_mounted then
     return holder.interrupt(group) -- Unlike a release, a restart lets this node keep the group again.
   elseif not is_locked then
     return held:release()
   end
-  group.phase = "starting"
+  phases.set(group, "starting")
   if group.has_units then
     parts.wait_for_leftovers(group) -- Other hosts may still be stopping their copies of the units.
   end

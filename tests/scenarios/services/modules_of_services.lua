@@ -252,6 +252,23 @@ nil `ip -oneline link show dev eth0` failed with SIGKILL
 ]=]
 )
 
+check(
+  "service.phases",
+  "raises an error for an unknown transition in simulation, and otherwise logs it",
+  [=[
+> group = { name = "web", title = "web", kind = { name = "service" } }
+>> function node.info() return { simulated = is_simulated } end
+>> node.log = { error = function(_, fields) logged = fields end }
+>> function set(phase) return pcall(m.set, group, phase) end
+> is_simulated = true return set "starting", set "starting", set "stopping", logged
+true true true nil
+> set "running"
+false web cannot go from the phase stopping to running
+> is_simulated = false return set "running", group.phase, logged
+true running {from=stopping name=web to=running}
+]=]
+)
+
 t.describe("notify.collector", function()
   -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and node.posts has
   -- the times of the webhook requests, which get the status node.http_status.
