@@ -90,10 +90,24 @@ local function run_program(settings, event, body, text)
   return false, mk.unstable.private_output.describe(failure, output)
 end
 
+-- JSON requires UTF-8, but the cause of a problem can quote any bytes.
+local function make_printable(value)
+  if type(value) == "string" and not utf8.len(value) then
+    return (value:gsub("[\x80-\xFF]", "?"))
+  elseif type(value) ~= "table" then
+    return value
+  end
+  local copy = setmetatable({}, getmetatable(value))
+  for key, field in pairs(value) do
+    copy[make_printable(key)] = make_printable(field)
+  end
+  return copy
+end
+
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
 -- delay, and whether the failure is permanent.
 function receiver.send(settings, event, token)
-  local text = compose_text(settings, event)
+  local text = make_printable(compose_text(settings, event))
   local body = receiver.encode {
     id = event.id,
     event = event.event,
@@ -102,8 +116,8 @@ function receiver.send(settings, event, token)
     node = event.observed_by or mk.info().id,
     term = event.term,
     time_ms = event.observed_ms,
-    details = event.details,
-    events = event.events and summary.export(event.events),
+    details = make_printable(event.details),
+    events = event.events and make_printable(summary.export(event.events)),
     count = event.count,
     changes = event.changes,
     token = token,

@@ -102,6 +102,12 @@ t.it("a summary shows which of them have ended within it", function()
   })
 end)
 
+t.it("a text that is not UTF-8 is delivered, alone and in a summary", function()
+  t.eq(deliver { problem("caf\xE9", "error") }, { "caf?" })
+  local texts, messages = deliver { problem("caf\xE9", "error"), notice "moved" }
+  t.eq({ texts[1], messages[1].events[1].text }, { "2 events, most recent: moved\n- caf?", "caf?" })
+end)
+
 t.it("a summary shows 20 errors, and counts the rest", function()
   local events = {}
   for i = 1, 22 do
