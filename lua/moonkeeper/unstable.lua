@@ -203,6 +203,11 @@ function unstable.singleton.state(singleton)
   return singleton:state()
 end
 
+--- Asks another node whether it could take the singleton.
+function unstable.singleton.can_take(singleton, node)
+  return singleton:can_take(node)
+end
+
 --- Declares whether the singleton has nothing to do, so that it needs no holder.
 function unstable.singleton.set_idle(singleton, is_idle)
   return singleton:set_idle(is_idle)

@@ -14,34 +14,41 @@ local RENEWAL_WAIT_MS = 1000 -- time for a connected holder to renew its lease
 ---@class service.CarrierLoss
 ---@field since_ms number When this node first noticed it.
 ---@field reason string
+---@field changes integer? The interface's count of carrier changes.
 
 local carrier = {}
 
 local me = mk.info().id
 local TOPIC = "service.carrier/" .. mk.info().app
 
--- Returns why an interface is unusable, or nil. The second result is true if only carriers are missing.
+-- Returns why an interface is unusable, or nil. If only carriers are missing, also returns an address
+-- without one.
 local function find_link_error(group)
   local checked = {}
-  local lost_reason
+  local lost_reason, lost_vip
   for _, vip in ipairs(group.addresses) do
     if not checked[vip.interface] then
       local _, reason, lacks_carrier = interface.check_link(vip)
       if reason and not lacks_carrier then
-        return reason, false
+        return reason
+      elseif reason and not lost_vip then
+        lost_reason, lost_vip = reason, vip
       end
-      lost_reason = lost_reason or reason
     end
     checked[vip.interface] = true
   end
-  return lost_reason, lost_reason ~= nil
+  return lost_reason, lost_vip
 end
 
 --- Verifies the group's interfaces, and updates group.carrier_loss. Returns true, or nil and a message.
 function carrier.check(group)
-  local reason, lacks_carrier = find_link_error(group)
-  if lacks_carrier then
-    group.carrier_loss = group.carrier_loss or { since_ms = mk.time.now_ms(), reason = reason }
+  local reason, lost_vip = find_link_error(group)
+  if lost_vip then
+    -- If the carrier has returned briefly since the last check, this is another loss.
+    local changes = group.has_units and interface.count_carrier_changes(lost_vip)
+    if not group.carrier_loss or group.carrier_loss.changes ~= changes then
+      group.carrier_loss = { since_ms = mk.time.now_ms(), reason = reason, changes = changes }
+    end
   elseif group.carrier_loss then
     group.carrier_loss = nil
     group.carrier_loss_ended:set()
@@ -69,10 +76,10 @@ local function has_standby(group)
       return
     end
     local is_ready, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
-    -- Release 0.9 cannot answer, and must not keep the group on a host that clients cannot reach.
-    if is_ready or err and err.code == "not_found" then
-      is_found = true
+    if err and err.code == "not_found" then -- Release 0.9 can tell only the result of its latest check.
+      is_ready = mk.unstable.singleton.can_take(group.singleton, node)
     end
+    is_found = is_found or is_ready == true
   end)
   return is_found
 end
@@ -86,7 +93,8 @@ function carrier.may_stay(group, held)
   if not has_renewed_since(held.lease, loss.since_ms) or not has_standby(group) then
     return true
   end
-  return carrier.check(group) == true -- Both may have succeeded only because the carrier has returned.
+  carrier.check(group) -- Both may have succeeded only because the carrier has returned.
+  return group.carrier_loss ~= loss
 end
 
 --- Answers the holders that look for a standby. find_group(name) returns one of this node's groups, or nil.

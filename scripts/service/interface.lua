@@ -102,6 +102,12 @@ function interface.check_link(vip)
   return true
 end
 
+-- Returns how often the interface has gained or lost its carrier, or nil if that is unknown.
+function interface.count_carrier_changes(vip)
+  local link = run_ip { "ip", "-json", "-stats", "-stats", "link", "show", "dev", vip.interface }
+  return link and tonumber(link:match '"carrier_changes":(%d+)')
+end
+
 -- Runs forever, and lets check_link() reuse its result until any link changes. The cache is replaced instead
 -- of cleared, which also discards the result of a check in progress.
 function interface.monitor_links()

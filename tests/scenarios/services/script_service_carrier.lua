@@ -12,7 +12,7 @@ local ALL = { 1, 2, 3 }
 local LONG = { timeout_ms = 300000 }
 
 -- Returns hosts on which n1 runs the service.
-local function start(changes)
+local function start(changes, script)
   local entry = {
     name = "db",
     addresses = {
@@ -25,7 +25,8 @@ local function start(changes)
   for name, value in pairs(changes or {}) do
     entry[name] = value
   end
-  local hosts = Hosts.new { scripts = { "bundled:service" }, config = { services = { entry } } }
+  local app = { name = "service", script = script or "bundled:service", lua_path = "scripts/?.lua" }
+  local hosts = Hosts.new { scripts = { app }, config = { services = { entry } } }
   local c, net = hosts.c, hosts.net
   c:start()
   hosts:wait_running(1, PARTS, 20000)
@@ -105,13 +106,36 @@ t.it("a host that may not run the service is no standby [slow]", function()
   t.eq(hosts.log, {})
 end)
 
-t.it("a node that does not know the inquiry, as in release 0.9, is a standby [slow]", function()
+t.it("a node without the app is no standby [slow]", function()
   local hosts <close>, c, net = start()
   t.ok(c:reload(3, { scripts = { "tests/scenarios/scripts/traced.lua" }, config = { code = "" } }))
   set_carriers(net, { 1, 2 }, false)
-  c:run_for(2500)
-  t.eq(hosts.log[1], "n1 stops " .. UNIT)
+  c:run_for(5000)
+  t.eq(hosts.log, {})
 end)
+
+t.it(
+  "a node that lacks the inquiry, as in release 0.9, is a standby if it is healthy [slow]",
+  function()
+    local hosts <close>, c, net = start(nil, "tests/scenarios/scripts/old_service/main.lua")
+    set_carriers(net, ALL, false)
+    c:run_for(5000)
+    t.eq(hosts.log, {})
+    set_carriers(net, { 3 }, true)
+    hosts:wait_running(3, PARTS, 6000)
+  end
+)
+
+t.it("a service stays while its only link flaps faster than the checks [slow]", function()
+  local hosts <close>, c = start { interval_ms = 200 }
+  for _ = 1, 40 do
+    unplug(hosts, { 1 })
+    c:run_for(math.random(200, 1500))
+    plug_in(hosts)
+    c:run_for(math.random(200, 700))
+  end
+  t.eq(hosts.log, {})
+end, { seeds = 10, timeout_ms = 300000 })
 
 t.it("a holder that cannot renew its lease stays although a standby answers [slow]", function()
   local hosts <close>, c = start()

@@ -15,6 +15,7 @@
 ---@field c test.Cluster
 ---@field periods hosts.Period[] In the order of their beginnings.
 ---@field announced table<string, {node: integer, at_ms: number}> The last announcement of each address.
+---@field carrier_changes table<integer, integer> By node, how often link_down has changed.
 ---@field failing table<integer, string> By node, a pattern for the commands that fail.
 ---@field link_down table<integer, string|boolean> By node, the interface that is down, or true for all.
 ---@field late_ms number Time by which an address outlasts its lifetime.
@@ -67,6 +68,8 @@ function Network:run_ip(node, argv)
   if self.failing[node] and command:find(self.failing[node]) then
     result.code = 2
     result.stderr = "RTNETLINK answers: Operation not permitted\n"
+  elseif command:find "json.* link show" then
+    result.stdout = ('[{"carrier_changes":%d}]'):format(self.carrier_changes[node] or 0)
   elseif command:find "link show" then
     local is_down = self.link_down[node] == true or self.link_down[node] == argv[#argv]
     result.stdout = is_down and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
@@ -100,12 +103,27 @@ function Network:run_announce(node, argv)
   self.announced[address] = { node = node, at_ms = self.c:now_ms() }
 end
 
+-- Returns an empty table that counts the changes of each of its fields in `counts`.
+local function count_changes(counts)
+  local values = {}
+  return setmetatable({}, {
+    __index = values,
+    __newindex = function(_, key, value)
+      if (value or nil) ~= values[key] then
+        counts[key] = (counts[key] or 0) + 1
+      end
+      values[key] = value or nil
+    end,
+  })
+end
+
 -- Adds the model to a cluster.
 function Network.attach(c)
   local net = setmetatable(
-    { c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
+    { c = c, periods = {}, announced = {}, carrier_changes = {}, failing = {}, late_ms = 0 },
     Network
   )
+  net.link_down = count_changes(net.carrier_changes)
   c:program("ip", function(node, argv)
     return net:run_ip(node.id, argv)
   end)
