@@ -88,8 +88,12 @@ static enum err write_view(struct value_writer *w, int index, void *ctx)
 void bindings_write(lua_State *L, int index, struct buffer *out)
 {
     struct errmsg errmsg = {""};
-    struct value_writer w = {
-        .L = L, .out = out, .end_bytes_max = SIZE_MAX, .errmsg = &errmsg, .userdata = write_view};
+    struct value_writer w = {.L = L,
+                             .out = out,
+                             .end_bytes_max = SIZE_MAX,
+                             .errmsg = &errmsg,
+                             .userdata = write_view,
+                             .has_unlimited_maps = true};
     bindings_check(L, value_write(&w, index), &errmsg);
 }
 
@@ -140,13 +144,27 @@ static int core_binary(lua_State *L)
     return 1;
 }
 
-/* json(text) -> value | nil, message */
+/* Like json_to_msgpack(), without its limits on the size of the document. */
+static enum err parse_large_json(struct bytes text, struct buffer *out, struct errmsg *errmsg)
+{
+    struct json_parser parser;
+    json_parser_init(&parser, text, out);
+    enum err e = ERR_OK;
+    for (bool is_done = false; e == ERR_OK && !is_done;) {
+        e = json_parser_step(&parser, SIZE_MAX, &is_done, errmsg);
+    }
+    json_parser_close(&parser);
+    return e;
+}
+
+/* json(text, is_large?) -> value | nil, message. If is_large, the text may have any size. */
 static int core_json(lua_State *L)
 {
     struct errmsg errmsg = {""};
     struct bytes text = check_bytes(L, 1);
+    const bool is_large = lua_toboolean(L, 2);
     struct buffer *value = value_buffer_push(L);
-    if (json_to_msgpack(text, value, &errmsg) != ERR_OK) {
+    if ((is_large ? parse_large_json : json_to_msgpack)(text, value, &errmsg) != ERR_OK) {
         lua_pushnil(L);
         lua_pushstring(L, errmsg.text);
         return 2;
