@@ -2,6 +2,7 @@
 local cli = require "moonkeeper.cli"
 local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
+local transfer = require "moonkeeper.cli.kv.transfer"
 
 local KEY_BYTES_MAX = 1024 -- enforced by the state machine
 local CELL_BYTES_MAX = 256
@@ -364,7 +365,7 @@ local function watch(args, flags)
 end
 
 return {
-  synopsis = "kv get|set|delete|list|watch|restore ...",
+  synopsis = "kv get|set|delete|list|watch|restore|export|import ...",
   about = "Access the built-in key-value store.",
   {
     name = "get",
@@ -445,5 +446,41 @@ return {
       .. "missing now. Existing keys are not changed, and keys that had a lease are not restored. If the "
       .. "command is interrupted, run it again.",
     flags = { REVISION_FLAG, { "backup", "FILE", "read the keys from this backup" }, FORCE_FLAG },
+  },
+  {
+    name = "export",
+    arguments = "PREFIX",
+    min = 1,
+    run = transfer.export,
+    accepts_empty = true,
+    summary = "print keys and values as a file for kv import",
+    about = "Print the keys that start with PREFIX, and their values, as a sorted JSON object. The prefix "
+      .. "'' selects all keys. Leased keys and moonkeeper's own are skipped.\n\n"
+      .. 'A string that starts with "mk:" is an escape: "mk:hex:00ff" is binary data, "mk:number:7" is a '
+      .. 'numeric key of a table (also nan, inf and -inf as values), and "mk:text:mk:a" is the text "mk:a". '
+      .. "The number 1 is an integer, and 1.0 is a float.",
+    flags = { REVISION_FLAG, cli.READ_FLAG },
+  },
+  {
+    name = "import",
+    arguments = "PREFIX FILE",
+    min = 2,
+    run = transfer.import,
+    accepts_empty = true,
+    summary = "write the keys of a file from kv export",
+    about = "Write the keys in FILE whose values differ from the cluster's. If FILE is -, read it from "
+      .. "stdin. All of its keys must start with PREFIX, which may be ''. The file and your permissions are "
+      .. "checked first. Leased keys and moonkeeper's own are skipped. For the format, see "
+      .. "kv export --help.\n\n"
+      .. "The import is atomic if its changes fit one transaction: up to 128 keys and normally 1,600 KiB. "
+      .. "Otherwise it says so before it writes, and can be repeated after an interruption. Exits with "
+      .. "status 6 if another client changes one of those keys in the meantime.\n\n"
+      .. "    moonkeeper kv export app/ > app.json\n"
+      .. "    moonkeeper kv import app/ app.json --prune --dry-run",
+    flags = {
+      { "dry-run", false, "list the changes without making them" },
+      { "prune", false, "delete the keys with PREFIX that are not in FILE" },
+      { "force", false, "allow changes to protected keys, and --prune with an empty prefix" },
+    },
   },
 }

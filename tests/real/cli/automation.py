@@ -34,6 +34,7 @@ FILES = {
     "one_worker.lua": 'return { workers = { { name = "a", argv = { "sleep", "600" } } } }',
     "template.lua": 'return { templates = { { destination = "/none", template = "text" } } }',
     "secret": "first",
+    "keys.json": '{"b": 1}',
     "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
 }
@@ -93,6 +94,8 @@ reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'
 reads kv list --limit 1
+reads kv export a
+sets kv import b keys.json
 acts backup keys
 acts diagnostics report
 sets kv delete a

@@ -1,0 +1,153 @@
+-- The file of `kv export` and `kv import`: a JSON object that maps keys to values.
+--
+-- What JSON cannot represent is written as an escape, which is a string that starts with "mk:". An escape
+-- can stand for a key as well as for a value, and adds no level of nesting.
+--
+--   mk:hex:00ff     a string that is not UTF-8
+--   mk:number:7     a number that is the key of a table; also nan, inf and -inf
+--   mk:text:mk:a    a string that itself starts with "mk:"
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+
+local DEPTH_MAX = 21 -- A record of the state machine is 3 levels below its root.
+local NON_FINITE = { nan = 0 / 0, inf = math.huge, ["-inf"] = -math.huge }
+local ARRAY = getmetatable(mk.array {})
+
+local file = {}
+
+-- ---- writing -------------------------------------------------------------------------------------
+
+local HEX_OF_BYTE, BYTE_OF_HEX = {}, {}
+for code = 0, 255 do
+  local byte, hex = string.char(code), ("%02x"):format(code)
+  HEX_OF_BYTE[byte], BYTE_OF_HEX[hex] = hex, byte
+end
+
+local function format_number(number)
+  if number ~= number then
+    return "nan"
+  elseif math.abs(number) == math.huge then
+    return number > 0 and "inf" or "-inf"
+  end
+  return cli.to_json(number)
+end
+
+-- Returns the JSON text of a value that is not a table.
+local function format_scalar(value, is_key)
+  if type(value) == "number" then
+    local text = format_number(value)
+    return (is_key or NON_FINITE[text]) and ('"mk:number:%s"'):format(text) or text
+  elseif type(value) ~= "string" then
+    return cli.to_json(value)
+  elseif not utf8.len(value) then
+    return '"mk:hex:' .. value:gsub(".", HEX_OF_BYTE) .. '"'
+  end
+  return cli.to_json(value:find "^mk:" and "mk:text:" .. value or value)
+end
+
+-- Orders numbers before strings.
+local function is_before(a, b)
+  if type(a) ~= type(b) then
+    return type(a) == "number"
+  end
+  return a < b
+end
+
+local function format_value(value, indent)
+  if type(value) ~= "table" then
+    return format_scalar(value)
+  end
+  local is_array = getmetatable(value) == ARRAY
+  local brackets = is_array and "[%s]" or "{%s}"
+  local inner = indent .. "  "
+  local keys, lines = {}, {}
+  for key in pairs(value) do
+    keys[#keys + 1] = key
+  end
+  table.sort(keys, is_before)
+  for i, key in ipairs(keys) do
+    local label = is_array and "" or format_scalar(key, true) .. ": "
+    lines[i] = inner .. label .. format_value(value[key], inner)
+  end
+  if #lines == 0 then
+    return brackets:format ""
+  end
+  return brackets:format("\n" .. table.concat(lines, ",\n") .. "\n" .. indent)
+end
+
+-- Returns the text of a file, given the values by key.
+function file.format(values)
+  return format_value(values, "") .. "\n"
+end
+
+-- ---- reading -------------------------------------------------------------------------------------
+
+-- Each function returns the value of an escape, or nil if its text is malformed.
+local PARSERS = {}
+
+function PARSERS.hex(text)
+  if #text % 2 == 0 and not text:find "%X" then
+    return (text:lower():gsub("..", BYTE_OF_HEX))
+  end
+end
+
+function PARSERS.number(text)
+  local number = NON_FINITE[text] or cli.json(text)
+  return type(number) == "number" and number or nil
+end
+
+function PARSERS.text(text)
+  return text
+end
+
+local function reject(location, problem)
+  cli.fail("invalid", ("cannot import %s: %s"):format(location, problem))
+end
+
+local function unescape(value, location)
+  if type(value) ~= "string" or not value:find "^mk:" then
+    return value
+  end
+  local kind, text = value:match "^mk:(%a+):(.*)"
+  local result = PARSERS[kind] and PARSERS[kind](text)
+  if not result then
+    reject(location, 'invalid escape. For a text that starts with "mk:", put "mk:text:" before it')
+  end
+  return result
+end
+
+-- Returns a copy of a JSON value without escapes. `depth` is 0 for the whole file.
+local function parse_value(value, location, depth)
+  if type(value) ~= "table" then
+    return unescape(value, location)
+  elseif depth > DEPTH_MAX then
+    reject(location, ("a value can have at most %d levels"):format(DEPTH_MAX))
+  end
+  local result = setmetatable({}, getmetatable(value))
+  for name, element in pairs(value) do
+    local inner = ("%s[%s]"):format(location, cli.to_json(name))
+    local key = unescape(name, inner)
+    if key ~= key then
+      reject(inner, "a key cannot be NaN")
+    elseif result[key] ~= nil then
+      reject(inner, "the same key appears with another spelling. Remove one of them")
+    end
+    result[key] = parse_value(element, inner, depth + 1)
+  end
+  return result
+end
+
+-- Returns the values by key. Exits if the text is invalid. `name` identifies the file in errors.
+function file.parse(text, name)
+  local document, message = cli.json(text, true)
+  if message then
+    reject(name, message)
+  end
+  document = cli.decode(document)
+  if type(document) ~= "table" or getmetatable(document) == ARRAY then
+    reject(name, 'expected a JSON object such as {"app/limit": 10}')
+  end
+  return parse_value(document, name, 0)
+end
+
+return file

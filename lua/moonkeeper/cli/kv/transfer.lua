@@ -1,0 +1,275 @@
+-- moonkeeper kv export and kv import. An import writes only the differences between the file and the
+-- cluster, so repeating it completes an interrupted one.
+local cli = require "moonkeeper.cli"
+local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
+local file = require "moonkeeper.cli.kv.file"
+local mk = require "moonkeeper"
+
+local KEY_BYTES_MAX, TXN_OPS_MAX = 1024, 128 -- enforced by the state machine
+local COMMAND_BYTES_DEFAULT, COMMAND_BYTES_MAX = 1600 << 10, 2 << 20 -- of limits.proposal_bytes
+-- The records of durable timers and of bundled:request, which need no special permission.
+local UNRESERVED_OWN_PREFIXES = { "mk.timer/", "request/named/", "request/stored/" }
+
+---@class kv.Change
+---@field action "create"|"update"|"delete"
+---@field key string
+---@field op table Operation of a transaction.
+---@field bytes integer Encoded size of the operation.
+
+local transfer = {}
+
+local function starts_with(text, prefix)
+  return text:sub(1, #prefix) == prefix
+end
+
+local function is_own_key(key)
+  for _, prefix in ipairs(UNRESERVED_OWN_PREFIXES) do
+    if starts_with(key, prefix) then
+      return true
+    end
+  end
+  -- No reserved prefix contains a null byte, so the suffix excludes those that only extend the key.
+  return cli.overlaps_reserved_keys(key .. "\0")
+end
+
+local function is_leased(record)
+  return record ~= nil and (record.lease or 0) ~= 0
+end
+
+local function note_skipped(count)
+  if count > 0 then
+    cli.note(("skipped %s that moonkeeper or a lease owns"):format(cli.plural(count, "key")))
+  end
+end
+
+function transfer.export(args, flags)
+  local values, skipped = {}, 0
+  local revision = cli.integer_flag(flags, "revision", "a log index")
+  for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
+    if is_own_key(record.key) or is_leased(record) then
+      skipped = skipped + 1
+    else
+      values[record.key] = record.value
+    end
+  end
+  cli.write_data(file.format(values))
+  note_skipped(skipped)
+end
+
+-- ---- planning an import --------------------------------------------------------------------------
+
+local function reject(code, key, problem)
+  cli.fail(code, ("cannot import the key %s: %s"):format(cli.to_json(key), problem))
+end
+
+local function read_text(path)
+  if path == "-" then
+    return cli.read_argument(path)
+  end
+  local input <close>, open_error = io.open(path, "rb")
+  if not input then
+    cli.fail("io", "cannot read " .. open_error)
+  end
+  local text, read_error = input:read "a"
+  if not text then
+    cli.fail("io", ("cannot read %s: %s"):format(path, read_error))
+  end
+  return text
+end
+
+local function read_values(path, prefix)
+  local values = file.parse(read_text(path), path == "-" and "stdin" or path)
+  for key, value in pairs(values) do
+    if type(key) ~= "string" or #key == 0 or #key > KEY_BYTES_MAX then
+      reject("invalid", key, ("a key must be a string of 1 to %d bytes"):format(KEY_BYTES_MAX))
+    elseif not starts_with(key, prefix) then
+      local problem = 'it does not start with "%s". Remove it, or name a shorter prefix'
+      reject("invalid", key, problem:format(prefix))
+    elseif #cli.to_msgpack(value) > COMMAND_BYTES_MAX then
+      reject("too_large", key, "its value exceeds limits.proposal_bytes")
+    end
+  end
+  return values
+end
+
+-- The version keeps the import from replacing a write, or a lease, that it has not seen.
+local function new_change(action, key, value, record)
+  local op = {
+    op = action == "delete" and "delete" or "set",
+    key = key,
+    value = value,
+    if_version = record and record.version or 0,
+  }
+  return { action = action, key = key, op = op, bytes = #cli.to_msgpack(op) }
+end
+
+-- Returns the changes in key order, and the numbers of the file's keys that are unchanged or skipped.
+local function compare(values, prefix, prunes)
+  local changes, records = {}, {}
+  local counts = { unchanged = 0, skipped = 0 }
+  for _, record in ipairs(cli.list(prefix)) do
+    local key = record.key
+    records[key] = record
+    if prunes and values[key] == nil and not is_own_key(key) and not is_leased(record) then
+      changes[#changes + 1] = new_change("delete", key, nil, record)
+    end
+  end
+  for key, value in pairs(values) do
+    local record = records[key]
+    if is_own_key(key) or is_leased(record) then
+      counts.skipped = counts.skipped + 1
+    elseif record and cli.to_msgpack(record.value) == cli.to_msgpack(value) then
+      counts.unchanged = counts.unchanged + 1
+    else
+      changes[#changes + 1] = new_change(record and "update" or "create", key, value, record)
+    end
+  end
+  table.sort(changes, function(a, b)
+    return a.key < b.key
+  end)
+  return changes, counts
+end
+
+local function check_unprotected(changes)
+  for _, prefix in ipairs(fetch_protected_prefixes()) do
+    for _, change in ipairs(changes) do
+      if starts_with(change.key, prefix) then
+        local message = 'cannot %s the key %s: the prefix "%s" is protected, so a script may rely on '
+          .. "its keys. Name another prefix, or use --force"
+        cli.usage_error(message:format(change.action, cli.to_json(change.key), prefix))
+      end
+    end
+  end
+end
+
+-- The largest value is written first, so that nothing has changed if the node refuses its size. Deletions are
+-- last, so that an interruption cannot lose a value that moves to another key.
+local function is_written_before(a, b)
+  local a_bytes = a.action == "delete" and 0 or a.bytes
+  local b_bytes = b.action == "delete" and 0 or b.bytes
+  if a_bytes ~= b_bytes then
+    return a_bytes > b_bytes
+  end
+  return a.key < b.key
+end
+
+-- Divides the changes into lists of operations that normally fit a transaction.
+local function make_batches(changes)
+  local ordered = table.move(changes, 1, #changes, 1, {})
+  local batches, batch, bytes = {}, nil, 0
+  table.sort(ordered, is_written_before)
+  for _, change in ipairs(ordered) do
+    if not batch or #batch == TXN_OPS_MAX or bytes + change.bytes > COMMAND_BYTES_DEFAULT then
+      batch, bytes = {}, 0
+      batches[#batches + 1] = batch
+    end
+    batch[#batch + 1] = change.op
+    bytes = bytes + change.bytes
+  end
+  return batches
+end
+
+-- ---- importing -----------------------------------------------------------------------------------
+
+local function announce_steps(progress)
+  if progress.is_atomic then
+    progress.is_atomic = false
+    cli.note "the import is not atomic, because it needs several transactions; repeat it if it is interrupted"
+  end
+end
+
+-- A node decodes and authorizes both branches of a transaction, so a query can check writes in the branch
+-- that is not taken. A query is not subject to limits.proposal_bytes, however.
+local function check_ops(ops)
+  return cli.request_machine("query", "kv", "txn", { ops = mk.array {}, otherwise = ops })
+end
+
+local function write_ops(ops, progress)
+  local result, err = cli.request_machine("propose", "kv", "txn", { ops = ops })
+  if result then
+    progress.written = progress.written + #ops
+  end
+  return result, err
+end
+
+-- Passes a batch to check_ops() or write_ops(), and exits on failure. Only the node knows its limits on the
+-- size and the cost of a request, so a batch that exceeds them is halved.
+local function submit(send, ops, progress)
+  local _, err = send(ops, progress)
+  if not err then
+    return
+  end
+  local exceeds_limit = err.code == "too_large" or err.code == "rejected"
+  if exceeds_limit and #ops > 1 then
+    local half = #ops // 2
+    announce_steps(progress)
+    submit(send, table.move(ops, 1, half, 1, {}), progress)
+    submit(send, table.move(ops, half + 1, #ops, 1, {}), progress)
+    return
+  end
+  if progress.written > 0 then
+    cli.note(("the import stopped after %s"):format(cli.plural(progress.written, "change")))
+  end
+  if exceeds_limit then
+    err.message = ("cannot import the key %s: %s"):format(cli.to_json(ops[1].key), err.message)
+  elseif err.code == "conflict" then
+    err.message =
+      "cannot import: another client has changed a key in the meantime. Repeat the import"
+  end
+  cli.check(nil, err)
+end
+
+local function print_result(changes, counts, is_atomic, is_dry_run)
+  local keys = { create = mk.array {}, update = mk.array {}, delete = mk.array {} }
+  for _, change in ipairs(changes) do
+    table.insert(keys[change.action], change.key)
+    if is_dry_run and cli.output ~= "json" then
+      cli.printf("%s %s", change.action, cli.escape(change.key))
+    end
+  end
+  cli.confirm(
+    {
+      changed = #changes > 0,
+      created = keys.create,
+      updated = keys.update,
+      deleted = keys.delete,
+      unchanged = counts.unchanged,
+      skipped = counts.skipped,
+      atomic = is_atomic,
+    },
+    is_dry_run and "%d to create, %d to update, %d to delete, %d unchanged"
+      or "%d created, %d updated, %d deleted, %d unchanged",
+    #keys.create,
+    #keys.update,
+    #keys.delete,
+    counts.unchanged
+  )
+end
+
+function transfer.import(args, flags)
+  local prefix, path = args[1], args[2]
+  if flags.prune and prefix == "" and not flags.force then
+    cli.usage_error "cannot prune an empty prefix: it covers all keys. Name a prefix, or use --force"
+  end
+  local changes, counts = compare(read_values(path, prefix), prefix, flags.prune)
+  local batches = make_batches(changes)
+  local progress = { is_atomic = true, written = 0 }
+  if not flags.force then
+    check_unprotected(changes)
+  end
+  for _, batch in ipairs(batches) do
+    submit(check_ops, batch, progress)
+  end
+  note_skipped(counts.skipped)
+  if #batches > 1 then
+    announce_steps(progress)
+  end
+  if not flags["dry-run"] then
+    for _, batch in ipairs(batches) do
+      submit(write_ops, batch, progress)
+    end
+  end
+  print_result(changes, counts, progress.is_atomic, flags["dry-run"])
+end
+
+return transfer
