@@ -364,8 +364,46 @@ local function watch(args, flags)
   end
 end
 
+-- ---- history -------------------------------------------------------------------------------------
+
+-- Returns the changes of a key so far, and the index from which that list is complete.
+local function read_history(key)
+  local last = cli.call("barrier", cli.timeout_ms())
+  local changes, first, from = {}, 1, 1
+  while from <= last do
+    local reply = cli.call("changes", key, from, 0, key, key .. "\0", last)
+    if reply.compacted then
+      -- Any changes that were already read are now followed by a gap.
+      changes, first, from = {}, reply.compacted, reply.compacted
+    else
+      table.move(cli.decode(reply.changes), 1, #reply.changes, #changes + 1, changes)
+      from = reply.next
+    end
+  end
+  return changes, first
+end
+
+local function history(args)
+  if #args[1] > KEY_BYTES_MAX then
+    cli.usage_error "KEY exceeds the maximum key length"
+  end
+  local changes, first = read_history(args[1])
+  local items = mk.array {}
+  for i, change in ipairs(changes) do
+    local after = change.after
+    items[i] =
+      { index = change.index, type = after and "set" or "delete", value = after and after.value }
+  end
+  if first > 1 then
+    cli.note(("changes before index %d are no longer retained"):format(first))
+  end
+  cli.print_list(items, ">INDEX|TYPE|VALUE", function(item)
+    return { item.index, item.type, item.type == "set" and to_cell(item.value) or "" }
+  end)
+end
+
 return {
-  synopsis = "kv get|set|delete|list|watch|restore|export|import ...",
+  synopsis = "kv get|set|delete|list|watch|history|restore|export|import ...",
   about = "Access the built-in key-value store.",
   {
     name = "get",
@@ -434,6 +472,16 @@ return {
       .. '"last" is true for the final one. To resume, pass the index of the latest line to --from-index, '
       .. 'plus 1 if its "last" is true.',
     flags = { { "from-index", "INDEX", "log index to start from" } },
+  },
+  {
+    name = "history",
+    arguments = "KEY",
+    min = 1,
+    run = history,
+    summary = "list the recent changes of a key",
+    about = "List the writes and deletions of KEY, oldest first, with their log index and value. A node "
+      .. "retains the latest limits.history_bytes of the changes to all keys. The table shortens long "
+      .. "values; -o json does not.",
   },
   {
     name = "restore",

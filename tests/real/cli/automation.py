@@ -94,6 +94,7 @@ reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'
 reads kv list --limit 1
+reads kv history a
 reads kv export a
 sets kv import b keys.json
 acts backup keys
