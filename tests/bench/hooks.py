@@ -90,11 +90,7 @@ def count_events(cluster):
 
 
 def cpu_seconds(cluster):
-    ticks = 0
-    for node in cluster.nodes:
-        with open(f"/proc/{node.node_pid()}/stat", encoding="ascii") as f:
-            ticks += sum(map(int, f.read().rsplit(")", 1)[1].split()[11:13]))
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return sum(node.cpu_seconds() for node in cluster.nodes)
 
 
 def measure_load(cluster, seconds, receives_writes=False):

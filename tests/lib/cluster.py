@@ -209,6 +209,12 @@ class Node:
         finally:
             connection.close()
 
+    def cpu_seconds(self):
+        """Returns the CPU time of the node process so far."""
+        with open(f"/proc/{self.node_pid()}/stat", encoding="ascii") as f:
+            ticks = sum(map(int, f.read().rsplit(")", 1)[1].split()[11:13]))
+        return ticks / os.sysconf("SC_CLK_TCK")
+
     def peak_mib(self):
         """Returns the highest resident memory of the node process so far."""
         with open(f"/proc/{self.node_pid()}/status") as f:
