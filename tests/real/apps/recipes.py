@@ -94,7 +94,7 @@ class Recipe:
 
     def call(self, command):
         return subprocess.run(
-            command,
+            command.replace("localhost:7119", f"localhost:{self.port + 2}"),
             shell=True,
             cwd=self.directory,
             env=self.environment,
