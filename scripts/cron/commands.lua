@@ -340,7 +340,7 @@ local function show_history(args, flags)
   print_failure_output(runs)
 end
 
--- Returns the run with this slot, or with this time as `cron history` shows it. Without either, returns the
+-- Returns the run with this slot, or with this time, as in `cron history`. Without either, returns the
 -- run that started last.
 local function find_run(queue, job, slot)
   if slot then
@@ -349,9 +349,11 @@ local function find_run(queue, job, slot)
       return exact
     end
   end
+  local is_time = slot and slot:find "^%d+%-%d+%-%d+" and not slot:find "Z%+"
+  local slot_ms = is_time and job.schedule:parse(slot)
   local found
   for _, run in ipairs(list_runs(queue, job)) do
-    local is_match = not slot or slot == run.id or slot == job.schedule:text(run.slot_ms)
+    local is_match = not slot or slot == run.id or slot_ms == run.slot_ms // 1000 * 1000
     local is_latest = not found or (run.started_ms or 0) >= (found.started_ms or 0)
     if is_match and is_latest then
       found = run
@@ -574,6 +576,8 @@ local function simulate(args, flags)
   end)
   if cursor then
     cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot")))
+  elseif #rows == 0 and not flags.to then
+    cli.note "there are no slots within a day; to look further, use --to"
   end
 end
 

@@ -136,6 +136,7 @@ class Cron(unittest.TestCase):
         done = self.cron(node, "simulate", "--from", "2026-06-01", "--to", "2028-06-01")
         self.assertRegex(done.stdout, r"2027-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertRegex(done.stdout, r"2028-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
+        self.assertIn("use --to", self.cron(node, "simulate", "--from", "2026-06-01").stderr)
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
 
     def test_manual_run_for_a_slot_does_not_use_up_that_slot(self):
@@ -158,7 +159,7 @@ class Cron(unittest.TestCase):
         self.assertRegex(
             self.cron(node, "history", "close").stdout, r"2024-02-29 23:00 \+01:00 +ok"
         )
-        self.assertEqual(self.cron(node, "logs", "close", "2024-02-29 23:00 +01:00").returncode, 0)
+        self.assertEqual(self.cron(node, "logs", "close", "2024-02-29 23:00").returncode, 0)
         self.assertEqual(self.cron(node, "run", "close", "--slot", "yesterday").returncode, 2)
         self.assertEqual(len(self.history(node, "close")), 3)
 
