@@ -464,7 +464,8 @@ function Hosts:kill_unit(id, unit) end
 ---@param id t.NodeId
 ---@param is_broken boolean
 function Hosts:set_broken(id, is_broken) end
----Sets whether the interfaces of a node have a carrier. Its links to the other nodes are not affected.
+---Sets whether the interfaces of a node have a carrier. Its links to the other nodes are not affected, so for
+---a pulled cable, also call c:isolate.
 ---@param id t.NodeId
 ---@param is_up boolean
 function Hosts:set_link(id, is_up) end
