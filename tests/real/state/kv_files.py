@@ -244,7 +244,7 @@ class Files(KvTest):
         skipped = {**own, "leased": 1}
         done = self.cli("kv export ''")
         self.assertEqual(json.loads(done.stdout), ordinary)
-        self.assertIn("skipped 6 keys", done.stderr)
+        self.assertRegex(done.stderr, "skipped 6 keys .*: cron/a, leased, lock/a/1, ")
         done = self.load(dict.fromkeys([*skipped, "cron/new"], 2), "'' --force")
         self.assertIn("skipped 7 keys", done.stderr)
         self.load({}, "'' --prune --force")

@@ -7,6 +7,7 @@ local mk = require "moonkeeper"
 
 local KEY_BYTES_MAX, TXN_OPS_MAX = 1024, 128 -- enforced by the state machine
 local COMMAND_BYTES_DEFAULT, COMMAND_BYTES_MAX = 1600 << 10, 2 << 20 -- of limits.proposal_bytes
+local SKIPPED_SHOWN = 5
 -- The records of durable timers and of bundled:request, which need no special permission.
 local UNRESERVED_OWN_PREFIXES = { "mk.timer/", "request/named/", "request/stored/" }
 
@@ -36,18 +37,31 @@ local function is_leased(record)
   return record ~= nil and (record.lease or 0) ~= 0
 end
 
-local function note_skipped(count)
-  if count > 0 then
-    cli.note(("skipped %s that moonkeeper or a lease owns"):format(cli.plural(count, "key")))
+-- A user's key can have a reserved prefix by accident, so the first keys are named.
+local function note_skipped(keys)
+  if #keys == 0 then
+    return
   end
+  table.sort(keys)
+  local shown = {}
+  for i = 1, math.min(#keys, SKIPPED_SHOWN) do
+    shown[i] = cli.escape(keys[i])
+  end
+  cli.note(
+    ("skipped %s with a lease or with a prefix of moonkeeper's: %s%s"):format(
+      cli.plural(#keys, "key"),
+      table.concat(shown, ", "),
+      #keys > #shown and ", ..." or ""
+    )
+  )
 end
 
 function transfer.export(args, flags)
-  local values, skipped = {}, 0
+  local values, skipped = {}, {}
   local revision = cli.integer_flag(flags, "revision", "a log index")
   for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
     if is_own_key(record.key) or is_leased(record) then
-      skipped = skipped + 1
+      table.insert(skipped, record.key)
     else
       values[record.key] = record.value
     end
@@ -103,10 +117,10 @@ local function new_change(action, key, value, record)
   return { action = action, key = key, op = op, bytes = #cli.to_msgpack(op) }
 end
 
--- Returns the changes in key order, and the numbers of the file's keys that are unchanged or skipped.
+-- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys }.
 local function compare(values, prefix, prunes)
   local changes, records = {}, {}
-  local counts = { unchanged = 0, skipped = 0 }
+  local others = { unchanged = 0, skipped = {} }
   for _, record in ipairs(cli.list(prefix)) do
     local key = record.key
     records[key] = record
@@ -117,9 +131,9 @@ local function compare(values, prefix, prunes)
   for key, value in pairs(values) do
     local record = records[key]
     if is_own_key(key) or is_leased(record) then
-      counts.skipped = counts.skipped + 1
+      table.insert(others.skipped, key)
     elseif record and cli.to_msgpack(record.value) == cli.to_msgpack(value) then
-      counts.unchanged = counts.unchanged + 1
+      others.unchanged = others.unchanged + 1
     else
       changes[#changes + 1] = new_change(record and "update" or "create", key, value, record)
     end
@@ -127,7 +141,7 @@ local function compare(values, prefix, prunes)
   table.sort(changes, function(a, b)
     return a.key < b.key
   end)
-  return changes, counts
+  return changes, others
 end
 
 local function check_unprotected(changes)
@@ -219,7 +233,7 @@ local function submit(send, ops, progress)
   cli.check(nil, err)
 end
 
-local function print_result(changes, counts, is_atomic, is_dry_run)
+local function print_result(changes, others, is_atomic, is_dry_run)
   local keys = { create = mk.array {}, update = mk.array {}, delete = mk.array {} }
   for _, change in ipairs(changes) do
     table.insert(keys[change.action], change.key)
@@ -233,8 +247,8 @@ local function print_result(changes, counts, is_atomic, is_dry_run)
       created = keys.create,
       updated = keys.update,
       deleted = keys.delete,
-      unchanged = counts.unchanged,
-      skipped = counts.skipped,
+      unchanged = others.unchanged,
+      skipped = #others.skipped,
       atomic = is_atomic,
     },
     is_dry_run and "%d to create, %d to update, %d to delete, %d unchanged"
@@ -242,7 +256,7 @@ local function print_result(changes, counts, is_atomic, is_dry_run)
     #keys.create,
     #keys.update,
     #keys.delete,
-    counts.unchanged
+    others.unchanged
   )
 end
 
@@ -251,7 +265,7 @@ function transfer.import(args, flags)
   if flags.prune and prefix == "" and not flags.force then
     cli.usage_error "cannot prune an empty prefix: it covers all keys. Name a prefix, or use --force"
   end
-  local changes, counts = compare(read_values(path, prefix), prefix, flags.prune)
+  local changes, others = compare(read_values(path, prefix), prefix, flags.prune)
   local batches = make_batches(changes)
   local progress = { is_atomic = true, written = 0 }
   if not flags.force then
@@ -260,7 +274,7 @@ function transfer.import(args, flags)
   for _, batch in ipairs(batches) do
     submit(check_ops, batch, progress)
   end
-  note_skipped(counts.skipped)
+  note_skipped(others.skipped)
   if #batches > 1 then
     announce_steps(progress)
   end
@@ -269,7 +283,7 @@ function transfer.import(args, flags)
       submit(write_ops, batch, progress)
     end
   end
-  print_result(changes, counts, progress.is_atomic, flags["dry-run"])
+  print_result(changes, others, progress.is_atomic, flags["dry-run"])
 end
 
 return transfer
