@@ -128,6 +128,9 @@ static enum err parse_value(struct parse *p, unsigned *out)
     if (isalpha((unsigned char)*p->at)) {
         return parse_name(p, out);
     }
+    if (*p->at == '?') {
+        return fail(p, "unexpected character '?'; write * instead");
+    }
     if (*p->at == 0 || *p->at == ',') {
         return fail(p, "a value is missing");
     }

@@ -197,7 +197,7 @@ static void errors_report_field_and_cause(void **state)
     expect_error("*/ * * * *", "minute: the step '' is outside");
     expect_error("1,,2 * * * *", "minute: a value is missing");
     expect_error("1- * * * *", "minute: a value is missing");
-    expect_error("* * ? * *", "day of month: unexpected character '?'");
+    expect_error("* * ? * *", "day of month: unexpected character '?'; write * instead");
     expect_error("* * 5x * *", "day of month: unexpected character 'x'");
     expect_error("* * * *", "found 4 fields, expected 5");
     expect_error("0 * * * * *", "found 6 fields, expected 5: minute, hour, day of month, month, "
