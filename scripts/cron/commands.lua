@@ -12,6 +12,7 @@ local stored = require "moonkeeper.util.stored"
 local view = require "cron.view"
 
 local DAY_MS = 24 * 3600 * 1000
+local YEAR_10000_MS = 253402300800000
 local DEFAULT_LIMIT = 1000 -- slots that `simulate` lists
 local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
 local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
@@ -291,7 +292,9 @@ end
 local function print_failure_output(runs)
   local last = {}
   for _, run in ipairs(runs) do
-    if run.node and run.state ~= "running" then
+    -- The runs are in the order of their slots, and a backfill has an earlier one.
+    local is_later = (run.started_ms or math.huge) >= (last.started_ms or 0)
+    if run.node and run.state ~= "running" and is_later then
       last = run
     end
   end
@@ -394,6 +397,9 @@ end
 -- Any time is accepted, because the schedule may have been different then.
 local function parse_slot(job, text)
   local slot_ms = job.schedule:parse(text)
+  if slot_ms < 0 or slot_ms >= YEAR_10000_MS then
+    cli.usage_error "--slot must be in the years 1970 to 9999, in UTC"
+  end
   if not job.is_unparsed and job.schedule:next(slot_ms - 1) ~= slot_ms then
     local time = job.schedule:text(slot_ms)
     cli.note(("warning: %s is not one of the scheduled times of %s"):format(time, job.name))

@@ -160,8 +160,17 @@ class Cron(unittest.TestCase):
             self.cron(node, "history", "close").stdout, r"2024-02-29 23:00 \+01:00 +ok"
         )
         self.assertEqual(self.cron(node, "logs", "close", "2024-02-29 23:00").returncode, 0)
-        self.assertEqual(self.cron(node, "run", "close", "--slot", "yesterday").returncode, 2)
+        for slot in "yesterday", "1970-01-01", "9999-12-31 23:59 -12:00":
+            self.assertEqual(self.cron(node, "run", "close", "--slot", slot).returncode, 2)
         self.assertEqual(len(self.history(node, "close")), 3)
+
+    def test_history_shows_the_output_of_a_failed_backfill(self):
+        argv = "{ 'sh', '-c', 'echo for {slot}; exit 1' }"
+        node = self.start(lambda _: [f"{{ name = 'a', schedule = '@yearly', argv = {argv} }}"], n=1)
+        wait_until(lambda: self.listed(node, "a"), 10, "the job")
+        for year in "2024", "2020":
+            self.cron(node, "run", "a", "--slot", f"{year}-01-01", "--wait")
+        self.assertIn("attempt:\n  for 2020-01-01T", self.cron(node, "history", "a").stdout)
 
     def test_records_can_be_read_without_a_quorum(self):
         node = self.start(
