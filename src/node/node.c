@@ -424,6 +424,7 @@ static const struct {
     {repair_deadline, repair_tick},
     {stuck_deadline, stuck_tick},
     {resync_deadline, resync_tick},
+    {snapshot_export_deadline, snapshot_export_tick},
     {state_export_deadline, state_export_tick},
     {hash_check_deadline, hash_check_tick},
     {divergence_deadline, divergence_tick},

@@ -16,6 +16,7 @@
 #include "node/apply/repair.h"
 #include "node/apply/resync.h"
 #include "node/apply/skip.h"
+#include "node/apply/snapshot_export.h"
 #include "node/apply/snapshots.h"
 #include "node/apply/state_export.h"
 #include "node/apply/stuck.h"

@@ -393,6 +393,7 @@ void node_free(struct node *n)
     change_close(n);
     skip_close(n);
     resync_close(n);
+    snapshot_export_close(n);
     state_export_close(n);
     hash_check_close(n);
     machine_errors_close(n);

@@ -32,7 +32,7 @@ void method_snapshot_read(const struct call *c, struct params *p)
         call_reject_params(c, NULL);
         return;
     }
-    resync_serve_chunk(c->n, &request, c->caller->reply, c->caller->ctx);
+    snapshot_export_read(c->n, &request, c->caller->reply, c->caller->ctx);
 }
 
 void method_state_read(const struct call *c, struct params *p)

@@ -7,7 +7,7 @@
 #ifndef MK_NODE_APPLY_STATE_EXPORT_H
 #define MK_NODE_APPLY_STATE_EXPORT_H
 
-#include "node/apply/resync.h"
+#include "node/apply/snapshot_export.h"
 
 /* Each export can keep an old version of the whole state in memory. */
 enum { STATE_EXPORTS_MAX = 2 };

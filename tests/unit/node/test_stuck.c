@@ -258,7 +258,7 @@ static void leader_snapshot_replaces_pending_resync(void **ctx)
 
     const struct node *n = sim_process_node(cluster_host(c, 2));
     assert_int_equal(rig_call(c, 2, "snapshot_resync", "[]").err, ERR_OK);
-    EVENTUALLY(c, n->resync.complete);
+    EVENTUALLY(c, n->resync.state == RESYNC_COMPLETE);
     assert_true(n->resync.last.index > n->commit_index);
     sim_net_heal(cluster_net(c));
     EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 2) == 0);
