@@ -41,15 +41,14 @@ const struct reason reasons[] = {
      "the fence belongs to an earlier run of leader-only work under the current leader"},
     {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
      "the fence belongs to a former holder of a lock or singleton"},
-    {"closed", ERR_UNREACHABLE, "the socket is closed*",
-     "a socket is closed, or its peer has finished sending"},
+    {"closed", ERR_UNREACHABLE, NULL, "a socket is closed, or its peer has finished sending"},
     {NULL, ERR_OK, NULL, NULL},
 };
 
 const char *reason_of(enum err code, const char *message)
 {
     for (const struct reason *r = reasons; message != NULL && r->name != NULL; r++) {
-        if (r->code == code && fnmatch(r->pattern, message, 0) == 0) {
+        if (r->code == code && r->pattern != NULL && fnmatch(r->pattern, message, 0) == 0) {
             return r->name;
         }
     }

@@ -20,7 +20,7 @@ local function prepare_view(id)
     return is_synced, err
   end
   if not find_member(id) then
-    return nil, core.error("not_found", id .. " is not a member")
+    return nil, core.error("not_found", id .. " is not a member", "unknown_member")
   end
   return true
 end

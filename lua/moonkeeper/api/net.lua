@@ -183,9 +183,8 @@ end
 ---@field uses_tls boolean?
 ---@field is_shut_down boolean? True after shutdown("send").
 
--- The text gives the error the reason "closed" (src/wire/reason.c).
 local function closed_error(detail)
-  return core.error("unreachable", "the socket is closed" .. detail)
+  return core.error("unreachable", "the socket is closed" .. detail, "closed")
 end
 
 -- Returns the error for the script: a timeout names the operation, and a socket that is closed after the end

@@ -225,7 +225,8 @@ function core.emit_on_failure(...) end
 ---@return any ...
 function core.end_span(...) end
 
--- error(code, message) -> an error object (src/script/api/task.c)
+-- error(code, message, reason?) -> an error object; see wire/reason.h for the reasons
+-- (src/script/api/task.c)
 ---@return any ...
 function core.error(...) end
 

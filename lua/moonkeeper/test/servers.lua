@@ -40,7 +40,7 @@ local DATAGRAM_BYTES_MAX = 65507
 ---@field connections table<string, servers.Connection> By "NODE/NUMBER".
 
 local function closed_error()
-  return core.error("unreachable", "the socket is closed by the app")
+  return core.error("unreachable", "the socket is closed by the app", "closed")
 end
 
 -- ---- connections ---------------------------------------------------------------------------------

@@ -101,7 +101,7 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
     struct task *task = thread_app(L)->host->current;
     task_wake_reason(L);
     if (task->reply_err != ERR_OK) {
-        return report_fail(L, task->reply_err, task->reply_message);
+        return report_fail_reply(L, task->reply_err, task->reply_message);
     }
     struct batch *b = lua_newuserdatauv(L, sizeof *b, 0);
     *b = (struct batch){0};

@@ -37,7 +37,9 @@ static struct script_socket *find_socket(lua_State *L)
 
 static int fail_closed(lua_State *L)
 {
-    return report_fail(L, ERR_UNREACHABLE, "the socket is closed");
+    report_fail(L, ERR_UNREACHABLE, "the socket is closed");
+    report_set_reason(L, "closed");
+    return 2;
 }
 
 /* Converts an optional deadline to microseconds. */

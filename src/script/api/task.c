@@ -463,12 +463,14 @@ static int core_locate(lua_State *L)
     return 1;
 }
 
-/* error(code, message) -> an error object */
+/* error(code, message, reason?) -> an error object; see wire/reason.h for the reasons */
 static int core_error(lua_State *L)
 {
     enum err code = err_from_name(luaL_checkstring(L, 1));
     luaL_argcheck(L, code != ERR_COUNT, 1, "unknown error code");
+    const char *reason = luaL_optstring(L, 3, NULL);
     report_push(L, code, luaL_optstring(L, 2, NULL));
+    report_set_reason(L, reason);
     return 1;
 }
 

@@ -61,9 +61,20 @@ void report_push(lua_State *L, enum err code, const char *message)
     lua_setfield(L, -2, "code");
     lua_pushstring(L, message != NULL && message[0] != 0 ? message : err_message(code));
     lua_setfield(L, -2, "message");
-    lua_pushstring(L, reason_of(code, message));
-    lua_setfield(L, -2, "reason");
     luaL_setmetatable(L, ERROR_TYPE);
+}
+
+void report_set_reason(lua_State *L, const char *reason)
+{
+    lua_pushstring(L, reason);
+    lua_setfield(L, -2, "reason");
+}
+
+int report_fail_reply(lua_State *L, enum err code, const char *message)
+{
+    report_fail(L, code, message);
+    report_set_reason(L, reason_of(code, message));
+    return 2;
 }
 
 int report_fail(lua_State *L, enum err code, const char *message)

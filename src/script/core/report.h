@@ -18,6 +18,11 @@ void report_open(lua_State *L);
 void report_push(lua_State *L, enum err code, const char *message);
 /* Pushes nil, err for an expected failure and returns 2. Stack: [-0, +2]. */
 int report_fail(lua_State *L, enum err code, const char *message);
+/* Likewise, for the error with which the node has answered a request. Its reason is derived from the
+ * message; see wire/reason.h. */
+int report_fail_reply(lua_State *L, enum err code, const char *message);
+/* Sets the reason of the error object on top of the stack. reason may be NULL. Stack: [-0, +0]. */
+void report_set_reason(lua_State *L, const char *reason);
 /* Raises an error object. Does not return. */
 int report_raise(lua_State *L, enum err code, const char *message);
 /* Raises a usage error attributed to the calling script line, skipping built-in modules. Does not

@@ -74,11 +74,11 @@ static void copy_error_field(lua_State *L, const struct task *task, const char *
     }
 }
 
-/* Pushes nil and the error of a reply. A state machine's error table arrives as the reply's result,
+/* Pushes nil and the error of the node's reply. A state machine's error table arrives as the reply's result,
  * and can name a code of its own, a reason and the key of a conflict. */
 static int push_failure(lua_State *L, const struct task *task)
 {
-    report_fail(L, task->reply_err, task->reply_message);
+    report_fail_reply(L, task->reply_err, task->reply_message);
     char code[REASON_CODE_BYTES];
     lua_pushstring(L, reason_code_of(task->reply_err, slice_bytes(task->reply), code));
     lua_setfield(L, -2, "code");
@@ -89,7 +89,9 @@ static int push_failure(lua_State *L, const struct task *task)
     return 2;
 }
 
-static int decode_result(lua_State *L, const struct value_limits *limits)
+enum responder { FROM_NODE, FROM_PORT };
+
+static int decode_result(lua_State *L, enum responder responder, const struct value_limits *limits)
 {
     enum task_wake wake = task_wake_reason(L);
     struct task *task = thread_app(L)->host->current;
@@ -97,7 +99,8 @@ static int decode_result(lua_State *L, const struct value_limits *limits)
         return report_fail(L, ERR_TIMEOUT, NULL);
     }
     if (task->reply_err != ERR_OK) {
-        return push_failure(L, task);
+        return responder == FROM_NODE ? push_failure(L, task)
+                                      : report_fail(L, task->reply_err, task->reply_message);
     }
     if (task->reply.size == 0) {
         lua_pushnil(L);
@@ -111,7 +114,7 @@ static int decode_result(lua_State *L, const struct value_limits *limits)
 
 int request_result(lua_State *L)
 {
-    return decode_result(L, NULL);
+    return decode_result(L, FROM_PORT, NULL);
 }
 
 int request_on_done(lua_State *L, int status, lua_KContext ctx)
@@ -129,14 +132,14 @@ static int on_records(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    return decode_result(L, &(struct value_limits){.keeps_values_encoded = true});
+    return decode_result(L, FROM_NODE, &(struct value_limits){.keeps_values_encoded = true});
 }
 
 static int on_reply(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    return request_result(L);
+    return decode_result(L, FROM_NODE, NULL);
 }
 
 /* The node's own limits are several times as high, so one app cannot cause another to reach them. */

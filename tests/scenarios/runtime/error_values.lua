@@ -47,6 +47,16 @@ t.describe("an error", function()
   )
 
   it_returns(
+    "gets no reason from the name of a file",
+    [[
+    local _, missing = mk.fs.read "bob is not a member.txt"
+    local _, unknown = mk.cluster.labels "bob"
+    return { missing.code, tostring(missing.reason), unknown.reason }
+  ]],
+    { "not_found", "nil", "unknown_member" }
+  )
+
+  it_returns(
     "has a reason if its code is ambiguous",
     [[
     local core, found = require "moonkeeper.core", {}

@@ -87,15 +87,12 @@ end
 -- Returns an error if the work is stopping because it has lost its lease. Such work is about to be killed,
 -- and its node is probably cut off, so it would never receive the cluster's rejection.
 local function find_loss(context)
-  local err
   if context.lease and context.lease:is_lost() then
-    err = core.error("fenced", context.lease.description .. " was lost")
-    err.reason = "not_holder"
+    return core.error("fenced", context.lease.description .. " was lost", "not_holder")
   elseif context.lead and core.is_lead_lost(context.lead) then
-    err = core.error("fenced", "the leadership was lost")
-    err.reason = "not_leader"
+    return core.error("fenced", "the leadership was lost", "not_leader")
   end
-  return err
+  return nil
 end
 
 -- The script has not asked for the condition that has failed, and may not check the result.
