@@ -26,7 +26,7 @@ function core.abandon_cleaner(...) end
 ---@return any ...
 function core.add_lint_warning(...) end
 
--- add_secret(value, source): masks the value as "<source>" from now on (src/script/api/node.c)
+-- add_secret(value, source): masks the value as "<source>" from now on (src/script/api/log.c)
 ---@return any ...
 function core.add_secret(...) end
 
@@ -291,7 +291,7 @@ function core.fs.write(...) end
 function core.handle(...) end
 
 -- has_secrets() -> true if the app's configuration contains a resolved reference
--- (src/script/api/node.c)
+-- (src/script/api/log.c)
 ---@return any ...
 function core.has_secrets(...) end
 
@@ -487,7 +487,7 @@ function core.locate(...) end
 ---@return any ...
 function core.locate_running_work(...) end
 
--- log(level, message, fields?) (src/script/api/node.c)
+-- log(level, message, fields?) (src/script/api/log.c)
 ---@return any ...
 function core.log(...) end
 
@@ -507,7 +507,7 @@ function core.map_errors(...) end
 function core.mark_config_validated(...) end
 
 -- mark_error_harmless(text, is_partial?): lets this text of an error be published although the app has
--- secrets (src/script/api/node.c)
+-- secrets (src/script/api/log.c)
 ---@return any ...
 function core.mark_error_harmless(...) end
 
@@ -516,7 +516,7 @@ function core.mark_error_harmless(...) end
 function core.mark_setting_missing(...) end
 
 -- mask_secrets(text, values?) -> the text with a list of strings masked, by default the app's secrets;
--- see script/core/secrets.h (src/script/api/node.c)
+-- see script/core/secrets.h (src/script/api/log.c)
 ---@return any ...
 function core.mask_secrets(...) end
 
@@ -594,7 +594,7 @@ function core.now_ms(...) end
 function core.observe(...) end
 
 -- observe_failure(where, err, traceback?): lets a scenario check that the error of a callback, which
--- the library treats as an ordinary failure, is not a programming error (src/script/api/node.c)
+-- the library treats as an ordinary failure, is not a programming error (src/script/api/log.c)
 ---@return any ...
 function core.observe_failure(...) end
 
@@ -724,7 +724,7 @@ function core.process_wait(...) end
 function core.process_write(...) end
 
 -- public_error(where, err) -> the text that library code may store or publish for an error. See
--- report_withhold(). (src/script/api/node.c)
+-- report_withhold(). (src/script/api/log.c)
 ---@return any ...
 function core.public_error(...) end
 
@@ -768,7 +768,7 @@ function core.release_heap(...) end
 function core.replay_index(...) end
 
 -- report_error(where, err, traceback?): reports a script's error as uncaught. For library code that
--- catches the errors of a callback in order to retry it. (src/script/api/node.c)
+-- catches the errors of a callback in order to retry it. (src/script/api/log.c)
 ---@return any ...
 function core.report_error(...) end
 
@@ -1028,7 +1028,7 @@ function core.url.encode(...) end
 function core.usage_error(...) end
 
 -- user_files() -> the text of the app's source files by path, or nothing for a bundled script
--- (src/script/api/node.c)
+-- (src/script/api/log.c)
 ---@return any ...
 function core.user_files(...) end
 

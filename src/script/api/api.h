@@ -45,6 +45,7 @@ void api_task_add(lua_State *L);
 void api_task_observer_add(lua_State *L);
 void api_hook_add(lua_State *L);
 void api_lead_add(lua_State *L);
+void api_log_add(lua_State *L);
 void api_metrics_add(lua_State *L);
 void api_net_add(lua_State *L);
 void api_span_add(lua_State *L);
