@@ -172,7 +172,7 @@ static int spawn_end_task(lua_State *L)
     if (api_push_on_end(L)) {
         const struct task_spec spec = {
             .role = TASK_HELPER, .where = "on_end", .on_finish = on_app_ended, .is_daemon = true};
-        lua_pushboolean(L, true);
+        lua_pushliteral(L, "shutdown");
         task_spawn(L, &spec, 1);
         host->ending_apps++;
     }

@@ -7,12 +7,11 @@
 -- which runs when the work ends.
 local account = require "moonkeeper.util.account"
 local cleanup = require "moonkeeper.api.lease.cleanup"
-local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
-local holder = require "moonkeeper.api.lease.holder"
 local holds = require "moonkeeper.api.lease.holds"
 local leader_tenure = require "moonkeeper.api.lease.leader_tenure"
 local leases_by_task = require "moonkeeper.api.lease.by_task"
+local lifecycle = require "moonkeeper.api.lifecycle"
 local names = require "moonkeeper.util.names"
 local process = require "moonkeeper.api.exec.process"
 local task = require "moonkeeper.api.task"
@@ -117,41 +116,8 @@ local function wait_for_output(processes)
   end
 end
 
-local function stop_all(owner)
-  wait_for_output(stop_processes(owner))
-end
-
-local after_removal -- the function that was passed to mk.on_remove
-
-function exec.on_remove(fn)
-  if type(fn) ~= "function" then
-    error("on_remove(fn): fn must be a function", 2)
-  end
-  if core.runs_as_user() then
-    error(core.error("denied", "cannot call on_remove in an as_user route"), 0)
-  end
-  after_removal = fn
-end
-
--- Runs when this instance of the app ends:
---   is_shutdown     The node is shutting down.
---   has_successor   A reload replaces this instance with a new one.
---   is_suspended    The node stops its apps until the next reload, which is not a removal.
---   is_same_script  The new instance has the same script path, which is not a removal either.
--- holder.stop_all() stops the work under the app's leases, and waits until they are released.
---
--- At shutdown, processes owned by the app keep running until the node exits, so that shutdown hooks
--- can use them.
-core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
-  if is_shutdown then
-    return holder.stop_all(core.error("shutdown", "the node is shutting down"))
-  end
-  local stopping = core.spawn(stop_all, APP)
-  holder.stop_all(core.error("canceled", "the app is being reloaded"), has_successor)
-  core.wait_task(stopping)
-  if not is_same_script and not is_suspended and after_removal then
-    callback.call(after_removal)
-  end
+lifecycle.set_process_stopper(function()
+  wait_for_output(stop_processes(APP))
 end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function

@@ -613,8 +613,8 @@ function core.observe_task(...) end
 ---@return any ...
 function core.on(...) end
 
--- on_end(fn): registers fn(is_shutdown, has_successor, is_suspended, is_same_script) to run as a task
--- when this generation ends (src/script/api/node.c)
+-- on_end(fn): registers fn(cause) to run as a task when this generation ends; see api/lifecycle.lua
+-- (src/script/api/node.c)
 ---@return any ...
 function core.on_end(...) end
 

@@ -463,8 +463,7 @@ bool api_push_on_reconfigure(lua_State *L)
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key) == LUA_TFUNCTION;
 }
 
-/* on_end(fn): registers fn(is_shutdown, has_successor, is_suspended, is_same_script) to run as a
- * task when this generation ends */
+/* on_end(fn): registers fn(cause) to run as a task when this generation ends; see api/lifecycle.lua */
 static int core_on_end(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);

@@ -185,6 +185,16 @@ static void cancel_root_tasks(struct app *app, bool is_daemon)
     }
 }
 
+/* Returns why the old generation ends, as a lifecycle.Cause (moonkeeper.api.lifecycle). */
+static const char *name_cause(const struct handover *h)
+{
+    if (h->staged == NULL) {
+        return h->reload->suspend ? "suspension" : "removal";
+    }
+    const bool is_same_script = strcmp(h->staged->path, h->old->path) == 0;
+    return is_same_script || h->reload->suspend ? "reload" : "replacement";
+}
+
 /* Runs under app_protect(). */
 static int spawn_cleanup_task(lua_State *L)
 {
@@ -192,11 +202,8 @@ static int spawn_cleanup_task(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     if (api_push_on_end(L)) {
         const struct task_spec spec = {.role = TASK_HELPER, .where = "on_end"};
-        lua_pushboolean(L, false);
-        lua_pushboolean(L, h->staged != NULL);
-        lua_pushboolean(L, h->reload->suspend);
-        lua_pushboolean(L, h->staged != NULL && strcmp(h->staged->path, h->old->path) == 0);
-        struct task *task = task_spawn(L, &spec, 4);
+        lua_pushstring(L, name_cause(h));
+        struct task *task = task_spawn(L, &spec, 1);
         task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
                                "child processes did not stop in time");
     }

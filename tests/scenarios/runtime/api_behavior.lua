@@ -157,7 +157,6 @@ t.it("a long line of output is split between characters", function()
   function core.process_wait()
     return 0
   end
-  function core.on_end() end
   function core.log(_, line)
     table.insert(core.lines, #line > 9 and #line or line)
   end
