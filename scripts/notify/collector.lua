@@ -37,8 +37,8 @@ local function write(keys, event)
 end
 
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
--- They then ask the leader, because a node with a full disk cannot write. A leader of release 0.8 does not
--- answer, so they also try themselves.
+-- They then ask the leader, because a node with a full disk cannot write. The leader may not answer,
+-- so they also try themselves.
 local function record(settings, keys, event, write_here)
   if not mk.raft.is_leader() then
     mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))

@@ -22,8 +22,7 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
--- A leader of release 0.8 would drop an unsent event, so it must not answer such a call.
-local UNSENT_TOPIC = mk.info().app .. ".unsent_incident"
+local UNSENT_TOPIC = mk.info().app .. ".unsent_incident" -- Release 0.9 expects a separate topic.
 local RESOLVED <const> = true
 local UNRESOLVED <const> = false
 local NO_INCIDENT <const> = nil

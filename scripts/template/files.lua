@@ -9,7 +9,7 @@
 --   untried    some, none is empty   The service has not accepted the destinations.   stage()
 --   good       at least one empty    The destinations are good, but need a reload.    restore()
 --
--- A single write therefore moves all files between `untried` and `good`. Release 0.7 reads the undo files
+-- A single write therefore moves all files between `untried` and `good`. Release 0.9 reads the undo files
 -- too, so further facts are *notes*, .NAME.mk-NOTE, which exist only beside an undo file:
 --
 --   mixed    Several destinations are being replaced, and may not match each other.

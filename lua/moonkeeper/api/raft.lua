@@ -70,9 +70,7 @@ local function request_approval(leader, id, ms)
   local info = core.info()
   local request = { app = info.app, version = info.app_version or 0, target = id }
   local reply, err = core.cluster_call(leader, TRANSFER_TOPIC, request, ms)
-  if err and err.code == "not_found" then
-    return { successor = id } -- The leader runs release 0.7.
-  elseif reply and reply.code then
+  if reply and reply.code then
     return nil, core.error(reply.code, reply.message)
   end
   return reply, err

@@ -39,7 +39,7 @@ int runner_greeting_decode(struct bytes in)
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-/* The nice value is sent as the first variable of the environment. A runner of release 0.7
+/* The nice value is sent as the first variable of the environment. A runner of release 0.9
  * expects it there, and would reject an additional field. */
 static const char nice_prefix[] = "MOONKEEPER_NICE=";
 

@@ -404,7 +404,7 @@ static bool update_all(struct script_host *host)
     return is_outdated;
 }
 
-/* A gap is saved as a retired position that no hook can take, so that release 0.7 can read the file. */
+/* A gap is saved as a retired position that no hook can take. Release 0.9 reads and writes this form. */
 #define GAP_ORDINAL UINT32_MAX
 
 static void write_position(const struct position *p, struct commit_range lost, struct buffer *out)

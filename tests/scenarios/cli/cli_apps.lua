@@ -534,7 +534,7 @@ t.describe("the list of work after apps rollback", function()
   for cause, replies in pairs {
     ["a version cannot be read"] = { ["query mk.apps"] = failure "timeout" },
     ["the leader does not answer"] = { ["app_check endpoint"] = failure "timeout" },
-    ["the leader runs release 0.8"] = { ["app_check endpoint"] = { policy = {} } },
+    ["the app's policy names no entries"] = { ["app_check endpoint"] = { policy = {} } },
     ["a name is a reference"] = {
       ["query mk.apps"] = sequence(
         bundle { jobs = { { name = "b" } } },

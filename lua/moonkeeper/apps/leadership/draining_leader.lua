@@ -28,7 +28,7 @@ local transfer = require "moonkeeper.apps.leadership.transfer"
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
 -- The text of the problem drain_pending. The new leader parses it to learn which work the old leader awaits,
--- because an old leader that runs release 0.7 publishes that nowhere else.
+-- so it is part of the protocol between releases.
 local PENDING_CAUSE = "leader-only work %s has yet to keep running on another node"
 local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
 

@@ -52,7 +52,7 @@ local function describe_elections()
   return cause
 end
 
--- Adopts the longest history of another member. Nodes of release 0.7 have none.
+-- Adopts the longest history of another member.
 local function fetch_endings()
   for _, member in ipairs(core.members()) do
     local reply = not member.is_self and core.cluster_call(member.id, TOPIC, {}, CALL_MS)

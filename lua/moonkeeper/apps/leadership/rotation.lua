@@ -119,9 +119,6 @@ end
 ---@param received leadership.Rotation?
 function rotation.adopt(received)
   current = received
-  if current and not current.waits then -- A leader of release 0.7 has created it.
-    current.waits, current.left, current.displaced, current.movers = {}, {}, {}, {}
-  end
 end
 
 return rotation

@@ -40,7 +40,7 @@ local NEVER = -math.huge
 ---@field failed_ms integer Time of the last failure, or of the last request for a transfer.
 ---@field moved_ms integer? Time of the last transfer for a failure.
 ---@field index integer? Commit index at that transfer.
----@field waits table<string, leadership.Wait> Release 0.7 passes this and the next fields on unchanged.
+---@field waits table<string, leadership.Wait>
 ---@field left table<string, integer> By voter, when it last asked to leave, or was unable to lead.
 ---@field displaced table<string, integer> By voter, when a script on another node last ended its leadership.
 ---@field movers table<string, integer> By app, when it last moved the leadership.

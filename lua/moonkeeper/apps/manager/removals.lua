@@ -1,8 +1,6 @@
 -- Control loop that deletes the drain record of `moonkeeper members remove` once the member is gone, or the
 -- command has stopped renewing the lease that the record names. The record is not attached to that lease,
 -- because clients may not do that with control records. See moonkeeper.cli.members.handover.
---
--- Every node runs the loop, because the leader may run release 0.7, which lacks it.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local find_member = require "moonkeeper.util.find_member"

@@ -39,10 +39,7 @@ local preview = {}
 ---@field filters table[] Filters of the commit hooks on all nodes.
 
 local function merge_reply(findings, id, reply)
-  -- In release 0.8, the policies of cron and tasks name no entries.
-  if not work_changes.has_entries(findings.policy) then
-    findings.policy = reply.policy or findings.policy
-  end
+  findings.policy = findings.policy or reply.policy
   findings.checked_policy = findings.checked_policy or reply.checked_policy
   findings.obstacles[id] = reply.obstacles
   findings.missing_programs[id] = reply.missing_programs

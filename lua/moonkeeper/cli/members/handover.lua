@@ -87,7 +87,7 @@ local function find_runs(status, version)
   local is_known = true
   for _, app in ipairs(status.apps) do
     if app.drain and app.state ~= "failed" then
-      has_runs = has_runs or (app.drain.runs or 0) > 0 -- Release 0.8 does not report them.
+      has_runs = has_runs or (app.drain.runs or 0) > 0 -- The first report lacks the field.
       is_known = is_known and app.drain.version >= version
     end
   end

@@ -182,7 +182,6 @@ function tenure.guard_handovers(held, stop)
     else
       core.log("warn", "cannot hand over the singleton", { singleton = self.name, reason = reason })
       held.stop_failure = { version = held.handover.version, reason = reason }
-      held.drain_failure = held.stop_failure -- The CLI of release 0.7 reads only this field.
     end
     held.handover = nil
     state.update(self)
