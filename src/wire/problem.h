@@ -30,6 +30,8 @@ enum {
     PROBLEM_FLAG_REDUNDANCY = 4,
     /* Disables only the node that reports it. That is a loss of redundancy, except on the leader. */
     PROBLEM_FLAG_LOCAL = 8,
+    /* Its subject is APP or starts with "APP/", so the event history attributes it to that app. */
+    PROBLEM_FLAG_APP = 16,
 };
 
 enum impact {

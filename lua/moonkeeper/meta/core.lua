@@ -310,6 +310,11 @@ function core.health.clear(...) end
 ---@return any ...
 function core.health.describe_error(...) end
 
+-- health.is_about_app(code) -> true if the subject of such a problem begins with the name of an app
+-- (src/script/api/health.c)
+---@return any ...
+function core.health.is_about_app(...) end
+
 -- health.report(key, {severity?, cause, remedy?}, code?) -> true | nil, err. The code is not part of
 -- the public API. (src/script/api/health.c)
 ---@return any ...

@@ -178,13 +178,26 @@ static int health_successors(lua_State *L)
     return 1;
 }
 
+/* health.is_about_app(code) -> true if the subject of such a problem begins with the name of an app */
+static int health_is_about_app(lua_State *L)
+{
+    const enum problem_code code = problem_find_code(luaL_checkstring(L, 1));
+    lua_pushboolean(L,
+                    code != PROBLEM_COUNT && (problem_kinds[code].flags & PROBLEM_FLAG_APP) != 0);
+    return 1;
+}
+
 int api_health_open(lua_State *L)
 {
-    static const luaL_Reg functions[] = {
-        {"report", health_report},           {"clear", health_clear},
-        {"set_failing", health_set_failing}, {"describe_error", health_describe_error},
-        {"retry_times", health_retry_times}, {"successors", health_successors},
-        {"report_loop", health_report_loop}, {NULL, NULL}};
+    static const luaL_Reg functions[] = {{"report", health_report},
+                                         {"clear", health_clear},
+                                         {"set_failing", health_set_failing},
+                                         {"describe_error", health_describe_error},
+                                         {"retry_times", health_retry_times},
+                                         {"successors", health_successors},
+                                         {"report_loop", health_report_loop},
+                                         {"is_about_app", health_is_about_app},
+                                         {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

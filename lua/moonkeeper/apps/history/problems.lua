@@ -8,35 +8,6 @@ local task = require "moonkeeper.api.task"
 
 local RECHECK_MS = 1000
 
--- Codes of the health problems whose subject is APP or starts with "APP/".
-local APP_PROBLEMS = {
-  app_starting = true,
-  app_failed = true,
-  reload_failed = true,
-  app_fallback = true,
-  app_not_deployed = true,
-  script_error = true,
-  task_died = true,
-  call_open = true,
-  app_report = true,
-  no_standby = true,
-  work_at_risk = true,
-  app_memory_low = true,
-  leader_work_failed = true,
-  restart_loop = true,
-  cleanup_interrupted = true,
-  app_limit = true,
-  app_busy = true,
-  call_blocked = true,
-  machine_error = true,
-  hook_failing = true,
-  hook_gap = true,
-  hook_unmatched = true,
-  app_outdated = true,
-  cleanup_failed = true,
-  hook_lag = true,
-}
-
 local problems = {}
 
 local unrecorded = {} -- health_change events of resolutions, by the code and subject of the problem
@@ -52,7 +23,7 @@ local function record(ev)
     severity = ev.severity,
     message = ev.cause,
   }
-  if APP_PROBLEMS[ev.code] then
+  if core.health.is_about_app(ev.code) then
     fields.app = ev.subject:match "^[^/]*"
   end
   if ev.resolved then
