@@ -139,7 +139,7 @@ end
 
 function tests.stale_read(c)
   c:start()
-  mk.task.spawn(function()
+  local client = mk.task.spawn(function()
     for round = 1, 15 do
       set(c, "allowed", round)
       c:run_for(2000)
@@ -150,6 +150,7 @@ function tests.stale_read(c)
     end
   end)
   c:explore { for_ms = 40000 }
+  client:join()
 end
 
 function tests.torn_update(c)

@@ -143,6 +143,7 @@ t.it("primary.lua never has two hosts promoted, and ends with one", function()
   c:inject { fault = "redeploy", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
   c:explore { for_ms = 6000, runs = RUNS }
   c:run_for(40000)
+  c:allow_errors "no longer the primary"
   promoted_ms = {} -- The database restarts.
   c:run_for(20000)
   t.eq(#list_promoted(), 1, "promoted hosts")

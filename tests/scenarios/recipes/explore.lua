@@ -42,7 +42,10 @@ local function explore_leader_names(c, name, read_name)
   t.ok(c:deploy(name, name .. ".lua", { trial_ms = 0 }))
   local operator = mk.task.spawn(function()
     c:run_for(1000)
-    c:transfer(c:wait_leader().id % 3 + 1)
+    local leader = c:leader() -- The faults may have left none.
+    if leader then
+      c:transfer(leader.id % 3 + 1)
+    end
   end)
   c:explore { for_ms = 3000, runs = RUNS }
   operator:join()
