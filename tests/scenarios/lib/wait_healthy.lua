@@ -19,11 +19,23 @@ local function count_elections(c)
   return count
 end
 
+-- A node cannot tell an error of a read from damage, and reports its repair for a day.
+local function is_repair_after_fault(node, problem)
+  for _, entry in ipairs(fault_log.entries) do
+    local mock = entry.fault.mock or entry.action and entry.action.mock
+    if problem.code == "storage_repaired" and mock == "mk.fs" and entry.node == node then
+      return true
+    end
+  end
+  return false
+end
+
 local function find_problem(c, drains)
   local caused = count_elections(c) + (drains or 0)
   for _, node in ipairs(c:nodes()) do
     for _, problem in ipairs(t.ok(node:status()).problems) do
-      if problem.code ~= "clock_skew" and not elections.explain(problem, caused) then
+      local is_expected = elections.explain(problem, caused) or is_repair_after_fault(node, problem)
+      if problem.code ~= "clock_skew" and not is_expected then
         return ("%s: %s"):format(node, problem.cause)
       end
     end
