@@ -208,6 +208,15 @@ def topic(binary, name):
     return "\n".join(item(*row) for row in topic_rows(binary, name))
 
 
+def event_table(binary):
+    lines = ["| Event | Fields | Description |", "|---|---|---|"]
+    for name, fields, text in topic_rows(binary, "hook-events"):
+        label = code(name.removesuffix(" *")) + (" (state)" if name.endswith("*") else "")
+        fields = ", ".join(code(field) for field in fields.split(", "))
+        lines.append(f"| {label} | {fields} | {sentence([text])} |")
+    return "\n".join(lines)
+
+
 def parse_api(source, method_prefix="mk."):
     """Returns the declarations of classes by name, and (parameter names, declaration) of functions by path."""
     classes, functions = {}, {}
@@ -443,7 +452,9 @@ def main():
 
     def fill(match):
         kind, name = match[1], match[2]
-        if kind == "topic":
+        if (kind, name) == ("topic", "hook-events"):
+            text = event_table(binary)
+        elif kind == "topic":
             text = topic(binary, name)
         elif kind == "metrics":
             text = metrics(name)
