@@ -117,6 +117,20 @@ for _, way in ipairs { { name = "in place" }, { name = "with a restart", edition
   end)
 end
 
+t.it("workers with a new prefix wait for those with the old one [slow]", function()
+  local function deploy_worker(prefix, node)
+    local worker = { name = "a", argv = { "slow", prefix }, nodes = { "n" .. node } }
+    local config = { prefix = prefix, workers = { worker } }
+    return c:deploy("app", "bundled:worker", { config = config, trial_ms = 1000 })
+  end
+  t.ok(deploy_worker("old", second))
+  t.ok(deploy_worker("new", first))
+  wait_running "new"
+  t.ok(c:rollback "app")
+  wait_running "old"
+  t.eq(#c:check_no_overlap { program = "slow" }, 3)
+end, LONG)
+
 t.it("leader-only work becomes a singleton of the same name after its cleanup", function()
   c:program("undo", { run_ms = 1000 })
   t.ok(deploy({ work("leader", "a", { cleanup = "undo", program = "other" }) }, { trial_ms = 0 }))
