@@ -49,9 +49,9 @@ local function fail(code, message, ...)
   return nil, core.error(code, message:format(...))
 end
 
-local function is_visible(command, request)
+local function is_visible(declaration, request)
   return core.permits(request.permissions, "observe")
-    or core.permits(request.permissions, command.permission)
+    or core.permits(request.permissions, declaration.permission)
 end
 
 local function list_commands(request)
@@ -67,7 +67,7 @@ end
 -- Returns the command that the request may run, or nil and an error.
 local function authorize(request)
   local name = request.text
-  local command = commands[request.text]
+  local command = commands[name]
   if not command then
     return fail("not_found", "unknown command")
   end
@@ -172,9 +172,12 @@ local function count_arguments(synopsis)
   return min, max
 end
 
+-- Returns why a command cannot be registered, or nil.
 local function find_defect(name, fn, opts)
   if type(name) ~= "string" or #name > NAME_BYTES_MAX or not name:find "^%w[%w_.-]*$" then
-    return "the name must consist of at most 63 letters, digits, periods, hyphens and underscores"
+    local text =
+      "the name must consist of at most %d letters, digits, periods, hyphens and underscores"
+    return text:format(NAME_BYTES_MAX)
   end
   if type(fn) ~= "function" then
     return "the second argument must be a function"
@@ -192,10 +195,10 @@ local function find_defect(name, fn, opts)
     end
   end
   if #core.msgpack.encode(opts) > OPTIONS_BYTES_MAX then
-    return "the options must not exceed 768 bytes"
+    return ("the options must not exceed %d bytes"):format(OPTIONS_BYTES_MAX)
   end
   if not commands[name] and count == COMMANDS_MAX then
-    return "an app can have at most 256 commands"
+    return ("an app can have at most %d commands"):format(COMMANDS_MAX)
   end
 end
 
@@ -214,7 +217,7 @@ return function(name, fn, opts)
     read_only = opts.read_only or false,
   }
   declaration.min, declaration.max = count_arguments(declaration.arguments)
-  core.permits("", declaration.permission) -- Raises an error for an unknown permission.
+  core.check_permission(declaration.permission)
   core.handle(core.COMMANDS_PREFIX .. core.info().app, handle)
   if not commands[name] then
     count = count + 1

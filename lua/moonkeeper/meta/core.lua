@@ -103,6 +103,11 @@ function core.changes(...) end
 ---@return any ...
 function core.check(...) end
 
+-- check_permission(permission): raises an error if the permission is unknown
+-- (src/script/api/cluster.c)
+---@return any ...
+function core.check_permission(...) end
+
 -- check_results(...) -> the given results of a callback. Raises the error if they report a failure.
 -- (src/script/api/task.c)
 ---@return any ...

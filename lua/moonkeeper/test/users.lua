@@ -18,7 +18,7 @@ local function check_arguments(name, permissions)
     expect.usage_error 'add_user(name, permissions): expected a name and a list such as { "read a/" }'
   end
   for _, permission in ipairs(permissions) do
-    core.permits("", permission) -- Raises an error for an unknown permission.
+    core.check_permission(permission)
   end
 end
 

@@ -112,6 +112,16 @@ static int core_handle(lua_State *L)
     return 1;
 }
 
+/* check_permission(permission): raises an error if the permission is unknown */
+static int core_check_permission(lua_State *L)
+{
+    struct errmsg errmsg = {""};
+    if (permission_validate(luaL_checkstring(L, 1), &errmsg) != ERR_OK) {
+        return report_usage_error(L, errmsg.text);
+    }
+    return 0;
+}
+
 /* permits(granted, permission) -> boolean. granted is a user's encoded list of permissions.
  * Raises an error if the permission is unknown. */
 static int core_permits(lua_State *L)
@@ -151,11 +161,9 @@ void api_cluster_prepare(lua_State *L)
 void api_cluster_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"members", core_members},
-        {"cluster_call", core_cluster_call},
-        {"handle", core_handle},
-        {"permits", core_permits},
-        {NULL, NULL},
+        {"members", core_members}, {"cluster_call", core_cluster_call},
+        {"handle", core_handle},   {"check_permission", core_check_permission},
+        {"permits", core_permits}, {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
     lua_pushliteral(L, SCRIPT_COMMANDS_PREFIX);
