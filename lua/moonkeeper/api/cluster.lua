@@ -16,10 +16,10 @@ local function prepare_view(id)
     error("member ID must be a string, got " .. type(id), 3)
   end
   local is_synced, err = nodes.wait_until_synced()
-  if not is_synced or not id then
-    return is_synced, err
+  if not is_synced then
+    return nil, err
   end
-  if not find_member(id) then
+  if id and not find_member(id) then
     return nil, core.error("not_found", id .. " is not a member", "unknown_member")
   end
   return true

@@ -34,7 +34,7 @@ local config = {}
 ---@field is_unchecked boolean? True if the real value is unknown, so that it cannot be validated.
 ---@field is_placeholder boolean? True if the setting holds an arbitrary value of the right type instead.
 
--- The source of each string that has come from a reference, also in an earlier configuration.
+-- The source of each string that was read from a reference, in this configuration or an earlier one.
 local sources = {}
 
 -- The references of each configuration, by a path such as "config.jobs.1.env".
@@ -64,7 +64,7 @@ local function strip_hidden(values)
   return missing
 end
 
--- Returns "<source>" if a value has come from a reference, and otherwise the value. Unlike conceal(), it
+-- Returns "<source>" if a value was read from a reference, and otherwise the value. Unlike conceal(), it
 -- ignores the secrets of earlier generations, so results can be compared across a restart of the node.
 function config.replace_with_source(value)
   return sources[value] and "<" .. sources[value] .. ">" or value

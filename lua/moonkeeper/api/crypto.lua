@@ -7,10 +7,13 @@ local ALGORITHMS =
   { md5 = true, sha1 = true, sha224 = true, sha256 = true, sha384 = true, sha512 = true }
 
 -- The messages never quote an argument, because swapped arguments would reveal a key.
-local function check_arguments(algorithm, data)
+local function check_algorithm(algorithm)
   if not ALGORITHMS[algorithm] then
     error('algorithm must be "md5", "sha1", "sha224", "sha256", "sha384" or "sha512"', 3)
   end
+end
+
+local function check_data(data)
   if type(data) ~= "string" then
     error("data must be a string, got " .. type(data), 3)
   end
@@ -27,12 +30,14 @@ local function compute(algorithm, data, key, rounds)
 end
 
 function crypto.hash(algorithm, data)
-  check_arguments(algorithm, data)
+  check_algorithm(algorithm)
+  check_data(data)
   return compute(algorithm, data)
 end
 
 function crypto.hmac(algorithm, key, data)
-  check_arguments(algorithm, data)
+  check_algorithm(algorithm)
+  check_data(data)
   if type(key) ~= "string" then
     error("key must be a string, got " .. type(key), 2)
   end
@@ -46,7 +51,7 @@ end
 -- Derives `size` bytes (RFC 8018, 5.2). Each block is one digest long, and is computed from the salt followed
 -- by the block's number. For example, 40 bytes with SHA-256 take two blocks of 32 bytes.
 function crypto.pbkdf2(algorithm, password, salt, iterations, size)
-  check_arguments(algorithm, "") -- Checks only the algorithm.
+  check_algorithm(algorithm)
   if type(password) ~= "string" or type(salt) ~= "string" then
     error("password and salt must be strings", 2)
   end

@@ -50,6 +50,14 @@ local option_types = {
   quiet = "boolean",
   check = "boolean",
 }
+local defer_option_types =
+  { env = "table", cwd = "string", user = "string", net_admin = "boolean", timeout_ms = "number" }
+local defer_minimums = { timeout_ms = 1 }
+
+-- Raises an error if the signal is unknown.
+local function check_signal(name)
+  core.signal_number(name)
+end
 
 -- `level` selects the caller that an error blames, as in error().
 local function check_args(argv, opts, level)
@@ -76,7 +84,7 @@ local function check_args(argv, opts, level)
     error("stdin and stdin_file cannot be combined", level + 1)
   end
   if opts.stop_signal then
-    core.signal_number(opts.stop_signal)
+    check_signal(opts.stop_signal)
   end
 end
 
@@ -138,7 +146,8 @@ local function finish_output(processes)
   end
 end
 
--- The last step for the programs of the current task, which have exited.
+-- Ends the output of the current task's programs, which have exited. Raises an error of on_output that the
+-- task has not received, unless the task has already failed.
 local function conclude(processes)
   for _, p in ipairs(processes) do
     process.cancel_on_output(p, "the task of the program has ended")
@@ -273,6 +282,17 @@ local function apply_holds(spec, program)
   return leases
 end
 
+-- Converts the results of core.process_start() to { handle, pid, starter }, or nil and an error. `starter` is
+-- the current task, or nil if the process belongs to the app.
+local function describe_start(handle, ...)
+  if not handle then
+    local err = ...
+    return nil, err
+  end
+  local pid, is_owned_by_task = ...
+  return { handle = handle, pid = pid, starter = is_owned_by_task and core.current() or nil }
+end
+
 -- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error.
 local function start(argv, opts, output)
   local err = account.find_error(opts.user, argv[1])
@@ -280,7 +300,8 @@ local function start(argv, opts, output)
     return nil, err
   end
   local keeper = find_keeper(argv[1])
-  local lease = core.lookup_inherited(leases_by_task, keeper) -- of the owner, or its closest ancestor
+  -- The lease of the process's owner, or else of the owner's closest ancestor that has one.
+  local lease = core.lookup_inherited(leases_by_task, keeper)
   local spec = build_spec(opts, output, lease)
   spec.keeper = keeper
   local leases, lock_err = apply_holds(spec, argv[1])
@@ -288,15 +309,14 @@ local function start(argv, opts, output)
     return nil, lock_err
   end
   leases[#leases + 1] = lease
-  -- process_start() returns a handle, the PID and whether the task owns the process, or nil and an error.
-  local handle, pid_or_err, is_owned_by_task = core.process_start(argv, spec)
-  if not handle then
-    return nil, pid_or_err
+  local started, start_err = describe_start(core.process_start(argv, spec))
+  if not started then
+    return nil, start_err
   end
-  local owner = keeper or is_owned_by_task and core.current() or APP
+  local owner = keeper or started.starter or APP
   local p = process.new {
-    handle = handle,
-    pid = pid_or_err,
+    handle = started.handle,
+    pid = started.pid,
     program = tostring(argv[1]),
     leases = leases,
     job = opts.job,
@@ -306,7 +326,7 @@ local function start(argv, opts, output)
     tail_bytes = opts.tail_bytes,
     on_output = opts.on_output,
     sink = output.sink,
-    starter = is_owned_by_task and core.current() or nil,
+    starter = started.starter,
     is_quiet = opts.quiet,
     user = opts.user,
   }
@@ -415,15 +435,11 @@ end
 -- Cleanup commands --------------------------------------------------------------------------------
 
 -- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so
--- that the caller does not go on to make a change that would never be cleaned up.
+-- that the caller does not make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
-  names.check_options(
-    opts,
-    { env = "table", cwd = "string", user = "string", net_admin = "boolean", timeout_ms = "number" },
-    2
-  )
-  names.check_integers(opts, { timeout_ms = 1 }, 2) -- The minimum is 1.
+  names.check_options(opts, defer_option_types, 2)
+  names.check_integers(opts, defer_minimums, 2)
   check_args(argv, opts, 2)
   local lease = core.lookup_inherited(leases_by_task)
   local lead = core.current_lead() -- holder of the enclosing leader-only work, if any

@@ -4,9 +4,9 @@
 -- problem with `after_ms` is reported only when it has lasted that long. Built-in modules and bundled
 -- scripts can set `unstable_code` to "no_standby" or "work_at_risk", which replaces the code app_report.
 --
--- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. A node that
--- does not apply the log sees that state stand still, so it raises no such problem, and keeps those that it
--- has.
+-- Built-in modules set `is_inferred` for a problem that they derive from the replicated state. On a node
+-- that does not apply the log, that state is out of date. Such a node raises no new inferred problem, and
+-- keeps its existing ones.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.util.names"
@@ -64,14 +64,15 @@ function health.publish(field, value)
     and #field <= FIELD_NAME_BYTES_MAX
     and field:find "^%l[%l%d_]*$"
   if not is_valid_name or type(value) ~= "table" then
-    error("publish(field, value) takes a snake_case name of at most 31 bytes and a table", 2)
+    local text = "publish(field, value) takes a snake_case name of at most %d bytes and a table"
+    error(text:format(FIELD_NAME_BYTES_MAX), 2)
   end
   if names.is_one_of(field, RESERVED_FIELDS) then
     error(("the field %s is reserved"):format(field), 2)
   end
   -- The status encloses the value in further tables. Doing so here rejects a value that is nested too deeply.
   if #core.msgpack.encode { { { { value } } } } > FIELD_BYTES_MAX then
-    error("the value exceeds 256 KiB", 2)
+    error(("the value exceeds %d KiB"):format(FIELD_BYTES_MAX >> 10), 2)
   end
   if not names.is_one_of(field, published) then
     if #published == FIELDS_MAX then
@@ -165,7 +166,8 @@ local function summarize_rest(keys, problems)
   }
 end
 
--- If the node has only just caught up, the check has still seen the old state.
+-- Returns true if the node applies the log, and also did so at the previous call. If it has only just caught
+-- up, the check has still seen the old state.
 ---@param self health.Monitor
 local function is_state_current(self)
   local was_behind = self.was_behind
@@ -180,9 +182,8 @@ local function revert_unconfirmed(self, problems)
   local new = {}
   for _, key in ipairs((find_due(self, problems))) do
     local reported = self.reported[key]
-    if
-      problems[key].is_inferred and (not reported or reported.severity ~= problems[key].severity)
-    then
+    local is_new = not reported or reported.severity ~= problems[key].severity
+    if is_new and problems[key].is_inferred then
       new[#new + 1] = key
     end
   end

@@ -9,7 +9,7 @@
 -- told to stop, and "released" after the work and its cleanup. Work can take another lease, which is
 -- then an inner lease of the enclosing, outer one. A lease has three local time limits:
 --
---   until_ms        end of its own validity
+--   until_ms        end of its validity, regardless of the outer lease
 --   expiry_ms()     the same, but no later than the deadline of the outer lease
 --   deadline_ms()   the expiry less the time for cleanup commands; the work is killed then
 local budget = require "moonkeeper.api.lease.budget"
@@ -47,6 +47,8 @@ local REVOCATION_EVENT = "moonkeeper.revocation"
 ---@field is_nonexclusive boolean? True if the lease has no local deadline.
 ---@field outlasts_shutdown boolean True if a shutdown waits for the work instead of stopping it.
 ---@field holder mk.Holder? The lock or singleton that rests on the lease.
+---@field on_loss fun(holder: mk.Holder)? See set_holder().
+---@field span any The holder's span in the app's trace.
 ---@field key string? Key of that holder, or the key or prefix of a claim in progress.
 ---@field is_revoking boolean? True once the revocation has been sent.
 ---@field start_key string? Key to delete with a late revocation.
@@ -116,8 +118,8 @@ function Lease:set_holder(held, on_loss)
   core.observe_lease(self.description, HELD, held.key, held.token)
 end
 
--- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
--- therefore overlap with that of the next holder.
+-- Keeps the lease valid until it is released or the cluster reports its end. Work under it can therefore
+-- overlap with the next holder's work.
 function Lease:waive_exclusivity()
   self.is_nonexclusive = true
   self.until_ms = core.now_ms() + FOREVER_MS
@@ -198,7 +200,10 @@ end
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
 function Lease:environment(env)
   if not self.holder then
-    return self.outer and self.outer:environment(env) or env
+    if self.outer then
+      return self.outer:environment(env)
+    end
+    return env
   end
   if env and env.MOONKEEPER_FENCE then
     return env
@@ -419,7 +424,7 @@ function Lease:__close()
   if self.work or self.is_revoking then
     return
   end
-  -- Cluster time stands still without a quorum, so the key of a lost lease can still block others.
+  -- Cluster time does not advance without a quorum, so the key of a lost lease can still block others.
   if not self.expired or self.key then
     self:send_revocation()
   end
@@ -471,13 +476,13 @@ function lease.grant(ttl_ms, opts)
   opts = opts or {}
   names.check_integers(opts, { grace_ms = 0, expiry_grace_ms = 0, renew_ms = 1 }, 2)
   local self = new_lease(ttl_ms, opts)
-  local proposal = {}
   if opts.grace_ms or opts.renew_ms then
     local budget_error = budget.find_error(self, 0)
     if budget_error then
       error("cannot grant the lease: " .. budget_error, 2)
     end
   end
+  local proposal = {}
   for name in pairs(options.propose) do
     proposal[name] = opts[name]
   end

@@ -27,6 +27,8 @@ local REVOKED <const> = true -- The cluster has ended the lease.
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
 -- TTL. The others use queue_ttl_ms().
 local FRONT_SIZE = 20
+local QUEUE_TTL_MIN_MS = 60000
+local QUEUE_TTL_OUTAGES = 7 -- see queue_ttl_ms()
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 local RETRY_MS = 100 -- pause after a failed query
 local MONITOR_PAUSE_MS = 1000 -- time before a holder first reads its ticket, and after a failed read
@@ -47,7 +49,7 @@ local lock = {}
 ---@field lease lease.Lease
 ---@field key string Key of the ticket.
 ---@field token integer Log index of the ticket.
----@field hold lease.Hold? What runs under the lock, unless lock.with() has taken it.
+---@field hold lease.Hold? The tasks and programs under the lock. Nil if lock.with() has taken it.
 local Lock = {}
 Lock.__index = Lock
 Lock.__name = "holder"
@@ -157,7 +159,8 @@ local function check_deadlock(name, line)
     return
   end
   local work = other.lease.work
-  if work and core.is_awaited_by(work) or other.hold and other.hold:awaits_current_task() then
+  local is_awaited_by_work = work and core.is_awaited_by(work)
+  if is_awaited_by_work or (other.hold and other.hold:awaits_current_task()) then
     local text = "cannot acquire the lock %s at %s: the request at %s holds it, and waits for this one. "
       .. "Locks are not reentrant; pass the lock to the inner function instead"
     error(text:format(name, line, other.line), 0)
@@ -183,7 +186,8 @@ end
 -- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid locally for
 -- only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed.
 local function queue_ttl_ms(contender)
-  return math.max(60000, 7 * budget.outage_ms(contender.lease.stall_tolerance_ms))
+  local outage_ms = budget.outage_ms(contender.lease.stall_tolerance_ms)
+  return math.max(QUEUE_TTL_MIN_MS, QUEUE_TTL_OUTAGES * outage_ms)
 end
 
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
@@ -192,8 +196,8 @@ local function is_ticket(key, prefix)
 end
 
 -- Scans one page of keys. Returns { ticket, cursor, has_own_ticket }, or nil and an error. `ticket` is the
--- page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once the place of ours
--- is reached.
+-- page's last ticket before ours, if any. `cursor` leads to the next page, and is nil once the scan has
+-- reached the position of our ticket.
 local function scan_page(contender, prefix, limit, after)
   local page, err = raft.query(
     "kv",
@@ -333,8 +337,11 @@ local function monitor_ticket(contender)
     if record and not record.version then
       return contender.lease:finish(REVOKED)
     end
-    ticket.version = record and record.version or ticket.version
-    has_ended = contender.lease:wait_end(err and err.code ~= "timeout" and MONITOR_PAUSE_MS or 0)
+    if record then
+      ticket.version = record.version
+    end
+    local has_failed = err and err.code ~= "timeout"
+    has_ended = contender.lease:wait_end(has_failed and MONITOR_PAUSE_MS or 0)
   end
 end
 

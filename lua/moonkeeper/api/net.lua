@@ -65,8 +65,8 @@ local function split_address(address)
   return address:match "^([^:]+):(%d+)$"
 end
 
--- Accepts (host, port), ("host:port") and ("unix:/path"). Returns the host and the port, or the path and
--- UNIX_PORT. A bad address often comes from data, so it is returned as an error instead of being raised.
+-- Accepts (host, port), ("host:port") and ("unix:/path"). Returns { host, port }, which is the path and
+-- UNIX_PORT for a Unix socket. A bad address often comes from data, so its error is returned, not raised.
 local function parse_address(host, port)
   if type(host) ~= "string" then
     usage_error("address must be a string, got " .. type(host))
@@ -75,7 +75,7 @@ local function parse_address(host, port)
   if not port then
     local path = given:match "^unix:(/[^\0]*)$"
     if path then
-      return path, UNIX_PORT
+      return { host = path, port = UNIX_PORT }
     end
     host, port = split_address(given)
   end
@@ -84,7 +84,7 @@ local function parse_address(host, port)
     port = math.tointeger(port)
     local is_valid_port = port and port >= 1 and port <= PORT_MAX
     if is_host(host) and is_valid_port then
-      return host, port
+      return { host = host, port = port }
     end
   end
   return nil,
@@ -303,8 +303,8 @@ local function new_connection(socket, host, port)
     { host = host, lease = socket.lease, label = host, is_datagram = socket.is_datagram }
   if port ~= UNIX_PORT then
     local is_ipv6 = host:find ":"
-    local format = is_ipv6 and "[%s]:%d" or "%s:%d"
-    connection.label = format:format(host, port)
+    local template = is_ipv6 and "[%s]:%d" or "%s:%d"
+    connection.label = template:format(host, port)
   end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
   connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Mutex)
@@ -315,16 +315,15 @@ end
 -- Replaces the socket's connection. Returns true, or nil and an error. After a failure, the release of
 -- `mutex` aborts the new connection.
 local function connect(socket, host, port, tls)
-  host, port = parse_address(host, port)
-  if not host then
-    local err = port
-    return nil, err
+  local address, address_err = parse_address(host, port)
+  if not address then
+    return nil, address_err
   end
   if tls then
-    check_server_name(host, tls)
+    check_server_name(address.host, tls)
   end
   socket:close()
-  local connection = new_connection(socket, host, port)
+  local connection = new_connection(socket, address.host, address.port)
   local until_ms = core.now_ms() + socket.timeout_ms
   socket.connection = connection
   local mutex <close> = take_mutex(connection.sending, ABORT_IF_UNFINISHED)
@@ -335,8 +334,8 @@ local function connect(socket, host, port, tls)
   local connected, err = core.socket_connect(
     connection,
     socket.owner,
-    host,
-    port,
+    address.host,
+    address.port,
     socket.is_datagram,
     until_ms,
     get_lease_end_ms(connection)
@@ -585,7 +584,7 @@ end
 local function new_socket(class, opts)
   local max_bytes = opts.max_bytes or MAX_BYTES
   if math.type(max_bytes) ~= "integer" or max_bytes < 1 or max_bytes > MAX_BYTES_LIMIT then
-    usage_error "max_bytes must be an integer between 1 and 16 MiB"
+    usage_error(("max_bytes must be an integer between 1 and %d MiB"):format(MAX_BYTES_LIMIT >> 20))
   end
   return setmetatable({
     owner = core.current(),

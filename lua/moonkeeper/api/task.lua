@@ -1,8 +1,8 @@
 -- mk.task: structured concurrency, events and channels.
 --
 -- The scheduler is in src/script/tasks, whose ending.h states how every task ends. This module adds blocks
--- (scope, with_timeout and map), which run a function in a task of its own and wait for it, and the means by
--- which tasks wait for others.
+-- (scope, with_timeout and map), which run a function in a separate task and wait for it. It also implements
+-- events and channels.
 --
 -- A *canceled* task receives an error and *unwinds*: it runs its deferred functions. A task that exceeds its
 -- CPU budget or its time to unwind is *killed*, and skips them. meta/core.lua describes the scheduler's
@@ -13,6 +13,13 @@ local holds = require "moonkeeper.api.lease.holds"
 local Retry = require "moonkeeper.util.retry_request"
 
 local NO_TIMEOUT <const> = nil
+
+-- The ranks of the errors that the calls of a map return. The map returns an error of the lowest rank.
+local RANK_FAILURE <const> = 1
+local RANK_LOST_UPDATE <const> = 2
+local RANK_POSSIBLE_SUCCESS <const> = 3
+
+local check_timeout = core.until_ms -- raises an error unless its argument is a duration or nil
 
 local task = {
   spawn = core.spawn_work,
@@ -70,7 +77,7 @@ function task.scope(fn, ...)
 end
 
 -- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
--- only if it has returned. Its task may then still be waiting for what fn has left behind.
+-- only if it has returned. Its task may then still be waiting for the tasks and programs of fn.
 local TimedCall = {
   __close = function(timed)
     timed.finished = true
@@ -84,7 +91,7 @@ function task.with_timeout(ms, fn, ...)
   if type(ms) ~= "number" then
     error("duration in ms must be a number, got " .. type(ms), 2)
   end
-  core.until_ms(ms) -- Validates ms before fn starts.
+  check_timeout(ms) -- The join would reject it only after fn has started.
   local timed = setmetatable({}, TimedCall)
   local child = core.spawn_as("timeout", function(...)
     local _ <close> = timed
@@ -126,13 +133,14 @@ end
 
 -- A callback that returns `conflict` or `exists` may have succeeded, so those codes must not hide a failure.
 local function rank_error(err)
-  if not pcall(core.check_results, nil, err) then
-    return 1
+  local is_failure = not pcall(core.check_results, nil, err)
+  if is_failure then
+    return RANK_FAILURE
   end
-  return conflicts.is_lost_update(err) and 2 or 3
+  return conflicts.is_lost_update(err) and RANK_LOST_UPDATE or RANK_POSSIBLE_SUCCESS
 end
 
--- Returns the error with the lowest rank, and among those, that of the earliest item.
+-- Returns the error with the lowest rank. The earliest item wins a tie.
 local function select_error(errors, count)
   local selected, selected_rank = nil, math.huge
   for index = 1, count do
@@ -234,7 +242,7 @@ end
 
 -- Returns true if the task was woken or did not need to wait, and false on timeout.
 local function wait_in(ring, ms, must_wait, subject)
-  core.until_ms(ms) -- Validates ms.
+  check_timeout(ms)
   local waiter = { task = core.current(), ticket = core.ticket() }
   if not core.call_atomic(link, ring, waiter, must_wait, subject) then
     return true
@@ -269,8 +277,9 @@ Event.__name = "event"
 
 function Event:set()
   self.is_set = true
-  while wake_one(self.waiters) do
-  end
+  repeat
+    local has_woken = wake_one(self.waiters)
+  until not has_woken
 end
 
 function Event:clear()

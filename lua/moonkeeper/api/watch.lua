@@ -1,10 +1,9 @@
 -- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- All watches in a script share one *follower* task, which is unrelated to the Raft role.
--- That task fetches the changes under the watched prefixes
--- from the node, matches the changed keys in C, and queues the changes without decoding them. Only the task
--- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
--- failed watch is closed and reports the error to its reader.
+-- All watches in a script share one *follower* task, which is unrelated to the Raft role. That task fetches
+-- the changes under the watched prefixes from the node, matches the changed keys in C, and queues the changes
+-- without decoding them. Only the task that reads a watch decodes values, so an oversized value affects only
+-- the watches that cover its key. A failed watch is closed and reports the error to its reader.
 --
 -- The *reader* is the task that calls Watch:next(). The *history* is the node's bounded buffer of recent
 -- changes. A *listing* reads the existing keys in pages, and delivers them as "set" events followed by one
@@ -54,6 +53,7 @@ local WAIT_MS = 60000
 local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
 
+--- `failure` and `idle_from` are false instead of nil, so that fail_all() can set them without allocating.
 ---@class watch.State
 ---@field prefix string
 ---@field owner userdata? Task whose end closes the watch.
@@ -310,6 +310,26 @@ local function mark_gap(watch, index)
   watch.gap_index = index
 end
 
+-- Converts the results of core.changes() to { batch, next_index, compacted }, or nil and an error.
+local function to_reply(batch, ...)
+  if not batch then
+    local err = ...
+    return nil, err
+  end
+  local next_index, compacted = ...
+  return { batch = batch, next_index = next_index, compacted = compacted }
+end
+
+-- Requests the batch that starts at the log entry `from`, of which the reader has received `skip` changes.
+local function request_batch(watch, from, skip)
+  if skip > 0 then
+    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
+    -- entry is therefore read without first_key and end_key.
+    return to_reply(core.changes(watch.prefix, from, NO_WAIT, ANY_KEY, ANY_KEY, from))
+  end
+  return to_reply(read_changes(watch, from, NO_LAST_INDEX, catch_up.get_batch_bytes()))
+end
+
 -- Reads the next batch from the history. Returns false if the request has failed.
 local function read_history(watch)
   local position = watch.history_index
@@ -320,20 +340,12 @@ local function read_history(watch)
     from = watch.pages[1].index + 1
     skip = 0
   end
-  local batch, next_or_err, compacted
-  if skip > 0 then
-    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
-    -- entry is therefore read without first_key and end_key.
-    batch, next_or_err, compacted =
-      core.changes(watch.prefix, from, NO_WAIT, ANY_KEY, ANY_KEY, from)
-  else
-    batch, next_or_err, compacted =
-      read_changes(watch, from, NO_LAST_INDEX, catch_up.get_batch_bytes())
-  end
-  if not batch then
-    fail_if_permanent(watch, next_or_err)
+  local reply, err = request_batch(watch, from, skip)
+  if not reply then
+    fail_if_permanent(watch, err)
     return false
   end
+  local batch = reply.batch
   for _ = 1, skip do
     core.reset_budget()
     batch:next()
@@ -342,11 +354,11 @@ local function read_history(watch)
   local is_obsolete = watch.history or watch.history_index ~= position
   if is_obsolete then
     batch:close()
-  elseif compacted then
+  elseif reply.compacted then
     batch:close()
     core.call_atomic(mark_gap, watch, from - 1)
   else
-    core.call_atomic(catch_up.open_batch, watch, batch, next_or_err)
+    core.call_atomic(catch_up.open_batch, watch, batch, reply.next_index)
   end
   return true
 end
@@ -454,8 +466,8 @@ end
 
 -- Returns true if no further event will be delivered for the log entry at `index`.
 function Watch:is_entry_complete(index)
-  -- The entry's remaining changes are in the history batch or the queue. Those that the listing reflects
-  -- will not be delivered, so they do not count.
+  -- The entry's remaining changes are in the history batch or the queue. A change that the listing reflects
+  -- will not be delivered, so it does not count.
   while self.history and self.history.index == index do
     if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
       return false
@@ -699,6 +711,11 @@ end
 
 Watch.__close = Watch.close
 
+-- Raises an error if the caller cannot yield. Only a task that can yield is given a ticket for a wait.
+local function check_can_wait()
+  core.ticket()
+end
+
 local function check_args(prefix, opts)
   if type(prefix) ~= "string" then
     error("prefix must be a string, got " .. type(prefix), 3)
@@ -715,7 +732,7 @@ end
 local function open_watch(prefix, opts)
   opts = opts or {}
   check_args(prefix, opts)
-  core.ticket() -- Raises an error if the caller cannot yield.
+  check_can_wait()
   local generation, err
   if core.runs_as_user() then
     generation, err = authorize(prefix)

@@ -124,7 +124,10 @@ end
 
 -- Returns the `output_error`, which then no longer fails the starter.
 local function receive_output_error(p)
-  local list = p.output_error and unreceived[p.starter] or {}
+  if not p.output_error then
+    return nil
+  end
+  local list = unreceived[p.starter] or {}
   for i, other in ipairs(list) do
     if other == p then
       table.remove(list, i)
@@ -164,16 +167,23 @@ end
 
 --- Returns true if a function has yet to receive some of the output.
 function process.has_pending_calls(p)
+  if not p.on_output and not p.sink then
+    return false
+  end
   for _, drained in pairs(p.drained) do
-    if (p.on_output or p.sink) and not drained.is_set then
+    if not drained.is_set then
       return true
     end
   end
   return false
 end
 
+--- Cancels the readers that call on_output. The rest of the output is still read, without that function.
 function process.cancel_on_output(p, reason)
-  for _, reader in ipairs(p.on_output and p.readers or {}) do
+  if not p.on_output then
+    return
+  end
+  for _, reader in ipairs(p.readers) do
     reader:cancel(reason)
   end
 end
@@ -184,14 +194,14 @@ local function is_on_output_late(p, since_ms)
   return p.on_output and not process.wait_for_output(p, left_ms)
 end
 
--- A script can also stop a program with Process:kill.
+-- Returns true if the program has received the stop signal, or was ended by a signal, as with Process:kill.
 local function was_stopped(p)
-  return p.stopping_ms or p.status and p.status.signal
+  return p.stopping_ms or (p.status and p.status.signal)
 end
 
 -- Waits for the rest of the output of a process that has exited. If the process had to be stopped, its
 -- starter may no longer serve on_output, which therefore has a time limit.
-local function finish_output(p, since_ms)
+local function await_last_output(p, since_ms)
   if was_stopped(p) and is_on_output_late(p, since_ms) then
     local cause = "on_output has not finished within a minute after its program was stopped"
     core.mark_error_harmless(cause, PARTIAL_TEXT)
@@ -205,7 +215,7 @@ end
 --- no time limit, `status` warns instead.
 function process.finish_output(p, since_ms)
   if was_stopped(p) or not is_on_output_late(p, since_ms) then
-    return finish_output(p, since_ms)
+    return await_last_output(p, since_ms)
   end
   local line = core.locate(p.on_output)
   local key = "on_output:" .. line
@@ -255,8 +265,9 @@ function Process:kill(signal)
   core.process_signal(self.handle, signal or "KILL")
 end
 
--- A script may wait with a time limit only to do something else in between. The wait has been in vain only
--- if the program then has to be stopped. So has the time that the program takes to stop.
+-- Charges a wait that has timed out, and the time that the program has taken to stop, to the starter's
+-- timeouts. Called only for a program that is stopped, because a script may also use a time limit merely to
+-- do something else between its waits.
 local function note_timeout(p)
   if p.timed_out_ms and p.starter then
     local stop_ms = p.stopping_ms and core.now_ms() - p.stopping_ms or 0
@@ -358,7 +369,7 @@ end
 -- read, unless on_output is the caller.
 function Process:tail()
   if self.exited.is_set and not is_within_on_output(self) then
-    finish_output(self, core.now_ms())
+    await_last_output(self, core.now_ms())
   end
   local total_bytes = self.offset.stdout + self.offset.stderr
   if not self.recent or #self.recent == total_bytes then
@@ -636,7 +647,7 @@ function process.await_result(p, opts)
   end
   result.timed_out = not wait_for_exit(p, opts.timeout_ms) or not p.status
   local status = p:stop()
-  finish_output(p, core.now_ms())
+  await_last_output(p, core.now_ms())
   local output_error = receive_output_error(p) or p.interruption
   if p.stop_error or output_error then
     error(p.stop_error or output_error, 0)

@@ -1,7 +1,7 @@
 -- mk.kv.follow: mirrors the keys under a prefix, hiding gaps and failures of the underlying watch.
 --
 -- Each new watch, and each gap, starts with a listing of all keys. The script's function is called only for
--- the differences between that listing and what it has already received. A failed call is repeated until it
+-- the differences between that listing and the keys that it has received. A failed call is repeated until it
 -- succeeds or its key changes again.
 local callback = require "moonkeeper.util.callback"
 local core = require "moonkeeper.core"

@@ -205,8 +205,12 @@ function Consumer:call_handler(items, is_partial)
     core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
     error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
   end
+  if result or not err then
+    return result
+  end
   -- Only the errors of repeated writes remain. Such an error may have ended the handler's loop early.
-  if result or not err or #items == 1 or core.map_errors()[changes] == err then
+  local has_handled_all = #items == 1 or core.map_errors()[changes] == err
+  if has_handled_all then
     return result
   end
   return SPLIT
@@ -217,7 +221,7 @@ function Consumer:find_batch_limit()
   return is_split and 1 or self.settings.batch
 end
 
--- Calls the handler in a task of its own. Returns true and the result of call_handler(), or false, the error
+-- Calls the handler in a separate task. Returns true and the result of call_handler(), or false, the error
 -- and its public text. `is_partial` is true for a single change after which its transaction continues.
 function Consumer:supervise_call(items, is_partial)
   return supervise("subscription " .. self.name, self.call_handler, self, items, is_partial)

@@ -1,12 +1,11 @@
 -- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
 -- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
--- monitors the supervisors. A tenure of leader-only work can stand in for a lease; see leader_tenure.lua.
+-- monitors the supervisors. A tenure of leader-only work can replace the lease; see leader_tenure.lua.
 --
 -- A lease is released early only if all of its commands have succeeded. Otherwise, it must expire.
 --
 -- A command is armed once its supervisor has started, due once the work has ended, and finished once
--- its last supervisor has exited. process_signal(handle, "KILL") does not kill a supervisor, but
--- tells it to run the command now. A negative exit status is the signal that did kill a supervisor.
+-- its last supervisor has exited. A negative exit status is the signal that has killed a supervisor.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -18,7 +17,7 @@ local task = require "moonkeeper.api.task"
 ---@class cleanup.Command
 ---@field timeout_ms integer Time limit of one attempt.
 ---@field position integer Number of commands that were registered before it. They run after it.
----@field lead_ms integer Time before the expiry at which it must start, to leave time for those.
+---@field lead_ms integer Time before the expiry at which it must start, to leave time for those commands.
 ---@field description string Text that identifies it in its health problem.
 ---@field holds lease.Hold[]? The acquired locks that enclose its lease.
 ---@field handle any Its current supervisor.
@@ -26,7 +25,7 @@ local task = require "moonkeeper.api.task"
 ---@field start_error any Why the first supervisor could not start.
 ---@field is_due boolean?
 ---@field is_reported boolean? True once a failure has been reported.
----@field failed boolean?
+---@field has_failed boolean? True if it has finished without a confirmed success.
 ---@field registered mk.Event Set once it is armed or has a `start_error`.
 ---@field finished mk.Event
 
@@ -37,6 +36,8 @@ local task = require "moonkeeper.api.task"
 ---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
 ---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
 ---@field queue_name string? Set if the runs of that queue share the lease.
+
+local STATUS_UNKNOWN = 1 -- A supervisor whose exit status cannot be read counts as failed.
 
 local cleanup = {}
 
@@ -66,6 +67,11 @@ end
 
 local function clear_failure(command)
   core.forget_cleanup_failure(command.description)
+end
+
+-- Tells the supervisor to run its command now. This signal does not kill a supervisor.
+local function trigger(command)
+  core.process_signal(command.handle, "KILL")
 end
 
 local function start_supervisor(lease, command)
@@ -99,7 +105,7 @@ local function start_supervisor(lease, command)
   command.handle = handle
   lease:update_deadlines()
   if command.is_due then
-    core.process_signal(handle, "KILL")
+    trigger(command)
   end
 end
 
@@ -151,7 +157,7 @@ local function wait_for_supervisor(command)
   while true do
     local lines = retry_while_busy(core.process_read, command.handle, "stdout", offset)
     if not lines then
-      return retry_while_busy(core.process_wait, command.handle) or 1
+      return retry_while_busy(core.process_wait, command.handle) or STATUS_UNKNOWN
     end
     offset = offset + #lines
     report_failure(command, move_output_to_log(command, lines:match "[^\n]*"))
@@ -178,7 +184,7 @@ local function record_result(command, status)
   elseif not command.is_reported then
     report_failure(command, "its supervisor gave no reason")
   end
-  command.failed = status ~= 0 or command.unconfirmed ~= nil
+  command.has_failed = status ~= 0 or command.unconfirmed ~= nil
 end
 
 -- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
@@ -188,7 +194,7 @@ local function wait_for_release(lease, command)
   while outermost.outer do
     outermost = outermost.outer
   end
-  if not command.failed and not outermost.proof_keeper then
+  if not command.has_failed and not outermost.proof_keeper then
     outermost.proof_keeper = command
     outermost.released:wait()
   else
@@ -347,10 +353,10 @@ function cleanup.run_all(lease)
     local command = lease.cleanups[i]
     command.is_due = true
     if command.handle then
-      core.process_signal(command.handle, "KILL")
+      trigger(command)
     end
     command.finished:wait()
-    succeeded = succeeded and not command.failed
+    succeeded = succeeded and not command.has_failed
   end
   return succeeded
 end

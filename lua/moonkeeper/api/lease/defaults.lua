@@ -60,7 +60,7 @@ end
 ---@field renew_ms integer
 ---@field grace_ms integer
 ---@field cleanup_ms integer Sum of the timeouts of the cleanup commands.
----@field tolerance_ms integer? The stall_tolerance_ms of the work. Default: that of the node.
+---@field tolerance_ms integer? The stall_tolerance_ms of the work. Default: the node's setting.
 ---@field outage_ms integer? Time to survive without a renewal. By default, it follows from the tolerance.
 
 --- Returns the terms of a lease with the given needs.

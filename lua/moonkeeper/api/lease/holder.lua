@@ -24,7 +24,7 @@ local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descend
 ---@field scope integer? Process scope, which identifies the processes of the work.
 ---@field outer lease.Lease? Lease whose work encloses this lease's work.
 ---@field inner table<integer, lease.Lease> Leases whose `outer` is this one, by ID.
----@field stop_error mk.Error? Why the work was told to stop. The code is "fenced" after a loss.
+---@field stop_error mk.Error? Why the work must stop. The code is "fenced" after a loss.
 ---@field results table? Packed results of the protected call of the function.
 ---@field is_work_finished boolean?
 ---@field has_returned_in_time boolean? True if the function has returned before any stop.
@@ -94,7 +94,7 @@ local function wait_for_grace(lease)
   return wait(0)
 end
 
--- Cancels the work when it is told to stop, or when only the grace period is left of the lease.
+-- Cancels the work after holder.stop(), or when only the grace period is left of the lease.
 -- Kills the work if it outlasts that period.
 local function guard(lease)
   local is_due = wait_while_valid(lease, function()
@@ -128,6 +128,16 @@ local function wait_for_survivors(lease)
   return not core.process_is_dying_in(lease.scope)
 end
 
+-- Waits until the leases that the work has taken are released. Each wait can change `lease.inner`.
+local function wait_for_inner_leases(lease)
+  local _, inner = next(lease.inner)
+  while inner do
+    core.wait_task(inner.releaser)
+    lease.inner[inner.id] = nil
+    _, inner = next(lease.inner)
+  end
+end
+
 -- Runs as `lease.releaser`. The order is: the work, the inner leases, the cleanup, the revocation.
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
@@ -136,12 +146,7 @@ local function release(lease)
   lease.is_work_finished = true
   lease.changed:set()
   stop_if_expired(lease)
-  local _, inner = next(lease.inner)
-  while inner do
-    core.wait_task(inner.releaser)
-    lease.inner[inner.id] = nil
-    _, inner = next(lease.inner)
-  end
+  wait_for_inner_leases(lease)
   lease:finish()
   local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
   local is_clean = cleanup.run_all(lease) and wait_for_survivors(lease)
@@ -215,20 +220,45 @@ function holder.claim(lease, key, propose)
   return claim
 end
 
+-- Returns the error that keeps work from starting under the lease, or nil. A lease that is requested after
+-- the app has begun to stop, for example by a shutdown hook, can still be used.
+local function find_start_error(lease)
+  if app_stop and lease.granted_ms < app_stop.at_ms then
+    return app_stop.err
+  end
+  if lease:remaining_ms() <= budget.grace_ms(lease, 0) then
+    return lost_error(lease)
+  end
+  return nil
+end
+
+-- Returns the results of holder.run() for finished work, or raises its error. `work_error` is the error of
+-- the work's task, if that task has failed.
+local function get_outcome(lease, work_error)
+  local results = lease.results
+  if not core.failed(lease.work) then
+    return table.unpack(results, 2, results.n)
+  end
+  if core.outcome(lease.work) == "child_failed" then
+    error(work_error, 0)
+  end
+  local has_raised = results and not results[1]
+  if has_raised then
+    error(results[2], 0)
+  end
+  if lease.stop_error then
+    return nil, lease.stop_error
+  end
+  error(work_error, 0)
+end
+
 -- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
 -- Propagates errors raised by fn and uncaught errors of the tasks that it started.
 function holder.run(lease, fn, ...)
   if lease.work then
     error("cannot run a second function under the same lease", 2)
   end
-  -- A lease that is requested after the app has begun to stop, for example by a shutdown hook, can
-  -- still be used.
-  local err
-  if app_stop and lease.granted_ms < app_stop.at_ms then
-    err = app_stop.err
-  elseif lease:remaining_ms() <= budget.grace_ms(lease, 0) then
-    err = lost_error(lease)
-  end
+  local err = find_start_error(lease)
   if err then
     lease:__close()
     core.check()
@@ -243,19 +273,7 @@ function holder.run(lease, fn, ...)
     holds.pass(lease.work, core.current(), fn, table.unpack(results, 2, results.n))
   end
   core.wait_task(lease.releaser)
-  if not core.failed(lease.work) then
-    return table.unpack(results, 2, results.n)
-  end
-  if core.outcome(lease.work) == "child_failed" then
-    error(work_error, 0)
-  end
-  if results and not results[1] then
-    error(results[2], 0)
-  end
-  if lease.stop_error then
-    return nil, lease.stop_error
-  end
-  error(work_error, 0)
+  return get_outcome(lease, work_error)
 end
 
 function holder.is_app_stopping()

@@ -3,7 +3,7 @@
 -- Such a lock has no function that delimits its work, so its *hold* lists the tasks that it covers:
 --
 --   owner   The task has acquired the lock, has received it, or is a timer that was created under it.
---   heir    A covered task has spawned it, or it calls on_output for such a task. Other daemons are no heirs.
+--   heir    A covered task has spawned it, or it calls on_output for such a task. Other daemons are excluded.
 --
 -- The programs of these tasks are bound to the lock's lease, which is renewed while any of the tasks or
 -- programs runs. A hold has these states:
@@ -30,7 +30,7 @@ local observer = {} -- see core.observe_task()
 ---@field lock lock.Lock
 ---@field lease lease.Lease
 ---@field roles table<mk.Task, "owner"|"heir"> The covered tasks.
----@field timer_tasks table<mk.Task, true> Those that are timers or their descendants.
+---@field timer_tasks table<mk.Task, true> The covered tasks that are timers or their descendants.
 ---@field blocks_timer boolean? True if one of these has requested the lock again.
 ---@field was_sent boolean? True if the lock has been sent through a channel.
 ---@field process_ids integer[] The programs, including those that are still starting.

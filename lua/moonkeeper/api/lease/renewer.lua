@@ -1,6 +1,6 @@
 -- Renews a set of leases with as few log entries as possible.
 --
--- Renewing early is always safe. When one lease is due, every lease that has waited for half of its own
+-- Renewing early is always safe. When one lease is due, every lease that has waited for half of its
 -- interval is therefore renewed by the same command. Each local deadline counts from the time at which that
 -- command was sent.
 --
