@@ -45,6 +45,8 @@ local task = require "moonkeeper.api.task"
 local trial = require "moonkeeper.singleton.trial"
 local work_registry = require "moonkeeper.work.registry"
 
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+
 -- Defaults of the options with the same names.
 local INTERVAL_MS = 1000
 local RISE = 2
@@ -393,6 +395,7 @@ Singleton.has_fallback = candidate.has_fallback
 -- the node is pausing, comes last because of a failure, may fill a vacancy, and has yet to resume work for
 -- which it has kept the singleton. `check_failure` is set if the node is unhealthy after a failed check.
 function Singleton:state()
+  local has_failed_check = self.has_passed == false and not self.healthy
   return {
     key = keys.path(self.name, "holder"),
     holder = keys.get(self.name, "holder"),
@@ -400,7 +403,7 @@ function Singleton:state()
     is_backing_off = self.backoff_reason ~= nil,
     is_avoided = failures.penalty(self, core.info().id) > 0,
     is_eligible = candidate.is_eligible(self),
-    check_failure = self.has_passed == false and not self.healthy and self.check_failure or nil,
+    check_failure = has_failed_check and self.check_failure or nil,
     is_kept = self.is_resuming or reservation.is_kept(self.name),
   }
 end
@@ -638,7 +641,7 @@ return function(name, fn, opts)
   self.leave_registry = register_work(self)
   core.declare_work { singleton = name }
   self.task = core.spawn_daemon(run_candidate, self)
-  core.set_urgent(self.task, true)
+  core.set_urgent(self.task, URGENT)
   by_name[name] = self
   on_state()
   return self

@@ -215,6 +215,21 @@ local function must_decline(self)
   return self.has_passed == false and not self.healthy
 end
 
+-- Returns the best successor or, if no node is ready, any node that the placement permits, or nil.
+local function find_permitted_node(self)
+  -- The maximal log index admits a node no matter when the work has failed there.
+  local successor = rivals.find_successor(self, math.maxinteger)
+  if successor then
+    return successor
+  end
+  for _, node in ipairs(rivals.list(self)) do
+    if nodes.allows(self, node) then
+      return node
+    end
+  end
+  return nil
+end
+
 -- Gives up this node's reservation. If a new version has excluded this node, the reservation is passed to a
 -- node that the version permits. Otherwise, a node that still runs the old version could take the singleton,
 -- which would then have to move again.
@@ -222,13 +237,7 @@ local function decline(self)
   if nodes.allows(self) then
     return reservation.remove(self.name)
   end
-  -- The maximal log index admits a node no matter when the work has failed there.
-  local permitted = rivals.find_successor(self, math.maxinteger)
-  for _, node in ipairs(rivals.list(self)) do
-    if not permitted and nodes.allows(self, node) then
-      permitted = node
-    end
-  end
+  local permitted = find_permitted_node(self)
   if permitted then
     reservation.make(self.name, permitted)
   else

@@ -26,15 +26,19 @@ local summarize = require "moonkeeper.util.summarize"
 ---@field timeouts_ms integer? The part of that time in calls that timed out.
 ---@field stable_ms integer? Time for which the next attempt must last. Set if this one was futile.
 
+--- A change of this node's record that the view does not contain yet.
+---@class failures.Change
+---@field record singleton.Failure? The new record, or nil for a deletion.
+
 --- The fields of a singleton that this module maintains.
 ---@class failures.Fields
----@field unsaved_failure singleton.Failure|false|nil This node's record until the view contains it.
---- False stands for a pending deletion.
+---@field unsaved_change failures.Change?
 ---@field own_failure singleton.Failure? This node's last record, even if it has been deleted.
 
 local WRITE_MS = 1000
 local OWN_STABLE_MAX_MS = 2 * stability.LONG_MS -- limit on the `stable_ms` of an old local failure
 local AVOID_MS = 600000 -- how long a node comes last for a vacancy
+local DELETION = {} ---@type failures.Change
 
 local failures = { RECENT_MS = 60000 } -- duration of the warning and of an increased backoff
 
@@ -42,11 +46,12 @@ local me = core.info().id
 
 --- Returns the failure of a node and its version, or nil.
 function failures.get(self, node)
-  if node == me and self.unsaved_failure == false then
-    return nil
-  end
-  if node == me and self.unsaved_failure then
-    return self.unsaved_failure, math.maxinteger -- newer than any committed record
+  local change = self.unsaved_change
+  if node == me and change then
+    if change == DELETION then
+      return nil
+    end
+    return change.record, math.maxinteger -- newer than any committed record
   end
   local record, version = keys.get(self.name, "failed=" .. node)
   if type(record) == "table" and version > self.reset_version then
@@ -134,12 +139,12 @@ end
 
 --- Makes one attempt to commit a pending change of this node's record.
 function failures.save(self)
-  local record = self.unsaved_failure
+  local change = self.unsaved_change
   local key = keys.path(self.name, "failed=" .. me)
-  if record then
-    kv.set(key, record, { reserve = true, timeout_ms = WRITE_MS })
-  elseif record == false then
+  if change == DELETION then
     kv.delete(key, { timeout_ms = WRITE_MS })
+  elseif change then
+    kv.set(key, change.record, { reserve = true, timeout_ms = WRITE_MS })
   end
 end
 
@@ -164,7 +169,7 @@ function failures.add(self, held, reason)
     previous = own
   end
   record.stable_ms = stability.required_ms(record, stored.count(previous.worked_ms))
-  self.unsaved_failure = record
+  self.unsaved_change = { record = record }
   self.own_failure = record
   failures.save(self)
   return record
@@ -173,19 +178,20 @@ end
 --- Forgets this node's failure. The change is committed by a later call of save().
 function failures.clear(self)
   if failures.get(self, me) then
-    self.unsaved_failure = false
+    self.unsaved_change = DELETION
   end
 end
 
 --- Drops the pending change once the view contains it.
 function failures.update(self)
-  local saved = stored.table((keys.get(self.name, "failed=" .. me)))
-  local expected_token -- stays nil for a pending deletion
-  if self.unsaved_failure then
-    expected_token = self.unsaved_failure.token
+  local change = self.unsaved_change
+  if not change then
+    return
   end
+  local saved = stored.table((keys.get(self.name, "failed=" .. me)))
+  local expected_token = change.record and change.record.token
   if saved.token == expected_token then
-    self.unsaved_failure = nil
+    self.unsaved_change = nil
   end
 end
 

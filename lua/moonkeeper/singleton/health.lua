@@ -18,6 +18,16 @@ local task = require "moonkeeper.api.task"
 ---@field is_preparing boolean? True during the first call of the option `prepare`.
 ---@field may_stay function? Returns true if the holder remains healthy although `fall` has been reached.
 
+--- The outcome of health.call().
+---@class singleton.CallOutcome
+---@field state "returned"|"failed"|"timed_out"
+---@field result any First result of a function that has returned.
+---@field second_result any
+---@field err any Error of a function that has failed.
+---@field text string? Public text of that error, unless a child task has raised it.
+
+local KILL_NOW <const> = 0 -- An expiry in the past kills a task and its descendants.
+
 local health = {}
 
 -- Returns the time on a clock that stops while a long computation keeps the callback from running.
@@ -25,34 +35,44 @@ local function unblocked_time_ms()
   return core.now_ms() - core.blocked_ms()
 end
 
---- Calls a function of the script with a time limit. Returns one of:
----
----   true, result, second_result   if it has returned
----   false, err, text              if it has failed; `text` describes `err`, unless a child task raised it
----   nothing                       if it has timed out, in which case it is killed
+-- Waits for a task for up to limit_ms of unblocked time. Returns the results of the join as a list.
+local function join_unblocked(call, limit_ms)
+  local until_ms = unblocked_time_ms() + limit_ms
+  local results
+  repeat
+    results = { call:join(math.max(0, until_ms - unblocked_time_ms())) }
+  until call:is_done() or unblocked_time_ms() >= until_ms
+  return results
+end
+
+--- Calls a function of the script, and kills it if it exceeds the time limit.
+---@return singleton.CallOutcome
 function health.call(where, fn, limit_ms)
   local text, trace
-  local call = core.spawn(pcall, task.scope, function()
-    -- callback.try() is like pcall(), but an error is followed by its text.
-    local ok, result_or_err, second_result_or_text, traceback = callback.try(fn)
+  -- Receives the results of callback.try(). Raising the error again stops the tasks that fn has started.
+  local function raise_if_failed(ok, ...)
     if ok then
-      return result_or_err, second_result_or_text
+      return ...
     end
-    text, trace = second_result_or_text, traceback
-    error(result_or_err, 0)
-  end)
-  local returned, result_or_err, second_result
-  local until_ms = unblocked_time_ms() + limit_ms
-  repeat
-    returned, result_or_err, second_result = call:join(math.max(0, until_ms - unblocked_time_ms()))
-  until call:is_done() or unblocked_time_ms() >= until_ms
-  if call:is_done() then
-    if not returned then
-      core.observe_failure(where, result_or_err, trace)
-    end
-    return returned or false, result_or_err, text or second_result
+    local err
+    err, text, trace = ...
+    error(err, 0)
   end
-  core.set_expiry(call, 0) -- An expiry in the past kills the task.
+  local call = core.spawn(pcall, task.scope, function()
+    return raise_if_failed(callback.try(fn))
+  end)
+  local results = join_unblocked(call, limit_ms)
+  if not call:is_done() then
+    core.set_expiry(call, KILL_NOW)
+    return { state = "timed_out" }
+  end
+  local has_returned = results[1]
+  if has_returned then
+    return { state = "returned", result = results[2], second_result = results[3] }
+  end
+  local err = results[2]
+  core.observe_failure(where, err, trace)
+  return { state = "failed", err = err, text = text }
 end
 
 local function describe_error(where, err, text)
@@ -62,19 +82,21 @@ end
 
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
-  -- A check passes by returning a true value. Otherwise, its second result may give the reason.
-  local returned, verdict_or_err, reason = health.call("check", self.check, self.interval_ms)
-  if returned == nil then
+  local outcome = health.call("check", self.check, self.interval_ms)
+  if outcome.state == "timed_out" then
     return "the health check timed out"
   end
-  if not returned then
-    return "the health check raised an error: " .. describe_error("check", verdict_or_err, reason)
+  if outcome.state == "failed" then
+    return "the health check raised an error: "
+      .. describe_error("check", outcome.err, outcome.text)
   end
-  if not verdict_or_err then
-    return core.mask_secrets(error_text(reason or "the health check failed"))
+  -- A check passes by returning a true value. Otherwise, its second result may give the reason.
+  if not outcome.result then
+    return core.mask_secrets(error_text(outcome.second_result or "the health check failed"))
   end
 end
 
+--- Sets whether this node is healthy, and logs the change.
 function health.set(self, healthy)
   self.healthy = healthy
   self.was_healthy = self.was_healthy or healthy

@@ -9,6 +9,8 @@ local core = require "moonkeeper.core"
 local follow = require "moonkeeper.api.kv.follow"
 local names = require "moonkeeper.util.names"
 
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
+
 local PREFIX = "lock/singleton/"
 
 local keys = {
@@ -100,7 +102,7 @@ function keys.watch(on_change)
       on_change(name)
     end
   end)
-  core.set_urgent(follower, true)
+  core.set_urgent(follower, URGENT)
 end
 
 return keys

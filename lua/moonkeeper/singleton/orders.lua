@@ -7,7 +7,7 @@ local task = require "moonkeeper.api.task"
 
 local RETRY_MS = 200
 local NONE = { version = 0 }
--- Where release 0.4 has stored its orders, and the prefix that makes their names those of singletons.
+-- Where release 0.4 has stored its orders, and the prefix that turns their names into singleton names.
 local OLD_KINDS = {
   { kind = "worker", name_prefix = "" },
   { kind = "service", name_prefix = "service/" },

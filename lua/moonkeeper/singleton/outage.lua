@@ -504,7 +504,7 @@ end
 --- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
 function outages.is_unsettled(self)
   return self.outage ~= nil
-    or self.unsaved_failure ~= nil -- This node's failure record has yet to be written.
+    or self.unsaved_change ~= nil -- This node's failure record has yet to be written.
     or failures.penalty(self, me) > 0 -- The work has recently failed here.
     or find_unfit_reason(self) ~= self.reported_reason
 end
@@ -528,7 +528,7 @@ function outages.monitor(self, find_obstacle, on_change)
   end
   while self.unsettled:wait() do
     local outage = self.outage
-    local unsaved = self.unsaved_failure
+    local unsaved = self.unsaved_change
     set_problem(outage_key, outage and review(self, outage, find_obstacle))
     set_problem(failure_key, describe_failure(self))
     set_problem(health_key, review_health(self))
@@ -541,7 +541,7 @@ function outages.monitor(self, find_obstacle, on_change)
     end
     task.sleep(POLL_MS)
     -- A change of this node's failure record that has been pending since the last poll is written now.
-    if self.unsaved_failure == unsaved then
+    if self.unsaved_change == unsaved then
       failures.save(self)
     end
   end

@@ -1,6 +1,6 @@
 -- A holder that stops on purpose can name its successor: itself if its app is restarting, or the target of
 -- `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and the other nodes do
--- not claim the singleton while the key exists. It has a lease of its own, which is renewed only while a
+-- not claim the singleton while the key exists. It has a separate lease, which is renewed only while a
 -- restart or a deployment is waiting for other work of the app to stop. A successor that does not appear
 -- therefore delays the other nodes by at most TTL_MS.
 --

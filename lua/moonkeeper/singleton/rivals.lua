@@ -20,7 +20,7 @@ local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local task = require "moonkeeper.api.task"
 
---- A node's answer to an inquiry. The state is that of its candidate, with these differences:
+--- A node's answer to an inquiry. The state is its candidate's state, with these differences:
 ---
 ---   running       holds the singleton, even if the work is still starting
 ---   starting      is not ready yet, but is expected to become ready
@@ -71,7 +71,8 @@ local function to_rank(result)
   local rank = {}
   for i = 1, math.max(1, #result) do
     local number = result[i]
-    if i > RANK_PARTS_MAX or type(number) ~= "number" or number ~= number then
+    local is_number = type(number) == "number" and number == number -- NaN differs from itself.
+    if i > RANK_PARTS_MAX or not is_number then
       return nil
     end
     rank[i] = number
@@ -79,21 +80,29 @@ local function to_rank(result)
   return rank
 end
 
+local function describe_rank_failure(outcome)
+  if outcome.state == "timed_out" then
+    return "it timed out"
+  end
+  if outcome.state == "failed" then
+    return core.public_error("rank", outcome.err)
+  end
+  return ("it did not return a number or a list of up to %d numbers"):format(RANK_PARTS_MAX)
+end
+
+-- Calls the rank function. The rank is the lowest one if that function fails or returns nil.
 local function compute_rank(self)
-  -- `returned` is nil after a timeout. It is false after an error, which `rank` then holds.
-  local returned, rank = health.call("rank", self.rank, self.interval_ms)
-  if returned and rank == nil then
-    return LOWEST_RANK
+  local outcome = health.call("rank", self.rank, self.interval_ms)
+  if outcome.state == "returned" then
+    if outcome.result == nil then
+      return LOWEST_RANK
+    end
+    local rank = to_rank(outcome.result)
+    if rank then
+      return rank
+    end
   end
-  if returned and to_rank(rank) then
-    return to_rank(rank)
-  end
-  local reason = "it timed out"
-  if returned then
-    reason = ("it did not return a number or a list of up to %d numbers"):format(RANK_PARTS_MAX)
-  elseif returned == false then
-    reason = core.public_error("rank", rank)
-  end
+  local reason = describe_rank_failure(outcome)
   core.log("warn", "singleton rank function failed", { singleton = self.name, reason = reason })
   return LOWEST_RANK
 end
@@ -132,7 +141,7 @@ local function is_getting_ready(self, state)
   return state == "waiting"
 end
 
--- Translates the state of this node's candidate to that of a rivals.Answer.
+-- Translates the state of this node's candidate for a rivals.Answer.
 local function to_answer_state(self, state)
   if state == "starting" then
     return "running"
@@ -415,11 +424,8 @@ local function defers_by_rank(self, deferral)
   end
   for _, answer in ipairs(answers) do
     local may_rank_higher = answer.rank == nil or is_higher(answer.rank, rank)
-    if
-      answer.state ~= "failing"
-      and may_rank_higher
-      and is_worth_waiting(self, answer, deferral)
-    then
+    local may_be_better = may_rank_higher and answer.state ~= "failing"
+    if may_be_better and is_worth_waiting(self, answer, deferral) then
       return true
     end
   end

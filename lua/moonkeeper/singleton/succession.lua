@@ -8,7 +8,7 @@
 -- which consists of its kind and its name, such as "singleton backup".
 --
 -- Each node's app manager stores its declarations under one key per app. Work first appears there, then
--- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
+-- acquires its holder key or the leadership, and then checks the rule. If two starts conflict, the later
 -- one in the log therefore sees the earlier one, even with local reads. A node without declarations
 -- neither waits nor is waited for.
 --
@@ -21,6 +21,8 @@ local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.api.kv"
 local names = require "moonkeeper.util.names"
 local stored = require "moonkeeper.util.stored"
+
+local URGENT <const> = true -- The scheduler prefers an urgent task to ordinary ones.
 
 local PREFIX = keys.path("mk.declared", "") -- Writing there requires the permission to run programs.
 local POLL_MIN_MS = 8
@@ -38,7 +40,7 @@ local ERROR_MS = 90000 -- duration after which it is an error
 ---@class succession.Record The key of one app and node.
 ---@field app string
 ---@field node string
----@field declarations succession.Declaration[] Begins with that of the node's latest version.
+---@field declarations succession.Declaration[] The node's latest version comes first.
 ---@field key_version integer
 
 ---@class succession.Leftover Work that may be running, and that this node's version lacks.
@@ -269,7 +271,7 @@ local function read_shared_view()
       next_read = nil
       return read_view(core.info().app)
     end)
-    core.set_urgent(next_read, true)
+    core.set_urgent(next_read, URGENT)
   end
   return (next_read:join())
 end
@@ -297,32 +299,35 @@ end
 local reported_title -- title of the work whose wait is reported; one problem stands for all waits of the app
 local reported_severity
 
-local function report_wait(title, obstacle, waited_ms)
-  if reported_title and reported_title ~= title then
-    return
-  end
-  if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
-    local severity = waited_ms < ERROR_MS and "warning" or "error"
-    reported_title = title
-    -- A node that does not apply the log cannot tell whether the other node's work has ended.
-    if
-      severity ~= reported_severity
-      and obstacle.node
-      and not core.request("barrier", BARRIER_MS)
-    then
-      return
-    end
-    reported_severity = severity
-    core.health.report("succession", {
-      cause = obstacle.reason,
-      severity = severity,
-      remedy = "Wait, or see the problems and the log of that node",
-    })
-  elseif reported_title then
+-- Clears the problem if it reports the wait of this work.
+local function clear_wait(title)
+  if reported_title == title then
     reported_title = nil
     reported_severity = nil
     core.health.clear "succession"
   end
+end
+
+local function report_wait(title, obstacle, waited_ms)
+  if reported_title and reported_title ~= title then
+    return
+  end
+  if obstacle.is_removed or waited_ms < WARNING_MS then
+    return clear_wait(title)
+  end
+  local severity = waited_ms < ERROR_MS and "warning" or "error"
+  reported_title = title
+  -- A node that does not apply the log cannot tell whether the other node's work has ended.
+  local needs_confirmation = severity ~= reported_severity and obstacle.node
+  if needs_confirmation and not core.request("barrier", BARRIER_MS) then
+    return
+  end
+  reported_severity = severity
+  core.health.report("succession", {
+    cause = obstacle.reason,
+    severity = severity,
+    remedy = "Wait, or see the problems and the log of that node",
+  })
 end
 
 --- Waits until declared work of this app may start.
@@ -332,7 +337,7 @@ function succession.wait(title, pause)
   local polls = 0
   local _ <close> = setmetatable({}, {
     __close = function()
-      report_wait(title, nil)
+      clear_wait(title)
     end,
   })
   while true do

@@ -175,7 +175,8 @@ function state.find_reason_to_release(self)
   if obstacle and obstacle ~= "draining" then
     return reason
   end
-  if self.is_resuming or self.current and self.current.is_guarded then
+  local is_guarded = self.current and self.current.is_guarded
+  if self.is_resuming or is_guarded then
     return nil -- See review_guarded().
   end
   return state.find_reason_to_yield(self)
@@ -341,7 +342,7 @@ function state.update(self)
   self.on_state()
 end
 
---- Carries out `moonkeeper singletons reset`. `version` is that of its control record.
+--- Carries out `moonkeeper singletons reset`. `version` is the version of its control record.
 function state.reset(self, version)
   self.reset_version = version
   reset_backoff(self)

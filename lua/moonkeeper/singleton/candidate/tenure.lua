@@ -198,7 +198,8 @@ function tenure.keep(held, find_remains)
   local is_removed = holder.is_app_stopping()
     and not holder.is_app_restarting()
     and not core.is_node_stopping()
-  if not is_healthy or is_removed or not (is_restart or state.is_stopped(self)) then
+  local is_planned_stop = is_restart or state.is_stopped(self)
+  if not is_healthy or is_removed or not is_planned_stop then
     return nil
   end
   local remains = find_remains()
@@ -324,8 +325,8 @@ local function find_failure(self, held)
       or held.error_text
       or core.public_error("singleton " .. self.name, held.failure)
   end
-  -- The check has failed as soon as the node became the holder. It may be one that always passes
-  -- on a standby, so the check alone would not keep the node from taking the singleton again.
+  -- The check has failed as soon as the node became the holder. Such a check may always pass on a
+  -- standby, so it alone would not keep the node from taking the singleton again.
   if not self.healthy and (held.worked_ms or 0) <= state.detection_ms(self) then
     return self.check_failure
   end
@@ -343,7 +344,7 @@ local function record_failure(self, held)
   end
   end_resumption(self)
   -- `self.failures` determines the backoff. It restarts after a minute without a failure, and after a
-  -- tenure that was not futile. A relapse is a second failure on this node within 10 minutes.
+  -- tenure that was not futile.
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
     self.failures = 0
   end
