@@ -176,18 +176,10 @@ local function defer_cleanup(self, values, env)
   return false
 end
 
--- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
+-- Starts the program as soon as a process slot is free. Returns false if the attempt has given up waiting.
 ---@param self queue.Attempt
-local function run_program(self, input)
+local function spawn_program(self, spec, values, env)
   local options = self.options
-  -- A command in the submission overrides that of the kind.
-  local spec = setmetatable({ argv = input.argv }, { __index = self.definition })
-  local values, env = self.executor.queue.hooks.prepare(self.run, input.args)
-  input.args = nil -- Frees the decoded arguments, which can take 50 times the size of their JSON.
-  env.MOONKEEPER_FENCE = tostring(self.run.token)
-  if spec.cleanup and not defer_cleanup(self, values, env) then
-    return nil
-  end
   self.is_spawning = true
   self.started_ms = core.now_ms()
   local give_up_ms = self.started_ms + SLOT_MS
@@ -215,22 +207,41 @@ local function run_program(self, input)
       record_starvation(self)
     end
     self.started_ms = nil
-  elseif err then
-    error(err, 0)
-  elseif not self.ending then
-    if self.executor.starved_since_ms then
-      self.executor:end_starvation()
-    end
-    local status = process:wait()
-    if not status then
-      return nil
-    end
-    -- A process that was killed at the end of its lease has not failed.
-    if status.signal and self:is_lost() then
-      return nil
-    end
-    return { outcome = status.code == 0 and "ok" or "failed" }
+    return false
   end
+  if err then
+    error(err, 0)
+  end
+  return true
+end
+
+-- Runs the program, and returns the ending. Returns nil if the program has not started or was interrupted.
+---@param self queue.Attempt
+local function run_program(self, input)
+  -- A command in the submission overrides the kind's command.
+  local spec = setmetatable({ argv = input.argv }, { __index = self.definition })
+  local values, env = self.executor.queue.hooks.prepare(self.run, input.args)
+  input.args = nil -- Frees the decoded arguments, which can take 50 times the size of their JSON.
+  env.MOONKEEPER_FENCE = tostring(self.run.token)
+  if spec.cleanup and not defer_cleanup(self, values, env) then
+    return nil
+  end
+  local has_started = spawn_program(self, spec, values, env)
+  if not has_started or self.ending then
+    return nil
+  end
+  if self.executor.starved_since_ms then
+    self.executor:end_starvation()
+  end
+  local status = self.process:wait()
+  if not status then
+    return nil
+  end
+  -- A process that was killed at the end of its lease has not failed.
+  if status.signal and self:is_lost() then
+    return nil
+  end
+  return { outcome = status.code == 0 and "ok" or "failed" }
 end
 
 -- Calls fn(self, ...), and makes its result or its error the ending, unless the attempt already has one.
@@ -306,7 +317,7 @@ local function run_work(self)
 end
 
 -- A function that has returned has succeeded only if its tasks and deferred functions have too. A stop that
--- has come too late to interrupt any of them does not count.
+-- arrives too late to interrupt any of them does not count.
 ---@param self queue.Attempt
 local function confirm_success(self)
   local outcome = self.success and core.outcome(self.work)

@@ -67,7 +67,7 @@ local STOPPED = { outcome = "interrupted" } -- The state machine has requested t
 ---@field search_ms integer Time before which the executor does not search for runs.
 ---@field starved_ms number Time at which an attempt was last starved.
 ---@field starved_since_ms integer? Time since which attempts have been starved and no program has started.
----@field stop_ms integer Longest time that an attempt may need to stop, or -1 before the first session.
+---@field stop_ms integer Longest time that an attempt may need to stop.
 ---@field shutdown_ms integer? Time limit of the shutdown hook.
 ---@field path string File for the results that a shutdown could not deliver.
 ---@field has_file boolean? Whether that file has been loaded and must still be removed.
@@ -92,7 +92,7 @@ function Executor.new(queue)
     batch_max = BATCH_MAX,
     starved_ms = -math.huge,
     search_ms = 0,
-    stop_ms = -1,
+    stop_ms = 0,
     path = ("queues/%s.results"):format(core.hex.encode(queue.name)),
   }, Executor)
 end
@@ -138,8 +138,13 @@ function Executor:end_starvation()
 end
 
 ---@param self queue.Executor
+local function is_starved(self)
+  return core.now_ms() < self.starved_ms + STARVED_MS
+end
+
+---@param self queue.Executor
 local function count_offered_slots(self)
-  if not is_open(self) or core.now_ms() < self.starved_ms + STARVED_MS then
+  if not is_open(self) or is_starved(self) then
     return 0
   end
   return self.queue.options.slots
@@ -303,8 +308,7 @@ end
 -- Registers the shutdown hook again if it needs another time limit. The node waits for the hook only up to
 -- that limit, which must therefore cover all steps of shut_down() for the attempt that is slowest to stop.
 ---@param self queue.Executor
-local function extend_shutdown(self, stop_ms)
-  self.stop_ms = math.max(self.stop_ms, stop_ms)
+local function update_shutdown_hook(self)
   local timeout_ms = self.queue.options.finish_ms
     + self.stop_ms
     + Session.REPORT_MS
@@ -356,7 +360,8 @@ local function find_session(self, class, definition)
     end
     self.claiming[previous] = nil
   end
-  extend_shutdown(self, terms.stop_ms + (terms.cleanup_ms or 0))
+  self.stop_ms = math.max(self.stop_ms, terms.stop_ms + (terms.cleanup_ms or 0))
+  update_shutdown_hook(self)
   local session = Session.new(self, terms)
   self.sessions[key] = session
   task.spawn(Session.run, session)
@@ -541,12 +546,11 @@ local function step(self)
     self.has_file = false
     task.spawn(checked_file.remove, self.path)
   end
-  if core.now_ms() < self.starved_ms + STARVED_MS then
+  if is_starved(self) then
     return DEFER_MS
   end
   if self.load > 0 then
-    -- With 0, the time for stopping attempts stays as it is.
-    extend_shutdown(self, 0) -- The option finish_ms may have changed.
+    update_shutdown_hook(self) -- The option finish_ms may have changed.
   end
   return wait_ms
 end

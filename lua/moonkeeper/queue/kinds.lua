@@ -50,7 +50,8 @@ local encode = core.msgpack.encode
 ---@field epoch integer? Changes when the state machine forgets a kind.
 ---@field limits table? Replicated values of LIMITS; nil until the queue exists.
 ---@field full { percent: integer, queued: integer }? Quota usage and queued runs from which a kind is full.
----@field app string|false|nil Replicated name of the deployed app that defines the queue.
+---@field app string|false|nil Replicated name of the deployed app that defines the queue. As in
+--- jobs.sm.lua, it is nil for a local app, and false once the deployed app has been removed.
 local Kinds = {}
 Kinds.__index = Kinds
 
@@ -205,7 +206,7 @@ local function find_change(definition, record)
   return { policy = definition.policy }
 end
 
--- Returns the unchecked names, with those of the removed kinds first. A new serial kind waits only for the
+-- Returns the unchecked names, beginning with the removed kinds. A new serial kind waits only for the
 -- kinds that were removed by the same command or an earlier one.
 ---@param self queue.Kinds
 local function list_unchecked(self)

@@ -1,4 +1,4 @@
--- Reports the problems of a queue, and what a drain must wait for. Every node derives them from the
+-- Reports the problems of a queue, and the reasons for a drain to wait. Every node derives them from the
 -- replicated state. A kind is examined again only when it changes, has waiting runs, or at a long interval.
 --
 -- A *survey* is the periodic search for stranded runs. README.md defines the other terms.

@@ -12,10 +12,9 @@
 -- parts. A quick success with little output needs no file, because its replicated result has all the output.
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
 --
--- The backlog here is unrelated to that of a subscription. Files are deleted in two ways: an eviction
--- enforces the limits on their size and number, and a sweep follows a purge, the command by which an operator
--- deletes runs. `Store` is the store of the files, whereas `queue.store` gives access to the replicated
--- queue.
+-- This backlog is unrelated to a subscription's backlog. Files are deleted in two ways: an eviction enforces
+-- the limits on their size and number, and a sweep follows a purge, the command by which an operator deletes
+-- runs. `Store` is the store of the files, whereas `queue.store` gives access to the replicated queue.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -28,6 +27,7 @@ local FILES_MAX = 8192 -- below the limit of fs.list
 local BACKLOG_BYTES_MAX = 2 << 20 -- output of all attempts that waits for the disk
 local RESUME_BYTES = BACKLOG_BYTES_MAX // 2 -- size of the backlog below which waiting programs continue
 local FLOOD_BYTES_MAX = BACKLOG_BYTES_MAX // 4 -- its limit for a program that has used up PATIENCE_MS
+local EVICTION_THRESHOLD = 1 -- fraction of the limits above which files are evicted
 local EVICTION_TARGET = 0.9 -- fraction of the limits that remains in use after an eviction
 local CHUNK_OVERHEAD_BYTES = 512 -- memory for the tables of a chunk
 local MERGE_BYTES = 8 << 10 -- size up to which a waiting chunk absorbs the next
@@ -137,8 +137,8 @@ function Store:load()
   self.is_loaded = true
 end
 
--- Frees a tenth of the space by deleting the oldest attempts of the largest groups. The running, failed and
--- other attempts of each kind form separate groups, so that frequent ones do not displace rare ones.
+-- Frees space down to EVICTION_TARGET by deleting the oldest attempts of the largest groups. The running,
+-- failed and other attempts of each kind form separate groups, so frequent ones do not displace rare ones.
 function Store:evict()
   local order = names.sorted_keys(self.parts)
   local group_bytes = {}
@@ -170,13 +170,14 @@ function Store:evict()
   end
 end
 
--- Deletes the attempts up to a log index, except for those of the runs in a set of hashed IDs.
+-- Deletes the attempts up to a log index, unless the set `retained` has the hashed ID of their run.
 function Store:sweep(index, retained)
   for _, name in ipairs(names.sorted_keys(self.parts)) do
     local token, id = name:match "^(%x+)%-%x+%-(%x+)$"
-    local is_deleted = tonumber(token, 16) <= index and not retained[id]
-    while is_deleted and self.parts[name] do
-      self:remove_part(name, 1)
+    if tonumber(token, 16) <= index and not retained[id] then
+      while self.parts[name] do
+        self:remove_part(name, 1)
+      end
     end
   end
 end
@@ -187,7 +188,7 @@ function Store:save(chunk)
     return self:sweep(chunk.index, chunk.retained)
   end
   local name = chunk.name
-  local parts = self.parts[chunk.name] or {}
+  local parts = self.parts[name] or {}
   local part = parts[#parts]
   local continues = part and part.offset + part.size == chunk.offset and part.suffix == chunk.suffix
   if not continues or part.size >= PART_BYTES then
@@ -206,7 +207,7 @@ function Store:save(chunk)
   if #parts > PARTS_MAX then
     self:remove_part(name, 2) -- The first part stays.
   end
-  if self:exceeds(1) then -- the full limits
+  if self:exceeds(EVICTION_THRESHOLD) then
     self:evict()
   end
 end
@@ -337,8 +338,8 @@ function Store:read_part(name, part, offset)
 end
 
 -- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
--- It searches from the oldest output to the newest: the files, the backlog, and what an open log still
--- holds in memory. Empty data means that there is no more output at present.
+-- It searches from the oldest output to the newest: the files, the backlog, and the output that an open log
+-- still holds in memory. Empty data means that there is no more output at present.
 function Store:read(request)
   if not self.is_loaded then
     self.has_work:set()
@@ -405,7 +406,7 @@ function Log:append(data, suffix)
     store.backlog_bytes = store.backlog_bytes + #data
   else
     local chunk = { name = self.name, offset = self.size, data = data, suffix = suffix or "" }
-    -- A program that no longer waits for the disk must leave room for those that do.
+    -- A program that no longer waits for the disk must leave room for the programs that still wait.
     local is_flooding = self.patience_ms <= 0 and not suffix
     local limit_bytes = is_flooding and FLOOD_BYTES_MAX or BACKLOG_BYTES_MAX
     if store:enqueue(chunk, limit_bytes) then

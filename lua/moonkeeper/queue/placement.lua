@@ -94,7 +94,7 @@ function Placement:begin(workers)
     local id = member.id
     local worker = workers[id]
     local is_online = id == me or not self.offline[id]
-    -- A node that was passed over takes part again as soon as it sends a command.
+    -- A node that was passed over is considered again as soon as it sends a command.
     local is_present = worker and is_online and self.passed_versions[id] ~= worker.version
     if is_present and worker.slots > 0 and not nodes.is_draining(id) then
       worker.id = id
@@ -149,7 +149,7 @@ local function find_candidates(self, class, definition, wait, failing)
   local candidates = {}
   local lowest = math.huge
   local probe_worker
-  -- A retry avoids the nodes of its failures only for AVOID_MS. The age of the class stands in for the wait
+  -- A retry avoids the nodes of its failures only for AVOID_MS. The age of the class is used as the wait
   -- of its runs, none of which can have waited for longer.
   local avoid = NONE
   if class.since_ms and core.cluster_time_ms() - class.since_ms < AVOID_MS then

@@ -216,7 +216,7 @@ local function run_exclusive(self)
   end)
 end
 
--- Moves the attempts to the current lease, and stops those that have been declared lost in the meantime.
+-- Moves the attempts to the current lease, and stops any that have been declared lost in the meantime.
 ---@param self queue.Session
 local function try_adopt(self)
   local attempts = {}

@@ -18,7 +18,7 @@ local NONE = {}
 
 ---@class queue.Streak Its times are in cluster time.
 ---@field count integer Number of failed attempts.
----@field runs integer? Number of those that were the first failure of their run.
+---@field runs integer? Number of failed attempts that were the first failure of their run.
 ---@field first_successes integer? Number of the kind's successes, on all nodes, at the first of these `runs`.
 ---@field last_successes integer The same number at the last of them.
 ---@field first_ms integer Time of the first failure.
@@ -73,7 +73,7 @@ function streaks.is_probe_due(streak)
   return not streak.probe_ms and core.cluster_time_ms() >= streak.last_ms + interval_ms
 end
 
---- Returns true if so many runs have succeeded elsewhere that a due probe should take the very next run.
+--- Returns true if enough runs have succeeded elsewhere for a due probe to take the very next run.
 function streaks.is_probe_overdue(streak, kind)
   local successes = kind.successes or 0
   return successes >= streak.last_successes + PROBE_SUCCESSES
