@@ -29,7 +29,7 @@ local function read(path)
     raise("cannot read %s: %s", path, read_error)
   end
   if text and #text > FILE_BYTES_MAX then
-    raise("%s is larger than 1 MiB", path)
+    raise("%s is larger than %d MiB", path, FILE_BYTES_MAX >> 20)
   end
   return text or ""
 end

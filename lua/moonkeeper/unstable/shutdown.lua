@@ -75,7 +75,7 @@ local function is_needed(apps, should_suspend, covered)
     if member.id == me then
       return
     end
-    -- Offline members are asked too, because one that has returned may not be reported online yet.
+    -- Offline members are asked too, because a node that has returned may not be reported online yet.
     if ask(member.id, apps, inquiry, covering) then
       staying[member.id] = true
     elseif member.id < me then
@@ -110,14 +110,14 @@ local function has_locked_units()
   end
   for _, item in ipairs(items) do
     if item.lease then
-      return true -- A lock without a lease, that of an unmanaged unit, needs no renewals.
+      return true -- The lock of an unmanaged unit has no lease, and needs no renewals.
     end
   end
   return false
 end
 
 -- Delays the shutdown of this node for as long as units depend on its vote.
--- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.
+-- A node counts as stopping before it asks, so if two nodes stop together, at least one sees the other.
 --
 -- For the first 5 s (RETURN_MS), the node only asks who stays. For up to limit_ms more, its inquiries also
 -- request a suspension. It leaves early if its vote is not needed, no units run, or the quorum is lost.
@@ -166,7 +166,7 @@ end
 -- The answering nodes -----------------------------------------------------------------------------
 
 -- The object with which bundled:service declares how long its units need to stop, and learns whether they
--- must stay stopped. Its state is that of this module.
+-- must stay stopped. It has no fields, because this module holds the state.
 local Guard = {}
 Guard.__index = Guard
 Guard.__name = "quorum guard"

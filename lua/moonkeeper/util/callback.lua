@@ -16,6 +16,7 @@ local describe_error = core.health.describe_error
 local traceback = debug.traceback
 
 local KEY_BYTES_MAX = 80
+local LAST_MULTIBYTE_CHARACTER = "[\xC0-\xFF][\x80-\xBF]*$"
 -- retry_times(n) returns the pause after n consecutive failures, and the 10 s of the rule above.
 local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
 
@@ -26,7 +27,7 @@ local function abbreviate(key)
   if #key <= KEY_BYTES_MAX then
     return key
   end
-  return key:sub(1, KEY_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. "..."
+  return key:sub(1, KEY_BYTES_MAX):gsub(LAST_MULTIBYTE_CHARACTER, "") .. "..."
 end
 
 --- Reports that fn keeps failing. The problem appears 10 s after `since_ms` and lasts until clear().
@@ -101,8 +102,8 @@ end
 --- after all, it counts as a first failure.
 ---@param where string Label for error reports.
 ---@param fn function The function whose line is reported.
----@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and one
---- that has run 10 s longer than the last failed one counts as a success.
+---@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and a
+--- call that has run 10 s longer than the last failed one counts as a success.
 ---@param wrapper function? Function to call in place of fn.
 function callback.periodic(where, fn, hang_ms, wrapper)
   local since_ms -- time of the first of the consecutive failures

@@ -1,5 +1,5 @@
 -- The threads for HTTP and for sockets serve all apps, so they must not wait for a hung mount. An app
--- therefore reads the TLS files that a connection needs on a thread of its own.
+-- therefore reads the TLS files that a connection needs on a separate thread.
 local core = require "moonkeeper.core"
 
 local TLS_OPTIONS = { "ca_file", "cert_file", "key_file" }

@@ -9,7 +9,7 @@ local core = require "moonkeeper.core"
 local LOOP_MS = 10000
 local WRITES_MAX = 10000 -- Further writes are not traced until the function has caught up.
 
----@class feedback.Cause How a call has come to handle a key.
+---@class feedback.Cause The reason why a call handles a key.
 ---@field echo_ms integer? Time at which it received the key, if that was an echo.
 ---@field since_ms integer? Start of the loop, which is the second of the consecutive echoes.
 

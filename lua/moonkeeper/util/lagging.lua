@@ -14,15 +14,15 @@ function lagging.explain(status)
   if not status or status.role == "leader" then
     return nil
   end
-  local cause
-  for _, problem in ipairs(status.problems) do -- A cause is listed before its symptoms.
+  local first -- The first such problem is quoted, because a cause is listed before its symptoms.
+  for _, problem in ipairs(status.problems) do
+    if STOPS_APPLYING[problem.code] or CAN_STOP_APPLYING[problem.code] then
+      first = first or problem
+    end
     if STOPS_APPLYING[problem.code] then
-      cause = cause or problem
       local text = "cannot follow commands, because it does not apply the log: %s. %s. "
         .. "Alternatively, stop the node, which moves its work"
-      return text:format(cause.cause, cause.remedy)
-    elseif CAN_STOP_APPLYING[problem.code] then
-      cause = cause or problem
+      return text:format(first.cause, first.remedy)
     end
   end
   return nil

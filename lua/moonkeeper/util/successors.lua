@@ -1,7 +1,7 @@
 -- Decides whether a health problem has ended, or has only turned into another one.
 --
 -- A problem is a *successor* of another if a chain of rows in src/wire/problem_codes.def leads to its code,
--- and the subject of one contains that of the other. The subject "" contains all subjects, and APP contains
+-- and either subject contains the other. The subject "" contains all subjects, and APP contains
 -- APP/NAME. A problem is not announced as resolved while a successor is active.
 local core = require "moonkeeper.core"
 
@@ -33,7 +33,7 @@ function successors.index(problems)
   return by_code
 end
 
---- Returns the successors of a problem among those of an index, in no particular order.
+--- Returns the problems in an index that are successors of `earlier`, in no particular order.
 ---@param earlier { code: string, subject: string }
 function successors.find(earlier, index)
   local found = {}

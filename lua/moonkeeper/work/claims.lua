@@ -1,4 +1,4 @@
--- The names that a bundled script needs for itself, such as that of its queue. `apps deploy` refuses a
+-- The names that a bundled script needs for itself, such as its queue name. `apps deploy` refuses a
 -- version that claims a name which another app holds, and says which setting to change.
 --
 -- Claims never keep an app from loading. apps.manager.dry_run compares them before a rollout begins.
@@ -39,14 +39,21 @@ function claims.fetch(app)
   return core.cluster_call(core.info().id, topic_of(app), nil, ASK_MS) or {}
 end
 
+local function has_singleton(app_status, name)
+  for _, singleton in ipairs(app_status.singletons or {}) do
+    if singleton.name == name then
+      return true
+    end
+  end
+  return false
+end
+
 --- Returns the name of an app other than `app` that has the singleton, or nil.
 ---@param status table The status of a node.
 function claims.find_singleton_app(status, app, name)
   for _, other in ipairs(status.apps) do
-    for _, singleton in ipairs(other.app ~= app and other.singletons or {}) do
-      if singleton.name == name then
-        return other.app
-      end
+    if other.app ~= app and has_singleton(other, name) then
+      return other.app
     end
   end
 end

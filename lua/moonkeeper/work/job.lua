@@ -9,6 +9,7 @@
 --   checked_file   private files that survive damage
 --   slots          waiting for a process slot
 --   accounts       the accounts that each host allows
+--   claims         names that only one app may use
 --   registry       the work that an app defines, and how it decides a trial
 --   stability      whether failing work gets anywhere
 --   drain          whether a draining node can be stopped

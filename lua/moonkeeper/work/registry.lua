@@ -47,7 +47,6 @@ end
 --- Returns the members that `nodes` and `labels` permit. If there are none, the second result says so.
 function registry.list_permitted(title, placement)
   local permitted = {}
-  local settings = {}
   for _, member in ipairs(core.members()) do
     if nodes.allows({ nodes = placement.nodes, labels = placement.labels }, member.id) then
       permitted[#permitted + 1] = member
@@ -56,6 +55,7 @@ function registry.list_permitted(title, placement)
   if permitted[1] then
     return permitted
   end
+  local settings = {}
   for _, name in ipairs { "nodes", "labels" } do
     local list = placement[name]
     if list then
@@ -196,9 +196,9 @@ function registry.add(work)
   end
   if not is_listening then
     core.handle(topic_of(core.info().app), answer)
+    is_listening = true
   end
   by_id[work.id] = work
-  is_listening = true
   return function()
     if by_id[work.id] == work then
       by_id[work.id] = nil

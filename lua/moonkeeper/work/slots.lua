@@ -1,4 +1,4 @@
--- Waiting for a process slot. The node has a limit besides that of the app, so only an attempt to start
+-- Waiting for a process slot. Both the node and the app have a limit, so only an attempt to start
 -- a process shows whether a slot is free. The callers of one app form a queue, and only the first one tries.
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.api.task"

@@ -6,9 +6,8 @@
 -- has ended at the same point as the tenure before it, such as the first call of a timer or the first
 -- timeout.
 --
--- Work has stayed up once it has lasted for MIN_MS, and for what required_ms() demands after a futile
--- tenure. A singleton that fails twice on a node within RELAPSE_MS leaves that node, however long its
--- tenures were.
+-- Work has stayed up once it has lasted for MIN_MS and, after a futile tenure, for required_ms(). A
+-- singleton that fails twice on a node within RELAPSE_MS leaves that node, however long its tenures were.
 --
 -- For example, after a failure at 3 s, the next tenure must last for 6 s. If two tenures in a row wait
 -- for a timer and fail at 60 s, the next must last for 65 s. A tenure that was busy for 60 s is not
@@ -16,7 +15,7 @@
 local stability = { MIN_MS = 2000, LONG_MS = 10000, RELAPSE_MS = 600000 }
 
 local TOLERANCE_MS = 5000 -- Tenures whose lengths differ by less have ended at the same point.
--- A longer tenure may pause for good reasons, so only its timeouts count as waiting.
+-- A longer tenure may pause on purpose, so only its timeouts count as waiting.
 local PAUSING_MAX_MS = 300000
 
 --- Returns how long the next tenure must last to count as a recovery, or nil if this one was not futile.

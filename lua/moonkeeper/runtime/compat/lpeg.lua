@@ -40,8 +40,7 @@ local raise = core.usage_error
 local lpeg = require("moonkeeper.runtime.compat").unsupported("lpeg.", "pcode ptree utfR")
 local Pattern = { __name = "lpeg-pattern", __index = lpeg }
 
--- Returns an lpeg.Pattern. The argument after the function is the fixed length of its matches, if
--- any.
+---@return lpeg.Pattern
 local function new(run, size)
   return setmetatable({ run = run, size = size }, Pattern)
 end

@@ -67,6 +67,9 @@ end
 
 -- ---- ngx -----------------------------------------------------------------------------------------
 
+-- Reading any dictionary of ngx.shared raises an error.
+local SharedDictionaries = { __index = unsupported("ngx.", "shared").shared }
+
 local ngx =
   unsupported("ngx.", "crc32_long crc32_short decode_args exit flush print redirect say utctime", {
     null = core.null,
@@ -80,7 +83,7 @@ local ngx =
     thread = unsupported("ngx.thread.", "kill spawn wait"),
     timer = unsupported("ngx.timer.", "at every"),
     worker = unsupported("ngx.worker.", "count exiting id pid"),
-    shared = setmetatable({}, { __index = unsupported("ngx.", "shared").shared }),
+    shared = setmetatable({}, SharedDictionaries),
     encode_args = url.encode_query,
     STDERR = 0,
     EMERG = 1,

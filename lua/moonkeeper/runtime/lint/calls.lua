@@ -21,12 +21,12 @@ local SHORT_INTERVAL = "the interval is only %g ms; times are in milliseconds, s
 local LATE_HOOK = "a hook that a task registers after a wait misses an earlier %s event; pass replay = true, "
   .. "or replay = false if this is intended"
 
--- The functions that run a callback. `position` is that of the callback. Without one of these flags, it
--- starts at once, and its timers belong to the same owner as those of the caller:
+-- The functions that run a callback, which is their argument at `position`. By default, the callback starts
+-- at once, the caller waits for it, and its timers have the same owner as the caller's. The exceptions are:
+--   is_task      The caller does not wait for it.
 --   is_timer     It starts later.
 --   is_daemon    Its timers belong to the app.
 --   owns_timers  Its timers end before the call returns.
--- With `is_task`, the caller does not wait for it.
 local RUNNERS = {
   pcall = { position = 1 },
   xpcall = { position = 1 },
@@ -251,7 +251,8 @@ local function find_interval(call)
   if call.path == "mk.timer.every" or paces_loop then
     return call.arguments[1]
   end
-  local position, known = next(signatures[call.path] and signatures[call.path].options or {})
+  local signature = signatures[call.path] or {}
+  local position, known = next(signature.options or {})
   if known and known.interval_ms then
     return operators.find_key(call.arguments[position], "interval_ms")
   end
@@ -303,6 +304,14 @@ local function check_task(fn, has_waited, is_new, warn)
   end
 end
 
+-- Returns the value if it is a lint.Function, or nil.
+local function to_function(value)
+  if value and value.returns then
+    return value
+  end
+  return nil
+end
+
 --- Calls warn(at, message) for each warning about the calls of a file.
 ---@param all lint.Call[]
 function calls.check(all, warn)
@@ -310,7 +319,7 @@ function calls.check(all, warn)
   for _, call in ipairs(all) do
     core.reset_budget()
     local event = find_leader_event(call)
-    local fn = call.arguments[2] and call.arguments[2].returns and call.arguments[2]
+    local fn = to_function(call.arguments[2])
     if event then
       check_hook(fn, event == "leader_ready", warn)
     elseif fn and (call.path == "mk.while_leader" or call.path == "mk.singleton") then

@@ -83,6 +83,9 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field functions table<integer|string, integer|false> By the key of a variable, or by "KEY.FIELD": the
 --- position of the function that is assigned to it, or false if anything else is assigned too.
 
+local DEFAULT_PARAMETERS <const> = nil
+local NOT_A_METHOD <const> = false
+
 local UNKNOWN = {}
 local TRUE = { boolean = true }
 local FALSE = { boolean = false }
@@ -200,6 +203,7 @@ function Walker:find_function(key)
   return at and self.rules.bind(self.functions[at], {}) or nil
 end
 
+-- `parameters` has the values of the parameters. By default, only the first is known, as a lint.Record.
 -- `result` is the function's value, if it exists already.
 function Walker:function_body(parameters, is_method, result)
   result = result or self.functions[self.at] or new_function(self.at)
@@ -573,8 +577,7 @@ statements["function"] = function(self)
     local name = self:take()
     target = { field = name, key = target.key .. "." .. name }
   end
-  local UNKNOWN_PARAMETERS <const> = nil
-  self:note_assignment(target, self:function_body(UNKNOWN_PARAMETERS, is_method))
+  self:note_assignment(target, self:function_body(DEFAULT_PARAMETERS, is_method))
 end
 
 statements["local"] = function(self)
@@ -583,7 +586,7 @@ statements["local"] = function(self)
     local fn = new_function(self.at)
     self:declare({ name = name, at = at }, fn) -- The body can refer to the function.
     self.found.functions[at] = false -- An assigned function would not be the only one.
-    return self:function_body(nil, false, fn)
+    return self:function_body(DEFAULT_PARAMETERS, NOT_A_METHOD, fn)
   end
   local variables, values = self:declaration()
   local count = #values
