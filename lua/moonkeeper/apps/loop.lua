@@ -16,6 +16,15 @@ local loop = {
   STOP = {},
 }
 
+-- Returns the result of step(), or nil and a description of the error that it has raised.
+local function try_step(name, step)
+  local ok, result = pcall(step)
+  if not ok then
+    return nil, ("cannot manage %s: %s"):format(name, tostring(result))
+  end
+  return result
+end
+
 --- Calls step() in a new task, and again after each change that the script host reports.
 ---@param name string Used in error reports.
 ---@param step fun(): integer|table|nil Returns the maximum delay in ms until the next call, or loop.STOP.
@@ -24,20 +33,14 @@ function loop.spawn(name, step)
     while true do
       -- The revision is read first, so that a change during the step ends the following wait at once.
       local revision = host.state().revision
-      -- `result` is the step's delay or loop.STOP if `ok`, and otherwise its error.
-      local ok, result = pcall(step)
-      local cause
-      if not ok then
-        cause = ("cannot manage %s: %s"):format(name, tostring(result))
-      end
-      host.set_problem("app_manager_failed", name, cause)
-      if result == loop.STOP then
-        return
-      end
-      if ok then
-        host.wait(revision, result and math.max(result, 1))
-      else
+      local delay_ms, failure = try_step(name, step)
+      host.set_problem("app_manager_failed", name, failure)
+      if failure then
         core.sleep(BACKOFF_MIN_MS)
+      elseif delay_ms == loop.STOP then
+        return
+      else
+        host.wait(revision, delay_ms and math.max(delay_ms, 1))
       end
     end
   end)

@@ -89,7 +89,7 @@ function exits.record_previous(started_ms)
     record.time_ms = record.time_ms or started_ms - 1
     store.record(record)
   end
-  -- If this write fails, so does that of the journal, which reports the problem.
+  -- An error is ignored: saving the journal then fails too, and store.lua reports that.
   if not is_stopping then
     core.fs.write(FILE, process.boot_id)
   end

@@ -8,8 +8,8 @@ local core = require "moonkeeper.core"
 ---@field renewed_ms integer Monotonic time of the last renewal.
 ---@field setting string Name of the work's own setting for its lease.
 
--- A stall can cause those that follow it in this list, so earlier ones are preferred. Any stall except a
--- pause may still be going on, which is why the texts say "at least".
+-- A stall can cause the later stalls in this list, so earlier entries are preferred. Any stall except a
+-- pause may still be in progress, which is why the texts say "at least".
 local CAUSES = {
   { name = "pause", text = "the node was paused for %.1f s" },
   { name = "network", text = "a majority was unreachable for at least %.1f s" },

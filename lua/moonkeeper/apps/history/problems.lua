@@ -42,7 +42,7 @@ local function record_resolutions()
   end
   local active = successors.index(health.problems)
   for _, key in ipairs(names.sorted_keys(unrecorded)) do
-    local ev = unrecorded[key]
+    local ev = unrecorded[key] -- Nil if the problem has returned while this loop was yielding.
     if ev and successors.find(ev, active)[1] then
       ev.time_ms = nil -- The record gets the time at which the successors have ended.
     elseif ev then

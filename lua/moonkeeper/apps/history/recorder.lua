@@ -1,8 +1,8 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
 --
 -- An event that several nodes observe gets an ID that all of them derive alike, so that the journal keeps one
--- record of it. README.md describes the fields. timeline.lua words the messages about leaders. store.lua
--- keeps and distributes the records.
+-- record of it. README.md describes the fields. The records about leaders get their messages in
+-- timeline.lua. store.lua keeps and distributes the records.
 local controls = require "moonkeeper.api.cluster.controls"
 local core = require "moonkeeper.core"
 local exits = require "moonkeeper.apps.history.exits"
@@ -256,22 +256,19 @@ local PAGED_METHODS =
   { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
 local PAGE_MS = 2000
 
-local requests = 0 -- number of audited requests
+local request_count = 0 -- number of audited requests
 local last_request = {} -- { message, at_ms }
 
 -- A command for many tasks sends the same request for each page. Only the first is recorded here, but the
 -- server log lists all of them.
-local function is_next_page(ev, message)
-  local previous = last_request
-  last_request = { message = message, at_ms = core.now_ms() }
+local function is_next_page(ev, message, previous)
   return PAGED_METHODS[ev.method]
     and message == previous.message
     and core.now_ms() - previous.at_ms < PAGE_MS
 end
 
--- Each request has its own ID, because merging repetitions would lose their users and times.
-local function on_audit(ev)
-  requests = requests + 1
+-- Returns the kind and the message of the record for an audited request.
+local function describe_request(ev)
   local message = ("%s requested %s"):format(ev.user, ev.method)
   if ev.subject ~= "" then
     message = message .. " " .. ev.subject
@@ -288,11 +285,20 @@ local function on_audit(ev)
   if not ev.is_certain then
     message = message .. " (outcome unknown)"
   end
-  if is_next_page(ev, message) then
+  return kind, message
+end
+
+-- Each request has its own ID, because merging repetitions would lose their users and times.
+local function on_audit(ev)
+  request_count = request_count + 1
+  local kind, message = describe_request(ev)
+  local previous = last_request
+  last_request = { message = message, at_ms = core.now_ms() }
+  if is_next_page(ev, message, previous) then
     return
   end
   store.record {
-    id = ("request/%s/%06d"):format(store.INCARNATION, requests),
+    id = ("request/%s/%06d"):format(store.INCARNATION, request_count),
     source = "audit",
     kind = kind,
     time_ms = ev.time_ms,
@@ -312,7 +318,8 @@ local function on_submitted(ev)
   if ev.payload.is_flush then
     is_flush_queued = false
     return store.flush()
-  elseif is_stopping and not is_flush_queued then
+  end
+  if is_stopping and not is_flush_queued then
     is_flush_queued = true
     core.emit("moonkeeper.history", { is_flush = true })
   end
@@ -327,6 +334,14 @@ end
 
 local function record_node_event(kind, message, time_ms)
   store.record { source = "node", kind = kind, subject = NODE, message = message, time_ms = time_ms }
+end
+
+local function record_start()
+  local started_ms = core.wall_ms() - core.info().uptime_ms
+  store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
+  local message = ("%s started (version %s)"):format(NODE, core.info().version)
+  record_node_event("node_started", message, started_ms)
+  exits.record_previous(started_ms)
 end
 
 local function on_shutdown()
@@ -356,7 +371,7 @@ end
 -- Implements the RPC method "events". The reply omits the events if the caller already has their version.
 local function get_events(params)
   local result = core.call_atomic(get_timeline)
-  local known_version = params[2]
+  local known_version = params[2] -- params[1] is the ID of the addressed member.
   if known_version == result.version then
     return { node = NODE, version = result.version }
   end
@@ -385,13 +400,4 @@ for event, fn in pairs {
 } do
   core.on(event, fn, { name = "history" })
 end
-core.spawn_work(function()
-  local started_ms = core.wall_ms() - core.info().uptime_ms
-  store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
-  record_node_event(
-    "node_started",
-    ("%s started (version %s)"):format(NODE, core.info().version),
-    started_ms
-  )
-  exits.record_previous(started_ms)
-end)
+core.spawn_work(record_start)

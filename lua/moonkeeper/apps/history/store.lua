@@ -1,8 +1,8 @@
 -- Maintains this node's event journal, saves the journal to a file, and exchanges records with the other
 -- members.
 --
--- A node sends its own records to all members at once, and relays those of others after a delay. A member
--- that has joined or restarted receives the whole journal. README.md describes the fields of a record.
+-- A node sends its own records to all members at once, and relays other nodes' records after a delay. A
+-- member that has joined or restarted receives the whole journal. README.md describes the fields.
 --
 -- A recurring event is *merged*: of ten occurrences, the first three get records with the `ordinal` 1 to 3,
 -- and the others share a fourth record whose `count` is 7.

@@ -53,7 +53,8 @@ local function list_failures(deployed, running, awaited)
   for _, failure in ipairs(failures) do
     local version = deployed[failure.app] and deployed[failure.app].current
     if version then
-      -- Both are log indexes: of a rollback that has undone the app's removal, and of the deployment.
+      -- `id` is the log index of the deployment. `restored` is the index of a rollback that has undone
+      -- the app's removal.
       failure.deployed_index = version.restored or version.id
     end
     failure.delays_drain = awaited[failure.work]
@@ -133,10 +134,11 @@ end
 local function review()
   local cluster = describe_cluster()
   local move = cluster and rule.decide(cluster)
-  if not move or carry_out(move, cluster.now_ms) then
+  if not move then
     return
   end
-  if move.successor and move.failure.steps_down then
+  local has_moved = carry_out(move, cluster.now_ms)
+  if not has_moved and move.successor and move.failure.steps_down then
     rotation.record_unwilling(move.successor)
   end
 end

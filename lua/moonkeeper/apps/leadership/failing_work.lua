@@ -337,7 +337,7 @@ function failing_work.get_revision()
   return revision
 end
 
---- Replaces the streaks with those of the leader.
+--- Replaces the streaks with the leader's copy.
 ---@param received table<string, failing_work.Streak>
 ---@param sent_ms integer The leader's core.now_ms() when it sent them.
 function failing_work.adopt(received, sent_ms)

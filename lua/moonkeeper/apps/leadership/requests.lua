@@ -83,20 +83,25 @@ local function merge_departures(recorded)
   return times
 end
 
+-- Returns the reply to a request. `is_own` is true if it comes from an app on this node.
+--
 -- Nothing yields between the decision and its record, so concurrent requests cannot share a turn.
 local function decide(request, candidates, is_own)
   local now_ms = core.cluster_time_ms()
   local recorded = rotation.refresh(now_ms)
   waits.refresh(recorded, request.app, request.version, now_ms)
-  local history = is_own and recorded
-    or { waits = recorded.waits, left = merge_departures(recorded) }
+  local history = recorded
+  if not is_own then
+    history = { waits = recorded.waits, left = merge_departures(recorded) }
+  end
   local successor, wait_ms = rule.choose_for_request(history, request.app, candidates, now_ms)
-  if wait_ms and wait_ms > 0 then
+  local backs_off = wait_ms ~= nil
+  if backs_off and wait_ms > 0 then
     frequent_elections.note_refusal(request.app)
     local text = "%s has recently given it up; try again in %d s"
     return refuse("rejected", text, successor, math.ceil(wait_ms / 1000))
   end
-  if wait_ms then
+  if backs_off then
     waits.count_move(recorded, { [request.app] = true }, now_ms)
   end
   local departures = is_own and recorded.left or recorded.displaced

@@ -8,6 +8,10 @@ local failing_work = require "moonkeeper.apps.leadership.failing_work"
 local host = require "moonkeeper.apps.host"
 local waits = require "moonkeeper.apps.leadership.waits"
 
+-- The selections of refresh_waits().
+local ALL_WORK <const> = true
+local WORK_THAT_NEEDS_A_MOVE <const> = false
+
 local rotation = {}
 
 local current ---@type leadership.Rotation?
@@ -36,12 +40,12 @@ function rotation.refresh(now_ms)
   return current
 end
 
--- Refreshes the waits of the work that has failed for 10 s or asks for a move, or with `is_any` of all work
--- that has a streak. Returns the set of their keys.
-local function refresh_waits(now_ms, is_any)
+-- Refreshes the waits of the work that has a streak, and returns the set of their keys. Unless
+-- `includes_all` is true, the streak must have become an error, or the work must ask for a move.
+local function refresh_waits(now_ms, includes_all)
   local keys = {}
   for _, work in ipairs(failing_work.list_streaks()) do
-    if is_any or work.asks_to_move or work.is_down then
+    if includes_all or work.asks_to_move or work.is_down then
       local wait_key = work.asks_to_move and work.app or work.key
       waits.refresh(current, wait_key, host.app(work.app).version, now_ms)
       keys[wait_key] = true
@@ -56,7 +60,7 @@ function rotation.update(is_failing)
   expire(now_ms)
   if is_failing then
     rotation.refresh(now_ms).tried[core.info().id] = now_ms
-    refresh_waits(now_ms, false)
+    refresh_waits(now_ms, WORK_THAT_NEEDS_A_MOVE)
   elseif current then
     current.tried[core.info().id] = nil
   end
@@ -95,7 +99,7 @@ function rotation.record_move(move, now_ms)
   end
   if move.backs_off then
     -- All failing work gets to try another node, so a common outage moves the leadership only once per wait.
-    waits.count_move(recorded, refresh_waits(now_ms, true), now_ms)
+    waits.count_move(recorded, refresh_waits(now_ms, ALL_WORK), now_ms)
   end
   revision = revision + 1
   return function()
@@ -115,7 +119,7 @@ function rotation.get_revision()
   return revision
 end
 
---- Replaces the rotation with that of the leader.
+--- Replaces the rotation with the leader's copy.
 ---@param received leadership.Rotation?
 function rotation.adopt(received)
   current = received

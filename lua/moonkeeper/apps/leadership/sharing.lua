@@ -14,7 +14,7 @@ local sharing = {}
 local due_ms = 0
 local shared_revision = 0
 
---- Sends the streaks and the rotation to a node. Returns true if it has all of the failing work.
+--- Sends the streaks and the rotation to a node. Returns true if its apps define all of the failing work.
 function sharing.send(id)
   local message = {
     streaks = failing_work.get_streaks(),
@@ -25,7 +25,7 @@ function sharing.send(id)
 end
 
 --- While there is a rotation, informs the followers of each change. Also repeats the message regularly, for
---- those that restart.
+--- followers that restart.
 function sharing.share()
   local revision = failing_work.get_revision() + rotation.get_revision()
   local is_due = revision ~= shared_revision or core.now_ms() >= due_ms

@@ -4,7 +4,7 @@
 -- The rule: a version stays declared for as long as any of its work may be running on the node.
 --
 -- The key-value store has one succession.Record per app and node, with one declaration per version. Each node
--- writes its own records, and any node deletes those of a former member.
+-- writes its own records, and any node deletes the records of a former member.
 --
 -- A record is *final* if it needs no further update when old work ends.
 local core = require "moonkeeper.core"

@@ -245,8 +245,8 @@ local function read_desired(deployments, is_witness)
   return nil
 end
 
--- Starts the missing loops, and stands in for those that are blocked during a rollout. Returns whether any
--- app has yet to be started, and whether any is being rolled out.
+-- Starts the missing loops, and keeps the rollout claim of each app whose loop is blocked in a load.
+-- Returns whether any app has yet to be started, and whether any is being rolled out.
 local function supervise_app_loops()
   local is_starting = false
   local has_rollout = false

@@ -125,7 +125,10 @@ end
 local function list_singleton_conflicts(app, names)
   local conflicts = core.array {}
   local status = names[1] and core.request "status"
-  for _, name in ipairs(status and names or {}) do
+  if not status then
+    return conflicts
+  end
+  for _, name in ipairs(names) do
     local other = claims.find_singleton_app(status, app, name)
     if other and #conflicts < CONFLICTS_MAX then
       local reason = mask(("the app %s already uses the singleton %s"):format(other, name))
@@ -187,12 +190,27 @@ local function describe_environment()
   }
 end
 
+-- Adds to the reply what follows from `found`, the decoded output of a successful check.
+local function add_findings(reply, app, found, deadline_ms)
+  reply.policy = found.policy
+  reply.checked_policy = found.policy
+  reply.obstacles = list_obstacles(app, select_declared(found.work, "restricted"))
+  local claimed = select_declared(found.work, "claim")
+  if claimed[1] then -- The claims of a bundled script cover its singletons.
+    reply.conflicts = list_conflicts(app, claimed)
+  else
+    reply.conflicts = list_singleton_conflicts(app, select_declared(found.work, "singleton"))
+  end
+  reply.filters = list_filters(found.filters)
+  reply.missing_programs = check_programs(select_declared(found.work, "program"), deadline_ms)
+end
+
 -- Checks the request's bundle, and adds the findings to the reply. Returns the error of the bundle, or nil.
 local function check_bundle(request, reply)
   local deadline_ms = core.now_ms() + request.timeout_ms
   local bundle = assert(core.msgpack.decode(request.bundle))
   local read_file = instance.new_file_reader(request.app)
-  -- This replaces the references in place. `err` is an error only if not `ok`. `secrets` is nil without any.
+  -- resolve() changes bundle.config in place. `secrets` is nil if the settings contain no secret.
   local ok, err, secrets =
     pcall(references.resolve, bundle.config, read_file, instance.describe_node, SECRETS_OWNER)
   if not ok then
@@ -215,18 +233,7 @@ local function check_bundle(request, reply)
   end
   if result.code == 0 then
     local found = assert(core.msgpack.decode(result.stdout))
-    reply.policy = found.policy
-    reply.checked_policy = found.policy
-    reply.obstacles = list_obstacles(request.app, select_declared(found.work, "restricted"))
-    local claimed = select_declared(found.work, "claim")
-    if claimed[1] then -- The claims of a bundled script cover its singletons.
-      reply.conflicts = list_conflicts(request.app, claimed)
-    else
-      reply.conflicts =
-        list_singleton_conflicts(request.app, select_declared(found.work, "singleton"))
-    end
-    reply.filters = list_filters(found.filters)
-    reply.missing_programs = check_programs(select_declared(found.work, "program"), deadline_ms)
+    add_findings(reply, request.app, found, deadline_ms)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)

@@ -210,7 +210,11 @@ function Instance:try_load(version, options)
 end
 
 function Instance:unload()
-  if self:app() and self:replace(nil) then
+  if not self:app() then
+    return
+  end
+  local is_stopped = self:replace(nil)
+  if is_stopped then
     self.loaded_id = nil
   end
 end
@@ -237,8 +241,8 @@ function Instance:load(version)
   local app = self:app()
   local outgoing_id = self.loaded_id
   local is_rollback = app and outgoing_id and outgoing_id > version.id
-  local has_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
-  local loaded, failure, role = self:try_load(version, { restart = has_failed })
+  local has_outgoing_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
+  local loaded, failure, role = self:try_load(version, { restart = has_outgoing_failed })
   if not failure then
     return loaded
   end
@@ -256,27 +260,25 @@ function Instance:load(version)
   return self:try_load(version, { fresh = true })
 end
 
--- Reports that a version waits for a new deployment or, without arguments, that none does.
-function Instance:set_waiting(version, failure)
-  self.is_waiting = version ~= nil
-  if version then
-    host.set_problem(
-      load_problem.OUTDATED,
-      self.name,
-      outdated.describe(self.name, version, failure)
-    )
-  else
-    host.set_problem(load_problem.OUTDATED, self.name, nil)
-  end
+-- Reports that an outdated version waits for a new deployment.
+function Instance:report_waiting(version, failure)
+  self.is_waiting = true
+  host.set_problem(load_problem.OUTDATED, self.name, outdated.describe(self.name, version, failure))
 end
 
--- Reports that a version cannot be loaded or, without a failure, withdraws that report.
-function Instance:set_failure(version, failure)
-  local cause
-  if failure then
-    cause = load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
-  end
+function Instance:clear_waiting()
+  self.is_waiting = false
+  host.set_problem(load_problem.OUTDATED, self.name, nil)
+end
+
+-- Reports that a version cannot be loaded.
+function Instance:report_failure(version, failure)
+  local cause = load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure)
   host.set_problem(load_problem.FAILED, self.name, cause)
+end
+
+function Instance:clear_failure()
+  host.set_problem(load_problem.FAILED, self.name, nil)
 end
 
 -- Loads an accepted version and reports the outcome. Returns the same as converge().
@@ -287,16 +289,18 @@ function Instance:load_accepted(version, state)
   end
   self.has_tried = true
   if role == "outdated" then
-    self:set_failure(nil)
-    self:set_waiting(version, failure)
+    self:clear_failure()
+    self:report_waiting(version, failure)
     self:unload()
     return nil
   end
-  self.failed = nil
   if failure then
     self.failed = { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
+    self:report_failure(version, failure)
+  else
+    self.failed = nil
+    self:clear_failure()
   end
-  self:set_failure(version, failure)
   -- The backoff also advances after a success, because the app may fail again right after its start.
   return self.retry:postpone()
 end
@@ -307,8 +311,8 @@ function Instance:converge(version)
   local state = host.state()
   local app = self:app()
   if not version or not state.deployed_apps then
-    self:set_failure(nil)
-    self:set_waiting(nil)
+    self:clear_failure()
+    self:clear_waiting()
     self:unload()
     return nil
   end
@@ -316,7 +320,7 @@ function Instance:converge(version)
     self:unload()
     return nil
   end
-  self:set_waiting(nil)
+  self:clear_waiting()
   if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
     self.wanted_id = version.id
     self.retry_reloads = state.reloads
@@ -325,7 +329,7 @@ function Instance:converge(version)
   -- A failed rollout leaves `reload_failed` set. Loading the running version again clears that error, and
   -- does not restart the app.
   if self:is_running(app, version) and self.reloads == state.reloads and not app.reload_failed then
-    self:set_failure(nil)
+    self:clear_failure()
     return nil
   end
   if self.retry:remaining_ms() > 0 then
@@ -352,7 +356,7 @@ end
 --- accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
-  self:set_waiting(nil)
+  self:clear_waiting()
   return self:load(version)
 end
 

@@ -1,7 +1,7 @@
 -- Implements the RPC method job_output by asking the app that runs the queue. The node that received the
 -- request has authorized its queue and owner.
 --
--- Also cleans up after purged apps, which are those that the mk.apps state machine no longer knows. Each node
+-- Also cleans up after purged apps, which the mk.apps state machine no longer knows. Each node
 -- deletes their output files, and the leader removes the kinds (job definitions) of their queues.
 -- queue/output.lua describes the files.
 local cluster = require "moonkeeper.api.cluster"
@@ -32,7 +32,7 @@ local function is_valid(request)
   return request.offset >= 0 and request.offset < math.maxinteger
 end
 
-core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
+local function fetch_output(params)
   local request = params[2] -- params[1] is the ID of the addressed member.
   if not is_valid(request) then
     return nil,
@@ -51,7 +51,9 @@ core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
     return nil, "no app runs the queue on that node"
   end
   return reply, err
-end)
+end
+
+core.handle(host.INSPECT_PREFIX .. "job_output", fetch_output)
 
 local function is_purged(name)
   local _, err = core.request("query", "mk.apps", "history", { name = name }, { read = "local" })

@@ -19,10 +19,8 @@ end
 local function ask_app(prefix, request, payload)
   local reply, err =
     core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
-  if not err then
-    return reply, nil
-  end
-  if err.code == "rejected" or err.code == "too_large" then
+  local may_have_acted = err and (err.code == "rejected" or err.code == "too_large")
+  if may_have_acted then
     return { error = (err.message:gsub("^handler was ", "")) }
   end
   return reply, err
@@ -31,7 +29,7 @@ end
 local methods = {}
 
 -- Runs an operator command of an app. The secrets in the reply are concealed here and not in the app, because
--- the manager also knows those of the app's earlier versions.
+-- the manager also knows the secrets of the app's earlier versions.
 local function run_command(request, is_read)
   request.args = request.args or core.array {}
   request.is_read = is_read

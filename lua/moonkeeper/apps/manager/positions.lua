@@ -2,8 +2,8 @@
 -- for as long as a rollback can return to a version that has used it.
 --
 -- A position is idle if no hook uses it. Once an app has registered all of its hooks, a review retires its
--- idle positions, which are then ignored until the same hook returns. The review deletes those that no stored
--- version has used, those whose hook the script has removed, and all those of a local or purged app.
+-- idle positions, which are then ignored until the same hook returns. The review deletes an idle position
+-- if no stored version has used it, if the script has removed its hook, or if its app is local or purged.
 --
 -- A `history` is the result of the query "history" of machines/apps.sm.lua. hook_starts.lua places the hooks
 -- that have no position.

@@ -1,6 +1,6 @@
 -- Revokes the leases of the locks and singletons that this node has failed to release.
 --
--- Cluster time stands still while there is no quorum, so such a lease would block the next holder for most of
+-- Cluster time does not advance without a quorum, so such a lease would block the next holder for most of
 -- its TTL after the outage. The list is saved in a file, because the last nodes of a cluster that shuts down
 -- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
 -- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
@@ -13,7 +13,7 @@ local task = require "moonkeeper.api.task"
 local FILE = ".mk-revocations"
 local EVENT = "moonkeeper.revocation" -- Its payload is a revocations.Lease, or { is_save = true }.
 local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
--- A shutdown waits for pending proposals. One that takes longer still commits, which the next attempt sees.
+-- A shutdown waits for pending proposals. A proposal that times out still commits, as the next attempt sees.
 local REVOKE_OPTIONS = { timeout_ms = 1000 }
 local CONCURRENCY = 16
 
