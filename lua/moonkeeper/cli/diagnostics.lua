@@ -5,10 +5,6 @@ local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 local track_changes = require "moonkeeper.cli.events.changes"
 
-local function format_time(ms)
-  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
-end
-
 -- Returns a member's reply. A failure is added to report.missing, because a partial report is still useful.
 local function ask(report, node, method)
   local reply, err = survey.ask(node, method)
@@ -16,7 +12,7 @@ local function ask(report, node, method)
     return cli.decode(reply)
   end
   if err and err.code == "denied" then
-    cli.check(nil, err)
+    cli.fail_with(err)
   end
   local reason = "no address"
   if err then
@@ -72,7 +68,7 @@ local function add_events(report, nodes)
     return a.id < b.id
   end)
   for _, event in ipairs(report.events) do
-    event.at = format_time(event.time_ms)
+    event.at = cli.format_time(event.time_ms)
     event.id = nil
     event.merged_ids = nil
     if event.kind == "node_crashed" then
@@ -106,7 +102,7 @@ end
 local function collect()
   local report = {
     client_version = cli.version(),
-    collected_at = format_time(cli.now_ms()),
+    collected_at = cli.format_time(cli.now_ms()),
     crashes = mk.array {},
     events = mk.array {},
     missing = mk.array {},

@@ -13,10 +13,6 @@ local STYLES = { warning = "warn", error = "bad", critical = "bad" }
 ---@field node string? Node that sent the latest reply.
 ---@field version any Version of the history in that reply. A reply has no events while it is unchanged.
 
-local function format_time(ms)
-  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
-end
-
 local function print_event(event)
   if cli.output == "json" then
     return cli.printf("%s", cli.to_json(event))
@@ -25,11 +21,11 @@ local function print_event(event)
   if event.count > 1 then
     repeated = (" (the latest of %d similar events since %s)"):format(
       event.count,
-      format_time(event.first_ms)
+      cli.format_time(event.first_ms)
     )
   end
   local line = ("%s  %-8s  %-18s  %s%s"):format(
-    format_time(event.time_ms),
+    cli.format_time(event.time_ms),
     table.concat(event.nodes, ","),
     event.kind,
     cli.escape(event.message),
@@ -75,7 +71,7 @@ local function follow(reader)
     cli.sleep(POLL_MS)
     local err = poll(reader)
     if err and err.code == "denied" then
-      cli.check(nil, err)
+      cli.fail_with(err)
     end
     if err and not was_failing then
       cli.note("cannot read events; retrying: " .. err.message)
@@ -90,7 +86,10 @@ local function run(_, flags)
     app = flags.app,
     is_new = track_changes(),
   }
-  cli.check(nil, poll(reader))
+  local err = poll(reader)
+  if err then
+    cli.fail_with(err)
+  end
   local status = cli.request("status", reader.node)
   if status and status.leader == "" then
     cli.note(

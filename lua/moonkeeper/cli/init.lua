@@ -2,7 +2,8 @@
 -- the C primitives of moonkeeper.cli.core. See src/cli/README.md for how to define a subcommand.
 --
 -- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h), which cli.decode()
--- converts to tables. cli.exit(), cli.fail(), cli.usage_error() and cli.invalid_flag() do not return.
+-- converts to tables. cli.exit(), cli.fail(), cli.fail_with(), cli.usage_error() and cli.invalid_flag() do
+-- not return.
 local core = require "moonkeeper.cli.core"
 local mk = require "moonkeeper"
 
@@ -129,6 +130,11 @@ function cli.format_minutes(minutes)
   return hours .. " " .. cli.plural(minutes % 60, "minute")
 end
 
+-- Formats a Unix time as "2026-03-29T02:30:00Z".
+function cli.format_time(ms)
+  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
+end
+
 -- Returns the element of a list with this `name`. Otherwise returns nil and the most similar name, if any.
 function cli.find_named(list, name)
   local names = {}
@@ -183,10 +189,15 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
+-- Reports the error of a request and exits with the corresponding exit code.
+function cli.fail_with(err)
+  cli.exit(cli.report(err))
+end
+
 -- Returns the result of a request, or reports its error and exits.
 function cli.check(result, err)
   if err then
-    cli.exit(cli.report(err))
+    cli.fail_with(err)
   end
   return result
 end

@@ -72,8 +72,10 @@ end
 local function remove(args)
   local name = args[1]
   local _, err = cli.request_machine("propose", name, "mk.remove")
-  -- check_deletion() returns its first argument, or nil if there was nothing to delete.
-  local changed = cli.check_deletion(true, err) ~= nil
+  if err and err.code ~= "not_found" then
+    cli.fail_with(err)
+  end
+  local changed = not err
   await_end_of("removing", name)
   cli.confirm(
     { name = name, changed = changed },

@@ -193,8 +193,8 @@ local function explain(self, id)
     return "it has just finished"
   end
   if run.due_ms then
-    return (run.attempt > 0 and "its retry" or "it")
-      .. os.date("! is due at %Y-%m-%dT%H:%M:%SZ", run.due_ms // 1000)
+    local subject = run.attempt > 0 and "its retry" or "it"
+    return ("%s is due at %s"):format(subject, cli.format_time(run.due_ms))
   end
   local reply = self:request("query", "kind", { kind = run.kind }, { read = "local" })
   local kind = reply and reply.kind

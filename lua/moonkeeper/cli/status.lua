@@ -267,7 +267,7 @@ local function print_operator_states(kinds)
       entry.subject,
       { entry.state, "warn" },
       entry.user,
-      entry.at_ms and os.date("!%Y-%m-%dT%H:%M:%SZ", entry.at_ms // 1000) or NONE,
+      entry.at_ms and cli.format_time(entry.at_ms) or NONE,
       entry.undo and "moonkeeper " .. tostring(entry.undo) or NONE,
     }
   end)

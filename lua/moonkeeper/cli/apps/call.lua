@@ -98,8 +98,8 @@ local function print_commands(app, commands)
   end)
 end
 
--- Runs a command on the member `id`, or on the leader if that is nil. Returns the reply, an error and
--- the declaration of the command. After a failure, only the error is set.
+-- Runs a command on the member `id`, or on the leader if that is nil. Returns { reply, command }, where
+-- `command` is the command's declaration, or nil and an error.
 local function call(id, app, name, arguments)
   local listing, err = inspect.request_app("app_read", id, app, NO_COMMAND, NO_ARGUMENTS)
   if not listing then
@@ -110,7 +110,7 @@ local function call(id, app, name, arguments)
   local method = is_read_only and "app_read" or "app_call"
   local reply, failure = inspect.request_app(method, listing.node, app, name, arguments)
   if reply then
-    return reply, nil, command or {}
+    return { reply = reply, command = command or {} }
   end
   if failure.code == "not_found" and nearest then
     failure.message = ("%s; did you mean %s?"):format(failure.message, nearest)
@@ -123,15 +123,15 @@ local function call_all(app, name, arguments)
   local exit_code = 0
   -- Without flags, list_hosts() selects every member that runs the app or is unreachable.
   for _, id in ipairs(inspect.list_hosts(app, {})) do
-    local reply, err, command = call(id, app, name, arguments)
-    replies[#replies + 1] = reply or { node = id, error = err.message }
-    if not reply then
+    local outcome, err = call(id, app, name, arguments)
+    replies[#replies + 1] = outcome and outcome.reply or { node = id, error = err.message }
+    if not outcome then
       exit_code = inspect.report(id, err, ("run %s on"):format(name))
     elseif cli.output ~= "json" then
       if cli.output == "table" then
         cli.printf("%s:", id)
       end
-      print_result(reply.result, command)
+      print_result(outcome.reply.result, outcome.command)
     end
   end
   if cli.output == "json" then
@@ -151,17 +151,13 @@ return function(args, flags)
     return call_all(app, name, arguments)
   end
   if not name then
-    return print_commands(
-      app,
-      cli.check(inspect.request_app("app_read", flags.node, app, NO_COMMAND, NO_ARGUMENTS)).commands
-    )
+    local listing =
+      cli.check(inspect.request_app("app_read", flags.node, app, NO_COMMAND, NO_ARGUMENTS))
+    return print_commands(app, listing.commands)
   end
-  local reply, err, command = call(flags.node, app, name, arguments)
-  if not reply then
-    cli.check(nil, err)
-  end
+  local outcome = cli.check(call(flags.node, app, name, arguments))
   if cli.output == "json" then
-    return cli.print(reply.result)
+    return cli.print(outcome.reply.result)
   end
-  print_result(reply.result, command)
+  print_result(outcome.reply.result, outcome.command)
 end

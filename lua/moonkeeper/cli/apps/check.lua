@@ -66,30 +66,40 @@ function check.read_reference(path)
   return fs.read(path), { code = "not_found" }
 end
 
---- Returns the first error in a bundle or nil, and whether mk.config.declare has raised it. The third
---- result is an error that a placeholder may have caused.
----@param config table Settings without references.
----@param unchecked string[] A message for each reference that has a placeholder.
----@param environment table? A node's description of the environment in which it runs apps.
-function check.find_error(name, app, config, unchecked, environment)
+---@class check.Findings
+---@field error string? The first error in the bundle.
+---@field violates_schema boolean? True if mk.config.declare has raised that error.
+---@field uncertain_error string? An error that a placeholder may have caused.
+
+---@return check.Findings
+local function lint_bundle(name, app, config, unchecked, environment)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
     if message then
-      return path .. ": " .. message
+      return { error = path .. ": " .. message }
     end
   end
   -- lint_app() checks the source and, if it is given settings, also runs the main chunk with them.
   local message, violates_schema = cli.lint_app(name, app.path, app.files, config, environment)
   if not message then
-    return nil
+    return {}
   end
   -- Bundled scripts compare some settings outside their schema, but never the value of a reference.
   local is_bundled_rule = app.path:find "^bundled:" and message:find "^config: "
   if #unchecked == 0 or violates_schema or is_bundled_rule then
-    return message, violates_schema
+    return { error = message, violates_schema = violates_schema }
   end
   -- The main chunk may have failed on a placeholder, so only the errors in its source are certain.
-  return cli.lint_app(name, app.path, app.files), false, message
+  local source_error = cli.lint_app(name, app.path, app.files)
+  return { error = source_error, violates_schema = false, uncertain_error = message }
+end
+
+--- Returns the first error in a bundle that no placeholder can have caused, or nil.
+---@param config table Settings without references.
+---@param unchecked string[] A message for each reference that has a placeholder.
+---@param environment table? A node's description of the environment in which it runs apps.
+function check.find_error(name, app, config, unchecked, environment)
+  return lint_bundle(name, app, config, unchecked, environment).error
 end
 
 -- Returns true if the error concerns an absent module whose name is a literal, and so not a placeholder.
@@ -113,7 +123,9 @@ end
 function check.judge(name, app)
   local config, unchecked =
     references.substitute(app.config, { read_file = check.read_reference, checks_defaults = true })
-  local message, violates_schema, uncertain_error = check.find_error(name, app, config, unchecked)
+  local findings = lint_bundle(name, app, config, unchecked)
+  local message = findings.error
+  local uncertain_error = findings.uncertain_error
   if uncertain_error and not message then
     if is_missing_module_error(name, app, uncertain_error) then
       message = uncertain_error
@@ -128,7 +140,7 @@ function check.judge(name, app)
   end
   return {
     error = message,
-    violates_schema = violates_schema,
+    violates_schema = findings.violates_schema,
     config = config,
     unchecked = unchecked,
   }

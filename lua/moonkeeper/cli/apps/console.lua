@@ -6,15 +6,25 @@ local GREETING = [[
 Connected to %s on %s. Enter Lua expressions or statements, and Ctrl-D to leave.
 locals() lists the app's variables, and largest() its largest tables.]]
 
--- Prints the outcome and returns the exit code.
-local function evaluate(id, app, source)
-  local _, err, reply = inspect.request_app("app_console", id, app, source)
-  if reply and cli.output == "json" then
+local function print_reply(reply)
+  if cli.output == "json" then
     print(cli.to_json(reply))
-  elseif reply then
+  else
     io.write(reply.output or ""):flush()
   end
-  return err and cli.report(err) or 0
+end
+
+-- Prints the outcome and returns the exit code.
+local function evaluate(id, app, source)
+  local reply, err = inspect.request_app("app_console", id, app, source)
+  if reply then
+    print_reply(reply)
+    return 0
+  end
+  if err.reply then -- The code may have printed something before it failed.
+    print_reply(err.reply)
+  end
+  return cli.report(err)
 end
 
 -- Returns true if the source compiles neither as an expression nor as a statement, but more input could help.
@@ -52,8 +62,7 @@ return function(args, flags)
     cli.exit(evaluate(flags.node, app, cli.read_argument(args[2])))
   end
   -- The session stays on one node, even if the leader changes.
-  local connected, err = inspect.request_app("app_console", flags.node, app, "")
-  local id = cli.check(connected, err).node
+  local id = cli.check(inspect.request_app("app_console", flags.node, app, "")).node
   local exit_code = 0
   if cli.is_interactive then
     cli.note(GREETING:format(app, id))

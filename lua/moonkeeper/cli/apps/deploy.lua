@@ -66,14 +66,12 @@ end
 function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
   local ANY_NODE <const> = nil -- The settings are not checked against the ID and labels of a node.
-  local is_resolved, config =
-    pcall(references.resolve, app.config, check.read_reference, ANY_NODE, script)
-  local message
-  if is_resolved then
-    message = check.find_error(script, app, config, {}) -- No reference has a placeholder.
-  else
-    message = config -- the error from pcall()
+  local config = app.config -- resolve() changes it in place.
+  local is_resolved, err = pcall(references.resolve, config, check.read_reference, ANY_NODE, script)
+  if not is_resolved then
+    cli.fail("invalid", ("%s: %s"):format(path, err))
   end
+  local message = check.find_error(script, app, config, {}) -- No reference has a placeholder.
   if message then
     cli.fail("invalid", ("%s: %s"):format(path, message))
   end
@@ -82,7 +80,7 @@ end
 
 function commands.lint(args, flags)
   local name = args[1]
-  local app = read_app(args[1], args[2], flags)
+  local app = read_app(name, args[2], flags)
   local verdict = check.judge(name, app)
   if verdict.error then
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, verdict.error))
@@ -163,12 +161,13 @@ end
 local function follow(name, id)
   local printed = {}
   local history = fetch_history(name)
-  local due_ms = math.huge
+  local confirm_by_ms -- nil until the nodes are asked to confirm
   while history.rollout and history.rollout.id == id do
-    if history.rollout.phase == "confirming" then
-      due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS)
+    if history.rollout.phase == "confirming" and not confirm_by_ms then
+      confirm_by_ms = cli.now_ms() + CONFIRM_MS
     end
-    print_progress(history.rollout, printed, cli.now_ms() >= due_ms)
+    local is_overdue = confirm_by_ms ~= nil and cli.now_ms() >= confirm_by_ms
+    print_progress(history.rollout, printed, is_overdue)
     survey.note_lagging_nodes()
     cli.sleep(POLL_MS)
     history = fetch_history(name)
@@ -281,6 +280,24 @@ local function require_current(name, record, history)
   versions.require_applied(name, current)
 end
 
+-- Prints the outcome of a successful deployment. `stored` is the result of the "deploy" command. `work` and
+-- `compared_version` are the results of preview.list_added_and_removed().
+local function report_success(name, record, stored, work, compared_version)
+  record.changed = not stored.unchanged and not stored.joined
+  if cli.output == "table" then
+    local adverb = stored.unchanged and "already " or ""
+    cli.printf("%s: version %d is %sdeployed", name, record.version, adverb)
+  end
+  local former_version = stored.unchanged and record.version or record.previous
+  if compared_version and compared_version ~= former_version then
+    work = nil -- Another command has changed the version since the comparison.
+  end
+  work_changes.report(name, work, compared_version, record)
+  if cli.output ~= "table" then
+    cli.print(cli.output == "json" and record or record.version)
+  end
+end
+
 function commands.deploy(args, flags)
   local name = args[1]
   local deployment, files = prepare(name, args[2], flags)
@@ -292,7 +309,7 @@ function commands.deploy(args, flags)
     return preview.run(deployment)
   end
   local findings = preview.require_nodes(deployment)
-  local work, replaced = preview.list_added_and_removed(deployment, findings)
+  local work, compared_version = preview.list_added_and_removed(deployment, findings)
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
   if stored.joined then
@@ -306,22 +323,7 @@ function commands.deploy(args, flags)
   end
   require_current(name, record, history)
   note_remains(name, history, files)
-  record.changed = not stored.unchanged and not stored.joined
-  if cli.output == "table" then
-    cli.printf(
-      "%s: version %d is %sdeployed",
-      name,
-      record.version,
-      stored.unchanged and "already " or ""
-    )
-  end
-  if replaced and replaced ~= (stored.unchanged and record.version or record.previous) then
-    work = nil -- Another command has changed the version since the comparison.
-  end
-  work_changes.report(name, work, replaced, record)
-  if cli.output ~= "table" then
-    cli.print(cli.output == "json" and record or record.version)
-  end
+  report_success(name, record, stored, work, compared_version)
   warn_about_problems(name, record.version, history)
 end
 

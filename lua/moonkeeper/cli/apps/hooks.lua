@@ -65,6 +65,17 @@ local function list()
   cli.exit(exit_code)
 end
 
+-- `ids` are the nodes on which a hook has skipped the entry.
+local function confirm_skip(app, index, hook, ids)
+  local result = { app = app, index = index, nodes = ids, changed = #ids > 0 }
+  if result.changed then
+    cli.confirm(result, "%s has given up on entry %d on %s", app, index, table.concat(ids, ", "))
+  else
+    local format = "no hook of %s%s is failing on entry %d, or has a gap that ends there"
+    cli.confirm(result, format, app, hook and (' named "%s"'):format(hook) or "", index)
+  end
+end
+
 local function skip(args, flags)
   local app = args[2]
   local index = cli.integer(args[3] or "")
@@ -90,24 +101,7 @@ local function skip(args, flags)
   if unknown_count == #ids then
     inspect.fail_unknown_app(app)
   end
-  local result = { app = app, index = index, nodes = changed_ids, changed = #changed_ids > 0 }
-  if result.changed then
-    cli.confirm(
-      result,
-      "%s has given up on entry %d on %s",
-      app,
-      index,
-      table.concat(changed_ids, ", ")
-    )
-  else
-    cli.confirm(
-      result,
-      "no hook of %s%s is failing on entry %d, or has a gap that ends there",
-      app,
-      flags.hook and (' named "%s"'):format(flags.hook) or "",
-      index
-    )
-  end
+  confirm_skip(app, index, flags.hook, changed_ids)
   if exit_code ~= 0 then
     cli.note "Repeat the command later for the nodes that have not answered."
   end

@@ -38,7 +38,7 @@ function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
   local code = err and err.code
   if code == "denied" or code == "invalid" then
-    cli.check(nil, err)
+    cli.fail_with(err)
   end
   return result, err
 end
@@ -58,8 +58,8 @@ function inspect.fail_unknown_app(name)
   )
 end
 
--- Calls app_read, app_call, app_console or app_restart, and appends the timeout to the parameters. Returns
--- the reply, or nil and an error. If the app has answered, the third result is its reply in either case.
+-- Calls a method that concerns one app, such as app_call, and appends the timeout to the parameters. Returns
+-- the reply, or nil and an error. If the reply itself reports the error, it is in the error's field `reply`.
 function inspect.request_app(method, ...)
   local params = table.pack(...)
   params[params.n + 1] = cli.timeout_ms()
@@ -69,9 +69,9 @@ function inspect.request_app(method, ...)
   end
   reply = cli.decode(reply)
   if reply.error then
-    return nil, { code = "rejected", message = reply.error, method = method }, reply
+    return nil, { code = "rejected", message = reply.error, method = method, reply = reply }
   end
-  return reply, nil, reply
+  return reply
 end
 
 -- Returns the selected members that run an app or are unreachable, with the leader last, and the longest

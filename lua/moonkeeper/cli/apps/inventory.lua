@@ -8,6 +8,7 @@ local cli = require "moonkeeper.cli"
 local lagging = require "moonkeeper.util.lagging"
 local load_problem = require "moonkeeper.deploy.load_problem"
 local mk = require "moonkeeper"
+local names = require "moonkeeper.util.names"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS = 100
@@ -28,10 +29,9 @@ function inventory.find(status, name)
   end
 end
 
--- Returns the sorted names of all apps, and a table that tells for each name whether the app is deployed.
--- `deployed` is the initial value of that table.
-local function list_names(cluster, deployed)
-  local names = {}
+-- Returns, by name, whether each app that a node reports is deployed.
+local function index_apps(cluster)
+  local deployed = {}
   for _, status in ipairs(cluster.statuses) do
     for _, app in ipairs(status.apps) do
       if app.kind ~= "eval" then
@@ -44,11 +44,7 @@ local function list_names(cluster, deployed)
       end
     end
   end
-  for name in pairs(deployed) do
-    names[#names + 1] = name
-  end
-  table.sort(names)
-  return names, deployed
+  return deployed
 end
 
 local function is_outdated(status, name)
@@ -151,8 +147,8 @@ end
 
 --- Prints a warning for each app that is not the same on all reachable nodes.
 function inventory.print_differences(cluster)
-  local names, deployed = list_names(cluster, {})
-  for _, name in ipairs(names) do
+  local deployed = index_apps(cluster)
+  for _, name in ipairs(names.sorted_keys(deployed)) do
     local variants = list_variants(cluster, name, deployed[name])
     if #variants > 1 then
       cli.alert("warn", 'app "%s" differs between nodes: %s', name, table.concat(variants, "; "))
@@ -174,7 +170,7 @@ end
 --- Prints a note for each app whose handlers have failed on unauthenticated requests. Anyone can cause these
 --- errors, so they are not health problems, but they can also mean that a route is broken.
 function inventory.print_anonymous_errors(cluster)
-  for _, name in ipairs((list_names(cluster, {}))) do
+  for _, name in ipairs(names.sorted_keys(index_apps(cluster))) do
     local count = 0
     for _, status in ipairs(cluster.statuses) do
       local app = inventory.find(status, name)
@@ -251,15 +247,14 @@ end
 function inventory.list()
   local cluster = survey.collect()
   local entries = mk.array {}
-  local wanted = {}
+  local deployed = index_apps(cluster)
   local deployments = fetch_deployments(cluster)
   for name, app in pairs(deployments) do
     if app.current or app.rollout then
-      wanted[name] = true
+      deployed[name] = true
     end
   end
-  local names, deployed = list_names(cluster, wanted)
-  for _, name in ipairs(names) do
+  for _, name in ipairs(names.sorted_keys(deployed)) do
     if cli.output == "simple" then
       print(name)
     end

@@ -11,7 +11,9 @@ return function(args, flags)
     local level, err = inspect.request(id, "log_level")
     if level and args[1] and level ~= args[1] then
       level, err = inspect.request(id, "log_level", args[1])
-      changed = changed or not err
+      if not err then
+        changed = true
+      end
     end
     if err then
       exit_code = inspect.report(id, err, args[1] and "set the log level of" or "inspect")

@@ -1,4 +1,4 @@
--- Compares the state machines in a version of an app with those that are installed. A state machine is never
+-- Compares the state machines in a version of an app with the installed ones. A state machine is never
 -- downgraded, so the two can differ, for example after a rollback. A difference that a deployment would not
 -- remove is called drift.
 --
@@ -11,6 +11,10 @@ local REMEDY = "To correct or undo the upgrade, deploy the state machine as vers
 local INSTALLED_ON_USE = { ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.users"] = true }
 
 local machines = {}
+
+local function is_machine_file(path)
+  return path:find "%.sm%.lua$" ~= nil
+end
 
 local function note_if_newer(app_version, source)
   local _, name, version = cli.lint_machine(source)
@@ -49,7 +53,7 @@ function machines.note_newer(version)
     return
   end
   for path, source in pairs(cli.from_msgpack(encoded).files or {}) do
-    if path:find "%.sm%.lua$" then
+    if is_machine_file(path) then
       note_if_newer(version.version, source)
     end
   end
@@ -67,7 +71,7 @@ end
 --- Calls note_reserved_name() for each state machine of an app.
 function machines.note_reserved_names(files)
   for _, path in ipairs(names.sorted_keys(files)) do
-    if path:find "%.sm%.lua$" then
+    if is_machine_file(path) then
       local _, name = cli.lint_machine(files[path])
       machines.note_reserved_name(path, name)
     end
@@ -78,7 +82,7 @@ end
 function machines.note_installed(files)
   for _, path in ipairs(names.sorted_keys(files)) do
     local _, name, version
-    if path:find "%.sm%.lua$" then
+    if is_machine_file(path) then
       _, name, version = cli.lint_machine(files[path])
     end
     local status = name and cli.request_machine("query", name, "mk.status")
@@ -101,7 +105,7 @@ local function list_known(files)
     known[i] = { name = machine.name }
   end
   for path, source in pairs(files) do
-    if path:find "%.sm%.lua$" then
+    if is_machine_file(path) then
       local _, name = cli.lint_machine(source)
       table.insert(known, { name = name, source = source })
     end
@@ -166,6 +170,15 @@ function machines.note_unmatched_filters(filters, files)
   end
 end
 
+local function fail_changed_source(path, name, version)
+  local format = "%s: version %d of state machine %s is already installed with different source"
+  cli.fail(
+    "rejected",
+    format:format(path, version, name),
+    "Increment the version of the state machine"
+  )
+end
+
 --- Compares an app's files with the installed state machines. Returns two lists: { name, from, to } for each
 --- upgrade that a deployment would make, and { name, path, version, installed? } for each difference that
 --- it would leave. Exits if a file differs from the installed source of the same version.
@@ -174,19 +187,11 @@ function machines.compare(files, is_current)
   local upgrades = mk.array {}
   local drift = mk.array {}
   for _, path in ipairs(names.sorted_keys(files)) do
-    if path:find "%.sm%.lua$" then
+    if is_machine_file(path) then
       local _, name, version, hash = cli.lint_machine(files[path])
       local installed = cli.find_named(cli.call "machines", name)
       if installed and installed.version == version and installed.hash ~= hash then
-        cli.fail(
-          "rejected",
-          ("%s: version %d of state machine %s is already installed with different source"):format(
-            path,
-            version,
-            name
-          ),
-          "Increment the version of the state machine"
-        )
+        fail_changed_source(path, name, version)
       end
       local installed_version = installed and installed.version
       local is_newer = installed and installed.version > version

@@ -31,7 +31,7 @@ local preview = {}
 ---@class preview.Findings
 ---@field nodes { node: string, outcome: string, error: string? }[] One element for each member.
 ---@field policy work_changes.Policy? Nil if any change of the settings restarts the app.
----@field checked_policy work_changes.Policy? That of the new version.
+---@field checked_policy work_changes.Policy? The policy of the new version.
 ---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
 ---@field obstacles table<string, preview.Obstacle[]> By node ID.
 ---@field conflicts table[] Names that other apps use, from all nodes (apps.manager.dry_run).
@@ -83,7 +83,9 @@ local function check_on_nodes(name, app)
   if #encoded > BUNDLE_BYTES_MAX then
     encoded = cli.to_msgpack { config = app.config }
     success = "references valid"
-    cli.note "the app exceeds 240 KiB, so the nodes do not look for missing programs or conflicting names"
+    local note =
+      "the app exceeds %d KiB, so the nodes do not look for missing programs or conflicting names"
+    cli.note(note:format(BUNDLE_BYTES_MAX >> 10))
   end
   if #encoded > BUNDLE_BYTES_MAX then -- Even the settings are too large for some nodes.
     findings.policy = fetch_without_bundle(name).policy
@@ -108,15 +110,20 @@ function preview.fetch_environment(name)
   return fetch_without_bundle(name).environment
 end
 
+local function has_obstacle(reported, id)
+  for _, obstacle in ipairs(reported) do
+    if obstacle.id == id then
+      return true
+    end
+  end
+  return false
+end
+
 -- Returns true if all nodes that an obstacle names have reported it. A node that has not answered may be able
 -- to run the work.
 local function is_unanimous(obstacle, obstacles)
   for _, node in ipairs(obstacle.nodes) do
-    local agrees = false
-    for _, other in ipairs(obstacles[node] or {}) do
-      agrees = agrees or other.id == obstacle.id
-    end
-    if not agrees then
+    if not has_obstacle(obstacles[node] or {}, obstacle.id) then
       return false
     end
   end
@@ -359,13 +366,31 @@ local function report_rejections(deployment, findings)
   return exit_code
 end
 
+-- Sets `effect` and `work` of the report. `old` is the bundle of the current version.
+local function add_prediction(report, deployment, old, findings)
+  -- mark_changed() modifies the settings, and the report shares tables with the caller's copy of them.
+  local new = cli.from_msgpack(deployment.bundle)
+  if report.changed then
+    -- A reference whose value has changed on a node must count as a changed setting.
+    references.mark_changed(new.config, findings.changed_sources)
+  end
+  report.effect = predict_effect(old, new, #report.files > 0, findings.policy)
+  local work = work_changes.predict(
+    { path = old.path, config = old.config, policy = findings.policy },
+    { path = new.path, config = new.config, policy = findings.checked_policy },
+    report.effect
+  )
+  report.work = work or mk.array {}
+end
+
 --- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
 function preview.run(deployment)
   local name = deployment.name
   local new = cli.from_msgpack(deployment.bundle)
   local stored = fetch_current_bundle(deployment)
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
-  local upgrades, drift = machines.compare(new.files, stored == deployment.bundle)
+  local is_current = stored == deployment.bundle
+  local upgrades, drift = machines.compare(new.files, is_current)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
   local findings = check_on_nodes(name, new)
   machines.note_unmatched_filters(findings.filters, new.files)
@@ -373,12 +398,12 @@ function preview.run(deployment)
   local report = {
     app = name,
     dry_run = true,
-    changed = stored ~= deployment.bundle,
+    changed = not is_current,
     nodes = findings.nodes,
     files = differences.of_files(old.files, new.files),
     machine_upgrades = upgrades,
     machine_drift = drift,
-    in_sync = stored == deployment.bundle and #drift == 0,
+    in_sync = is_current and #drift == 0,
     config = differences.of_config(old.config, new.config),
   }
   if old.path ~= new.path then
@@ -386,18 +411,7 @@ function preview.run(deployment)
   end
   local exit_code = report_rejections(deployment, findings)
   if not exit_code then
-    -- mark_changed() modifies the settings. The report shares tables with `new`, so this needs another copy.
-    local marked = cli.from_msgpack(deployment.bundle)
-    if report.changed then
-      -- A reference whose value has changed on a node must count as a changed setting.
-      references.mark_changed(marked.config, findings.changed_sources)
-    end
-    report.effect = predict_effect(old, marked, #report.files > 0, findings.policy)
-    report.work = work_changes.predict(
-      { path = old.path, config = old.config, policy = findings.policy },
-      { path = new.path, config = marked.config, policy = findings.checked_policy },
-      report.effect
-    ) or mk.array {}
+    add_prediction(report, deployment, old, findings)
   end
   if cli.output == "table" then
     print_report(report)

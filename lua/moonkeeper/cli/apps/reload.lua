@@ -32,8 +32,8 @@ local function describe_failure(app)
   return ('app "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
 end
 
--- Reloads the contacted node. Returns the outcomes of its apps, and an error if those of the deployed apps
--- are missing. The reply to "reload" covers only local apps. For the deployed ones, "app_reloads" returns a
+-- Reloads the contacted node. Returns the outcomes of its apps, and an error if the result lacks the deployed
+-- apps. The reply to "reload" covers only local apps. For the deployed ones, "app_reloads" returns a
 -- count of reloads and, when it is given that count, waits for the next reload.
 local function request_reload(flags)
   local before, count_err = cli.request "app_reloads"

@@ -117,10 +117,11 @@ return function(args, flags)
     else
       err = add_all_apps(tasks, id)
     end
-    if err and err.code ~= "not_found" then
+    if not err then
+      is_known = true
+    elseif err.code ~= "not_found" then
       exit_code = inspect.report(id, err)
     end
-    is_known = is_known or not err
   end
   if name and not is_known and exit_code == 0 then
     inspect.fail_unknown_app(name)

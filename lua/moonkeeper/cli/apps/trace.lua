@@ -9,7 +9,7 @@
 -- "". By default, the output has its latest 10 writes of orders and its latest 10 writes of
 -- "config".
 --
--- Each poll reads the new records of every member in pages, keeps those that the flags select, and
+-- Each poll reads the new records of every member in pages, keeps the ones that the flags select, and
 -- sorts them by time. The result is printed or, with --report, written as HTML. --follow repeats
 -- the poll.
 local cli = require "moonkeeper.cli"
@@ -320,7 +320,7 @@ end
 
 -- ---- output --------------------------------------------------------------------------------------
 
--- Lists the app's own lines. Of a third-party library, only the innermost line is of interest.
+-- Lists the app's own lines. A line in a third-party library is shown only if it is the innermost.
 local function format_source(action)
   local lines = { (action.source:gsub(LIBRARY_PATTERN, "")) }
   for _, line in ipairs(action.callers) do
@@ -331,7 +331,7 @@ local function format_source(action)
   return table.concat(lines, " < ")
 end
 
--- Returns the texts for what an action did and where.
+-- Returns the label of an action and its source location.
 local function describe(action)
   local label = action.subject
   if action.call ~= "" then

@@ -51,8 +51,8 @@ local function list_states(events, lanes, start_us)
   return states
 end
 
--- `reader` is a trace.Reader, and add_note(text) adds to its notes. describe(action) returns the texts for
--- what an action did and where.
+-- `reader` is a trace.Reader, and add_note(text) adds to its notes. describe(action) returns the label of
+-- an action and its source location.
 return function(reader, actions, describe, add_note)
   local lanes = {}
   local items = mk.array {}

@@ -184,8 +184,8 @@ end
 local function refuse_outdated(name, version)
   local app =
     cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
-  -- Only bundles from release 0.4 lack this field. Of those, a user's own source never runs, and a
-  -- bundled script runs if its settings are still valid.
+  -- Only a bundle from release 0.4 lacks this field. It can run only if it names a bundled script, and its
+  -- settings are still valid.
   if app.api then
     return
   end
@@ -227,6 +227,20 @@ local function report_work(name, history, result)
   work_changes.report(name, work_changes.fetch_for_rollback(name, old, new), previous, result)
 end
 
+-- `former` is the version that was current before the rollback, if any.
+local function summarize_rollback(result, former)
+  if not result.version then
+    return "stopped"
+  end
+  if result.unchanged then
+    return ("version %d is already current"):format(result.version)
+  end
+  if former then
+    return ("rolled back to version %d"):format(result.version)
+  end
+  return ("restored version %d"):format(result.version)
+end
+
 function versions.rollback(args)
   local name, number = parse_operands(args)
   local history = check(name, versions.request("query", "history", { name = name }))
@@ -250,11 +264,7 @@ function versions.rollback(args)
   else
     versions.note_subscriptions(name)
   end
-  local summary = former and "rolled back to version %d" or "restored version %d"
-  if result.unchanged then
-    summary = "version %d is already current"
-  end
-  finish(name, result, result.version and summary:format(result.version) or "stopped", function()
+  finish(name, result, summarize_rollback(result, former), function()
     report_work(name, history, result)
   end)
 end

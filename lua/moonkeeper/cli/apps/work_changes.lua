@@ -73,12 +73,15 @@ local function add_actions(work, old_entries, new_entries, effect, policy)
 end
 
 -- A version has no policy while it is not running, or if its check has ended at an earlier wait. The other
--- version can stand in for it only if it has the same script.
+-- version's policy applies instead only if it has the same script.
 local function choose_policy(version, other)
   if work_changes.has_entries(version.policy) then
     return version.policy
   end
-  return version.path == other.path and other.policy or {}
+  if version.path == other.path and other.policy then
+    return other.policy
+  end
+  return {}
 end
 
 --- Returns the actions that a replacement of `old` by `new` causes, or nil if they are unknown.
@@ -136,7 +139,10 @@ function work_changes.fetch_for_rollback(name, old, new)
   local deadline_ms = cli.now_ms() + limit_ms
   local function ask(...)
     local left_ms = deadline_ms - cli.now_ms()
-    return left_ms > 0 and cli.request_node(endpoint, left_ms, ...) or nil
+    if left_ms <= 0 then
+      return nil
+    end
+    return (cli.request_node(endpoint, left_ms, ...))
   end
   local function fetch_bundle(record)
     if not record then
@@ -150,7 +156,7 @@ function work_changes.fetch_for_rollback(name, old, new)
   if not old_app or not new_app then
     return nil
   end
-  -- The replaced version may be faulty, so it is checked only if the running one cannot stand in for it.
+  -- The replaced version may be faulty, so it is checked only if the running one has another script.
   local checked = old_app.path == new_app.path and { config = {} } or old_app
   local LEADER <const> = nil
   local reply = ask("app_check", LEADER, name, cli.binary(cli.to_msgpack(checked)), limit_ms)
@@ -177,7 +183,9 @@ function work_changes.report(name, work, previous, result)
   local has_removal = false
   for i, entry in ipairs(work or {}) do
     lines[i] = work_changes.format(entry)
-    has_removal = has_removal or entry.action == "stop"
+    if entry.action == "stop" then
+      has_removal = true
+    end
   end
   result.work = work
   if has_removal and previous then

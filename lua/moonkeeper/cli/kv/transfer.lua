@@ -230,7 +230,7 @@ local function submit(send, ops, progress)
     err.message =
       "cannot import: another client has changed a key in the meantime. Repeat the import"
   end
-  cli.check(nil, err)
+  cli.fail_with(err)
 end
 
 local function print_result(changes, others, is_atomic, is_dry_run)
