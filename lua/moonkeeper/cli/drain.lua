@@ -37,28 +37,38 @@ local function list_apps()
   return {}
 end
 
+-- Returns a survey.Cluster with the fields `apps` and `draining` (a set of node IDs), or nil and an error.
+local function fetch_cluster()
+  local cluster, survey_err = survey.try_collect()
+  if not cluster then
+    return nil, survey_err
+  end
+  local records, records_err = control.try_list "node"
+  if not records then
+    return nil, records_err
+  end
+  local apps, apps_err = list_apps()
+  if not apps then
+    return nil, apps_err
+  end
+  cluster.apps = apps
+  cluster.draining = {}
+  for name, record in pairs(records) do
+    local id = name:match "^(.*)/drain$"
+    if id and record.state then
+      cluster.draining[id] = true
+    end
+  end
+  return cluster
+end
+
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
 -- The second result is true if the first reason is a failure that waiting does not resolve.
 local function find_obstacles(id, check)
-  local cluster, err = survey.try_collect()
-  local records, apps
-  if cluster then
-    records, err = control.try_list "node"
-  end
-  if records then
-    apps, err = list_apps()
-  end
-  if not apps then
+  local cluster, err = fetch_cluster()
+  if not cluster then
     check:reset()
     return { "cannot read the state of the cluster: " .. err.message }
-  end
-  cluster.draining = {}
-  cluster.apps = apps
-  for name, record in pairs(records) do
-    local node_id = name:match "^(.*)/drain$"
-    if node_id and record.state then
-      cluster.draining[node_id] = true
-    end
   end
   if not cluster.draining[id] then
     cli.fail("conflict", ("cannot drain %s: it was undrained in the meantime"):format(id))
@@ -115,7 +125,7 @@ local function is_completion_overdue(progress, now_ms)
     and not progress.check:is_confirming()
 end
 
--- Nobody has been told that the node can be stopped, so it must take failing work back again.
+-- The command has not reported that the node can be stopped, so the node must take failing work back again.
 local function revoke_completion(progress, first_record)
   local version = control.set("node", progress.id .. "/drain", first_record, progress.version)
   progress.version = version or progress.version
@@ -174,29 +184,32 @@ local function wait_for_drain(id, first_record, version, timeout_ms)
   end
 end
 
+-- Writes the record that starts the drain, and returns it and its version. Even if the node is already
+-- draining, the write tests whether the other voters can store entries.
+local function start_drain(id)
+  while true do -- Another command may change the record between the read and the write.
+    local current, current_version = control.get("node", id .. "/drain")
+    local record = drain.first_record(id, current)
+    local version = control.set("node", id .. "/drain", record, current_version or 0)
+    if version then
+      return record, version
+    end
+  end
+end
+
 local function run(args, flags)
   local id = control.read_node(args[1])
-  local timeout_ms = cli.duration("deadline", flags.deadline or DEADLINE)
+  local deadline = flags.deadline or DEADLINE
+  local timeout_ms = cli.duration("deadline", deadline)
   control.require_member("drain", id)
-  -- Even if the node is already draining, the write tests whether the other voters can store entries.
-  local record, version, was_drained
-  repeat
-    local current, current_version = control.get("node", id .. "/drain")
-    -- The record is pending, unless an earlier drain is complete: that node may be under
-    -- maintenance.
-    record = drain.first_record(id, current)
-    was_drained = not record.is_pending
-    version = control.set("node", id .. "/drain", record, current_version or 0)
-  until version
+  local record, version = start_drain(id)
+  -- The record is pending, unless an earlier drain is complete: that node may be under maintenance.
+  local was_drained = not record.is_pending
   local remaining = wait_for_drain(id, record, version, timeout_ms)
   if remaining then
     cli.fail(
       "rejected",
-      ("%s cannot be stopped safely after %s:\n%s"):format(
-        id,
-        flags.deadline or DEADLINE,
-        remaining
-      ),
+      ("%s cannot be stopped safely after %s:\n%s"):format(id, deadline, remaining),
       ("The node is still draining. Repeat the command, or run moonkeeper undrain %s"):format(id)
     )
   end

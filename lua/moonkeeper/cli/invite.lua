@@ -5,10 +5,10 @@ local token = require "moonkeeper.cli.token"
 local MINUTE_MS = 60000
 
 local function run(_, flags)
-  local hosts = cli.integer(flags.hosts or "1", cli.MEMBERS_MAX) or 0
+  local hosts = cli.integer(flags.hosts or "1", cli.MEMBERS_MAX)
   local lifetime_ms = cli.duration("for", flags["for"] or "24h")
   local minutes = lifetime_ms // MINUTE_MS
-  if hosts == 0 then
+  if not hosts or hosts == 0 then
     cli.invalid_flag(flags, "hosts", "between 1 and " .. cli.MEMBERS_MAX)
   end
   if minutes == 0 then

@@ -1,9 +1,8 @@
 -- `cron logs` and `tasks logs`: print the output of a run's attempts, which is on the nodes that executed
 -- them. The replicated record has only the tail of the latest attempt. Remarks go to stderr.
 --
--- The tail is the end of the output, in run.output. An attempt is identified by its fencing token,
--- and run.token is that of the latest attempt. run.lost means that the node of that attempt has
--- failed.
+-- The tail is the end of the output, in run.output. An attempt is identified by its fencing token, and
+-- run.token identifies the latest attempt. run.lost means that the node of that attempt has failed.
 --
 -- While an attempt runs, its output is fetched from its node. Once it has ended, the rest comes
 -- from the tail if that is the whole output, and otherwise from the node. If the node cannot supply
@@ -43,7 +42,7 @@ end
 ---@field queue cli.Queue
 ---@field attempt { attempt: integer, node: string, token: integer? }
 ---@field offset integer Offset of the next byte to print.
----@field recent string End of what has been printed, for comparison with the replicated tail.
+---@field recent string The last bytes printed, for comparison with the replicated tail.
 local Printer = {}
 Printer.__index = Printer
 

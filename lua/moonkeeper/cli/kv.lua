@@ -7,6 +7,7 @@ local transfer = require "moonkeeper.cli.kv.transfer"
 local KEY_BYTES_MAX = 1024 -- enforced by the state machine
 local CELL_BYTES_MAX = 256
 local DELETE_BATCH_KEYS = 1000
+local NO_WAIT_MS <const> = 0
 local FENCE_FLAG = {
   "fence",
   "LOCK:TOKEN",
@@ -369,12 +370,17 @@ end
 -- Returns the changes of a key so far, and the index from which that list is complete.
 local function read_history(key)
   local last = cli.call("barrier", cli.timeout_ms())
-  local changes, first, from = {}, 1, 1
+  local changes = {}
+  local first = 1
+  local from = 1
   while from <= last do
-    local reply = cli.call("changes", key, from, 0, key, key .. "\0", last)
+    -- The key range [key, key .. "\0") excludes the longer keys that have this prefix.
+    local reply = cli.call("changes", key, from, NO_WAIT_MS, key, key .. "\0", last)
     if reply.compacted then
       -- Any changes that were already read are now followed by a gap.
-      changes, first, from = {}, reply.compacted, reply.compacted
+      changes = {}
+      first = reply.compacted
+      from = reply.compacted
     else
       table.move(cli.decode(reply.changes), 1, #reply.changes, #changes + 1, changes)
       from = reply.next

@@ -144,6 +144,31 @@ local function describe_client_update(id)
   return text .. "\nUsers: " .. table.concat(names, ", ")
 end
 
+-- Reports a failed removal and exits. The member takes work again unless it may have been removed.
+local function fail_removal(id, handover, err)
+  local exit_code = cli.report(err)
+  if exit_code == cli.EXIT_OUTCOME_UNKNOWN then
+    local note = "  If the request went to %s itself, it may have been removed and exited before replying. "
+      .. "Check the member list on another node."
+    cli.note(note:format(id))
+  else
+    handover:cancel()
+  end
+  cli.exit(exit_code)
+end
+
+local function note_if_two_voters(members)
+  local voters, learners = count_roles(members)
+  if voters ~= 2 then
+    return
+  end
+  local advice = "To add a third, run moonkeeper invite"
+  if learners > 0 then
+    advice = "Check with moonkeeper members that a learner is promoted."
+  end
+  cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. advice)
+end
+
 local function remove(id, _, flags)
   -- The read is local and may fail, so that it never keeps an operator from repairing a cluster.
   local records = control.try_list("node", "local") or {}
@@ -166,33 +191,16 @@ local function remove(id, _, flags)
   if err and err.code == "not_found" then
     cli.note("nothing was removed: " .. err.message)
     return report(cli.call "members")
-  elseif err then
-    local exit_code = cli.report(err)
-    if exit_code == cli.EXIT_OUTCOME_UNKNOWN then
-      cli.note(
-        (
-          "  If the request went to %s itself, it may have been removed and exited before replying. "
-          .. "Check the member list on another node."
-        ):format(id)
-      )
-    else
-      handover:cancel()
-    end
-    cli.exit(exit_code)
+  end
+  if err then
+    fail_removal(id, handover, err)
   end
   handover:finish()
   report(members)
   if client_update then
     cli.note(client_update)
   end
-  local voters, learners = count_roles(members)
-  if voters == 2 then
-    local advice = "To add a third, run moonkeeper invite"
-    if learners > 0 then
-      advice = "Check with moonkeeper members that a learner is promoted."
-    end
-    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. advice)
-  end
+  note_if_two_voters(members)
 end
 
 local function replace(id)

@@ -9,6 +9,7 @@ local MACHINE = "mk.jobs"
 local RETRY_MS = 250
 local NOTE_MS = 2000 -- A longer wait is explained.
 local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
+local BLOCKED_MS = NOTE_MS // 2 -- A query that takes this long has been waiting for the run.
 local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
 
 -- Converts the arguments of a task, in place, to their stored form (pack) and back (unpack).
@@ -27,7 +28,7 @@ local arguments = require "moonkeeper.queue.arguments" {
 local Queue = {}
 Queue.__index = Queue
 
---- `flags` are those of a subcommand of the bundled script with this name.
+--- Returns the queue that the flags of a subcommand select. `script` is "cron" or "tasks".
 function Queue.open(script, flags)
   if flags.queue and flags.prefix and flags.queue ~= flags.prefix then
     cli.usage_error "--queue and --prefix, or their variables, name different queues; use only --queue"
@@ -89,7 +90,7 @@ function Queue:query(name, args)
   return self:check(self:request("query", name, args, { read = self.read }))
 end
 
---- Sends an operator's command. One that selects many runs is repeated, and `count` is their total.
+--- Sends an operator's command. It is repeated for each page of runs, and `count` is their total.
 function Queue:command(name, args)
   local count = 0
   local reply
@@ -113,24 +114,29 @@ function Queue:command(name, args)
   return reply
 end
 
---- Waits until the canceled runs among { id } or { kind } have stopped. Exits if the run `id` succeeds first.
-function Queue:await_cancellation(selection)
-  -- Returns true or nil, as control.wait() requires.
-  local function has_stopped()
-    if selection.id then
-      local run = cli.check_deletion(self:request("query", "run", { id = selection.id })) or {}
-      if run.state == "done" then
-        cli.fail("conflict", ("cannot cancel %s: it has finished successfully"):format(run.id))
-      end
-      if run.state == "running" then
-        return nil
-      end
+-- Returns true while a canceled run among { id } or { kind } is running. Exits if the run `id` has succeeded.
+---@param self cli.Queue
+local function is_stopping(self, selection)
+  if selection.id then
+    local run = cli.check_deletion(self:request("query", "run", { id = selection.id })) or {}
+    if run.state == "done" then
+      cli.fail("conflict", ("cannot cancel %s: it has finished successfully"):format(run.id))
+    end
+    return run.state == "running"
+  end
+  for _, run in ipairs(self:list("runs", { kind = selection.kind, state = "running" })) do
+    if run.cancel then
       return true
     end
-    for _, run in ipairs(self:list("runs", { kind = selection.kind, state = "running" })) do
-      if run.cancel then
-        return nil
-      end
+  end
+  return false
+end
+
+--- Waits until the canceled runs among { id } or { kind } have stopped. Exits if the run `id` succeeds first.
+function Queue:await_cancellation(selection)
+  local function has_stopped()
+    if is_stopping(self, selection) then
+      return nil -- control.wait() continues.
     end
     return true
   end
@@ -245,12 +251,12 @@ function Queue:wait(id)
     if is_late then
       cli.set_timeout_ms(EXPLAIN_TIMEOUT_MS)
     end
-    -- The reason is looked up only at the deadline, or if the query has blocked for at least 1 s.
+    -- The reason is looked up only at the deadline, or if the query has blocked for BLOCKED_MS.
     -- After a quicker reply, the previous reason stands.
     local reason = reported
     if err and err.code ~= "timeout" then
       reason = "the cluster does not respond: " .. err.message
-    elseif is_late or cli.now_ms() - start_ms >= NOTE_MS // 2 then
+    elseif is_late or cli.now_ms() - start_ms >= BLOCKED_MS then
       reason = explain(self, id)
     end
     if is_late then

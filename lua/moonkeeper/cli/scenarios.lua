@@ -55,7 +55,9 @@ local function follow_requires(path)
   for _, source in ipairs(queue) do
     dependencies.add_templates(templates, source.text)
     for _, module in ipairs(source.modules) do
-      requires_test = requires_test or module == "moonkeeper.test"
+      if module == "moonkeeper.test" then
+        requires_test = true
+      end
       local found = find_module(templates, module)
       if found and not is_queued[found] then
         is_queued[found] = true
@@ -80,9 +82,9 @@ local function select_scenarios(paths)
   local is_helper = {} -- by source
   for _, path in ipairs(paths) do
     local requires_test, modules = follow_requires(path)
-    requires_test = requires_test or defines_tests(read_source(path).text)
+    local uses_tests = requires_test or defines_tests(read_source(path).text)
     -- Ignoring the modules of a helper ensures that one of two files that require each other runs.
-    if has_test_name(path) or (requires_test and not is_helper[read_source(path)]) then
+    if has_test_name(path) or (uses_tests and not is_helper[read_source(path)]) then
       table.insert(candidates, path)
       for _, source in ipairs(modules) do
         is_helper[source] = true

@@ -1,4 +1,4 @@
--- What the subcommands of a bundled script have in common. They find its keys under the prefix that the
+-- Helpers for the subcommands of a bundled script. The subcommands find its keys under the prefix that the
 -- option --prefix selects, because a script can be deployed several times.
 
 -- Returns the helpers for the script whose default prefix is given. `flags` are the flags of a subcommand.

@@ -86,9 +86,9 @@ end
 -- later, so failures count only from the current token or, without a holder, the current log index. That node
 -- may also have claimed the service already without showing it, so any holder after the latest failure counts
 -- as a success.
--- For example, if the holder with token 40 has failed, there is no holder now, and the log is at
--- 90, then a holder from 41 on satisfies the goal (holder_token), and a failure from 90 on fails it
--- (token).
+--
+-- For example, the holder with token 40 has failed, there is no holder now, and the log is at 90. A holder
+-- from 41 on then satisfies the goal (holder_token), and a failure from 90 on fails it (token).
 local function new_goal(state, service, cluster)
   local holder_token = 0
   if service.failure then

@@ -305,6 +305,7 @@ function View:wait(verb, flags, goals)
 end
 
 --- Prints the outcomes of a command, and exits with an error if it has failed for any of the items.
+---@param is_list boolean? Makes the JSON output a list of all items, instead of the only item.
 function View:report(verb, items, changed, is_list)
   local exit_code
   for _, item in ipairs(items) do
@@ -318,13 +319,13 @@ function View:report(verb, items, changed, is_list)
       cli.printf("%s is %s%s", item.name, item.state, item.node and " on " .. item.node or "")
     end
   end
-  local result = is_list and { [self.noun .. "s"] = items } or items[1]
-  result.changed = changed
-  if cli.output == "json" and not exit_code then
-    cli.print(result)
-  end
   if exit_code then
     cli.exit(exit_code)
+  end
+  if cli.output == "json" then
+    local result = is_list and { [self.noun .. "s"] = items } or items[1]
+    result.changed = changed
+    cli.print(result)
   end
 end
 
@@ -407,7 +408,9 @@ local function run_order(self, verb, name, flags)
     elseif not refusal then
       local goal, has_effect = give_order(self, verb, item, flags)
       goals[item.name] = goal
-      changed = changed or has_effect
+      if has_effect then
+        changed = true
+      end
     end
   end
   local outcomes = self:wait(verb, flags, goals)
@@ -419,41 +422,40 @@ end
 
 local ORDERS = {
   {
-    "stop",
-    "stop a %s until it is started again",
-    "Stop a %s gracefully and wait for it. It stays stopped through failovers and deployments.",
+    verb = "stop",
+    summary = "stop a %s until it is started again",
+    about = "Stop a %s gracefully and wait for it. It stays stopped through failovers and deployments.",
   },
   {
-    "start",
-    "start a stopped or failing %s",
-    "Start a %s that is not running, without waiting for a backoff, and wait until it has stayed up.",
+    verb = "start",
+    summary = "start a stopped or failing %s",
+    about = "Start a %s that is not running, without waiting for a backoff, and wait until it has stayed up.",
   },
   {
-    "restart",
-    "restart a %s on the same node",
-    "Stop a %s gracefully, start it again and wait until it has stayed up.",
+    verb = "restart",
+    summary = "restart a %s on the same node",
+    about = "Stop a %s gracefully, start it again and wait until it has stayed up.",
   },
 }
 
 --- Appends the subcommands stop, start and restart to a command. `flag` is an optional flag for them.
 function View:add_orders(command, flag)
-  for _, entry in ipairs(ORDERS) do
-    local verb, summary, about = table.unpack(entry)
+  for _, order in ipairs(ORDERS) do
     table.insert(command, {
-      name = verb,
+      name = order.verb,
       arguments = "NAME|--all",
       max = 1,
       flags = { ALL, flag },
-      summary = summary:format(self.noun),
-      about = about:format(self.noun),
+      summary = order.summary:format(self.noun),
+      about = order.about:format(self.noun),
       run = function(args, flags)
-        run_order(self, verb, args[1], flags)
+        run_order(self, order.verb, args[1], flags)
       end,
     })
   end
 end
 
---- Appends the subcommand list, followed by those of add_orders(). Returns the command.
+--- Appends the subcommand list, and then calls add_orders(). Returns the command.
 function View:add_commands(command, flag)
   table.insert(command, {
     name = "list",

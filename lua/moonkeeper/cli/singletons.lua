@@ -116,7 +116,7 @@ local function check_movable(entry, target)
   refuse(entry.name, "no other node is ready to take it")
 end
 
--- Returns true if a later holder than that of the entry `old` is starting, running or stopping the work.
+-- Returns true if the holder is newer than in the entry `old`, and is starting, running or stopping the work.
 local function has_new_holder(entry, old)
   if (entry.token or 0) <= old.token then
     return false
@@ -125,9 +125,28 @@ local function has_new_holder(entry, old)
   return state == "running" or IS_CHANGING[state]
 end
 
+-- Exits if the current entry shows that a move has failed. `successor` is the entry of the next holder, once
+-- it has appeared. wait_for_move() describes the other parameters.
+local function check_move(entry, old, version, successor)
+  if version and entry.stop_failure and entry.stop_failure.version >= version then
+    cli.fail(
+      "rejected",
+      ("cannot move %s: %s"):format(old.name, entry.stop_failure.reason),
+      ("It is starting on %s again. Repair that host and repeat the command"):format(entry.holder)
+    )
+  end
+  local failure = entry.failure
+  if failure and failure.token > old.token then
+    refuse(old.name, "it has failed on %s: %s", failure.node, failure.reason)
+  end
+  if successor and entry.token ~= successor.token then
+    refuse(old.name, "it has failed to start on %s; see moonkeeper events", successor.holder)
+  end
+end
+
 -- Returns the entry of the next holder once its work has stayed up. Exits if that holder fails or does not
--- appear. The time limit does not apply while work is stopping or starting. `version` is that of the
--- request, if one was made.
+-- appear. The time limit does not apply while work is stopping or starting. `old` is the entry before the
+-- move, and `version` is the version of the request's control record, if there is one.
 local function wait_for_move(old, version)
   local has_noted_stop = false
   local successor -- the entry of the next holder, once it has appeared
@@ -137,20 +156,7 @@ local function wait_for_move(old, version)
       return nil
     end
     local entry = find(cluster, old.name) or { states = {} }
-    if version and entry.stop_failure and entry.stop_failure.version >= version then
-      cli.fail(
-        "rejected",
-        ("cannot move %s: %s"):format(old.name, entry.stop_failure.reason),
-        ("It is starting on %s again. Repair that host and repeat the command"):format(entry.holder)
-      )
-    end
-    local failure = entry.failure
-    if failure and failure.token > old.token then
-      refuse(old.name, "it has failed on %s: %s", failure.node, failure.reason)
-    end
-    if successor and entry.token ~= successor.token then
-      refuse(old.name, "it has failed to start on %s; see moonkeeper events", successor.holder)
-    end
+    check_move(entry, old, version, successor)
     if has_new_holder(entry, old) then
       if entry.states[entry.holder] == "starting" and not successor then
         cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
@@ -217,7 +223,7 @@ local function require_entry(verb, name)
   )
 end
 
-local function check_holder(entry, target)
+local function require_holder(entry, target)
   if target and entry.holder ~= target then
     refuse(entry.name, "%s has taken it instead", entry.holder)
   end
@@ -235,7 +241,7 @@ local function request_move(entry, target)
       target or "another node"
     ),
   })
-  return check_holder(wait_for_move(entry, version), target)
+  return require_holder(wait_for_move(entry, version), target)
 end
 
 local function move(args)
@@ -250,7 +256,7 @@ local function move(args)
     -- The target already holds the singleton, but may still be starting it. With a lower token, the wait
     -- treats the current holder as the next one.
     local predecessor = { name = name, holder = target, token = entry.token - 1 }
-    entry = check_holder(wait_for_move(predecessor), target)
+    entry = require_holder(wait_for_move(predecessor), target)
   end
   entry.changed = changed
   cli.confirm(entry, "%s is running on %s", name, entry.holder)
@@ -293,7 +299,7 @@ local function find_best_move(statuses, is_moved, accepts)
   return best
 end
 
--- Returns the best move to a standby, and any better one whose target has not become a standby in time.
+-- Returns the best move to a standby, and any better move whose target has not become a standby in time.
 local function choose_move(is_moved, wait_ms)
   -- `possible` considers the nodes that are ready now, and `ideal` also those that may become
   -- ready, such as a node that has just restarted. The wait ends when both moves are equally good.

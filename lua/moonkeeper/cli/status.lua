@@ -47,9 +47,11 @@ end
 local function is_transient(problem)
   return TRANSIENT_PROBLEMS[problem.code]
 end
+
 local function stops_work(problem)
   return problem.impact == "work"
 end
+
 local function costs_redundancy(problem)
   return problem.impact == "redundancy"
 end
@@ -79,7 +81,7 @@ end
 
 -- ---- output formats ------------------------------------------------------------------------------
 
-local function format_uptime(ms)
+local function format_duration(ms)
   local seconds = ms // 1000
   if seconds < 60 then
     return ("%.1f s"):format(ms / 1000)
@@ -113,7 +115,7 @@ local function to_row(node, leader)
     lag,
     round_trip,
     status == leader and status.lease_remaining_ms .. " ms" or NONE,
-    format_uptime(status.uptime_ms),
+    format_duration(status.uptime_ms),
     node.client,
   }
 end
@@ -131,6 +133,7 @@ end
 -- operands. An administrator may paste it into a shell, but its author may have only the permission
 -- "operate".
 local function get_undo(record)
+  -- This removes a final --prefix or --queue with its value. Any other flag remains, and is refused below.
   local command = tostring(record.undo):gsub(" %-%-(%l+) [%w_./:@-]+$", { prefix = "", queue = "" })
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
   if not UNDO_COMMANDS[verb] then
@@ -186,7 +189,7 @@ local function print_task_kinds(kinds)
         kind.queue,
         kind.queued,
         kind.delayed,
-        kind.oldest_age_ms and format_uptime(kind.oldest_age_ms) or NONE,
+        kind.oldest_age_ms and format_duration(kind.oldest_age_ms) or NONE,
         kind.running,
         { kind.failed, kind.failed > 0 and "warn" or "plain" },
         kind.evicted,

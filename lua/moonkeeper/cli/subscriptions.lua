@@ -1,17 +1,17 @@
 -- moonkeeper subscriptions: lists and deletes durable subscriptions (mk.kv.subscribe).
 local cli = require "moonkeeper.cli"
 
-local function to_row(s)
+local function to_row(subscription)
   return {
-    s.name,
-    cli.to_json(s.prefix),
-    s.app,
-    s.lag,
-    ("%.1f s"):format(s.lag_ms / 1000),
-    s.bytes,
-    s.max_bytes,
-    s.on_full,
-    { s.dropped, s.has_gap and "warn" or "plain" },
+    subscription.name,
+    cli.to_json(subscription.prefix),
+    subscription.app,
+    subscription.lag,
+    ("%.1f s"):format(subscription.lag_ms / 1000),
+    subscription.bytes,
+    subscription.max_bytes,
+    subscription.on_full,
+    { subscription.dropped, subscription.has_gap and "warn" or "plain" },
   }
 end
 
@@ -34,7 +34,9 @@ local function delete(args)
   repeat
     local reply =
       cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))
-    changed = changed or reply ~= nil
+    if reply then
+      changed = true
+    end
   until not reply or not reply.more
   cli.confirm_quietly(
     { deleted = name, changed = changed },

@@ -198,7 +198,7 @@ function dependencies.list_missing(files, prefix)
   for _, path in ipairs(queue) do
     local text = files[path]:gsub("^#[^\n]*", "") -- load() does not accept a "#!" line.
     if not load(text, path, "t") then
-      text = ""
+      text = "" -- find_requires() needs a source that compiles.
     end
     local calls, probed = find_requires(text)
     for _, call in ipairs(calls) do

@@ -13,7 +13,7 @@ function outdated.has_source(stored)
   return not stored.api and not stored.path:find "^bundled:"
 end
 
---- Returns true if the error of a bundle shows that its settings are those of release 0.4.
+--- Returns true if the error of a bundle shows that its settings were written for release 0.4.
 function outdated.has_settings(stored, failure)
   return not stored.api and failure:find "^config: " ~= nil
 end

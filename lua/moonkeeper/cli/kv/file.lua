@@ -12,15 +12,19 @@ local mk = require "moonkeeper"
 local DEPTH_MAX = 21 -- A record of the state machine is 3 levels below its root.
 local NON_FINITE = { nan = 0 / 0, inf = math.huge, ["-inf"] = -math.huge }
 local ARRAY = getmetatable(mk.array {})
+local ANY_SIZE <const> = true -- lifts the size limit of cli.json()
 
 local file = {}
 
 -- ---- writing -------------------------------------------------------------------------------------
 
-local HEX_OF_BYTE, BYTE_OF_HEX = {}, {}
+local HEX_OF_BYTE = {}
+local BYTE_OF_HEX = {}
 for code = 0, 255 do
-  local byte, hex = string.char(code), ("%02x"):format(code)
-  HEX_OF_BYTE[byte], BYTE_OF_HEX[hex] = hex, byte
+  local byte = string.char(code)
+  local hex = ("%02x"):format(code)
+  HEX_OF_BYTE[byte] = hex
+  BYTE_OF_HEX[hex] = byte
 end
 
 local function format_number(number)
@@ -36,13 +40,21 @@ end
 local function format_scalar(value, is_key)
   if type(value) == "number" then
     local text = format_number(value)
-    return (is_key or NON_FINITE[text]) and ('"mk:number:%s"'):format(text) or text
-  elseif type(value) ~= "string" then
+    if is_key or NON_FINITE[text] then
+      return ('"mk:number:%s"'):format(text)
+    end
+    return text
+  end
+  if type(value) ~= "string" then
     return cli.to_json(value)
-  elseif not utf8.len(value) then
+  end
+  if not utf8.len(value) then
     return '"mk:hex:' .. value:gsub(".", HEX_OF_BYTE) .. '"'
   end
-  return cli.to_json(value:find "^mk:" and "mk:text:" .. value or value)
+  if value:find "^mk:" then
+    return cli.to_json("mk:text:" .. value)
+  end
+  return cli.to_json(value)
 end
 
 -- Orders numbers before strings.
@@ -60,7 +72,8 @@ local function format_value(value, indent)
   local is_array = getmetatable(value) == ARRAY
   local brackets = is_array and "[%s]" or "{%s}"
   local inner = indent .. "  "
-  local keys, lines = {}, {}
+  local keys = {}
+  local lines = {}
   for key in pairs(value) do
     keys[#keys + 1] = key
   end
@@ -127,7 +140,8 @@ local function parse_value(value, location, depth)
   for name, element in pairs(value) do
     local inner = ("%s[%s]"):format(location, cli.to_json(name))
     local key = unescape(name, inner)
-    if key ~= key then
+    local is_nan = key ~= key
+    if is_nan then
       reject(inner, "a key cannot be NaN")
     elseif result[key] ~= nil then
       reject(inner, "the same key appears with another spelling. Remove one of them")
@@ -139,7 +153,7 @@ end
 
 -- Returns the values by key. Exits if the text is invalid. `name` identifies the file in errors.
 function file.parse(text, name)
-  local document, message = cli.json(text, true)
+  local document, message = cli.json(text, ANY_SIZE)
   if message then
     reject(name, message)
   end

@@ -5,8 +5,12 @@ local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local file = require "moonkeeper.cli.kv.file"
 local mk = require "moonkeeper"
 
-local KEY_BYTES_MAX, TXN_OPS_MAX = 1024, 128 -- enforced by the state machine
-local COMMAND_BYTES_DEFAULT, COMMAND_BYTES_MAX = 1600 << 10, 2 << 20 -- of limits.proposal_bytes
+-- The state machine enforces these two limits.
+local KEY_BYTES_MAX = 1024
+local TXN_OPS_MAX = 128
+-- The default and the maximum of limits.proposal_bytes.
+local COMMAND_BYTES_DEFAULT = 1600 << 10
+local COMMAND_BYTES_MAX = 2 << 20
 local SKIPPED_SHOWN = 5
 -- The records of durable timers and of bundled:request, which need no special permission.
 local UNRESERVED_OWN_PREFIXES = { "mk.timer/", "request/named/", "request/stored/" }
@@ -29,7 +33,7 @@ local function is_own_key(key)
       return true
     end
   end
-  -- No reserved prefix contains a null byte, so the suffix excludes those that only extend the key.
+  -- No reserved prefix contains a null byte, so the suffix excludes the prefixes that extend the key.
   return cli.overlaps_reserved_keys(key .. "\0")
 end
 
@@ -57,7 +61,8 @@ local function note_skipped(keys)
 end
 
 function transfer.export(args, flags)
-  local values, skipped = {}, {}
+  local values = {}
+  local skipped = {}
   local revision = cli.integer_flag(flags, "revision", "a log index")
   for _, record in ipairs(cli.list(args[1], flags.read, revision)) do
     if is_own_key(record.key) or is_leased(record) then
@@ -119,7 +124,8 @@ end
 
 -- Returns the changes in key order, and { unchanged = a count, skipped = a list of the file's keys }.
 local function compare(values, prefix, prunes)
-  local changes, records = {}, {}
+  local changes = {}
+  local records = {}
   local others = { unchanged = 0, skipped = {} }
   for _, record in ipairs(cli.list(prefix)) do
     local key = record.key
@@ -170,11 +176,14 @@ end
 -- Divides the changes into lists of operations that normally fit a transaction.
 local function make_batches(changes)
   local ordered = table.move(changes, 1, #changes, 1, {})
-  local batches, batch, bytes = {}, nil, 0
+  local batches = {}
+  local batch -- the last of the batches
+  local bytes = 0 -- its size
   table.sort(ordered, is_written_before)
   for _, change in ipairs(ordered) do
     if not batch or #batch == TXN_OPS_MAX or bytes + change.bytes > COMMAND_BYTES_DEFAULT then
-      batch, bytes = {}, 0
+      batch = {}
+      bytes = 0
       batches[#batches + 1] = batch
     end
     batch[#batch + 1] = change.op
@@ -185,7 +194,7 @@ end
 
 -- ---- importing -----------------------------------------------------------------------------------
 
-local function announce_steps(progress)
+local function give_up_atomicity(progress)
   if progress.is_atomic then
     progress.is_atomic = false
     cli.note "the import is not atomic, because it needs several transactions; repeat it if it is interrupted"
@@ -216,7 +225,7 @@ local function submit(send, ops, progress)
   local exceeds_limit = err.code == "too_large" or err.code == "rejected"
   if exceeds_limit and #ops > 1 then
     local half = #ops // 2
-    announce_steps(progress)
+    give_up_atomicity(progress)
     submit(send, table.move(ops, 1, half, 1, {}), progress)
     submit(send, table.move(ops, half + 1, #ops, 1, {}), progress)
     return
@@ -261,7 +270,8 @@ local function print_result(changes, others, is_atomic, is_dry_run)
 end
 
 function transfer.import(args, flags)
-  local prefix, path = args[1], args[2]
+  local prefix = args[1]
+  local path = args[2]
   if flags.prune and prefix == "" and not flags.force then
     cli.usage_error "cannot prune an empty prefix: it covers all keys. Name a prefix, or use --force"
   end
@@ -276,7 +286,7 @@ function transfer.import(args, flags)
   end
   note_skipped(others.skipped)
   if #batches > 1 then
-    announce_steps(progress)
+    give_up_atomicity(progress)
   end
   if not flags["dry-run"] then
     for _, batch in ipairs(batches) do

@@ -19,7 +19,7 @@ local function put(parent, key, element)
 end
 
 -- Adds an entry { keys, value, is_expanded }, where `keys` is the path from the root. The entry of an
--- expanded table only marks that table, whose elements follow as entries of their own.
+-- expanded table only marks that table, whose elements follow as separate entries.
 local function add_entry(root, entry)
   local keys = entry[1]
   local json = cli.to_json(entry[2])
@@ -76,7 +76,9 @@ local function read_pages(name, flags)
   repeat
     local page = cli.call_machine("query", name, "mk.dump", { from = from }, { read = flags.read })
     index = index or page.index
-    is_consistent = is_consistent and page.index == index
+    if page.index ~= index then
+      is_consistent = false
+    end
     if not is_consistent and not flags.force then
       break
     end

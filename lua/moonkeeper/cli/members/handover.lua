@@ -13,6 +13,7 @@ local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.work.drain"
 local keys = require "moonkeeper.util.control_keys"
 
+local MINUTE_MS = 60000
 local POLL_MS = 250
 local LEASE_MS = 10000
 local ACCEPT_MS = 15000 -- time for the member to find successors
@@ -47,7 +48,9 @@ local function leaves_quorum(status)
   for _, member in ipairs(status.members) do
     if member.voter and member.id ~= status.id then
       voters = voters + 1
-      online = online + (is_offline[member.id] and 0 or 1)
+      if not is_offline[member.id] then
+        online = online + 1
+      end
     end
   end
   return online > voters // 2
@@ -63,7 +66,7 @@ local function list_singletons(status)
   return singletons
 end
 
--- Returns the names of what the member has yet to hand over, and whether any of it is stopping.
+-- Returns the names of the work that the member has yet to hand over, and whether any of it is stopping.
 local function list_work(status)
   local work = {}
   local is_stopping = false
@@ -75,7 +78,9 @@ local function list_work(status)
     if IS_INVOLVED[singleton.state] then
       table.insert(work, singleton.name)
     end
-    is_stopping = is_stopping or singleton.state == "stopping"
+    if singleton.state == "stopping" then
+      is_stopping = true
+    end
   end
   return work, is_stopping
 end
@@ -87,8 +92,13 @@ local function find_runs(status, version)
   local is_known = true
   for _, app in ipairs(status.apps) do
     if app.drain and app.state ~= "failed" then
-      has_runs = has_runs or (app.drain.runs or 0) > 0 -- The first report lacks the field.
-      is_known = is_known and app.drain.version >= version
+      local runs = app.drain.runs or 0 -- The first report lacks the field.
+      if runs > 0 then
+        has_runs = true
+      end
+      if app.drain.version < version then
+        is_known = false
+      end
     end
   end
   return has_runs, is_known
@@ -139,7 +149,7 @@ end
 local function note_runs(self)
   local note = "waiting up to %d minutes for the active runs on %s; "
     .. "to wait longer, interrupt this command and run moonkeeper drain %s"
-  cli.note(note:format(WAIT_MAX_MS // 60000, self.id, self.id))
+  cli.note(note:format(WAIT_MAX_MS // MINUTE_MS, self.id, self.id))
 end
 
 -- Waits until the member has handed over `work` and finished its runs. Returns what remains of `work` at the
