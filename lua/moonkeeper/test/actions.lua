@@ -3,8 +3,8 @@
 -- An action passes up to three points: "before" its request leaves the node, when it takes "effect", and
 -- "after" the script has received the result.
 --
--- Simulated time stands still until every task of the test waits. A task that a listener wakes can therefore
--- inject a fault at the exact point.
+-- Simulated time does not advance until every task of the test waits. A task that a listener wakes can
+-- therefore inject a fault at the exact point.
 --
 -- The field `at` of an action is the line that makes the call, such as "db.lua:40". If that line was reached
 -- through other files, `from` is the line in the outermost one. `subject` is the key, URL or other object of

@@ -120,11 +120,14 @@ local function locate_script(script)
     return script
   end
   local source = locate_app(script.script, script.name and tostring(script.name))
+  if not source.script then
+    expect.usage_error(source.problem)
+  end
   local located = copy(script)
   if source.script ~= source.path then
     located.name = script.name or source.name -- The driver would name the app after its main script.
   end
-  located.script = source.script or expect.usage_error(source.problem)
+  located.script = source.script
   -- If the script was found next to the test file, its modules are also looked for there.
   if source.path ~= script.script and type(script.lua_path) == "string" then
     -- If "a.lua" was found as "tests/a.lua", then "lib/?.lua" becomes "lib/?.lua;tests/lib/?.lua".
@@ -255,7 +258,10 @@ local function replace_files(files, name, replacements)
     local key = name .. "/" .. path
     check.one_of("deploy: replace", "file", key, names.sorted_keys(files))
     local text, message = fs.read(locate(tostring(replacements[path])))
-    files[key] = text or expect.usage_error("deploy: replace: " .. message)
+    if not text then
+      expect.usage_error("deploy: replace: " .. message)
+    end
+    files[key] = text
   end
 end
 
@@ -295,6 +301,7 @@ local function roll_out_despite_faults(c, args, opts)
   end
 end
 
+-- Implements c:deploy. The name is optional, so the arguments can also be (origin, opts).
 function apps.deploy(c, name, origin, opts)
   if type(origin) ~= "string" and opts == nil then
     name, origin, opts = nil, name, origin

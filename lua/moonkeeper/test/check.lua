@@ -158,6 +158,13 @@ function check.node_ids(nodes)
   return ids
 end
 
+-- Raises a usage error unless each element of the list is a node of the cluster.
+function check.known_nodes(c, nodes)
+  for _, node in ipairs(nodes) do
+    c:node(node)
+  end
+end
+
 local NODE_OPTIONS = {
   node = check.node_id,
   target = check.node_id,

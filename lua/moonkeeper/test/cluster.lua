@@ -48,7 +48,7 @@ end
 ---@field timeout_scale number Multiplier from --timeout-scale.
 ---@field is_starting boolean True in a real cluster until it has a leader or the test disturbs it.
 ---@field closed boolean?
----@field closed_ms integer? When the closing has ended.
+---@field closed_ms integer? Time at which close() finished.
 ---@field isolated table<integer, true> The nodes that are disconnected from all others.
 ---@field cuts table<string, true> The links that are cut, by "FROM>TO".
 ---@field mocks table<string, test.Mock> By program name, URL or address (mocks.lua).
@@ -134,7 +134,7 @@ function Cluster:allow_errors(pattern)
   script_errors.allow(self, pattern or "")
 end
 
--- Raises a usage error for an unknown node, so other methods also call it just to validate one.
+-- Raises a usage error for an unknown node.
 function Cluster:node(id)
   local node = self.members[check.node_id(id)]
   if not node then
@@ -193,8 +193,8 @@ end
 function Cluster:reload(id, opts)
   opts = deployment.locate_scripts(check.options("reload", opts) or {})
   local node = self:node(id)
-  local apps = opts.scripts or opts.config
-  if apps then
+  local apps -- nil if the node keeps its scripts and their settings
+  if opts.scripts or opts.config then
     apps = { scripts = opts.scripts or node.apps.scripts, config = opts.config }
   end
   local reply, err = try(
@@ -331,9 +331,7 @@ local function check_groups(c, ...)
       )
     end
     groups[i] = check.node_ids(groups[i])
-    for _, id in ipairs(groups[i]) do
-      c:node(id)
-    end
+    check.known_nodes(c, groups[i])
   end
   return groups
 end
@@ -466,9 +464,7 @@ end
 
 local function check_among(c, method, opts)
   local among = opts and check.options(method, opts).among
-  for _, id in ipairs(among or {}) do
-    c:node(id)
-  end
+  check.known_nodes(c, among or {})
   return among
 end
 
@@ -497,7 +493,7 @@ local function describe_nodes(c)
   return table.concat(lines, "\n")
 end
 
--- Real nodes start at different speeds, and one that has not heard from the first leader can still replace
+-- Real nodes start at different speeds, and a node that has not heard from the first leader can still replace
 -- it. A starting cluster has settled when all running members follow the leader and have started their apps.
 local function has_settled(c, leader)
   if not c.is_starting then
@@ -642,7 +638,7 @@ local function change_members(c, method, opts, ...)
     node.is_voter = false
   end
   for _, member in ipairs(members) do
-    local node = c.members[tonumber(member.id:sub(2))]
+    local node = c.members[check.node_id(member.id)]
     node.is_member = true
     node.is_voter = member.voter
   end
@@ -700,18 +696,14 @@ end
 function Cluster:events(filter)
   filter = check.options("events", filter) or {}
   check.event("events", filter.name)
-  if filter.node then
-    self:node(filter.node)
-  end
+  check.known_nodes(self, { filter.node })
   return must("cluster_events", self.number, filter)
 end
 
 -- Returns the number and total size of the requests sent.
 function Cluster:rpcs(filter)
   filter = check.options("rpcs", filter) or {}
-  if filter.node then
-    self:node(filter.node)
-  end
+  check.known_nodes(self, { filter.node })
   local sum = must("cluster_rpcs", self.number, filter)
   return sum.count, nil, sum.bytes
 end

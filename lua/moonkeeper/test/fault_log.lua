@@ -6,7 +6,7 @@
 --
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
 --
--- The aimed faults are those of c:inject and c:explore.
+-- The aimed faults are the faults that c:inject and c:explore cause.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
@@ -191,8 +191,8 @@ local function update_line(line, list, field, value)
   publish()
 end
 
--- A call is listed when it is made. Its error is added when it returns, or gets a line of its own if the call
--- has none.
+-- A call is listed when it is made. When it returns, its error is added to that line, or to a new line if
+-- the call is not listed.
 local function record_error(action, failure)
   for _, list in ipairs { recent, shown } do
     for i = #list, 1, -1 do

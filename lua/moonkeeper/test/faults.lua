@@ -22,7 +22,7 @@ local FAILURE_MS = 100
 
 local faults = { DEFAULT_FOR_MS = 1000 }
 
---- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.
+--- NAMES lists all kinds, and DEFAULT_NAMES the kinds that c:explore uses by default. Both are sorted.
 faults.NAMES = names.sorted_keys(KINDS)
 faults.DEFAULT_NAMES = {}
 for _, name in ipairs(faults.NAMES) do

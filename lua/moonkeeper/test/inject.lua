@@ -286,10 +286,11 @@ local function try_hit_node(self, kind, action, heal_trigger)
     busy[key] = true
   end
   activate(self, node, action)
-  -- This causes the fault. If it is one that lasts, it then calls the function, and heals it afterward.
-  faults.hit_node[fault.fault](c, node, fault, function(label)
+  local function hold(label)
     wait_for_healing_time(self, heal_trigger, label)
-  end, action)
+  end
+  local cause_and_heal = faults.hit_node[fault.fault]
+  cause_and_heal(c, node, fault, hold, action)
   for _, key in ipairs(keys) do
     busy[key] = nil
   end

@@ -63,11 +63,13 @@ local function find_obstacles(c, name, check)
     if not record then
       return { "the drain records cannot be read" }
     end
-    cluster.draining[member.id] = record.value and record.value.state and true
+    if record.value and record.value.state then
+      cluster.draining[member.id] = true
+    end
     cluster.nodes[i] = {
       id = member.id,
       voter = member.voter,
-      status = c:node(tonumber(member.id:sub(2))):status(),
+      status = c:node(member.id):status(),
     }
     if member.id == name then
       drained = cluster.nodes[i]

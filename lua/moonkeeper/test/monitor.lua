@@ -429,9 +429,7 @@ local function to_predicate(c, nodes)
   if nodes ~= nil and not is_list then
     expect.usage_error "monitor: nodes must be a list of nodes or a function"
   end
-  for _, id in ipairs(nodes or {}) do
-    c:node(id) -- This raises an error for an unknown node.
-  end
+  check.known_nodes(c, nodes or {})
   return function(node)
     return not nodes or names.is_one_of(node.id, nodes)
   end

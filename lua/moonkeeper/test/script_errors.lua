@@ -8,12 +8,12 @@
 -- The errors of some callbacks, such as queued functions, are ordinary failures. They fail a test only if
 -- they are programming errors.
 --
--- From the first fault on, note_call records the suspect calls, which are those that may have failed. When
--- the cluster closes, collect passes each error since that fault to find_objection, which has the rules.
+-- From the first fault on, note_call records each call that may have failed as a suspect call. When
+-- the cluster closes, collect passes each error to find_objection, which has the rules.
 -- Finally, amend adds the first error that was not tolerated to the report.
 --
 -- The place of an error is the kind of code that raised it, such as "timer". A site is a source line on one
--- node. Times are compared with a tolerance of 1 ms.
+-- node.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
@@ -24,6 +24,7 @@ local AFTERMATH_MS = 30000
 -- The least time without errors after which work has recovered. The period of a timer is unknown.
 local QUIET_MS = 5000
 local TIMER_QUIET_MS = 65000
+local TOLERANCE_MS = 1 -- for comparing the time of an error with the time of a call or fault
 
 -- Injected faults can make a correct script exceed the time limits for stopping a task.
 local STOP_TIMEOUTS = {
@@ -173,7 +174,7 @@ local function note_call(trouble, action)
   calls[key] = calls[key] or {}
   table.insert(
     calls[key],
-    { from_ms = math.floor(action.time_ms) - 1, until_ms = until_ms, site = site }
+    { from_ms = math.floor(action.time_ms) - TOLERANCE_MS, until_ms = until_ms, site = site }
   )
 end
 
@@ -202,9 +203,9 @@ local function list_suspect_calls(c, event)
   return troubles[c].calls[event.node .. "/" .. event.app] or {}
 end
 
--- Returns true if a fault had begun at the time of an event, with a tolerance of one millisecond.
+-- Returns true if a fault had begun at the time of an event.
 local function had_begun(entry, time_ms)
-  return entry.time_ms <= time_ms + 1
+  return entry.time_ms <= time_ms + TOLERANCE_MS
 end
 
 -- Returns true if the error is typical of faults, or if, in the AFTERMATH_MS before it, the app made a
@@ -238,7 +239,7 @@ local function runs_again(c, event)
       site = call.site
     end
   end
-  return (troubles[c].last_ms[site] or 0) > event.time_ms + 1
+  return (troubles[c].last_ms[site] or 0) > event.time_ms + TOLERANCE_MS
 end
 
 local function is_programming_error(event)
@@ -277,8 +278,12 @@ local function is_persistent(c, event)
     and is_after_faults(c, event.time_ms, AFTERMATH_MS)
 end
 
--- Returns why an error that follows a fault is not tolerated, or nil.
+-- Returns the sentence that tells the user why an error is not tolerated, or nil if it is tolerated.
 local function find_objection(c, event)
+  local follows_fault = troubles[c] and event.time_ms >= troubles[c].from_ms
+  if not follows_fault then
+    return "" -- Such an error is never tolerated, and the report needs no reason for that.
+  end
   if event.where == "reload" then
     return "The app has rejected the option `settings`. "
   end
@@ -312,7 +317,7 @@ local function is_reported_elsewhere(c, event)
   if not event.message:find "^config: " then
     return true
   end
-  return not fault_log.was_active(c, event.time_ms - 1, function(entry)
+  return not fault_log.was_active(c, event.time_ms - TOLERANCE_MS, function(entry)
     return entry.fault.fault == "reconfigure" and had_begun(entry, event.time_ms)
   end)
 end
@@ -354,7 +359,8 @@ end
 --- be tolerated.
 function script_errors.wait_for_recovery(c)
   while troubles[c] do
-    local last = table.remove(list_errors(c))
+    local errors = list_errors(c)
+    local last = errors[#errors]
     if not last or is_persistent(c, last) then
       return
     end
@@ -368,9 +374,8 @@ function script_errors.wait_for_recovery(c)
 end
 
 local function find_faulty_callback(c)
-  for _, event in
-    ipairs(assert(core.request("cluster_events", c.number, { name = "callback_failed" })))
-  do
+  local events = assert(core.request("cluster_events", c.number, { name = "callback_failed" }))
+  for _, event in ipairs(events) do
     if is_programming_error(event) and not matches_any(event.message, allowed[c]) then
       return event
     end
@@ -385,11 +390,7 @@ function script_errors.collect(c)
     local location = text:match "^%S+:%d+:" or ""
     -- Decimal and hexadecimal numbers become 0, so the location is added to keep the lines apart.
     local key = location .. text:gsub("%x*%d%x*", "0")
-    -- An error before the first fault is never tolerated, and the report needs no reason for that.
-    local objection = ""
-    if troubles[c] and event.time_ms >= troubles[c].from_ms then
-      objection = find_objection(c, event)
-    end
+    local objection = find_objection(c, event)
     if objection and not first_error then
       first_error = event
       first_objection = objection

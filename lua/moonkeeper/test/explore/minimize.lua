@@ -1,4 +1,4 @@
--- Reduces a failing schedule until no simpler one that it tries causes the same failure.
+-- Reduces a failing schedule until none of its simpler variants causes the same failure.
 --
 -- A schedule is a list of faults, and a run is one execution of the test with it. Each step tries simpler
 -- variants of the schedule, and continues with the first that still fails. For example, the fault
@@ -12,6 +12,7 @@ local schedule = require "moonkeeper.test.explore.schedule"
 
 local BATCH_RUNS = 8
 local RUNS_MAX = 160
+local REMOVE <const> = false -- makes schedule.change remove a field
 
 -- The amounts by which add_renumbered lowers `nth`. The first one leads to the first occurrence.
 local NTH_REDUCTIONS = { math.maxinteger, 1, 2 }
@@ -29,7 +30,7 @@ local function add_renumbered(candidates, faults, first)
     for i = first, #faults do
       local nth = (faults[i].nth or 1) - reduction
       if nth <= 1 then
-        nth = false -- This removes the field, whose default is 1.
+        nth = REMOVE -- The default is 1.
       end
       variant[i] = schedule.change(faults[i], { nth = nth })
     end
@@ -50,19 +51,26 @@ local function permits_crash(interval)
   return false
 end
 
--- Returns arguments for schedule.change, in which false removes a field and nil leaves it as it is.
+-- Returns arguments for schedule.change. A change without an effect yields a schedule that was tried before.
 local function list_simplifications(fault, intervals)
-  local may_crash = KINDS[fault.fault].is_outage and permits_crash(intervals[fault.interval or 1])
-  return {
-    { heal_at = false }, -- End after for_ms, and not at an action.
-    { delay_ms = fault.call == nil and fault.delay_ms }, -- A fault without an action needs its delay.
-    { target = false }, -- Hit the node that makes the call.
-    { fault = may_crash and "crash" or nil },
-    { nth = false },
-    { point = fault.point == "effect" and "after" or nil },
-    { for_ms = false },
-    { for_ms = fault.for_ms and round_up_to_seconds(fault.for_ms) },
-  }
+  local changes = {}
+  table.insert(changes, { heal_at = REMOVE }) -- End after for_ms, and not at an action.
+  if fault.call then -- A fault without an action needs its delay.
+    table.insert(changes, { delay_ms = REMOVE })
+  end
+  table.insert(changes, { target = REMOVE }) -- Hit the node that makes the call.
+  if KINDS[fault.fault].is_outage and permits_crash(intervals[fault.interval or 1]) then
+    table.insert(changes, { fault = "crash" })
+  end
+  table.insert(changes, { nth = REMOVE })
+  if fault.point == "effect" then
+    table.insert(changes, { point = "after" })
+  end
+  if fault.for_ms then
+    table.insert(changes, { for_ms = REMOVE })
+    table.insert(changes, { for_ms = round_up_to_seconds(fault.for_ms) })
+  end
+  return changes
 end
 
 -- Returns the schedules that are simpler than the given one, with the shortest first: each fault alone, all
@@ -91,7 +99,7 @@ local function list_candidates(faults, intervals)
   return candidates
 end
 
--- Returns the first run of a batch that has the failure. A later one that has it too may be the next step of
+-- Returns the first run of a batch that has the failure. A later such run may be the next step of
 -- the minimization, so its schedule is removed from the set `tried`.
 local function find_first_failure(batch, tried, has_same_failure)
   local first

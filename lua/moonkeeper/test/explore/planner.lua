@@ -65,7 +65,7 @@ local BASIC_FAULTS = {
   { point = "after", names = { "crash", "power_loss" } },
   -- The call fails although it has taken effect.
   { point = "before", names = { "partial_output", "reset", "lose_reply" } },
-  -- The request arrives after its timeout, and after those of other nodes.
+  -- The request arrives after its timeout, and after the requests of other nodes.
   { point = "before", names = { "late_request" } },
   -- The call keeps failing, on every node that takes over.
   { point = "before", names = { "dependency_down", "host_error" } },
@@ -187,6 +187,11 @@ local function is_possible(name, survey, interval)
   return not kind.can_hit or survey.possible[name]
 end
 
+-- Returns the key of the site of the same call when it is not the first after a fault.
+local function get_call_key(site)
+  return site.interval .. " " .. site.survey.ordinary_key
+end
+
 ---@param self planner.Planner
 local function weigh_site(self, site)
   local survey = site.survey
@@ -194,8 +199,7 @@ local function weigh_site(self, site)
   if not survey.is_recovery then
     return weight
   end
-  -- This is the site of the same call when it is not the first after a fault.
-  local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
+  local ordinary = self.sites[get_call_key(site)]
   local occurs_without_faults = ordinary and #ordinary.sources[1].run.faults == 0
   if survey.role == "script" and not occurs_without_faults then
     return weight * ERROR_HANDLING_WEIGHT
@@ -525,7 +529,7 @@ local function choose_later_occurrence(source, time_ms)
   return occurrence
 end
 
--- Adds faults after time_ms. Their occurrences are those of the source run, so they are only approximate.
+-- Adds faults after time_ms. Their occurrences come from the source run, so they are only approximate.
 ---@param self planner.Planner
 local function add_later_faults(self, faults, run, time_ms, count)
   while #faults < count do
@@ -586,10 +590,6 @@ end
 
 -- ---- basic faults --------------------------------------------------------------------------------
 
-local function get_call_key(site)
-  return site.interval .. " " .. site.survey.ordinary_key
-end
-
 -- Returns true if the site is a call of a script that, without faults, is not made in the second half of the
 -- interval. That admits the hooks of the first election, and excludes continual work.
 ---@param self planner.Planner
@@ -646,9 +646,8 @@ end
 -- Returns the move that causes a basic fault at a site, or nil.
 local function find_basic_move(site, basic)
   local survey = site.survey
-  if
-    survey.filter.point ~= basic.point or (survey.kind == "read" and not basic.applies_to_reads)
-  then
+  local applies_to_kind = survey.kind ~= "read" or basic.applies_to_reads
+  if survey.filter.point ~= basic.point or not applies_to_kind then
     return nil
   end
   for _, name in ipairs(basic.names) do
@@ -691,6 +690,16 @@ end
 
 -- ---- the next schedule ---------------------------------------------------------------------------
 
+local function find_best_move(moves)
+  local best
+  for _, move in ipairs(moves) do
+    if outranks(move, best) then
+      best = move
+    end
+  end
+  return best
+end
+
 --- Returns a new schedule as { seed, faults }, or nil if no further one can be found.
 function Planner:next()
   self.turns = self.turns + 1
@@ -702,12 +711,7 @@ function Planner:next()
     end
   end
   for _ = 1, PLAN_ATTEMPTS_MAX do
-    local best
-    for _, move in ipairs(self.moves) do
-      if outranks(move, best) then
-        best = move
-      end
-    end
+    local best = find_best_move(self.moves)
     if not best then
       return nil
     end

@@ -172,21 +172,27 @@ local function find_explanation(run, minimal_runs)
   end
 end
 
--- Fewer faults are simpler. Among schedules of one length, crashes are the easiest to understand.
--- The fraction stays below 1: two crashes score 2, a crash and a pause 2.33, and three crashes 3.
-local function measure_complexity(run)
-  local others = 0
+local function count_crashes(run)
+  local crashes = 0
   for _, fault in ipairs(run.faults) do
-    if fault.fault ~= "crash" then
-      others = others + 1
+    if fault.fault == "crash" then
+      crashes = crashes + 1
     end
   end
-  return #run.faults + others / (#run.faults + 1)
+  return crashes
+end
+
+-- Fewer faults are simpler. Among schedules of one length, crashes are the easiest to understand.
+local function is_simpler(run, other)
+  if #run.faults ~= #other.faults then
+    return #run.faults < #other.faults
+  end
+  return count_crashes(run) > count_crashes(other)
 end
 
 local function insert_by_complexity(runs, run)
   local position = #runs + 1
-  while position > 1 and measure_complexity(runs[position - 1]) > measure_complexity(run) do
+  while position > 1 and is_simpler(run, runs[position - 1]) do
     position = position - 1
   end
   table.insert(runs, position, run)
@@ -398,13 +404,49 @@ local function compute_budget(driver)
   return math.min(budget, driver.runs_max or budget)
 end
 
+-- Records the actions, and returns the first run. The seeds share the budget, so a few of them suffice.
+function Search:run_without_faults(budget)
+  local runs = {}
+  for i = 1, math.min(self.driver.seeds, budget // BATCH_RUNS + 1) do
+    runs[i] = { seed = self.driver.first_seed + i - 1, faults = {} }
+  end
+  self:run_batch(runs)
+  return runs[1]
+end
+
+-- Leaves half of the budget for aiming at what the probes reveal.
+function Search:run_probes(faultless_run, budget)
+  local probes = list_probes(faultless_run, budget // 2)
+  self.runs_count = self:run_batch(probes)
+  self.planner:aim_at_reactions(probes)
+end
+
+-- Runs the planner's schedules until the budget is spent, or the planner finds no new schedule.
+function Search:run_schedules(budget)
+  -- Even a short search has a second batch, which can aim at the error handling that the first has reached.
+  local batch_runs = math.min(BATCH_RUNS, (budget + 1) // 2)
+  while self.runs_count < budget and not self.is_interrupted do
+    self.driver.progress(
+      ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
+    )
+    local batch = {}
+    for _ = 1, math.min(batch_runs, budget - self.runs_count) do
+      batch[#batch + 1] = self.planner:next()
+    end
+    if #batch == 0 then
+      return
+    end
+    self.runs_count = self.runs_count + self:run_batch(batch)
+  end
+end
+
 --- Explores a test whose runs without faults have passed.
 ---@param driver search.Driver
 ---@return string summary
 ---@return table[] failures { seed, schedule, failure }
 ---@return string? message Fails the test although no run has failed.
 return function(driver)
-  local self = setmetatable({
+  local search = setmetatable({
     driver = driver,
     planner = new_planner(),
     runs_count = 0,
@@ -419,37 +461,13 @@ return function(driver)
   }, Search)
   math.randomseed(driver.first_seed)
   local budget = compute_budget(driver)
-
-  -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
-  local faultless_runs = {}
-  for i = 1, math.min(driver.seeds, budget // BATCH_RUNS + 1) do
-    faultless_runs[i] = { seed = driver.first_seed + i - 1, faults = {} }
+  local faultless_run = search:run_without_faults(budget)
+  local has_passed = faultless_run.sources ~= nil
+  if has_passed then
+    search:run_probes(faultless_run, budget)
   end
-  self:run_batch(faultless_runs)
-
-  -- Half of the budget remains for aiming at what the probes reveal.
-  if faultless_runs[1].sources then
-    local probes = list_probes(faultless_runs[1], budget // 2)
-    self.runs_count = self:run_batch(probes)
-    self.planner:aim_at_reactions(probes)
-  end
-
-  -- Even a short search has a second batch, which can aim at the error handling that the first has reached.
-  local batch_runs = math.min(BATCH_RUNS, (budget + 1) // 2)
-  while self.runs_count < budget and not self.is_interrupted do
-    driver.progress(
-      ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
-    )
-    local batch = {}
-    for _ = 1, math.min(batch_runs, budget - self.runs_count) do
-      batch[#batch + 1] = self.planner:next()
-    end
-    if #batch == 0 then
-      break
-    end
-    self.runs_count = self.runs_count + self:run_batch(batch)
-  end
-  local failures = self:minimize_failures()
-  local reason = self:find_inconclusive_reason()
-  return self:summarize(failures), failures, reason and INCONCLUSIVE:format(reason)
+  search:run_schedules(budget)
+  local failures = search:minimize_failures()
+  local reason = search:find_inconclusive_reason()
+  return search:summarize(failures), failures, reason and INCONCLUSIVE:format(reason)
 end

@@ -147,7 +147,9 @@ function Survey:add(action)
   local site_key = is_recovery and key .. " recovery" or key
   local site = self.by_key[site_key] or add_site(self, site_key, key, action)
   add_occurrence(site, { nth = nth, time_ms = action.time_ms, node = action.node })
-  site.has_fault = site.has_fault or action.has_fault
+  if action.has_fault then
+    site.has_fault = true
+  end
 
   if action.ttl_ms > 0 then
     self.limits_ms[action.ttl_ms] = true
@@ -159,8 +161,8 @@ function Survey:add(action)
   end
 end
 
--- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only those that
--- break the mock for a period (which have a `layer`), and not those that spoil a single call.
+-- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only the faults
+-- with a `layer`, which break the mock for a period instead of spoiling a single call.
 local function find_possible(action, mock)
   local possible = {}
   for _, name in ipairs(faults.NAMES) do

@@ -80,7 +80,7 @@ function Network:run_ip(node, argv)
       period.until_ms = self.c:now_ms()
     end
   elseif command:find "address replace" then
-    local lifetime_s = command:match "valid_lft (%d+)" or math.huge
+    local lifetime_s = tonumber(command:match "valid_lft (%d+)") or math.huge
     self:assign(node, address, 1000 * lifetime_s + self.late_ms)
   end
   return result

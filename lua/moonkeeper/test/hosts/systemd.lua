@@ -1,7 +1,7 @@
 -- A model of systemd, for bundled:service and bundled:template. tests/systemd checks the shell scripts of
 -- service.systemd, whose effects this model assumes.
 --
--- The periods in which a unit runs are recorded like those of an address, so they have the same checks.
+-- The periods in which a unit runs are recorded like the periods of an address, and have the same checks.
 --
 -- A lease unit kills its units when its watchdog timer expires, unless a marker file has detached them from
 -- it. A unit with a guard can start only while a lease unit that lists it is running.
@@ -52,7 +52,7 @@ local JOBS = {
 ---@field net hosts.Network
 ---@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name.
 ---@field detached table<string, true> The lease units that have a marker file, by the same key.
----@field kept table<string, true> Those whose cleanup command is disabled by the second marker file.
+---@field kept table<string, true> The lease units whose cleanup command a second marker file has disabled.
 ---@field guards table<integer, table<string, true>> The guarded units of each node.
 ---@field busy table<integer, string> The unit that fails to stop on each node; see set_busy().
 ---@field last_pid integer
@@ -200,6 +200,26 @@ function Systemd:run_job(node, job, unit)
   return { run_ms = self.start_ms }
 end
 
+function Systemd:run_show(node, units)
+  local paragraphs = {}
+  for i, name in ipairs(units) do
+    paragraphs[i] = self:describe(node, name)
+  end
+  return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
+end
+
+function Systemd:run_is_active(node, units)
+  local lines = {}
+  local code = EXIT_NOT_ACTIVE
+  for i, name in ipairs(units) do
+    lines[i] = self:describe(node, name):match "ActiveState=(%l+\n)"
+    if lines[i] == "active\n" then
+      code = 0
+    end
+  end
+  return { run_ms = self.show_ms, stdout = table.concat(lines), code = code }
+end
+
 function Systemd:run_systemctl(node, argv)
   local units = {}
   for i = 2, #argv do
@@ -214,21 +234,9 @@ function Systemd:run_systemctl(node, argv)
       run_ms = self.slow_node == node and SLOW_INSPECTION_MS or 1,
     }
   elseif verb == "show" then
-    local paragraphs = {}
-    for i, name in ipairs(units) do
-      paragraphs[i] = self:describe(node, name)
-    end
-    return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
+    return self:run_show(node, units)
   elseif verb == "is-active" then
-    local lines = {}
-    local code = EXIT_NOT_ACTIVE
-    for i, name in ipairs(units) do
-      lines[i] = self:describe(node, name):match "ActiveState=(%l+\n)"
-      if lines[i] == "active\n" then
-        code = 0
-      end
-    end
-    return { run_ms = self.show_ms, stdout = table.concat(lines), code = code }
+    return self:run_is_active(node, units)
   elseif verb == "reset-failed" or verb == "daemon-reload" then
     return {}
   elseif JOBS[verb] and #units == 1 then
@@ -253,7 +261,7 @@ function Systemd:run_systemd_run(node, argv)
   self.kept[node .. name] = nil
   local lease = { name = name, pid = self.last_pid, units = units }
   self.leases[node .. name] = lease
-  local watchdog_ms = command:match "WatchdogSec=(%d+)ms"
+  local watchdog_ms = tonumber(command:match "WatchdogSec=(%d+)ms")
   self:set_deadline(node, lease, self.c:now_ms() + watchdog_ms + WATCHDOG_LATE_MS)
 end
 
@@ -280,7 +288,7 @@ function Systemd:run_systemd_notify(node, argv)
   end
   for _, lease in pairs(self.leases) do
     if self:runs_lease(node, lease) and argv[2] == "--pid=" .. lease.pid then
-      local watchdog_us = argv[3]:match "%d+"
+      local watchdog_us = tonumber(argv[3]:match "%d+")
       self:set_deadline(node, lease, self.c:now_ms() + watchdog_us / 1000 + WATCHDOG_LATE_MS)
     end
   end
