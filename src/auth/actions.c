@@ -26,7 +26,7 @@ struct inspection {
     struct admin_action *action;
     bool has_records, has_invalid_record;
     bool is_forced;         /* A record bypasses a host that may still run a service. */
-    bool has_hidden_record; /* Earlier keys push that of a record out of the subject. */
+    bool has_hidden_record; /* Earlier keys push a record's key out of the subject. */
 };
 
 static struct bytes decode_string(struct bytes encoded)
@@ -65,8 +65,10 @@ static struct operation read_operation(struct bytes name, struct bytes args)
             o.from = decode_string(value);
         } else if (bytes_is(field, "to")) {
             o.to = decode_string(value);
-        } else if (bytes_is(field, "ops") || bytes_is(field, "otherwise")) {
-            o.branches[bytes_is(field, "otherwise")] = value;
+        } else if (bytes_is(field, "ops")) {
+            o.branches[0] = value;
+        } else if (bytes_is(field, "otherwise")) {
+            o.branches[1] = value;
         } else if (bytes_is(field, "if_version")) {
             o.is_conditional = view_as_u64(value) != 0;
         } else if (bytes_is(field, "lease") || bytes_is(field, "keep_value")) {
@@ -115,7 +117,10 @@ static void inspect_operation(struct inspection *in, const struct operation *o)
         in->is_forced |= view_get(o->value, "is_forced").size > 0;
         in->has_invalid_record |= o->is_indirect || o->value.size > RECORD_BYTES_MAX;
     }
-    for (int i = 0; i < 2 && bytes_is(o->name, "txn"); i++) {
+    if (!bytes_is(o->name, "txn")) {
+        return;
+    }
+    for (int i = 0; i < 2; i++) {
         struct reader r = reader_of(o->branches[i]);
         for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
             const struct operation nested = read_operation((struct bytes){0}, read_raw(&r));
@@ -139,6 +144,7 @@ bool is_local_login(const struct user *u, struct bytes name)
     return u->is_owner && contains(name, " (local)");
 }
 
+/* Copies a record, replacing its fields `user` and `at_ms`. */
 static void stamp_record(const struct inspection *in, struct bytes record, struct buffer *out)
 {
     struct bytes user = admin_action_user_name(in->user);
@@ -160,6 +166,7 @@ static void stamp_record(const struct inspection *in, struct bytes record, struc
     map_end(map);
 }
 
+/* Copies the arguments of an operation, stamping every record that it writes. */
 static void stamp_operation(const struct inspection *in, struct bytes name, struct bytes args,
                             struct buffer *out)
 {
@@ -259,30 +266,19 @@ bool admin_action_is_plain_write(const struct machine_request *q)
     return true;
 }
 
-enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
-                              int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg)
+static bool is_admin_only(const struct machine_request *q)
 {
-    if (bytes_is(q->machine, AUTH_JOBS_MACHINE)) {
-        *out = (struct admin_action){0};
-        return jobs_inspect(u, q, out, errmsg);
+    if (bytes_is(q->machine, "kv")) {
+        return !kv_has_permission_rule(q->name);
     }
-    const bool is_kv = bytes_is(q->machine, "kv");
-    *out = (struct admin_action){.is_administrative = is_kv ? !kv_has_permission_rule(q->name)
-                                                            : machine_requires_admin(q->machine) ||
-                                                                  starts_with(q->name, "mk.")};
-    if (out->is_administrative) {
-        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "name")));
-        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "prefix")));
-    }
-    if (bytes_is(q->machine, AUTH_USERS_MACHINE)) {
-        const struct bytes permissions = find_argument(q->args, "permissions");
-        if (permissions.size > 0) {
-            return admin_action_set_detail(out, "permissions", permissions, ", ", errmsg);
-        }
-    }
-    if (out->is_administrative || !is_kv) {
-        return ERR_OK;
-    }
+    return machine_requires_admin(q->machine) || starts_with(q->name, "mk.");
+}
+
+/* Implements admin_action_inspect() for the kv commands that are not reserved for
+ * administrators. */
+static enum err inspect_kv(const struct user *u, const struct machine_request *q, int64_t wall_ms,
+                           struct admin_action *out, struct errmsg *errmsg)
+{
     struct inspection in = {.user = u, .wall_ms = wall_ms, .action = out};
     const struct operation o = read_operation(q->name, q->args);
     inspect_operation(&in, &o);
@@ -311,6 +307,30 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
         buffer_add_bytes(&out->description, decode_string(view_get(o.value, "action")));
     }
     return ERR_OK;
+}
+
+enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
+                              int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg)
+{
+    if (bytes_is(q->machine, AUTH_JOBS_MACHINE)) {
+        *out = (struct admin_action){0};
+        return jobs_inspect(u, q, out, errmsg);
+    }
+    *out = (struct admin_action){.is_administrative = is_admin_only(q)};
+    if (out->is_administrative) {
+        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "name")));
+        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "prefix")));
+    }
+    if (bytes_is(q->machine, AUTH_USERS_MACHINE)) {
+        const struct bytes permissions = find_argument(q->args, "permissions");
+        if (permissions.size > 0) {
+            return admin_action_set_detail(out, "permissions", permissions, ", ", errmsg);
+        }
+    }
+    if (out->is_administrative || !bytes_is(q->machine, "kv")) {
+        return ERR_OK;
+    }
+    return inspect_kv(u, q, wall_ms, out, errmsg);
 }
 
 void admin_action_close(struct admin_action *a)

@@ -1,7 +1,7 @@
 /* Recognizes the state machine commands that are administrative actions, for the audit trail.
  *
  * These are the commands that only an administrator may use, and kv commands that write a control
- * record, request a cron run, or delete or conditionally change a key that requires "programs".
+ * record, or that delete or conditionally change a key that requires "programs".
  * Other writes to such keys submit tasks, which is ordinary traffic. Likewise, all commands of
  * mk.jobs are actions, except for the submission of a task that runs a configured command. */
 #ifndef MK_AUTH_ACTIONS_H
@@ -23,7 +23,7 @@ struct admin_action {
     const char *detail_name; /* NULL if there is no such detail */
     struct buffer detail;
     /* If not empty, the arguments to propose instead, in which the fields `user` and `at_ms` of
-     * control records and cron requests have been replaced. */
+     * control records have been replaced. */
     struct buffer args;
 };
 

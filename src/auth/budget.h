@@ -8,7 +8,7 @@
  *
  * A single user can therefore use half of the capacity, or two thirds for one large response.
  * Clients that are exempt from per-user limits (share.h) share one account. That account has a
- * capacity of its own, so other users cannot lock out an administrator. It is twice as large, so
+ * separate capacity, so other users cannot lock out an administrator. It is twice as large, so
  * that the largest response of one client does not make the others wait.
  *
  * Functions that take an account are thread-safe. They accept NULL, which is an account without
@@ -30,8 +30,7 @@ enum { BUDGET_SMALL_BYTES = 4 << 10 };
 /* Message for ERR_BUSY. */
 #define BUDGET_EXCEEDED                                                                       \
     "cannot serve the request: this user's requests and unread replies use too much memory. " \
-    "Retry "                                                                                  \
-    "later, or raise limits.client_bytes."
+    "Retry later, or raise limits.client_bytes."
 
 struct budget;
 struct budget_account;

@@ -1,5 +1,6 @@
-#ifndef MK_PERMISSIONS_INTERNAL_H
-#define MK_PERMISSIONS_INTERNAL_H
+/* Declarations shared by the files of src/auth. */
+#ifndef MK_AUTH_INTERNAL_H
+#define MK_AUTH_INTERNAL_H
 
 #include <string.h>
 

@@ -37,7 +37,7 @@ static const struct operation {
     {"runs", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
 };
 
-/* The fields up to KEEP are those that the permission "submit" may set. */
+/* The permission "submit" may set only the fields up to KEEP. */
 enum field {
     QUEUE,
     KIND,
@@ -78,6 +78,16 @@ static const struct operation *find_operation(const struct machine_request *q)
     return NULL;
 }
 
+/* Returns FIELDS for an unknown name. */
+static size_t find_field(struct bytes name)
+{
+    size_t field = 0;
+    while (field < FIELDS && !bytes_is(name, fields[field])) {
+        field++;
+    }
+    return field;
+}
+
 /* Errors: INVALID if the state machine could see other values than this function does. */
 static enum err read_arguments(struct bytes encoded, struct arguments *a, struct errmsg *errmsg)
 {
@@ -87,10 +97,7 @@ static enum err read_arguments(struct bytes encoded, struct arguments *a, struct
         const struct bytes name = read_str_or_bin(&r, SIZE_MAX);
         const struct bytes encoded_value = read_raw(&r);
         struct reader value = reader_of(encoded_value);
-        size_t field = 0;
-        while (field < FIELDS && !bytes_is(name, fields[field])) {
-            field++;
-        }
+        const size_t field = find_field(name);
         if (r.err != ERR_OK || (field < FIELDS && a->has[field])) {
             return err_format(errmsg, ERR_INVALID, "argument names must be distinct strings");
         }
@@ -113,8 +120,8 @@ static enum err check_packed_args(struct bytes packed, struct errmsg *errmsg)
     enum { VALUES_MAX = 1 << 16, LEVELS_MAX = 16 };
     struct reader r = reader_of(packed);
     const struct extent extent = read_extent(&r);
-    if (reader_end(&r) != ERR_OK ||
-        extent.levels > LEVELS_MAX + 1 /* The last level may be empty. */) {
+    /* The last level may be empty. */
+    if (reader_end(&r) != ERR_OK || extent.levels > LEVELS_MAX + 1) {
         return err_format(
             errmsg, ERR_INVALID,
             "cannot submit the task: args must be a value that is nested at most %d levels deep",
@@ -152,8 +159,11 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
     if (e != ERR_OK) {
         return e;
     }
-    if (a.has[PACKED_ARGS] && (e = check_packed_args(a.text[PACKED_ARGS], errmsg)) != ERR_OK) {
-        return e;
+    if (a.has[PACKED_ARGS]) {
+        e = check_packed_args(a.text[PACKED_ARGS], errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
     if (o == NULL || a.has[POLICY]) {
         return user_require(u, "admin", none, errmsg);

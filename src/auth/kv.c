@@ -136,7 +136,8 @@ struct bytes kv_common_prefix(struct bytes from, struct bytes to)
         size++;
     }
     bool is_next = size < from.size && size + 1 == to.size && from.data[size] + 1 == to.data[size];
-    return bytes_of(from.data, size + is_next); /* ["a/", "a0") has the prefix "a/". */
+    /* ["a/", "a0") has the prefix "a/". */
+    return bytes_of(from.data, is_next ? size + 1 : size);
 }
 
 static enum err check_range(const struct check *c, const struct arguments *a,
@@ -212,11 +213,13 @@ static enum err check_all(const struct check *c, struct bytes list,
         return deny(c, "transaction clauses must be lists");
     }
     uint32_t count = read_array(&r);
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
-        e = check_item(c, read_raw(&r));
+    for (uint32_t i = 0; i < count; i++) {
+        enum err e = check_item(c, read_raw(&r));
+        if (e != ERR_OK) {
+            return e;
+        }
     }
-    return e;
+    return ERR_OK;
 }
 
 static enum err check_comparison(const struct check *c, struct bytes encoded)

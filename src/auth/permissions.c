@@ -32,9 +32,10 @@ const struct permission_info permission_table[] = {
     {0},
 };
 
-/* ["admin"] */
+/* MessagePack: ["admin"] */
 static const char owner_permissions[] = "\x91\xa5"
                                         "admin";
+/* MessagePack: ["observe", "lead", "write", "lock", "command", "route"] */
 static const char anonymous_permissions[] = "\x96\xa7observe\xa4lead\xa5write\xa4lock\xa7"
                                             "command\xa5route";
 const struct user user_owner = {.is_owner = true,
@@ -65,18 +66,19 @@ static struct permission parse_permission(struct bytes text)
 
 enum err permission_validate(const char *permission, struct errmsg *errmsg)
 {
-    const char *names[32];
+    const char *names[sizeof permission_table / sizeof *permission_table];
     char word[64];
     size_t count = 0;
     struct permission granted = parse_permission(bytes_of_string(permission));
     for (const struct permission_info *r = permission_table; r->name != NULL; r++) {
         names[count++] = r->name;
-        if (bytes_is(granted.word, r->name)) {
-            return *r->argument != 0 || granted.argument.data == NULL
-                       ? ERR_OK
-                       : err_format(errmsg, ERR_INVALID, "permission %s takes no argument",
-                                    r->name);
+        if (!bytes_is(granted.word, r->name)) {
+            continue;
         }
+        if (*r->argument == 0 && granted.argument.data != NULL) {
+            return err_format(errmsg, ERR_INVALID, "permission %s takes no argument", r->name);
+        }
+        return ERR_OK;
     }
     snprintf(word, sizeof word, "%.*s", (int)granted.word.size, (const char *)granted.word.data);
     const char *nearest = nearest_name(word, names, count);
@@ -242,9 +244,11 @@ static bool covers(const struct user *u, const struct permission *granted, const
     if (!bytes_is(granted->word, word)) {
         return bytes_is(granted->word, "operate") && strcmp(word, "observe") == 0;
     }
-    return strcmp(word, "lock") == 0 ? bytes_equal(argument, granted->argument) ||
-                                           is_descendant(argument, granted->argument)
-                                     : has_prefix(argument, granted->argument);
+    if (strcmp(word, "lock") == 0) {
+        return bytes_equal(argument, granted->argument) ||
+               is_descendant(argument, granted->argument);
+    }
+    return has_prefix(argument, granted->argument);
 }
 
 bool user_of_account(struct bytes name, struct user *out)
@@ -276,12 +280,13 @@ bool user_has_any_scope(const struct user *u, const char *word)
 {
     struct reader r = reader_of(u->permissions);
     uint32_t count = u->permissions.size > 0 ? read_array(&r) : 0;
-    bool found = false;
     for (uint32_t i = 0; i < count; i++) {
         struct permission granted = parse_permission(read_str_or_bin(&r, SIZE_MAX));
-        found = found || bytes_is(granted.word, word) || bytes_is(granted.word, "admin");
+        if (bytes_is(granted.word, word) || bytes_is(granted.word, "admin")) {
+            return true;
+        }
     }
-    return found;
+    return false;
 }
 
 bool user_is_read_only(const struct user *u)
@@ -305,7 +310,9 @@ static struct permission required_permission(const struct user *u, const char *w
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
         struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));
         const uint8_t *slash = lock.size > 0 ? memrchr(lock.data, '/', lock.size) : NULL;
-        lock.size = slash != NULL ? (size_t)(slash - lock.data) : lock.size;
+        if (slash != NULL) {
+            lock.size = (size_t)(slash - lock.data);
+        }
         return (struct permission){.word = bytes_of_string("lock"), .argument = lock};
     }
     if (strcmp(word, "admin") == 0 || machine_requires_admin(argument)) {

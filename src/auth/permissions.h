@@ -12,8 +12,8 @@
 #define AUTH_APPS_MACHINE  "mk.apps"  /* Accessible only with "admin". */
 #define AUTH_JOBS_MACHINE  "mk.jobs"  /* See jobs.c. */
 #define AUTH_USERS_MACHINE "mk.users" /* Accessible only with "admin". */
-#define PERMISSIONS_QUOTA_MACHINE \
-    "mk.quota" /* built into the node; also restricted to administrators */
+/* Built into the node, and accessible only with "admin". */
+#define PERMISSIONS_QUOTA_MACHINE "mk.quota"
 
 /* Terminated by a row with a NULL name. */
 extern const struct permission_info {

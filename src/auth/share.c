@@ -17,6 +17,7 @@ struct share {
     UT_hash_handle hh;
 };
 
+/* The two highest bits keep the IDs of users, the IDs of apps and the SHARE_* constants apart. */
 share_id share_id_of(const struct user *user)
 {
     if (user == NULL || user->is_owner) {

@@ -7,8 +7,8 @@
  * All unauthenticated clients count as one user.
  *
  * Exempt callers are not counted; the owner of the resource enforces its overall limit. */
-#ifndef MK_PERMISSIONS_SHARE_H
-#define MK_PERMISSIONS_SHARE_H
+#ifndef MK_AUTH_SHARE_H
+#define MK_AUTH_SHARE_H
 
 #include <stdbool.h>
 #include <stdint.h>

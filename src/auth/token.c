@@ -56,22 +56,19 @@ struct bytes token_keys(struct bytes text)
     return keys;
 }
 
-bool token_from_authorization(const char *header, struct buffer *out)
+/* Returns true if the first word of the header is this scheme, in any case. */
+static bool has_scheme(const char *header, const char *scheme)
+{
+    const size_t size = strlen(scheme);
+    return strcspn(header, " ") == size && strncasecmp(header, scheme, size) == 0;
+}
+
+/* Appends the password of Basic credentials (RFC 7617). Returns false if they are malformed. */
+static bool add_basic_password(const char *credentials, struct buffer *out)
 {
     struct buffer pair = {0};
     const uint8_t *colon = NULL;
-    size_t word = strcspn(header, " ");
-    const char *value = header + word + strspn(header + word, " ");
-    if (strncmp(header, prefix, sizeof prefix - 1) == 0) {
-        buffer_add_bytes(out, bytes_of_string(header));
-        return true;
-    }
-    if (word == 6 && strncasecmp(header, "bearer", 6) == 0 && *value != 0) {
-        buffer_add_bytes(out, bytes_of_string(value));
-        return true;
-    }
-    if (word == 5 && strncasecmp(header, "basic", 5) == 0 &&
-        base64_read_any(bytes_of_string(value), &pair) && pair.size > 0) {
+    if (base64_read_any(bytes_of_string(credentials), &pair) && pair.size > 0) {
         colon = memchr(pair.data, ':', pair.size);
     }
     if (colon != NULL) {
@@ -81,8 +78,24 @@ bool token_from_authorization(const char *header, struct buffer *out)
     return colon != NULL;
 }
 
+bool token_from_authorization(const char *header, struct buffer *out)
+{
+    if (strncmp(header, prefix, sizeof prefix - 1) == 0) {
+        buffer_add_bytes(out, bytes_of_string(header));
+        return true;
+    }
+    const char *value = header + strcspn(header, " ");
+    value += strspn(value, " ");
+    if (has_scheme(header, "bearer") && *value != 0) {
+        buffer_add_bytes(out, bytes_of_string(value));
+        return true;
+    }
+    return has_scheme(header, "basic") && add_basic_password(value, out);
+}
+
 bool token_hash_equal(const uint8_t a[TOKEN_HASH_BYTES], const uint8_t b[TOKEN_HASH_BYTES])
 {
+    /* volatile keeps the compiler from leaving the loop at the first difference. */
     volatile uint8_t difference = 0;
     for (int i = 0; i < TOKEN_HASH_BYTES; i++) {
         difference |= a[i] ^ b[i];

@@ -6,8 +6,8 @@
  *   SECRET@HOST:PORT,HOST:PORT,...#KEY,KEY,...
  *
  * Verification uses only the secret, so clients may send either form. */
-#ifndef MK_PERMISSIONS_TOKEN_H
-#define MK_PERMISSIONS_TOKEN_H
+#ifndef MK_AUTH_TOKEN_H
+#define MK_AUTH_TOKEN_H
 
 #include "base/bytes.h"
 
