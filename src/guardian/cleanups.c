@@ -82,6 +82,7 @@ bool cleanups_pop_finished(struct cleanups *all, uint8_t secret[16], bool *succe
     }
     memcpy(secret, all->items[first].secret, sizeof all->items[first].secret);
     *succeeded = true;
+    /* Iterate backward, because a removal moves the last item into the gap. */
     for (size_t i = all->count; i-- > first;) {
         if (has_secret(&all->items[i], secret)) {
             *succeeded &= all->items[i].state == GUARDIAN_CLEANUP_SUCCEEDED;

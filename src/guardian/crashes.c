@@ -19,6 +19,7 @@ uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node)
         return 0;
     }
     uint64_t used_us = process_main_thread_cpu_us(node);
+    /* The node may have begun another activity while its CPU time was being read. */
     bool same =
         atomic_load(&page->work) == work && atomic_load(&page->work_start_cpu_us) == start_us;
     return same && used_us > start_us ? used_us - start_us : 0;
@@ -26,7 +27,10 @@ uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node)
 
 const char *crashes_work_name(uint64_t work)
 {
-    return guardian_work_is_entry(work) ? "entry" : work == GUARDIAN_WORK_WAKE ? "wake" : "query";
+    if (guardian_work_is_entry(work)) {
+        return "entry";
+    }
+    return work == GUARDIAN_WORK_WAKE ? "wake" : "query";
 }
 
 uint64_t crashes_current_entry(const struct guardian_page *page)
@@ -131,18 +135,21 @@ static bool write_file(const struct guardian_crashes *crashes, const char *data_
 void crashes_load(struct guardian_page *page, const char *data_dir)
 {
     char path[PATH_MAX], version[32];
-    format_path(data_dir != NULL ? data_dir : "", path);
-    FILE *f = data_dir != NULL ? fopen(path, "re") : NULL;
+    if (data_dir == NULL) {
+        return;
+    }
+    format_path(data_dir, path);
+    FILE *f = fopen(path, "re");
     if (f == NULL) {
         return;
     }
-    struct guardian_crashes read = {0};
+    struct guardian_crashes saved = {0};
     uint64_t checksum;
-    if (fscanf(f, "%31s %" SCNu64 " %" SCNu32 " %" SCNx64, version, &read.entry, &read.times,
-               &checksum) == 4 &&
-        checksum == compute_checksum(&read) && strcmp(version, MK_VERSION) == 0 &&
-        guardian_work_is_entry(read.entry)) {
-        page->crashes = read;
+    int fields = fscanf(f, "%31s %" SCNu64 " %" SCNu32 " %" SCNx64, version, &saved.entry,
+                        &saved.times, &checksum);
+    bool is_intact = fields == 4 && checksum == compute_checksum(&saved);
+    if (is_intact && strcmp(version, MK_VERSION) == 0 && guardian_work_is_entry(saved.entry)) {
+        page->crashes = saved;
     }
     fclose(f);
 }

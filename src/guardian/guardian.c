@@ -131,7 +131,7 @@ static void start_node(struct guardian *g)
     g->killed_for_hang = false;
     g->killed_by_watchdog = false;
     pid_t self = getpid();
-    fflush(NULL);
+    fflush(NULL); /* Otherwise the child's exit() would write buffered output a second time. */
     pid_t child = fork();
     if (child == 0) {
         become_node(g, self);
@@ -181,8 +181,10 @@ static void poll_page(struct guardian *g)
  * limit. Measuring CPU time avoids killing a paused process. */
 static void kill_if_hung(struct guardian *g)
 {
-    uint64_t cpu_us =
-        g->node != 0 && !g->killed_for_hang ? crashes_work_cpu_us(g->page, g->node) : 0;
+    if (g->node == 0 || g->killed_for_hang) {
+        return;
+    }
+    uint64_t cpu_us = crashes_work_cpu_us(g->page, g->node);
     uint64_t max_us = g->options->work_cpu_max_us;
     if (cpu_us >= (max_us != 0 ? max_us : CRASHES_HANG_CPU_US)) {
         g->killed_for_hang = true;
@@ -272,6 +274,7 @@ struct orphan_search {
     pid_t found;
 };
 
+/* Replaces a supervisor that has been found with one of its descendants. */
 static void note_descendant(void *ctx, pid_t pid)
 {
     struct orphan_search *search = ctx;
@@ -314,8 +317,9 @@ static void reveal(struct guardian *g, const struct exit_proof *proof)
 
 static void send_exit_proof(struct guardian *g)
 {
-    g->has_orphans = !kill_orphans(g);
-    g->has_orphans |= !proxies_settle(g->page);
+    const bool are_reaped = kill_orphans(g);
+    const bool are_settled = proxies_settle(g->page);
+    g->has_orphans = !are_reaped || !are_settled;
     if (g->has_orphans) {
         log_error(g->options->log, "not sending exit proof: a child process has not exited; peers "
                                    "will wait for the election timeout");
@@ -552,6 +556,13 @@ static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
     return min_u64(deadline, exit_notices_deadline_us(g->notices));
 }
 
+static void clear_wake(const struct guardian *g)
+{
+    uint64_t count;
+    ssize_t got = read(g->wake_fd, &count, sizeof count);
+    (void)got; /* Fails only if no wake-up is pending. */
+}
+
 static void run_once(struct guardian *g)
 {
     struct pollfd fds[FDS_FIXED + RAFT_MEMBERS_MAX] = {
@@ -568,9 +579,7 @@ static void run_once(struct guardian *g)
     alarm_clear(&g->alarm);
     handle_signals(g); /* Handle exits first to minimize failover time. */
     if (fds[1].revents != 0) {
-        uint64_t count;
-        ssize_t got = read(g->wake_fd, &count, sizeof count);
-        (void)got;
+        clear_wake(g);
     }
     if (g->stopped) {
         supervisor_kill_node_orphans(g->node);

@@ -2,6 +2,9 @@
 
 #include "os/process/proc.h"
 
+/* Values of guardian_page.proxies other than a process ID. */
+enum { SLOT_FREE = 0, SLOT_UNCONFIRMED = -1 };
+
 bool proxies_has(const struct guardian_page *page, pid_t pid)
 {
     for (size_t i = 0; i < GUARDIAN_PROXIES_MAX; i++) {
@@ -14,9 +17,12 @@ bool proxies_has(const struct guardian_page *page, pid_t pid)
 
 void proxies_on_exit(struct guardian_page *page, pid_t pid, int status)
 {
-    for (size_t i = 0; pid > 0 && i < GUARDIAN_PROXIES_MAX; i++) {
+    if (pid <= 0) {
+        return;
+    }
+    for (size_t i = 0; i < GUARDIAN_PROXIES_MAX; i++) {
         if (page->proxies[i] == pid) {
-            page->proxies[i] = status == 0 ? 0 : -1;
+            page->proxies[i] = status == 0 ? SLOT_FREE : SLOT_UNCONFIRMED;
         }
     }
 }
@@ -25,9 +31,11 @@ bool proxies_settle(struct guardian_page *page)
 {
     bool is_confirmed = true;
     for (size_t i = 0; i < GUARDIAN_PROXIES_MAX; i++) {
-        is_confirmed &= page->proxies[i] == 0;
+        if (page->proxies[i] != SLOT_FREE) {
+            is_confirmed = false;
+        }
         if (!process_is_child(page->proxies[i])) {
-            page->proxies[i] = 0;
+            page->proxies[i] = SLOT_FREE;
         }
     }
     return is_confirmed;
