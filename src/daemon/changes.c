@@ -10,6 +10,7 @@
 #include <sys/queue.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "daemon/http_internal.h"
 #include "lua/json.h"
 #include "wire/reader.h"
@@ -28,8 +29,8 @@ struct stream {
     struct daemon_changes *owner; /* NULL once closed; the pending reply frees the stream */
     struct http_call *call;
     char *prefix;
-    raft_index from; /* first index not yet sent */
-    bool begun;
+    raft_index from;   /* first index not yet sent */
+    bool begun;        /* the response headers have been sent */
     bool pending;      /* a reply from the node or the converter is outstanding */
     bool disconnected; /* client disconnected */
 };
@@ -53,9 +54,9 @@ static bool is_disconnected(void *ctx)
     return ((struct stream *)ctx)->disconnected;
 }
 
-static bool takes_reply(void *ctx)
+static bool can_receive(void *ctx)
 {
-    return daemon_http_takes_reply(((struct stream *)ctx)->call);
+    return daemon_http_can_receive(((struct stream *)ctx)->call);
 }
 
 /* Calls a method with the current permissions of the stream's user. */
@@ -67,7 +68,7 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
     (void)daemon_access_http(s->owner->access, s->call, &user, NULL);
     const struct node_caller caller = {.reply = reply,
                                        .ctx = s,
-                                       .can_receive = takes_reply,
+                                       .can_receive = can_receive,
                                        .is_disconnected = is_disconnected,
                                        .user = &user,
                                        .account = http_account(s->call)};
@@ -187,8 +188,10 @@ static void send_reply(struct stream *s, struct bytes reply)
 {
     const struct daemon_http *h = http_context(s->call);
     raft_index next = view_u64(reply, "next");
-    next = next > 0 ? next : view_u64(reply, "compacted");
-    s->from = next > s->from ? next : s->from;
+    if (next == 0) {
+        next = view_u64(reply, "compacted");
+    }
+    s->from = max_u64(s->from, next);
     s->pending = true;
     const struct conversion conversion = {.account = http_account(s->call),
                                           .input = reply,
@@ -249,8 +252,10 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     } else if (!is_rejected && node_stale_reason(s->owner->node) != NULL) {
         fail_stream(s, &(struct node_reply){.err = ERR_NOT_LEADER,
                                             .message = node_stale_reason(s->owner->node)});
-    } else if (is_rejected || (!s->begun && !http_can_stream(s->call))) {
-        reject_stream(s, is_rejected ? reply : &full);
+    } else if (is_rejected) {
+        reject_stream(s, reply);
+    } else if (!s->begun && !http_can_stream(s->call)) {
+        reject_stream(s, &full);
     } else {
         if (!s->begun) {
             begin_stream(s);
@@ -297,9 +302,13 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         http_fail(call, 400, ERR_INVALID, "prefix exceeds the maximum key length");
         return;
     }
-    from = last != NULL ? strtoull(last, NULL, 10) + 1 : from;
+    if (last != NULL) {
+        from = strtoull(last, NULL, 10) + 1;
+    }
     bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
-    from = from == NO_START ? now : from;
+    if (from == NO_START) {
+        from = now;
+    }
     struct stream *s = NEW(struct stream);
     *s = (struct stream){
         .owner = d, .call = call, .prefix = alloc_string(prefix), .from = from > 0 ? from : 1};

@@ -30,7 +30,7 @@ struct job {
 struct converter {
     struct loop *loop;
     struct node *node;
-    struct disk_thread *thread; /* a private executor, not the one that writes the log */
+    struct disk_thread *thread; /* separate from the thread that writes the log */
     LIST_HEAD(, job) jobs;
     atomic_bool closing;
 };
@@ -107,7 +107,9 @@ bool converter_has_capacity(const struct converter *c, const struct budget_accou
     size_t bytes = 0;
     const struct job *j;
     LIST_FOREACH (j, &c->jobs, link) {
-        bytes += j->conversion.account == account ? j->input.size : 0;
+        if (j->conversion.account == account) {
+            bytes += j->input.size;
+        }
     }
     return bytes < USER_BYTES_MAX;
 }

@@ -27,8 +27,8 @@ struct converter *converter_new(struct loop *loop, struct node *node);
 void converter_free(struct converter *c);
 /* Starts a conversion. A small one completes before this function returns. */
 void converter_run(struct converter *c, const struct conversion *conversion);
-/* For node_caller.takes: returns false while the user has too much input queued. The converter
- * calls node_drained() when that may have changed. */
+/* For node_caller.can_receive: returns false while the user has too much input queued. The
+ * converter calls node_drained() when that may have changed. */
 bool converter_has_capacity(const struct converter *c, const struct budget_account *account);
 
 #endif

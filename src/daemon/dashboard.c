@@ -32,18 +32,31 @@ static void set_security_headers(struct http_call *call)
 static const char *content_type_of(const char *name)
 {
     const char *extension = strrchr(name, '.');
-    return strcmp(extension, ".html") == 0  ? "text/html; charset=utf-8"
-           : strcmp(extension, ".css") == 0 ? "text/css; charset=utf-8"
-           : strcmp(extension, ".svg") == 0 ? "image/svg+xml"
-                                            : "text/javascript; charset=utf-8";
+    if (strcmp(extension, ".html") == 0) {
+        return "text/html; charset=utf-8";
+    }
+    if (strcmp(extension, ".css") == 0) {
+        return "text/css; charset=utf-8";
+    }
+    if (strcmp(extension, ".svg") == 0) {
+        return "image/svg+xml";
+    }
+    return "text/javascript; charset=utf-8";
+}
+
+/* Returns "" for a path outside the dashboard. */
+static const char *file_name_of(const char *path)
+{
+    if (strcmp(path, "/") == 0) {
+        return "index.html";
+    }
+    size_t prefix_size = strlen(DASHBOARD_PREFIX);
+    return strncmp(path, DASHBOARD_PREFIX, prefix_size) == 0 ? path + prefix_size : "";
 }
 
 void dashboard_send_file(struct http_call *call, const char *path)
 {
-    size_t prefix_size = strlen(DASHBOARD_PREFIX);
-    const char *name = strcmp(path, "/") == 0                              ? "index.html"
-                       : strncmp(path, DASHBOARD_PREFIX, prefix_size) == 0 ? path + prefix_size
-                                                                           : "";
+    const char *name = file_name_of(path);
     set_security_headers(call);
     for (const struct embedded_file *file = dashboard_files; file->name != NULL; file++) {
         if (strcmp(file->name, name) == 0) {

@@ -20,7 +20,7 @@ const char *dashboard_parse_read(struct http_call *call, const struct http_reque
                                  struct buffer *params);
 
 /* Appends the result of a read as JSON. Strings in parameters and results use the encoding of
- * byte_escapes.h. May be called on any thread. Errors: those of json_from_msgpack(). */
+ * byte_escapes.h. May be called on any thread. Errors: see json_from_msgpack(). */
 enum err dashboard_encode_result(struct bytes result, struct buffer *json, struct errmsg *errmsg);
 
 #endif

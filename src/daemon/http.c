@@ -108,7 +108,7 @@ void daemon_http_value(struct http_call *call, struct bytes value)
     send_converted(call, value, encode_value);
 }
 
-bool daemon_http_takes_reply(void *ctx)
+bool daemon_http_can_receive(void *ctx)
 {
     const struct daemon_http *h = http_context(ctx);
     return converter_has_capacity(h->converter, http_account(ctx));
@@ -155,7 +155,7 @@ void daemon_http_call_node(struct daemon_http *h, struct http_call *call, const 
 {
     const struct node_caller caller = {.reply = reply,
                                        .ctx = call,
-                                       .can_receive = daemon_http_takes_reply,
+                                       .can_receive = daemon_http_can_receive,
                                        .is_closing = is_closing,
                                        .user = &h->user,
                                        .account = http_account(call)};
@@ -195,23 +195,30 @@ static bool is_ready(const struct daemon_http *h)
     return ready;
 }
 
+static bool is_from_observer(const struct daemon_http *h, struct http_call *call)
+{
+    struct user user;
+    return daemon_access_http(h->access, call, &user, NULL) == ERR_OK &&
+           user_has_permission(&user, "observe", (struct bytes){0});
+}
+
 /* Readiness is public, but the reason requires the "observe" permission. */
 static void get_ready(struct daemon_http *h, struct http_call *call,
                       const struct http_request *request)
 {
     (void)request;
-    struct buffer errmsg = {0};
-    struct user user;
-    append_unready_reason(h, &errmsg);
-    bool show_reason =
-        errmsg.size == 0 || (daemon_access_http(h->access, call, &user, NULL) == ERR_OK &&
-                             user_has_permission(&user, "observe", (struct bytes){0}));
-    daemon_http_text(call, errmsg.size == 0 ? 200 : 503,
-                     errmsg.size == 0 ? "ok\n"
-                     : show_reason    ? buffer_text(&errmsg)
-                                   : "not ready; for details, run moonkeeper status on the host or "
-                                     "use a token with the \"observe\" permission\n");
-    buffer_close(&errmsg);
+    struct buffer causes = {0};
+    append_unready_reason(h, &causes);
+    if (causes.size == 0) {
+        daemon_http_text(call, 200, "ok\n");
+    } else if (is_from_observer(h, call)) {
+        daemon_http_text(call, 503, buffer_text(&causes));
+    } else {
+        daemon_http_text(call, 503,
+                         "not ready; for details, run moonkeeper status on the host or "
+                         "use a token with the \"observe\" permission\n");
+    }
+    buffer_close(&causes);
 }
 
 static void get_leader(struct daemon_http *h, struct http_call *call,
@@ -303,6 +310,27 @@ static void get_changes(struct daemon_http *h, struct http_call *call,
 
 /* ---- parameters ----------------------------------------------------------------------------- */
 
+static void describe_invalid_parameter(const char *name, const char *const *known,
+                                       struct buffer *out)
+{
+    size_t count = 0;
+    for (; known[count] != NULL; count++) {
+        if (strcmp(known[count], name) == 0) {
+            buffer_add_format(out, "parameter %s is repeated or has no value", name);
+            return;
+        }
+    }
+    buffer_add_format(out, "unknown parameter \"%s\"", name);
+    const char *nearest = nearest_name(name, known, count);
+    if (nearest != NULL) {
+        buffer_add_format(out, "; did you mean %s?", nearest);
+        return;
+    }
+    for (size_t i = 0; i < count; i++) {
+        buffer_add_format(out, "%s%s", i == 0 ? "; valid parameters: " : ", ", known[i]);
+    }
+}
+
 bool daemon_http_check_parameters(struct http_call *call, const struct http_request *request,
                                   const char *const *known)
 {
@@ -315,21 +343,7 @@ bool daemon_http_check_parameters(struct http_call *call, const struct http_requ
     if (!http_query_find_invalid(request, known, name, sizeof name)) {
         return true;
     }
-    size_t count = 0;
-    bool is_known = false;
-    for (; known[count] != NULL; count++) {
-        is_known = is_known || strcmp(known[count], name) == 0;
-    }
-    const char *nearest = nearest_name(name, known, count);
-    buffer_add_format(
-        &message,
-        is_known ? "parameter %s is repeated or has no value" : "unknown parameter \"%s\"", name);
-    if (!is_known && nearest != NULL) {
-        buffer_add_format(&message, "; did you mean %s?", nearest);
-    }
-    for (size_t i = 0; !is_known && nearest == NULL && i < count; i++) {
-        buffer_add_format(&message, "%s%s", i == 0 ? "; valid parameters: " : ", ", known[i]);
-    }
+    describe_invalid_parameter(name, known, &message);
     http_fail(call, 400, ERR_INVALID, buffer_text(&message));
     buffer_close(&message);
     return false;
@@ -484,7 +498,7 @@ static void dispatch_route(struct daemon_http *h, struct http_call *call,
 
 /* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was rejected.
  * With TLS and tokens, a rebound name fails certificate verification and has no credentials, so any
- * name is accepted, including those that reverse proxies send. The exception is a client
+ * name is accepted, including the names that reverse proxies send. The exception is a client
  * certificate, which a browser offers to any name once its user has dismissed the warning. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
@@ -504,13 +518,13 @@ static bool check_host(const struct daemon_http *h, struct http_call *call)
 
 /* Rejects a request. Unauthenticated clients get 401, so that browsers prompt for the token as a
  * password. */
-static void reject(struct daemon_http *h, struct http_call *call, enum err e, const char *errmsg)
+static void reject(struct daemon_http *h, struct http_call *call, enum err e, const char *message)
 {
     bool is_anonymous = e == ERR_DENIED && h->user.permissions.size == 0;
     if (is_anonymous) {
         http_set_header(call, "WWW-Authenticate", HTTP_CHALLENGE);
     }
-    http_fail(call, is_anonymous ? 401 : daemon_http_status_for(e), e, errmsg);
+    http_fail(call, is_anonymous ? 401 : daemon_http_status_for(e), e, message);
 }
 
 bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission)
@@ -541,6 +555,16 @@ static enum err authenticate(struct daemon_http *h, struct http_call *call, bool
     return e;
 }
 
+/* Returns true if the route requires no authentication. route may be NULL. */
+static bool is_open_route(const struct daemon_http *h, const struct daemon_http_path *route)
+{
+    if (route == NULL) {
+        return false;
+    }
+    return route->permission == NULL ||
+           (route->handle == get_metrics && h->access->has_open_metrics);
+}
+
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
 {
     struct daemon_http *h = ctx;
@@ -550,8 +574,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     const struct daemon_http_path *route = is_grpc ? NULL : find_route(request->path);
     struct errmsg errmsg = {""};
     h->user = user_unauthenticated;
-    bool is_open = route != NULL && (route->permission == NULL ||
-                                     (route->handle == get_metrics && h->access->has_open_metrics));
+    bool is_open = is_open_route(h, route);
     if (!is_grpc && (route == NULL || !route->any_host) && !check_host(h, call)) {
         return;
     }
@@ -567,8 +590,8 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
         if (is_open || daemon_http_authorize(h, call, route->permission)) {
             dispatch_route(h, call, request, route);
         }
-    } else if (!is_grpc && daemon_http_kv(h, call, request)) {
-        return; /* The kv handler owns the call. */
+    } else if (!is_for_script) {
+        daemon_http_kv(h, call, request);
     } else if (node_quarantine(h->node) != NULL) {
         /* Scripts are unloaded. Clients fail over after 503, but not after 404. */
         http_fail(call, 503, ERR_STUCK, "this node is unavailable; try another node");

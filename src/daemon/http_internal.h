@@ -1,4 +1,4 @@
-/* Definitions shared by http.c and http_kv.c. */
+/* Definitions shared by the files that implement the HTTP API. */
 #ifndef MK_DAEMON_HTTP_INTERNAL_H
 #define MK_DAEMON_HTTP_INTERNAL_H
 
@@ -33,8 +33,8 @@ struct daemon_http {
 void daemon_http_text(struct http_call *call, int status, const char *text);
 /* Responds with a MessagePack value converted to JSON. */
 void daemon_http_value(struct http_call *call, struct bytes value);
-/* Implements node_caller.takes for a struct http_call. */
-bool daemon_http_takes_reply(void *ctx);
+/* Implements node_caller.can_receive for a struct http_call. */
+bool daemon_http_can_receive(void *ctx);
 /* Reply callback for node_call(); ctx is the struct http_call. */
 void daemon_http_reply(void *ctx, const struct node_reply *reply);
 
@@ -57,9 +57,10 @@ void daemon_http_call_node(struct daemon_http *h, struct http_call *call, const 
 
 /* ---- http_kv.c ---- */
 
+/* Returns true for /kv, /kv/KEY, /lease and /lease/ID. */
 bool daemon_http_is_kv(const struct http_request *request);
-/* Handles /kv, /kv/KEY, /lease and /lease/ID. Returns false for other paths. */
-bool daemon_http_kv(struct daemon_http *h, struct http_call *call,
+/* Handles a request for which daemon_http_is_kv() is true. */
+void daemon_http_kv(struct daemon_http *h, struct http_call *call,
                     const struct http_request *request);
 /* POST /propose */
 void daemon_http_propose(struct daemon_http *h, struct http_call *call,

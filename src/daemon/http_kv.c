@@ -15,22 +15,27 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { PARAMETERS_MAX = 9 };
+enum { PARAMETERS_MAX = 9, ETAG_BYTES = 32 };
+
+/* The encoded pairs of a map whose header has not been written yet. */
+struct pairs {
+    struct buffer encoded;
+    uint32_t count;
+};
 
 /* ---- responses ------------------------------------------------------------------------------- */
 
 /* Sets the ETag (RFC 9110 §8.8.3) to the key's quoted version. */
-static const char *set_etag(struct http_call *call, struct bytes result, char out[32])
+static void set_etag(struct http_call *call, struct bytes result, char out[ETAG_BYTES])
 {
-    snprintf(out, 32, "\"%" PRIu64 "\"", view_u64(result, "version"));
+    snprintf(out, ETAG_BYTES, "\"%" PRIu64 "\"", view_u64(result, "version"));
     http_set_header(call, "ETag", out);
-    return out;
 }
 
 /* Responds with 304 and returns true if the client already has this version. */
-static bool is_not_modified(struct http_call *call, struct bytes result)
+static bool reply_if_not_modified(struct http_call *call, struct bytes result)
 {
-    char tag[32];
+    char tag[ETAG_BYTES];
     const char *known = http_header(call, "If-None-Match");
     set_etag(call, result, tag);
     if (known == NULL || strstr(known, tag) == NULL) {
@@ -51,7 +56,7 @@ static void reply_kv_raw(void *ctx, const struct node_reply *reply)
     bool is_text = value.size > 0 && (reader_peek(&r) == WIRE_STR || reader_peek(&r) == WIRE_BIN);
     if (value.size == 0) {
         reply_kv_get(ctx, reply);
-    } else if (is_not_modified(ctx, reply->result)) {
+    } else if (reply_if_not_modified(ctx, reply->result)) {
         return;
     } else if (is_text) {
         http_reply(ctx, 200, "application/octet-stream", read_str_or_bin(&r, SIZE_MAX));
@@ -65,7 +70,7 @@ static void reply_kv_get(void *ctx, const struct node_reply *reply)
 {
     if (reply->err == ERR_OK && view_u64(reply->result, "version") == 0) {
         http_fail(ctx, 404, ERR_NOT_FOUND, "key not found");
-    } else if (reply->err != ERR_OK || !is_not_modified(ctx, reply->result)) {
+    } else if (reply->err != ERR_OK || !reply_if_not_modified(ctx, reply->result)) {
         daemon_http_reply(ctx, reply);
     }
 }
@@ -73,7 +78,7 @@ static void reply_kv_get(void *ctx, const struct node_reply *reply)
 /* Maps a failed If-Match or If-None-Match condition to 412. */
 static void reply_kv_write(void *ctx, const struct node_reply *reply)
 {
-    char tag[32];
+    char tag[ETAG_BYTES];
     if (reply->err == ERR_CONFLICT &&
         (http_header(ctx, "If-Match") != NULL || http_header(ctx, "If-None-Match") != NULL)) {
         http_fail(ctx, 412, ERR_CONFLICT, reply->message);
@@ -116,7 +121,7 @@ static bool check_conditions(struct http_call *call, bool takes_version)
     return true;
 }
 
-/* "17" -> 17 */
+/* Parses a quoted version, as written by set_etag(). */
 static bool parse_etag(const char *tag, uint64_t *version)
 {
     char *end;
@@ -130,7 +135,7 @@ static bool parse_etag(const char *tag, uint64_t *version)
 
 /* Translates If-Match or If-None-Match into an if_version argument. */
 static bool add_condition(struct http_call *call, const struct http_request *request,
-                          struct buffer *args, uint32_t *count)
+                          struct pairs *args)
 {
     const char *match = http_header(call, "If-Match"), *none = http_header(call, "If-None-Match");
     char text[HTTP_VALUE_BYTES_MAX];
@@ -145,44 +150,43 @@ static bool add_condition(struct http_call *call, const struct http_request *req
                   "use only one of If-Match: \"VERSION\", If-None-Match: * or ?if_version=N");
         return false;
     }
-    write_u64_field(args, "if_version", version);
-    ++*count;
+    write_u64_field(&args->encoded, "if_version", version);
+    args->count++;
     return true;
 }
 
-/* Appends the named query parameters as map pairs. Keys of any kind and "read" are strings; the rest are
- * integers. */
+static bool is_text_parameter(const char *name)
+{
+    return strcmp(name, "idempotency_key") == 0 || strcmp(name, "read") == 0 ||
+           strcmp(name, "prefix") == 0 || strcmp(name, "after") == 0 ||
+           strcmp(name, "fence_key") == 0;
+}
+
+/* Appends the named query parameters that are present, as strings or integers. */
 static bool add_parameters(struct http_call *call, const struct http_request *request,
-                           const char *const *names, struct buffer *out, uint32_t *count)
+                           const char *const *names, struct pairs *out)
 {
     char text[HTTP_VALUE_BYTES_MAX];
-    *count = 0;
     for (; *names != NULL; names++) {
         if (!http_query(request, *names, text, sizeof text)) {
             continue;
         }
         uint64_t number;
-        bool is_text = strcmp(*names, "idempotency_key") == 0 || strcmp(*names, "read") == 0 ||
-                       strcmp(*names, "prefix") == 0 || strcmp(*names, "after") == 0 ||
-                       strcmp(*names, "fence_key") == 0;
-        if (!is_text && !daemon_http_number(call, request, *names, &number)) {
+        if (is_text_parameter(*names)) {
+            write_text_field(&out->encoded, *names, text);
+        } else if (daemon_http_number(call, request, *names, &number)) {
+            write_u64_field(&out->encoded, *names, number);
+        } else {
             return false;
         }
-        write_text(out, *names);
-        if (is_text) {
-            write_text(out, text);
-        } else {
-            write_u64(out, number);
-        }
-        ++*count;
+        out->count++;
     }
     return true;
 }
 
 /* Adds ?fence=LOCK:TOKEN as an argument (keys only), or ?fence=TOKEN as an option. */
 static bool add_fence(struct http_call *call, const struct http_request *request, bool has_key,
-                      struct buffer *args, uint32_t *args_count, struct buffer *options,
-                      uint32_t *options_count)
+                      struct pairs *args, struct pairs *options)
 {
     char text[HTTP_VALUE_BYTES_MAX];
     struct fence fence;
@@ -194,9 +198,13 @@ static bool add_fence(struct http_call *call, const struct http_request *request
                   errmsg.text[0] != 0 ? errmsg.text : "lock fences apply only to keys");
         return false;
     }
-    fence_write(&fence, fence_is_lock(&fence) ? args : options);
-    *args_count += fence_is_lock(&fence);
-    *options_count += fence_is_option(&fence);
+    if (fence_is_lock(&fence)) {
+        fence_write(&fence, &args->encoded);
+        args->count++;
+    } else if (fence_is_option(&fence)) {
+        fence_write(&fence, &options->encoded);
+        options->count++;
+    }
     return true;
 }
 
@@ -237,13 +245,12 @@ static bool check_write_request(struct daemon_http *h, struct http_call *call,
 }
 
 /* Adds leases granted through `moonkeeper run` to that run's group. */
-static void add_group(struct http_call *call, const char *command, struct buffer *args,
-                      uint32_t *count)
+static void add_group(struct http_call *call, const char *command, struct pairs *args)
 {
     const char *run = http_header(call, RUN_HEADER);
     if (run != NULL && strcmp(command, "lease_grant") == 0) {
-        write_text_field(args, "group", run);
-        ++*count;
+        write_text_field(&args->encoded, "group", run);
+        args->count++;
     }
 }
 
@@ -280,8 +287,10 @@ static void list_parameters(const struct kv_method *m, const char *known[PARAMET
     }
     if (m->method != HTTP_GET) {
         known[count++] = "fence";
+        known[count++] = "redirect";
+    } else if (m->reply == reply_kv_get) {
+        known[count++] = "raw";
     }
-    known[count++] = m->method != HTTP_GET ? "redirect" : m->reply == reply_kv_get ? "raw" : NULL;
     known[count] = NULL;
 }
 
@@ -292,19 +301,18 @@ static bool path_matches(const char *path, const char *known)
                                   : strcmp(path, known) == 0;
 }
 
-/* Finds the operation for a request. Sets *is_path if the path matches for any HTTP method. */
-static const struct kv_method *find_kv_method(const struct http_request *request, bool *is_path)
+/* Returns the operation for a request, or NULL. */
+static const struct kv_method *find_kv_method(const struct http_request *request)
 {
-    enum http_method method = request->method == HTTP_HEAD   ? HTTP_GET
-                              : request->method == HTTP_POST ? HTTP_PUT
-                                                             : request->method;
-    *is_path = false;
+    enum http_method method = request->method;
+    if (method == HTTP_HEAD) {
+        method = HTTP_GET;
+    } else if (method == HTTP_POST) {
+        method = HTTP_PUT;
+    }
     for (size_t i = 0; i < sizeof kv_methods / sizeof *kv_methods; i++) {
-        if (path_matches(request->path, kv_methods[i].path)) {
-            *is_path = true;
-            if (kv_methods[i].method == method) {
-                return &kv_methods[i];
-            }
+        if (kv_methods[i].method == method && path_matches(request->path, kv_methods[i].path)) {
+            return &kv_methods[i];
         }
     }
     return NULL;
@@ -312,18 +320,18 @@ static const struct kv_method *find_kv_method(const struct http_request *request
 
 /* Appends the key or lease ID from the path. */
 static bool add_name(struct http_call *call, const struct kv_method *m, const char *path,
-                     struct buffer *args, uint32_t *count)
+                     struct pairs *args)
 {
     const char *name = path + strlen(m->path);
     char *end;
     errno = 0;
     if (strcmp(m->path, "/kv/") == 0) {
-        write_text_field(args, "key", name);
-        *count += 1;
+        write_text_field(&args->encoded, "key", name);
+        args->count++;
     } else if (*name != 0) {
-        write_text(args, "id");
-        write_i64(args, strtoll(name, &end, 10));
-        *count += 1;
+        write_text(&args->encoded, "id");
+        write_i64(&args->encoded, strtoll(name, &end, 10));
+        args->count++;
         if (*end != 0 || errno != 0) {
             http_fail(call, 400, ERR_INVALID, "lease ID must be an integer");
             return false;
@@ -332,66 +340,97 @@ static bool add_name(struct http_call *call, const struct kv_method *m, const ch
     return true;
 }
 
+static bool parse_read(struct http_call *call, const struct http_request *request,
+                       const struct kv_method *m, struct pairs *args, struct pairs *options)
+{
+    return add_parameters(call, request, m->args, args) &&
+           add_parameters(call, request, read_options, options) &&
+           add_name(call, m, request->path, args);
+}
+
+static bool parse_write(struct daemon_http *h, struct http_call *call,
+                        const struct http_request *request, const struct kv_method *m,
+                        struct pairs *args, struct pairs *options)
+{
+    const bool has_key = m->reply == reply_kv_write;
+    if (!check_write_request(h, call, request, has_key) ||
+        !add_parameters(call, request, m->args, args) ||
+        !add_parameters(call, request, write_options, options)) {
+        return false;
+    }
+    if (has_key && !add_condition(call, request, args)) {
+        return false;
+    }
+    return add_fence(call, request, has_key, args, options) &&
+           add_name(call, m, request->path, args);
+}
+
+/* Writes [machine, name, args, options]. The body is the value of a "set" command. */
+static void write_kv_params(const struct kv_method *m, struct bytes body, const struct pairs *args,
+                            const struct pairs *options, struct buffer *out)
+{
+    write_array(out, 4);
+    write_text(out, "kv");
+    write_text(out, m->name);
+    if (strcmp(m->name, "set") == 0) {
+        write_map(out, args->count + 1);
+        write_text(out, "value");
+        write_str(out, body);
+    } else {
+        write_map(out, args->count);
+    }
+    buffer_add_bytes(out, buffer_bytes(&args->encoded));
+    write_map(out, options->count);
+    buffer_add_bytes(out, buffer_bytes(&options->encoded));
+}
+
 static void call_kv(struct daemon_http *h, struct http_call *call,
                     const struct http_request *request, const struct kv_method *m)
 {
-    struct buffer args = {0}, options = {0}, params = {0};
-    uint32_t args_count, options_count;
     const char *known[PARAMETERS_MAX];
-    char raw[8] = "0";
-    bool reads = m->method == HTTP_GET, takes_version = m->reply == reply_kv_write;
     list_parameters(m, known);
-    http_query(request, "raw", raw, sizeof raw);
-    if (daemon_http_check_parameters(call, request, known) &&
-        (reads || check_write_request(h, call, request, takes_version)) &&
-        add_parameters(call, request, m->args, &args, &args_count) &&
-        add_parameters(call, request, reads ? read_options : write_options, &options,
-                       &options_count) &&
-        (!takes_version || add_condition(call, request, &args, &args_count)) &&
-        (reads ||
-         add_fence(call, request, takes_version, &args, &args_count, &options, &options_count)) &&
-        add_name(call, m, request->path, &args, &args_count)) {
-        bool sets = strcmp(m->name, "set") == 0;
-        add_group(call, m->name, &args, &args_count);
-        write_array(&params, 4);
-        write_text(&params, "kv");
-        write_text(&params, m->name);
-        write_map(&params, sets + args_count);
-        if (sets) {
-            write_text(&params, "value");
-            write_str(&params, request->body);
-        }
-        buffer_add_bytes(&params, buffer_bytes(&args));
-        write_map(&params, options_count);
-        buffer_add_bytes(&params, buffer_bytes(&options));
+    if (!daemon_http_check_parameters(call, request, known)) {
+        return;
+    }
+    struct pairs args = {0}, options = {0};
+    const bool reads = m->method == HTTP_GET;
+    const bool is_valid = reads ? parse_read(call, request, m, &args, &options)
+                                : parse_write(h, call, request, m, &args, &options);
+    if (is_valid) {
+        char raw[8] = "0";
+        struct buffer params = {0};
+        http_query(request, "raw", raw, sizeof raw);
+        add_group(call, m->name, &args);
+        write_kv_params(m, request->body, &args, &options, &params);
         daemon_http_call_node(h, call, reads ? "query" : "propose", &params,
                               strcmp(raw, "0") == 0 ? m->reply : reply_kv_raw);
     }
-    buffer_close(&args);
-    buffer_close(&options);
+    buffer_close(&args.encoded);
+    buffer_close(&options.encoded);
 }
 
 bool daemon_http_is_kv(const struct http_request *request)
 {
-    bool is_path;
-    find_kv_method(request, &is_path);
-    return is_path;
+    for (size_t i = 0; i < sizeof kv_methods / sizeof *kv_methods; i++) {
+        if (path_matches(request->path, kv_methods[i].path)) {
+            return true;
+        }
+    }
+    return false;
 }
 
-bool daemon_http_kv(struct daemon_http *h, struct http_call *call,
+void daemon_http_kv(struct daemon_http *h, struct http_call *call,
                     const struct http_request *request)
 {
-    bool is_path;
-    const struct kv_method *m = find_kv_method(request, &is_path);
-    if (is_path && !daemon_http_authorize(h, call, "any")) {
-        return true;
+    if (!daemon_http_authorize(h, call, "any")) {
+        return;
     }
+    const struct kv_method *m = find_kv_method(request);
     if (m != NULL) {
         call_kv(h, call, request, m);
-    } else if (is_path) {
+    } else {
         http_fail(call, 405, ERR_INVALID, "method not allowed");
     }
-    return is_path;
 }
 
 /* Converts the request body to [machine, name, args, options], with nil for missing fields. Errors:
@@ -404,19 +443,20 @@ static enum err write_call_params(struct bytes body, const char *name, struct bu
     write_array(out, 4);
     for (size_t i = 0; i < 4; i++) {
         struct bytes value = view_get(body, members[i]);
-        found += value.size > 0;
         if (value.size > 0) {
+            found++;
             write_raw(out, value);
         } else {
             write_nil(out);
         }
     }
-    return found == view_count(body)
-               ? ERR_OK
-               : err_format(errmsg, ERR_INVALID,
-                            "unknown field in the body; expected {\"machine\":..., \"%s\":..., "
-                            "\"args\":..., \"options\":...}",
-                            name);
+    if (found != view_count(body)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "unknown field in the body; expected {\"machine\":..., \"%s\":..., "
+                          "\"args\":..., \"options\":...}",
+                          name);
+    }
+    return ERR_OK;
 }
 
 /* Detects a raw lease_grant sent through `moonkeeper run`, which would bypass the run's lease

@@ -10,7 +10,7 @@
 #include "daemon/mailbox.h"
 #include "wire/http_reply.h"
 
-#define TEXT "text/plain; charset=utf-8"
+#define DEFAULT_CONTENT_TYPE "text/plain; charset=utf-8"
 
 /* Sent bytes are acknowledged to the script in batches of ACK_BYTES. */
 enum { NAME_BYTES_MAX = 256, ACK_BYTES = 8 << 10, REVALIDATE_US = 1000000 };
@@ -48,79 +48,79 @@ struct daemon_routes {
     struct loop_timer *timer; /* while there are streams */
 };
 
-static void free_request(struct route_request *a)
+static void free_request(struct route_request *request)
 {
-    pthread_mutex_destroy(&a->lock);
-    budget_subtract(a->account, a->chunks.size);
-    buffer_close(&a->chunks);
-    slice_close(&a->reply);
-    free(a);
+    pthread_mutex_destroy(&request->lock);
+    budget_subtract(request->account, request->chunks.size);
+    buffer_close(&request->chunks);
+    slice_close(&request->reply);
+    free(request);
 }
 
 /* ---- script thread (or the loop, when the host is freed) ------------------------------------- */
 
 /* Releases the lock and queues the request for the loop. */
-static void post(struct route_request *a)
+static void post_and_unlock(struct route_request *request)
 {
-    bool is_new = !a->posted;
-    a->posted = true;
-    pthread_mutex_unlock(&a->lock);
+    bool is_new = !request->posted;
+    request->posted = true;
+    pthread_mutex_unlock(&request->lock);
     if (is_new) {
-        bool put = mailbox_put(&a->item);
+        bool put = mailbox_put(&request->item);
         ASSERT(put);
     }
 }
 
 static void on_chunk(void *ctx, struct bytes chunk)
 {
-    struct route_request *a = ctx;
-    pthread_mutex_lock(&a->lock);
-    if (a->canceled) {
-        pthread_mutex_unlock(&a->lock);
+    struct route_request *request = ctx;
+    pthread_mutex_lock(&request->lock);
+    if (request->canceled) {
+        pthread_mutex_unlock(&request->lock);
         return;
     }
-    size_t before = a->chunks.size;
-    write_bin(&a->chunks, chunk);
-    budget_add(a->account, a->chunks.size - before);
-    post(a);
+    size_t before = request->chunks.size;
+    write_bin(&request->chunks, chunk);
+    budget_add(request->account, request->chunks.size - before);
+    post_and_unlock(request);
 }
 
 /* Sets one of the request's flags for the loop. */
-static void post_flag(struct route_request *a, bool *flag)
+static void post_flag(struct route_request *request, bool *flag)
 {
-    pthread_mutex_lock(&a->lock);
-    if (a->canceled) {
-        pthread_mutex_unlock(&a->lock);
+    pthread_mutex_lock(&request->lock);
+    if (request->canceled) {
+        pthread_mutex_unlock(&request->lock);
         return;
     }
     *flag = true;
-    post(a);
+    post_and_unlock(request);
 }
 
 static void on_receive(void *ctx)
 {
-    struct route_request *a = ctx;
-    post_flag(a, &a->wants_message);
+    struct route_request *request = ctx;
+    post_flag(request, &request->wants_message);
 }
 
 static void on_defer(void *ctx)
 {
-    struct route_request *a = ctx;
-    post_flag(a, &a->wants_deferral);
+    struct route_request *request = ctx;
+    post_flag(request, &request->wants_deferral);
 }
 
 static void on_done(void *ctx, struct bytes reply)
 {
-    struct route_request *a = ctx;
-    pthread_mutex_lock(&a->lock);
-    if (a->canceled) {
-        pthread_mutex_unlock(&a->lock);
-        free_request(a);
+    struct route_request *request = ctx;
+    pthread_mutex_lock(&request->lock);
+    if (request->canceled) {
+        pthread_mutex_unlock(&request->lock);
+        free_request(request);
         return;
     }
-    a->reply = budget_copy(a->account, reply);
-    a->done = true;
-    post(a);
+    request->reply = budget_copy(request->account, reply);
+    request->done = true;
+    post_and_unlock(request);
 }
 
 /* ---- on the loop ----------------------------------------------------------------------------- */
@@ -151,29 +151,29 @@ static void set_headers(struct http_call *call, const struct http_reply *reply, 
     }
 }
 
-static void audit_credentials(const struct route_request *a)
+static void audit_credentials(const struct route_request *request)
 {
     char remote[ADDRESS_TEXT_MAX];
-    if (a->routes->access != NULL) {
-        daemon_access_audit_http(a->routes->access, http_credentials(a->call),
-                                 http_remote(a->call, remote));
+    if (request->routes->access != NULL) {
+        daemon_access_audit_http(request->routes->access, http_credentials(request->call),
+                                 http_remote(request->call, remote));
     }
 }
 
-static void send_response(struct route_request *a)
+static void send_response(struct route_request *request)
 {
     struct http_reply reply;
     struct buffer type = {0};
-    if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK) {
-        http_fail(a->call, 500, ERR_IO, "invalid response from app");
+    if (read_http_reply(slice_bytes(request->reply), &reply) != ERR_OK) {
+        http_fail(request->call, 500, ERR_IO, "invalid response from app");
         return;
     }
-    if (a->is_audit_deferred && reply.status >= 400 && reply.status <= 403) {
-        audit_credentials(a); /* etcd refuses a token with 400. */
+    if (request->is_audit_deferred && reply.status >= 400 && reply.status <= 403) {
+        audit_credentials(request); /* etcd refuses a token with 400. */
     }
-    buffer_add_format(&type, TEXT);
-    set_headers(a->call, &reply, &type);
-    http_reply(a->call, reply.status, buffer_text(&type), reply.body);
+    buffer_add_format(&type, DEFAULT_CONTENT_TYPE);
+    set_headers(request->call, &reply, &type);
+    http_reply(request->call, reply.status, buffer_text(&type), reply.body);
     buffer_close(&type);
 }
 
@@ -181,40 +181,40 @@ static void send_response(struct route_request *a)
 
 static void on_sent(void *ctx)
 {
-    struct route_request *a = ctx;
-    if (a->sent_bytes >= ACK_BYTES) {
-        script_host_http_ack(a->routes->host, a->number, a->sent_bytes);
-        a->sent_bytes = 0;
+    struct route_request *request = ctx;
+    if (request->sent_bytes >= ACK_BYTES) {
+        script_host_http_ack(request->routes->host, request->number, request->sent_bytes);
+        request->sent_bytes = 0;
     }
 }
 
 static void on_messages(void *ctx, const struct bytes *messages)
 {
-    const struct route_request *a = ctx;
-    script_host_http_messages(a->routes->host, a->number, messages);
+    const struct route_request *request = ctx;
+    script_host_http_messages(request->routes->host, request->number, messages);
 }
 
 static void on_disconnect(void *ctx, struct http_call *call)
 {
     (void)call;
-    struct route_request *a = ctx;
-    script_host_http_disconnect(a->routes->host, a->number);
+    struct route_request *request = ctx;
+    script_host_http_disconnect(request->routes->host, request->number);
 }
 
-static void unlink_stream(struct route_request *a)
+static void unlink_stream(struct route_request *request)
 {
-    if (a->response != RESPONSE_PENDING) {
-        LIST_REMOVE(a, link);
-        a->response = RESPONSE_PENDING;
+    if (request->response != RESPONSE_PENDING) {
+        LIST_REMOVE(request, link);
+        request->response = RESPONSE_PENDING;
     }
 }
 
 /* Aborts the connection so that a truncated response does not look complete. */
-static void abort_response(struct route_request *a)
+static void abort_response(struct route_request *request)
 {
-    unlink_stream(a);
-    http_abort(a->call);
-    a->call = NULL;
+    unlink_stream(request);
+    http_abort(request->call);
+    request->call = NULL;
 }
 
 /* A script marks a response that is streamed only because of its size by declaring that size. */
@@ -231,62 +231,62 @@ static bool is_long_lived(const struct http_reply *reply)
 }
 
 /* Links a stream or a deferred response. Returns false if the call was rejected instead. */
-static bool admit_stream(struct route_request *a, bool is_unbounded)
+static bool admit_stream(struct route_request *request, bool is_unbounded)
 {
-    if (!http_admit_stream(a->call, is_unbounded)) {
-        a->call = NULL;
-        script_host_http_disconnect(a->routes->host, a->number);
+    if (!http_admit_stream(request->call, is_unbounded)) {
+        request->call = NULL;
+        script_host_http_disconnect(request->routes->host, request->number);
         return false;
     }
-    if (LIST_EMPTY(&a->routes->streams)) {
-        loop_timer_set(a->routes->timer, REVALIDATE_US);
+    if (LIST_EMPTY(&request->routes->streams)) {
+        loop_timer_set(request->routes->timer, REVALIDATE_US);
     }
-    LIST_INSERT_HEAD(&a->routes->streams, a, link);
-    if (!http_is_open(a->call)) { /* The script host has ignored any earlier report. */
-        on_disconnect(a, a->call);
+    LIST_INSERT_HEAD(&request->routes->streams, request, link);
+    if (!http_is_open(request->call)) { /* The script host has ignored any earlier report. */
+        on_disconnect(request, request->call);
     }
     return true;
 }
 
-static void begin_stream(struct route_request *a, struct bytes head)
+static void begin_stream(struct route_request *request, struct bytes head)
 {
     struct http_reply reply;
     struct buffer type = {0};
     enum err e = read_http_reply(head, &reply);
     ASSERT(e == ERR_OK);
-    if (!admit_stream(a, is_long_lived(&reply))) {
+    if (!admit_stream(request, is_long_lived(&reply))) {
         return;
     }
-    a->response = RESPONSE_STREAMING;
-    buffer_add_format(&type, TEXT);
-    set_headers(a->call, &reply, &type);
-    http_stream(a->call, reply.status, buffer_text(&type), on_disconnect, a);
-    http_stream_on_drain(a->call, on_sent);
+    request->response = RESPONSE_STREAMING;
+    buffer_add_format(&type, DEFAULT_CONTENT_TYPE);
+    set_headers(request->call, &reply, &type);
+    http_stream(request->call, reply.status, buffer_text(&type), on_disconnect, request);
+    http_stream_on_drain(request->call, on_sent);
     buffer_close(&type);
 }
 
 /* Aborts the stream if its user's permissions changed, so that no newer data leaks. */
-static void revalidate_stream(struct route_request *a)
+static void revalidate_stream(struct route_request *request)
 {
-    if (a->routes->access == NULL ||
-        !daemon_access_revalidate(a->routes->access, a->call, &a->auth)) {
-        abort_response(a);
-        script_host_http_disconnect(a->routes->host, a->number);
+    if (request->routes->access == NULL ||
+        !daemon_access_revalidate(request->routes->access, request->call, &request->auth)) {
+        abort_response(request);
+        script_host_http_disconnect(request->routes->host, request->number);
     }
 }
 
-static void send_chunks(struct route_request *a, struct bytes chunks)
+static void send_chunks(struct route_request *request, struct bytes chunks)
 {
     struct reader r = reader_of(chunks);
-    if (chunks.size > 0 && a->call != NULL) {
-        revalidate_stream(a);
+    if (chunks.size > 0 && request->call != NULL) {
+        revalidate_stream(request);
     }
-    while (reader_left(&r) > 0 && a->call != NULL) {
+    while (reader_left(&r) > 0 && request->call != NULL) {
         struct bytes chunk = read_bin(&r, UINT32_MAX);
-        if (a->response == RESPONSE_PENDING) {
-            begin_stream(a, chunk);
-        } else if (http_stream_write(a->call, chunk)) {
-            a->sent_bytes += chunk.size;
+        if (request->response == RESPONSE_PENDING) {
+            begin_stream(request, chunk);
+        } else if (http_stream_write(request->call, chunk)) {
+            request->sent_bytes += chunk.size;
         }
     }
 }
@@ -295,10 +295,10 @@ static void send_chunks(struct route_request *a, struct bytes chunks)
 static void revalidate_streams(void *ctx)
 {
     struct daemon_routes *d = ctx;
-    struct route_request *a, *next;
-    for (a = LIST_FIRST(&d->streams); a != NULL; a = next) {
-        next = LIST_NEXT(a, link);
-        revalidate_stream(a);
+    struct route_request *request, *next;
+    for (request = LIST_FIRST(&d->streams); request != NULL; request = next) {
+        next = LIST_NEXT(request, link);
+        revalidate_stream(request);
     }
     if (!LIST_EMPTY(&d->streams)) {
         loop_timer_set(d->timer, REVALIDATE_US);
@@ -306,25 +306,25 @@ static void revalidate_streams(void *ctx)
 }
 
 /* Returns false if the final reply of a stream reports a failure instead of trailers. */
-static bool set_trailers(struct route_request *a)
+static bool set_trailers(struct route_request *request)
 {
     struct http_reply reply;
     struct buffer type = {0};
-    if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK || reply.status != 200) {
+    if (read_http_reply(slice_bytes(request->reply), &reply) != ERR_OK || reply.status != 200) {
         return false;
     }
-    set_headers(a->call, &reply, &type);
+    set_headers(request->call, &reply, &type);
     buffer_close(&type);
     return true;
 }
 
-static void end_stream(struct route_request *a)
+static void end_stream(struct route_request *request)
 {
-    if (a->reply.size == 0 || set_trailers(a)) {
-        unlink_stream(a);
-        http_stream_end(a->call);
+    if (request->reply.size == 0 || set_trailers(request)) {
+        unlink_stream(request);
+        http_stream_end(request->call);
     } else {
-        abort_response(a);
+        abort_response(request);
     }
 }
 
@@ -333,56 +333,56 @@ static void end_stream(struct route_request *a)
 static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_routes *d = ctx;
-    struct route_request *a = (struct route_request *)item_take;
-    pthread_mutex_lock(&a->lock);
-    bool done = a->done, wants_message = a->wants_message;
-    bool wants_deferral = a->wants_deferral;
-    a->wants_message = a->wants_deferral = false;
-    struct buffer chunks = a->chunks;
-    a->chunks = (struct buffer){0};
+    struct route_request *request = (struct route_request *)item_take;
+    pthread_mutex_lock(&request->lock);
+    bool done = request->done, wants_message = request->wants_message;
+    bool wants_deferral = request->wants_deferral;
+    request->wants_message = request->wants_deferral = false;
+    struct buffer chunks = request->chunks;
+    request->chunks = (struct buffer){0};
     if (!done) {
-        mailbox_register(d->replies, &a->item);
-        a->posted = false;
+        mailbox_register(d->replies, &request->item);
+        request->posted = false;
     }
-    pthread_mutex_unlock(&a->lock);
-    budget_subtract(a->account, chunks.size); /* The connection takes over the charge. */
-    send_chunks(a, buffer_bytes(&chunks));
+    pthread_mutex_unlock(&request->lock);
+    budget_subtract(request->account, chunks.size); /* The connection takes over the charge. */
+    send_chunks(request, buffer_bytes(&chunks));
     buffer_close(&chunks);
-    if (wants_message && a->response == RESPONSE_STREAMING) {
-        http_stream_receive(a->call, on_messages);
+    if (wants_message && request->response == RESPONSE_STREAMING) {
+        http_stream_receive(request->call, on_messages);
     }
     if (!done) {
-        if (wants_deferral && admit_stream(a, true)) {
-            a->response = RESPONSE_DEFERRED;
-            http_defer(a->call);
+        if (wants_deferral && admit_stream(request, true)) {
+            request->response = RESPONSE_DEFERRED;
+            http_defer(request->call);
         }
         return;
     }
-    if (a->response == RESPONSE_DEFERRED) {
-        revalidate_stream(a);
-        unlink_stream(a);
+    if (request->response == RESPONSE_DEFERRED) {
+        revalidate_stream(request);
+        unlink_stream(request);
     }
-    if (a->response == RESPONSE_STREAMING) {
-        end_stream(a);
-    } else if (a->call != NULL) {
-        send_response(a);
+    if (request->response == RESPONSE_STREAMING) {
+        end_stream(request);
+    } else if (request->call != NULL) {
+        send_response(request);
     }
-    free_request(a);
+    free_request(request);
 }
 
 static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
-    struct route_request *a = (struct route_request *)item;
-    if (a->response == RESPONSE_STREAMING) {
-        abort_response(a);
-    } else if (a->call != NULL) {
-        unlink_stream(a);
-        http_fail(a->call, 503, ERR_SHUTDOWN, NULL);
+    struct route_request *request = (struct route_request *)item;
+    if (request->response == RESPONSE_STREAMING) {
+        abort_response(request);
+    } else if (request->call != NULL) {
+        unlink_stream(request);
+        http_fail(request->call, 503, ERR_SHUTDOWN, NULL);
     }
-    pthread_mutex_lock(&a->lock);
-    a->canceled = true;
-    pthread_mutex_unlock(&a->lock);
+    pthread_mutex_lock(&request->lock);
+    request->canceled = true;
+    pthread_mutex_unlock(&request->lock);
 }
 
 struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *host,
@@ -401,12 +401,13 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
 size_t daemon_routes_end_waits(struct daemon_routes *d)
 {
     size_t count = 0;
-    for (struct route_request *a = LIST_FIRST(&d->streams), *next; a != NULL; a = next) {
-        next = LIST_NEXT(a, link);
-        if (a->response == RESPONSE_DEFERRED) {
-            unlink_stream(a);
-            http_fail(a->call, 503, ERR_SHUTDOWN, NULL);
-            a->call = NULL;
+    for (struct route_request *request = LIST_FIRST(&d->streams), *next; request != NULL;
+         request = next) {
+        next = LIST_NEXT(request, link);
+        if (request->response == RESPONSE_DEFERRED) {
+            unlink_stream(request);
+            http_fail(request->call, 503, ERR_SHUTDOWN, NULL);
+            request->call = NULL;
             count++;
         }
     }
@@ -424,7 +425,7 @@ void daemon_routes_free(struct daemon_routes *d)
 }
 
 void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
-                          const struct http_request *request, const struct user *user, bool has_tls)
+                          const struct http_request *http, const struct user *user, bool has_tls)
 {
     if (!budget_can_queue(http_account(call))) {
         http_fail(call, 503, ERR_BUSY, BUDGET_EXCEEDED);
@@ -433,37 +434,37 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     char remote[ADDRESS_TEXT_MAX];
     struct buffer fields = {0};
     http_write_headers(call, &fields);
-    struct route_request *a = NEW(struct route_request);
-    a->routes = d;
-    a->call = call;
-    a->account = http_account(call);
-    a->auth = daemon_access_stream_auth(d->access, user);
-    if (user->name.size == 0 && request->method != HTTP_GRPC) { /* The listener audits gRPC. */
+    struct route_request *request = NEW(struct route_request);
+    request->routes = d;
+    request->call = call;
+    request->account = http_account(call);
+    request->auth = daemon_access_stream_auth(d->access, user);
+    if (user->name.size == 0 && http->method != HTTP_GRPC) { /* The listener audits gRPC. */
         /* A public route may have its own tokens, but cannot examine a certificate. */
-        a->is_audit_deferred = !daemon_access_uses_certificate(http_credentials(call));
-        if (!a->is_audit_deferred) {
-            audit_credentials(a);
+        request->is_audit_deferred = !daemon_access_uses_certificate(http_credentials(call));
+        if (!request->is_audit_deferred) {
+            audit_credentials(request);
         }
     }
-    pthread_mutex_init(&a->lock, NULL);
-    mailbox_register(d->replies, &a->item);
-    a->number =
+    pthread_mutex_init(&request->lock, NULL);
+    mailbox_register(d->replies, &request->item);
+    request->number =
         script_host_http(d->host, &(struct script_http_request){
-                                      .method = http_method_name(request->method),
-                                      .path = request->path,
-                                      .query = request->query,
+                                      .method = http_method_name(http->method),
+                                      .path = http->path,
+                                      .query = http->query,
                                       .remote = http_remote(call, remote),
                                       .fields = buffer_bytes(&fields),
-                                      .body = request->body,
+                                      .body = http->body,
                                       .user = user,
-                                      .account = a->account,
+                                      .account = request->account,
                                       .has_tls = has_tls,
                                       .chunk = on_chunk,
                                       .defer = on_defer,
                                       .done = on_done,
-                                      .receive = request->method == HTTP_GRPC ? on_receive : NULL,
-                                      .ctx = a,
+                                      .receive = http->method == HTTP_GRPC ? on_receive : NULL,
+                                      .ctx = request,
                                   });
     buffer_close(&fields);
-    http_on_disconnect(call, on_disconnect, a);
+    http_on_disconnect(call, on_disconnect, request);
 }
