@@ -57,11 +57,13 @@ enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, st
     return e;
 }
 
+/* Returns the user of a request without credentials. */
 static struct user default_user(const struct daemon_access *a, bool is_local, bool is_owner)
 {
-    return a->requires_tokens && !is_local ? user_unauthenticated
-           : is_owner                      ? user_owner
-                                           : user_anonymous;
+    if (a->requires_tokens && !is_local) {
+        return user_unauthenticated;
+    }
+    return is_owner ? user_owner : user_anonymous;
 }
 
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
@@ -182,9 +184,12 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
                             struct errmsg *errmsg)
 {
     bool is_cross_origin = daemon_access_is_cross_origin(call);
-    *out =
-        default_user(a, false, !a->requires_tokens && !is_cross_origin && http_is_from_owner(call));
-    enum err e = is_cross_origin ? ERR_OK : find_http_user(a, http_credentials(call), out, errmsg);
+    bool is_owner = !a->requires_tokens && !is_cross_origin && http_is_from_owner(call);
+    *out = default_user(a, false, is_owner);
+    enum err e = ERR_OK;
+    if (!is_cross_origin) {
+        e = find_http_user(a, http_credentials(call), out, errmsg);
+    }
     out->address = bytes_of_string(http_remote(call, a->http_address));
     return e;
 }

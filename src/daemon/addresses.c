@@ -103,36 +103,40 @@ static enum err set_advertised(const struct config *c, struct addresses *a, stru
     return e;
 }
 
-enum err addresses_from_config(const struct config *c, struct addresses *out, struct errmsg *errmsg)
+static enum err parse_listeners(const struct config *c, struct addresses *out,
+                                struct errmsg *errmsg)
 {
-    *out = (struct addresses){.has_http = c->http != NULL};
-    enum err e = parse_members(c, errmsg);
+    enum err e = parse(c, "peer", c->peer, DEFAULT_PEER_PORT, &out->peer, errmsg);
     if (e != ERR_OK) {
-        goto done;
-    }
-    e = parse(c, "peer", c->peer, DEFAULT_PEER_PORT, &out->peer, errmsg);
-    if (e != ERR_OK) {
-        goto done;
+        return e;
     }
     e = parse(c, "client", c->client, DEFAULT_CLIENT_PORT, &out->client, errmsg);
     if (e != ERR_OK) {
-        goto done;
+        return e;
     }
     e = check_distinct(c, "peer", &out->peer, "client", &out->client, errmsg);
     if (e != ERR_OK || !out->has_http) {
-        goto done;
+        return e;
     }
     e = parse(c, "http", c->http, DEFAULT_HTTP_PORT, &out->http, errmsg);
     out->http_has_tls = has_tls(c, &out->http);
     if (e != ERR_OK) {
-        goto done;
+        return e;
     }
     e = check_distinct(c, "peer", &out->peer, "http", &out->http, errmsg);
     if (e != ERR_OK) {
-        goto done;
+        return e;
     }
-    e = check_distinct(c, "client", &out->client, "http", &out->http, errmsg);
-done:
+    return check_distinct(c, "client", &out->client, "http", &out->http, errmsg);
+}
+
+enum err addresses_from_config(const struct config *c, struct addresses *out, struct errmsg *errmsg)
+{
+    *out = (struct addresses){.has_http = c->http != NULL};
+    enum err e = parse_members(c, errmsg);
+    if (e == ERR_OK) {
+        e = parse_listeners(c, out, errmsg);
+    }
     out->client_has_tls = has_tls(c, &out->client);
     out->peer_has_tls = has_tls(c, &out->peer);
     if (e != ERR_OK) {

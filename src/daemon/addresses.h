@@ -14,7 +14,7 @@ struct addresses {
     struct address peer;
     struct address client;
     struct address http;
-    /* Addresses that clients are told to use. The advertised peer address is config.address. */
+    /* Addresses that are advertised to clients. The advertised peer address is config.address. */
     struct address advertised_client, advertised_http;
     bool has_http;
     /* TLS is enabled on non-loopback addresses, or by configuration. */

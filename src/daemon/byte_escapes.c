@@ -44,7 +44,7 @@ static enum err convert_strings(struct bytes value, convert_fn *convert, struct 
 {
     struct reader r = reader_of(value);
     struct buffer converted = {0};
-    for (enum wire_type type; (type = reader_peek(&r)) != WIRE_NONE;) {
+    for (enum wire_type type = reader_peek(&r); type != WIRE_NONE; type = reader_peek(&r)) {
         if (type == WIRE_ARRAY) {
             write_array(out, read_array(&r));
         } else if (type == WIRE_MAP) {

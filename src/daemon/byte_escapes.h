@@ -3,7 +3,7 @@
  * U+10FF00 + B. If the input contains such a character, each of its four bytes is escaped.
  *
  * Both functions append a copy of a MessagePack value in which all strings are converted, and in
- * which binary data has become a string. Errors: those of wire/reader.h. */
+ * which binary data has become a string. Errors: see wire/reader.h. */
 #ifndef MK_DAEMON_BYTE_ESCAPES_H
 #define MK_DAEMON_BYTE_ESCAPES_H
 

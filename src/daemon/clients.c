@@ -82,6 +82,13 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
 static void start_reload(struct daemon_clients *c, struct rpc_call *call, struct bytes params,
                          const struct user *user)
 {
+    struct errmsg errmsg = {""};
+    enum err e = user_require(user, "admin", (struct bytes){0}, &errmsg);
+    if (e != ERR_OK) {
+        node_record_denial(c->access->node, "reload", user, errmsg.text);
+        reject(call, e, errmsg.text);
+        return;
+    }
     struct reader r = reader_of(params);
     bool force = read_array(&r) > 0 && read_bool(&r);
     if (reader_end(&r) != ERR_OK) {
@@ -92,57 +99,73 @@ static void start_reload(struct daemon_clients *c, struct rpc_call *call, struct
     daemon_reload_start(c->reload, call, force);
 }
 
+/* Finds the user of a call. Errors: see daemon_access_rpc(); BUSY after a postponed login. */
+static enum err authenticate(struct daemon_clients *c, struct rpc_call *call, struct user *user,
+                             struct errmsg *errmsg)
+{
+    enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, user, errmsg)
+                                : daemon_access_rpc(c->access, call, c->is_local, user, errmsg);
+    if (e == ERR_DENIED) { /* The token has been revoked since the login. */
+        node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg->text);
+    }
+    if (e == ERR_OK && user->permissions.size == 0 && rpc_call_is_login_postponed(call)) {
+        e = err_format(errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
+    }
+    user->address =
+        bytes_of_string(c->is_local || c->is_for_jobs ? "local" : rpc_call_client(call));
+    return e;
+}
+
+static void call_node(struct daemon_clients *c, struct rpc_call *call, struct bytes method,
+                      struct bytes params, const struct user *user)
+{
+    const struct node_caller caller = {.reply = on_reply,
+                                       .ctx = call,
+                                       .can_receive = can_send_reply,
+                                       .is_disconnected = is_disconnected,
+                                       .is_closing = is_closing,
+                                       .on_wait = on_wait,
+                                       .user = user,
+                                       .account = rpc_call_account(call)};
+    rpc_call_on_disconnect(call, on_disconnect, c->access->node);
+    node_call_from(c->access->node, method, params, &caller);
+}
+
+static void request_join(struct daemon_clients *c, struct rpc_call *call, struct bytes method,
+                         struct bytes params, const struct user *user)
+{
+    struct buffer join_params = {0};
+    struct errmsg errmsg = {""};
+    enum err e = invitation_authenticate(call, params, &join_params, &errmsg);
+    if (e == ERR_OK) {
+        call_node(c, call, method, buffer_bytes(&join_params), user);
+    } else {
+        node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg.text);
+        reject(call, e, errmsg.text);
+    }
+    buffer_close(&join_params);
+}
+
 void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes method,
                                struct bytes params)
 {
     struct daemon_clients *c = ctx;
-    struct user user = {0};
-    struct errmsg errmsg = {""};
     if (bytes_is(method, "login")) {
         log_in(c, call, params);
         return;
     }
-    enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, &user, &errmsg)
-                                : daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
-    if (e == ERR_DENIED) { /* The token has been revoked since the login. */
-        node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg.text);
-    }
-    if (e == ERR_OK && user.permissions.size == 0 && rpc_call_is_login_postponed(call)) {
-        e = err_format(&errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
-    }
-    user.address = bytes_of_string(c->is_local || c->is_for_jobs ? "local" : rpc_call_client(call));
-    bool reloads = bytes_is(method, "reload");
-    if (e == ERR_OK && reloads) {
-        e = user_require(&user, "admin", (struct bytes){0}, &errmsg);
-        if (e != ERR_OK) {
-            node_record_denial(c->access->node, "reload", &user, errmsg.text);
-        }
-    }
-    struct buffer join_params = {0};
-    if (e == ERR_OK && bytes_is(method, "members_join")) {
-        e = invitation_authenticate(call, params, &join_params, &errmsg);
-        if (e != ERR_OK) {
-            node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg.text);
-        }
-        params = buffer_bytes(&join_params);
-    }
+    struct user user = {0};
+    struct errmsg errmsg = {""};
+    enum err e = authenticate(c, call, &user, &errmsg);
     if (e != ERR_OK) {
         reject(call, e, errmsg.text);
-    } else if (reloads) {
+    } else if (bytes_is(method, "reload")) {
         start_reload(c, call, params, &user);
+    } else if (bytes_is(method, "members_join")) {
+        request_join(c, call, method, params, &user);
     } else {
-        const struct node_caller caller = {.reply = on_reply,
-                                           .ctx = call,
-                                           .can_receive = can_send_reply,
-                                           .is_disconnected = is_disconnected,
-                                           .is_closing = is_closing,
-                                           .on_wait = on_wait,
-                                           .user = &user,
-                                           .account = rpc_call_account(call)};
-        rpc_call_on_disconnect(call, on_disconnect, c->access->node);
-        node_call_from(c->access->node, method, params, &caller);
+        call_node(c, call, method, params, &user);
     }
-    buffer_close(&join_params);
 }
 
 void daemon_clients_on_drain(void *ctx)

@@ -43,101 +43,95 @@ struct control_request {
     const char *message; /* error message; NULL: err_message() */
 };
 
-static void put_u64(struct control_request *a, const char *key, uint64_t value)
-{
-    write_text(&a->out, key);
-    write_u64(&a->out, value);
-}
-
 /* Writes a node's number as used by tests, e.g. 2 for "n2". */
-static void put_node(struct control_request *a, const char *key, raft_id id)
+static void put_node(struct control_request *request, const char *key, raft_id id)
 {
-    const struct membership_member *m = membership_find(node_members(a->node), id);
-    put_u64(a, key, m != NULL ? strtoul(m->name + 1, NULL, 10) : 0);
+    const struct membership_member *m = membership_find(node_members(request->node), id);
+    write_u64_field(&request->out, key, m != NULL ? strtoul(m->name + 1, NULL, 10) : 0);
 }
 
-static enum err handle_state(struct control_request *a)
+static enum err handle_state(struct control_request *request)
 {
-    const struct raft *core = node_raft(a->node);
+    const struct raft *core = node_raft(request->node);
     raft_term term = raft_current_term(core);
     raft_id leader = raft_leader(core);
     bool leads = raft_role(core) == RAFT_LEADER;
-    struct open_map map = map_begin(&a->out);
-    write_text(&a->out, "role");
-    write_text(&a->out, raft_role_name(raft_role(core)));
-    put_u64(a, "term", term);
+    struct open_map map = map_begin(&request->out);
+    write_text(&request->out, "role");
+    write_text(&request->out, raft_role_name(raft_role(core)));
+    write_u64_field(&request->out, "term", term);
     if (leader != 0) {
-        put_node(a, "leader", leader);
+        put_node(request, "leader", leader);
     }
-    write_text(&a->out, "ready");
-    write_bool(&a->out, leads && raft_term_at(core, raft_commit_index(core)) == term);
-    put_u64(a, "commit_index", raft_commit_index(core));
-    put_u64(a, "last_applied", node_last_applied(a->node));
-    put_u64(a, "last_index", raft_last_index(core));
+    write_text(&request->out, "ready");
+    write_bool(&request->out, leads && raft_term_at(core, raft_commit_index(core)) == term);
+    write_u64_field(&request->out, "commit_index", raft_commit_index(core));
+    write_u64_field(&request->out, "last_applied", node_last_applied(request->node));
+    write_u64_field(&request->out, "last_index", raft_last_index(core));
     map_end(map);
     return ERR_OK;
 }
 
-static enum err handle_vote(struct control_request *a)
+static enum err handle_vote(struct control_request *request)
 {
     struct raft_status status;
-    raft_status(node_raft(a->node), &status);
-    struct open_map map = map_begin(&a->out);
-    put_u64(a, "term", status.term);
+    raft_status(node_raft(request->node), &status);
+    struct open_map map = map_begin(&request->out);
+    write_u64_field(&request->out, "term", status.term);
     if (status.vote != 0) {
-        put_node(a, "voted_for", status.vote);
+        put_node(request, "voted_for", status.vote);
     }
     map_end(map);
     return ERR_OK;
 }
 
-static enum err handle_log(struct control_request *a)
+static enum err handle_log(struct control_request *request)
 {
-    raft_index index = read_u64(&a->params);
-    raft_term term = raft_term_at(node_raft(a->node), index), cached_term;
+    raft_index index = read_u64(&request->params);
+    raft_term term = raft_term_at(node_raft(request->node), index), cached_term;
     struct bytes body;
     struct entry e;
     if (index == 0 || term == 0) {
-        write_nil(&a->out);
+        write_nil(&request->out);
         return ERR_OK;
     }
-    bool known =
-        node_log_entry(a->node, index, &cached_term, &body) && entry_decode(body, &e) == ERR_OK;
+    bool known = node_log_entry(request->node, index, &cached_term, &body) &&
+                 entry_decode(body, &e) == ERR_OK;
     struct bytes command = known ? node_test_entry_command(&e) : (struct bytes){0};
-    struct open_map map = map_begin(&a->out);
-    put_u64(a, "term", term);
+    struct open_map map = map_begin(&request->out);
+    write_u64_field(&request->out, "term", term);
     if (known) {
-        write_text(&a->out, "kind");
-        write_text(&a->out, node_entry_kind_name(&e));
+        write_text(&request->out, "kind");
+        write_text(&request->out, node_entry_kind_name(&e));
     }
     if (command.data != NULL) {
-        write_text(&a->out, "bytes");
-        write_bin(&a->out, command);
+        write_text(&request->out, "bytes");
+        write_bin(&request->out, command);
     }
     map_end(map);
     return ERR_OK;
 }
 
-static enum err handle_campaign(struct control_request *a)
+static enum err handle_campaign(struct control_request *request)
 {
-    node_campaign(a->node);
-    write_nil(&a->out);
+    node_campaign(request->node);
+    write_nil(&request->out);
     return ERR_OK;
 }
 
-static enum err handle_submit(struct control_request *a)
+static enum err handle_submit(struct control_request *request)
 {
-    struct bytes command = read_str_or_bin(&a->params, COMMAND_BYTES_MAX);
-    if (a->params.err != ERR_OK) {
-        a->message = "submit takes a string";
+    struct bytes command = read_str_or_bin(&request->params, COMMAND_BYTES_MAX);
+    if (request->params.err != ERR_OK) {
+        request->message = "submit takes a string";
         return ERR_INVALID;
     }
     struct raft_pos at;
-    enum err e = node_submit(a->node, command, &at);
+    enum err e = node_submit(request->node, command, &at);
     if (e == ERR_OK) {
-        write_array(&a->out, 2);
-        write_u64(&a->out, at.index);
-        write_u64(&a->out, at.term);
+        write_array(&request->out, 2);
+        write_u64(&request->out, at.index);
+        write_u64(&request->out, at.term);
     }
     return e;
 }
@@ -157,32 +151,32 @@ static size_t find_applied(const struct daemon_control *c, raft_index index)
     return lo;
 }
 
-static enum err handle_metrics(struct control_request *a)
+static enum err handle_metrics(struct control_request *request)
 {
-    struct slice lines = script_host_metrics(a->control->options.host);
-    write_str(&a->out, slice_bytes(lines));
+    struct slice lines = script_host_metrics(request->control->options.host);
+    write_str(&request->out, slice_bytes(lines));
     slice_close(&lines);
     return ERR_OK;
 }
 
-static enum err handle_applied(struct control_request *a)
+static enum err handle_applied(struct control_request *request)
 {
-    const struct daemon_control *c = a->control;
-    raft_index index = read_u64(&a->params);
+    const struct daemon_control *c = request->control;
+    raft_index index = read_u64(&request->params);
     size_t at = find_applied(c, index);
-    if (index == 0 || node_last_applied(a->node) < index) {
-        write_nil(&a->out);
+    if (index == 0 || node_last_applied(request->node) < index) {
+        write_nil(&request->out);
     } else if (at < c->applied_count && c->applied[at].index == index) {
-        write_bin(&a->out, slice_bytes(c->applied[at].command));
+        write_bin(&request->out, slice_bytes(c->applied[at].command));
     } else {
-        write_bool(&a->out, true);
+        write_bool(&request->out, true);
     }
     return ERR_OK;
 }
 
 static const struct {
     const char *name;
-    enum err (*handle)(struct control_request *a);
+    enum err (*handle)(struct control_request *request);
 } handlers[] = {
     {"state", handle_state},       {"vote", handle_vote},     {"log", handle_log},
     {"campaign", handle_campaign}, {"submit", handle_submit}, {"applied", handle_applied},
@@ -190,20 +184,21 @@ static const struct {
 };
 
 static void run_handler(struct daemon_control *c, struct rpc_call *call, struct bytes params,
-                        enum err (*handle)(struct control_request *a))
+                        enum err (*handle)(struct control_request *request))
 {
-    struct control_request a = {.control = c, .node = c->options.node, .params = reader_of(params)};
-    read_array(&a.params);
-    enum err e = handle(&a);
+    struct control_request request = {
+        .control = c, .node = c->options.node, .params = reader_of(params)};
+    read_array(&request.params);
+    enum err e = handle(&request);
     if (e == ERR_OK) {
-        e = a.params.err;
+        e = request.params.err;
     }
     if (e == ERR_OK) {
-        rpc_reply(call, buffer_bytes(&a.out));
+        rpc_reply(call, buffer_bytes(&request.out));
     } else {
-        rpc_fail(call, e, a.message, NULL, (struct bytes){0});
+        rpc_fail(call, e, request.message, NULL, (struct bytes){0});
     }
-    buffer_close(&a.out);
+    buffer_close(&request.out);
 }
 
 /* ---- events --------------------------------------------------------------------------------- */

@@ -202,8 +202,11 @@ static bool check_poison(void *ctx, struct raft_pos pos, const struct entry *ent
     (void)pos;
     const struct daemon *d = ctx;
     const char *text = d->test->poison;
-    bool hangs = strncmp(text, "hang:", 5) == 0;
-    text += hangs ? 5 : 0;
+    static const char hang_prefix[] = "hang:";
+    bool hangs = strncmp(text, hang_prefix, strlen(hang_prefix)) == 0;
+    if (hangs) {
+        text += strlen(hang_prefix);
+    }
     if (entry->kind != ENTRY_COMMAND ||
         memmem(entry->payload.data, entry->payload.size, text, strlen(text)) == NULL) {
         return true;
@@ -428,6 +431,20 @@ static void check_health(void *ctx, struct problems *out)
     }
 }
 
+static struct transport_port wrap_transport(struct daemon *d)
+{
+    return (struct transport_port){.ctx = d,
+                                   .send = transport_send,
+                                   .send_low_priority = send_low_priority,
+                                   .is_congested = is_congested,
+                                   .send_urgent = send_urgent,
+                                   .set_peers = transport_set_peers,
+                                   .round_trip_us = transport_round_trip,
+                                   .duplicate = transport_duplicate,
+                                   .list_foreign_hosts = list_foreign_hosts,
+                                   .error = transport_error};
+}
+
 static enum err open_node(struct daemon *d, struct errmsg *errmsg)
 {
     const struct config *c = d->config;
@@ -457,16 +474,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     options.memory_bytes = memory_limit_bytes();
     config_membership(c, &options.members);
     options.bootstrap_until_ms = d->bootstrap->until_ms;
-    d->transport = (struct transport_port){.ctx = d,
-                                           .send = transport_send,
-                                           .send_low_priority = send_low_priority,
-                                           .is_congested = is_congested,
-                                           .send_urgent = send_urgent,
-                                           .set_peers = transport_set_peers,
-                                           .round_trip_us = transport_round_trip,
-                                           .duplicate = transport_duplicate,
-                                           .list_foreign_hosts = list_foreign_hosts,
-                                           .error = transport_error};
+    d->transport = wrap_transport(d);
     const struct node_ports ports = {
         .clock = &d->clock,
         .entropy = system_entropy(),
@@ -548,7 +556,7 @@ static uint32_t message_bytes_max(const struct daemon *d)
 {
     enum { MESSAGE_BYTES_MIN = 4 << 20, ENVELOPE_BYTES = 64 << 10 };
     uint64_t message = d->config->limits.proposal_bytes + ENVELOPE_BYTES;
-    return (uint32_t)(message < MESSAGE_BYTES_MIN ? MESSAGE_BYTES_MIN : message);
+    return (uint32_t)max_u64(message, MESSAGE_BYTES_MIN);
 }
 
 static void on_eviction(void *ctx, share_id user, const char *client)
@@ -595,15 +603,18 @@ static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
 
 static enum err open_control(struct daemon *d, struct errmsg *errmsg)
 {
+    if (!d->test->control) {
+        return ERR_OK;
+    }
     const struct daemon_control_options options = {
         .loop = d->loop,
         .clock = &d->clock,
         .data_dir = d->config->data_dir,
         .node = d->node,
-        .host = d->test->control ? daemon_scripts_host(d->scripts) : NULL,
+        .host = daemon_scripts_host(d->scripts),
         .log = d->log,
     };
-    return d->test->control ? daemon_control_open(&options, &d->control, errmsg) : ERR_OK;
+    return daemon_control_open(&options, &d->control, errmsg);
 }
 
 static enum err open_http(struct daemon *d, struct errmsg *errmsg)
@@ -693,7 +704,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     enum err e = addresses_from_config(d->config, &d->addresses, errmsg);
     d->clock = loop_clock();
     d->loop = loop_new();
-    create_budgets(d);
+    create_budgets(d); /* close_all() needs the budget even if the addresses are invalid. */
     if (e != ERR_OK) {
         return e;
     }

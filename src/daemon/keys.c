@@ -64,7 +64,7 @@ static void collect_hosts(const struct daemon_keys_options *o, struct buffer *ou
 static void warn_of_invalid_names(const struct daemon_keys_options *o)
 {
     const char *rest = o->config->http_names != NULL ? o->config->http_names : "";
-    for (size_t size; (size = strcspn(rest, " ")) > 0; rest += size + strspn(rest + size, " ")) {
+    for (size_t size = strcspn(rest, " "); size > 0; size = strcspn(rest, " ")) {
         struct buffer name = {0};
         buffer_add(&name, rest, size);
         const char *list = buffer_text(&name);
@@ -73,6 +73,7 @@ static void warn_of_invalid_names(const struct daemon_keys_options *o)
                      log_text("name", buffer_text(&name)));
         }
         buffer_close(&name);
+        rest += size + strspn(rest + size, " ");
     }
 }
 
@@ -138,12 +139,18 @@ static enum err generate_key(const struct fs_port *fs, struct buffer *pem, struc
     e = fs->v->lock(lock);
     if (e != ERR_OK) {
         err_format(errmsg, e, "the data directory %s is in use", fs->v->path(fs->ctx));
-    } else if ((e = vital_file_read(fs, VITAL_KEY, pem, errmsg)) == ERR_NOT_FOUND) {
-        e = tls_key_generate(pem, errmsg);
-        if (e == ERR_OK) {
-            e = small_file_replace(fs, vital_file_name(VITAL_KEY), pem, errmsg);
-        }
+        goto done;
     }
+    /* Another process may have created the key before this one took the lock. */
+    e = vital_file_read(fs, VITAL_KEY, pem, errmsg);
+    if (e != ERR_NOT_FOUND) {
+        goto done;
+    }
+    e = tls_key_generate(pem, errmsg);
+    if (e == ERR_OK) {
+        e = small_file_replace(fs, vital_file_name(VITAL_KEY), pem, errmsg);
+    }
+done:
     fs->v->close(lock);
     return e;
 }

@@ -32,8 +32,10 @@ static enum err open_local(const struct daemon_listeners_options *o, struct daem
         return ERR_OK;
     }
     l->clients.is_local = true;
-    return e != ERR_OK ? err_format(errmsg, e, "%s", reason.text)
-                       : open_listener(o, &server, l, errmsg);
+    if (e != ERR_OK) {
+        return err_format(errmsg, e, "%s", reason.text);
+    }
+    return open_listener(o, &server, l, errmsg);
 }
 
 /* Opens the job socket, the endpoint of programs that run under other accounts

@@ -23,8 +23,8 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-static const char join_file[] =
-    "join"; /* token on the first line, optional node name on the second */
+/* Holds the token on the first line, and an optional node name on the second. */
+static const char join_file[] = "join";
 
 static const char removal_file[] = "removed"; /* ID of the removed member */
 
@@ -155,15 +155,15 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
                           "directory aside",
                           path);
     }
-    return used ? err_format(
-                      errmsg, ERR_EXISTS,
-                      "%s already contains a node's data, which does not match the "
-                      "arguments. Run moonkeeper start to use it, "
-                      "and moonkeeper invite to create a join token. Otherwise move the "
-                      "directory aside or specify --data-dir. To update an outdated member list, "
-                      "use moonkeeper join --refresh",
-                      path)
-                : ERR_OK;
+    if (used) {
+        return err_format(errmsg, ERR_EXISTS,
+                          "%s already contains a node's data, which does not match the arguments. "
+                          "Run moonkeeper start to use it, and moonkeeper invite to create a join "
+                          "token. Otherwise move the directory aside or specify --data-dir. To "
+                          "update an outdated member list, use moonkeeper join --refresh",
+                          path);
+    }
+    return ERR_OK;
 }
 
 /* ---- repeated commands ---------------------------------------------------------------------- */
@@ -266,11 +266,13 @@ enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg
     buffer_close(&stored);
     buffer_close(&own);
     posix_fs_close(fs);
-    return is_removed ? err_format(errmsg, ERR_EXISTS,
-                                   "the node in %s was removed from the cluster; to rejoin, use an "
-                                   "empty data directory and a new invitation (moonkeeper invite)",
-                                   data_dir)
-                      : ERR_OK;
+    if (is_removed) {
+        return err_format(errmsg, ERR_EXISTS,
+                          "the node in %s was removed from the cluster; to rejoin, use an "
+                          "empty data directory and a new invitation (moonkeeper invite)",
+                          data_dir);
+    }
+    return ERR_OK;
 }
 
 /* ---- a new cluster -------------------------------------------------------------------------- */
@@ -507,7 +509,7 @@ static enum err try_each_node(const struct join_request *j, struct buffer *resul
     if (nodes.size == 0) {
         return err_format(errmsg, ERR_INVALID, "the token contains no node addresses");
     }
-    while (nodes.size > 0 && e != ERR_OK && !is_permanent_error(e)) {
+    while (nodes.size > 0) {
         const uint8_t *comma = memchr(nodes.data, ',', nodes.size);
         size_t size = comma != NULL ? (size_t)(comma - nodes.data) : nodes.size;
         char text[ADDRESS_TEXT_MAX];
@@ -516,6 +518,9 @@ static enum err try_each_node(const struct join_request *j, struct buffer *resul
         e = address_parse(text, DEFAULT_CLIENT_PORT, &address, errmsg);
         if (e == ERR_OK) {
             e = request_join(j, &address, result, errmsg);
+        }
+        if (e == ERR_OK || is_permanent_error(e)) {
+            return e;
         }
         nodes = comma != NULL ? bytes_of(comma + 1, nodes.size - size - 1) : (struct bytes){0};
     }
@@ -527,8 +532,11 @@ static enum err retry_join(const struct join_request *j, const struct log *log,
 {
     struct clock_port clock = loop_clock();
     uint64_t logged_us = 0;
-    enum err e;
-    while ((e = try_each_node(j, result, errmsg)) != ERR_OK && !is_permanent_error(e)) {
+    for (;;) {
+        enum err e = try_each_node(j, result, errmsg);
+        if (e == ERR_OK || is_permanent_error(e)) {
+            return e;
+        }
         uint64_t now_us = clock_now_us(&clock);
         if (logged_us == 0) {
             notify_systemd("READY=1"); /* Do not block system boot while other nodes are down. */
@@ -540,7 +548,6 @@ static enum err retry_join(const struct join_request *j, const struct log *log,
         }
         usleep(RETRY_DELAY_US);
     }
-    return e;
 }
 
 static enum err store_join_reply(struct directory *d, struct bytes reply, struct errmsg *errmsg)
@@ -579,14 +586,14 @@ static enum err join(const struct config *c, struct directory *d, const struct t
                      const struct log *log, struct buffer *text, struct errmsg *errmsg)
 {
     struct buffer result = {0};
-    const char *token = buffer_text(text), *name = strchr(token, '\n');
+    const char *token = buffer_text(text), *newline = strchr(token, '\n');
     struct join_request j = {.config = c,
                              .node_id = store_identity(d->store)->node_id,
                              .key = key != NULL ? tls_key_hash(key) : NULL};
-    if (name == NULL) {
+    if (newline == NULL) {
         return report_corrupt_join_file(c, errmsg);
     }
-    j.token = bytes_of(token, (size_t)(name - token));
+    j.token = bytes_of(token, (size_t)(newline - token));
     j.name = find_requested_name(text);
     enum err e = trust_token_keys(&j, errmsg);
     if (e != ERR_OK) {
@@ -722,18 +729,18 @@ enum err provision_refresh(const struct config *c, const char *token, struct err
     const struct fs_port *fs = posix_fs_port(directory);
     struct fs_file *lock;
     e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
-    if (e == ERR_OK) {
-        e = fs->v->lock(lock);
-        if (e == ERR_OK) {
-            e = refresh_identity(c, fs, token, errmsg);
-        } else {
-            e = err_format(errmsg, e, "cannot refresh %s: it is in use. Stop the node first",
-                           c->data_dir);
-        }
-        fs->v->close(lock);
-    } else {
-        err_format(errmsg, e, "cannot lock %s: %s", c->data_dir, err_message(e));
+    if (e != ERR_OK) {
+        posix_fs_close(directory);
+        return err_format(errmsg, e, "cannot lock %s: %s", c->data_dir, err_message(e));
     }
+    e = fs->v->lock(lock);
+    if (e == ERR_OK) {
+        e = refresh_identity(c, fs, token, errmsg);
+    } else {
+        e = err_format(errmsg, e, "cannot refresh %s: it is in use. Stop the node first",
+                       c->data_dir);
+    }
+    fs->v->close(lock);
     posix_fs_close(directory);
     return e;
 }

@@ -24,56 +24,57 @@ struct daemon_reload {
     bool suspended;          /* All apps are unloaded, or being unloaded. */
 };
 
-static void free_request(struct reload_request *a)
+static void free_request(struct reload_request *request)
 {
-    free(a->message);
-    buffer_close(&a->restart);
-    buffer_close(&a->apps);
-    free(a);
+    free(request->message);
+    buffer_close(&request->restart);
+    buffer_close(&request->apps);
+    free(request);
 }
 
-static void send_reply(struct daemon_reload *r, const struct reload_request *a)
+static void send_reply(struct daemon_reload *r, const struct reload_request *request)
 {
-    if (a->err != ERR_OK) {
+    if (request->err != ERR_OK) {
         log_error(r->options.log, "reload rejected",
-                  log_text("err", a->message != NULL ? a->message : err_message(a->err)));
+                  log_text("err", request->message != NULL ? request->message
+                                                           : err_message(request->err)));
     }
-    if (a->call == NULL) {
+    if (request->call == NULL) {
         return;
     }
-    if (a->err != ERR_OK) {
-        rpc_fail(a->call, a->err, a->message, NULL, (struct bytes){0});
+    if (request->err != ERR_OK) {
+        rpc_fail(request->call, request->err, request->message, NULL, (struct bytes){0});
         return;
     }
     struct buffer result = {0};
     write_map(&result, 2);
     write_text(&result, "apps");
-    write_raw(&result, buffer_bytes(&a->apps));
+    write_raw(&result, buffer_bytes(&request->apps));
     write_text(&result, "restart");
-    write_raw(&result, buffer_bytes(&a->restart));
-    rpc_reply(a->call, buffer_bytes(&result));
+    write_raw(&result, buffer_bytes(&request->restart));
+    rpc_reply(request->call, buffer_bytes(&result));
     buffer_close(&result);
 }
 
 /* Runs on the script thread, or on the loop when the host is freed after daemon_reload_free(). */
 static void on_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct reload_request *a = ctx;
-    a->err = err;
-    a->message = message != NULL ? alloc_string(message) : NULL;
-    buffer_add_bytes(&a->apps, results);
-    if (!mailbox_put(&a->item)) {
-        free_request(a);
+    struct reload_request *request = ctx;
+    request->err = err;
+    request->message = message != NULL ? alloc_string(message) : NULL;
+    buffer_add_bytes(&request->apps, results);
+    if (!mailbox_put(&request->item)) {
+        free_request(request);
     }
 }
 
 static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_reload *r = ctx;
-    struct reload_request *a = (struct reload_request *)item_take;
+    struct reload_request *request = (struct reload_request *)item_take;
     r->pending--;
-    send_reply(r, a);
-    free_request(a);
+    send_reply(r, request);
+    free_request(request);
 }
 
 static void on_cancel(void *ctx, struct mailbox_item *item)
@@ -138,22 +139,25 @@ void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
 
 void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool force)
 {
-    struct reload_request *a = NEW(struct reload_request);
+    struct reload_request *request = NEW(struct reload_request);
     struct config fresh = {0};
     struct errmsg errmsg = {""};
-    a->call = call;
-    a->force = force;
-    a->err = r->suspended
-                 ? err_format(&errmsg, ERR_STUCK,
-                              "cannot reload apps: the node is quarantined. See moonkeeper status")
-                 : r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
-    if (a->err == ERR_OK) {
-        find_changes(r, &fresh, &a->restart);
-        submit(r, &fresh, a);
+    request->call = call;
+    request->force = force;
+    if (r->suspended) {
+        request->err =
+            err_format(&errmsg, ERR_STUCK,
+                       "cannot reload apps: the node is quarantined. See moonkeeper status");
     } else {
-        a->message = alloc_string(errmsg.text);
-        send_reply(r, a);
-        free_request(a);
+        request->err = r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
+    }
+    if (request->err == ERR_OK) {
+        find_changes(r, &fresh, &request->restart);
+        submit(r, &fresh, request);
+    } else {
+        request->message = alloc_string(errmsg.text);
+        send_reply(r, request);
+        free_request(request);
     }
     config_close(&fresh);
 }

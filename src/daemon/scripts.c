@@ -201,7 +201,7 @@ static bool find_installed_binary(char out[PATH_MAX])
     return access(out, X_OK) == 0;
 }
 
-static void build_child_env(struct child_env *t, const struct config *config)
+static void build_child_env(struct child_env *env, const struct config *config)
 {
     char path[ADDRESS_TEXT_MAX];
     struct address local; /* requires no token */
@@ -209,13 +209,13 @@ static void build_child_env(struct child_env *t, const struct config *config)
     /* The path in /proc is only a fallback. It disappears with the node, and the kernel denies it
      * to a program that has another account or fewer capabilities. */
     char installed[PATH_MAX];
-    snprintf(t->running_binary, sizeof t->running_binary, "/proc/%d/exe", (int)getpid());
-    snprintf(t->program, sizeof t->program, "MOONKEEPER_PROGRAM=%s",
-             find_installed_binary(installed) ? installed : t->running_binary);
-    snprintf(t->endpoints, sizeof t->endpoints, "MOONKEEPER_ENDPOINTS=%s",
+    snprintf(env->running_binary, sizeof env->running_binary, "/proc/%d/exe", (int)getpid());
+    snprintf(env->program, sizeof env->program, "MOONKEEPER_PROGRAM=%s",
+             find_installed_binary(installed) ? installed : env->running_binary);
+    snprintf(env->endpoints, sizeof env->endpoints, "MOONKEEPER_ENDPOINTS=%s",
              has_local ? address_text(&local, path) : config->client);
-    t->environment[0] = t->program;
-    t->environment[1] = t->endpoints;
+    env->environment[0] = env->program;
+    env->environment[1] = env->endpoints;
 }
 
 /* Script files are stored in the node's data directory. */
