@@ -54,42 +54,42 @@ struct http_calls {
 
 /* ---- commands -------------------------------------------------------------------------------- */
 
-static void command_free(struct command *o)
+static void command_free(struct command *command)
 {
-    for (size_t i = 0; i < o->spec.fields_count; i++) {
-        free((void *)(uintptr_t)o->fields[i].name);
-        free((void *)(uintptr_t)o->fields[i].value);
+    for (size_t i = 0; i < command->spec.fields_count; i++) {
+        free((void *)(uintptr_t)command->fields[i].name);
+        free((void *)(uintptr_t)command->fields[i].value);
     }
     for (int i = 0; i < HTTP_PATHS; i++) {
-        free((void *)(uintptr_t)o->spec.paths[i]);
-        slice_close(&o->pems[i]);
+        free((void *)(uintptr_t)command->spec.paths[i]);
+        slice_close(&command->pems[i]);
     }
-    free(o->fields);
-    slice_close(&o->body);
-    free(o);
+    free(command->fields);
+    slice_close(&command->body);
+    free(command);
 }
 
 static struct command *command_new(uint64_t call, const struct http_spec *spec)
 {
-    struct command *o = NEW(struct command);
-    o->call = call;
-    o->spec = *spec;
-    o->url = *spec->url;
-    o->spec.url = &o->url;
-    o->fields = alloc_zeroed(spec->fields_count + 1, sizeof *o->fields);
+    struct command *command = NEW(struct command);
+    command->call = call;
+    command->spec = *spec;
+    command->url = *spec->url;
+    command->spec.url = &command->url;
+    command->fields = alloc_zeroed(spec->fields_count + 1, sizeof *command->fields);
     for (size_t i = 0; i < spec->fields_count; i++) {
-        o->fields[i].name = alloc_string(spec->fields[i].name);
-        o->fields[i].value = alloc_string(spec->fields[i].value);
+        command->fields[i].name = alloc_string(spec->fields[i].name);
+        command->fields[i].value = alloc_string(spec->fields[i].value);
     }
-    o->spec.fields = o->fields;
+    command->spec.fields = command->fields;
     for (int i = 0; i < HTTP_PATHS; i++) {
-        o->spec.paths[i] = spec->paths[i] != NULL ? alloc_string(spec->paths[i]) : NULL;
-        o->pems[i] = slice_copy(spec->pems[i]);
-        o->spec.pems[i] = slice_bytes(o->pems[i]);
+        command->spec.paths[i] = spec->paths[i] != NULL ? alloc_string(spec->paths[i]) : NULL;
+        command->pems[i] = slice_copy(spec->pems[i]);
+        command->spec.pems[i] = slice_bytes(command->pems[i]);
     }
-    o->body = slice_copy(spec->body);
-    o->spec.body = slice_bytes(o->body);
-    return o;
+    command->body = slice_copy(spec->body);
+    command->spec.body = slice_bytes(command->body);
+    return command;
 }
 
 /* ---- on the thread --------------------------------------------------------------------------- */
@@ -105,8 +105,8 @@ static void call_free(struct call *c)
 static void on_done(void *ctx, enum err err, const char *message, struct bytes reply)
 {
     struct call *c = ctx;
-    const struct http_calls_options *o = &c->all->options;
-    o->reply(o->ctx, c->number, err, message, slice_copy(reply));
+    const struct http_calls_options *options = &c->all->options;
+    options->reply(options->ctx, c->number, err, message, slice_copy(reply));
     call_free(c);
 }
 
@@ -116,21 +116,21 @@ static void reject(struct http_calls *all, uint64_t call)
                        (struct slice){0});
 }
 
-static void start_call(struct http_calls *all, const struct command *o)
+static void start_call(struct http_calls *all, const struct command *command)
 {
-    size_t bytes_max = o->body.size + o->spec.reply_bytes_max;
+    size_t bytes_max = command->body.size + command->spec.reply_bytes_max;
     if (all->count == CALLS_MAX || bytes_max > CALLS_BYTES_MAX - all->bytes_max) {
-        reject(all, o->call);
+        reject(all, command->call);
         return;
     }
     struct call *c = NEW(struct call);
     c->all = all;
-    c->number = o->call;
+    c->number = command->call;
     LIST_INSERT_HEAD(&all->calls, c, link);
     all->count++;
     c->bytes_max = bytes_max;
     all->bytes_max += bytes_max;
-    c->exchange = http_client_send(all->client, &o->spec, on_done, c);
+    c->exchange = http_client_send(all->client, &command->spec, on_done, c);
 }
 
 static void cancel(struct http_calls *all, uint64_t number)
@@ -148,14 +148,14 @@ static void cancel(struct http_calls *all, uint64_t number)
 static void process_commands(void *ctx)
 {
     struct http_calls *all = ctx;
-    struct command *o;
-    while ((o = queue_pop(&all->commands)) != NULL) {
-        if (o->cancels) {
-            cancel(all, o->call);
+    struct command *command;
+    while ((command = queue_pop(&all->commands)) != NULL) {
+        if (command->cancels) {
+            cancel(all, command->call);
         } else {
-            start_call(all, o);
+            start_call(all, command);
         }
-        command_free(o);
+        command_free(command);
     }
     http_client_flush(all->client);
 }
@@ -175,7 +175,7 @@ static void wake_loop(void *ctx)
     loop_wake(all->loop);
 }
 
-static bool start(struct http_calls *all)
+static bool start_thread(struct http_calls *all)
 {
     all->started = thread_start(thread_main, all, &all->thread) == 0;
     if (all->started) {
@@ -186,15 +186,15 @@ static bool start(struct http_calls *all)
 
 /* Queues a command, or frees it. Returns false if the client is overloaded. After a stop, a command
  * is dropped like the pending ones, because the node is exiting. */
-static bool submit_command_take(struct http_calls *all, struct command *o)
+static bool submit_command_take(struct http_calls *all, struct command *command)
 {
     pthread_mutex_lock(&all->lock);
     const bool is_stopped = all->stopped;
     const bool is_queued =
-        !is_stopped && (all->started || start(all)) && queue_push(&all->commands, o);
+        !is_stopped && (all->started || start_thread(all)) && queue_push(&all->commands, command);
     pthread_mutex_unlock(&all->lock);
     if (!is_queued) {
-        command_free(o);
+        command_free(command);
     }
     return is_queued || is_stopped;
 }
@@ -211,10 +211,10 @@ static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
 static void port_cancel(void *ctx, uint64_t call)
 {
     struct http_calls *all = ctx;
-    struct command *o = NEW(struct command);
-    o->call = call;
-    o->cancels = true;
-    (void)submit_command_take(all, o);
+    struct command *command = NEW(struct command);
+    command->call = call;
+    command->cancels = true;
+    (void)submit_command_take(all, command);
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -266,9 +266,9 @@ void http_calls_stop(struct http_calls *all)
         }
     }
     http_client_free(all->client);
-    struct command *o;
-    while ((o = queue_pop(&all->commands)) != NULL) {
-        command_free(o);
+    struct command *command;
+    while ((command = queue_pop(&all->commands)) != NULL) {
+        command_free(command);
     }
 }
 

@@ -30,7 +30,7 @@ struct http_exchange {
     uint64_t owner;         /* See struct http_spec. */
     char *host;             /* Host and port, or socket path, for error messages. */
     CURL *easy;             /* NULL if the transfer could not start. */
-    struct http_pool *pool; /* NULL if the request has a connection of its own. */
+    struct http_pool *pool; /* NULL if the request has a dedicated connection. */
     struct curl_slist *headers, *connect_to;
     struct loop_timer *timer; /* Fires at the timeout, or at once if the transfer cannot start. */
     enum lookup lookup;       /* The DNS lookup that precedes the connection. */
@@ -83,40 +83,40 @@ static struct bytes trim(const char *start, const char *end)
 /* NOLINTNEXTLINE(readability-non-const-parameter): libcurl defines the signature. */
 static size_t on_header(char *data, size_t size, size_t count, void *ctx)
 {
-    struct http_exchange *x = ctx;
+    struct http_exchange *exchange = ctx;
     size_t length = size * count;
-    x->header_bytes += length;
-    if (x->header_bytes > HEADER_BYTES_MAX || length == 0) {
+    exchange->header_bytes += length;
+    if (exchange->header_bytes > HEADER_BYTES_MAX || length == 0) {
         return 0;
     }
-    if (x->body.size == 0 && length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
-        buffer_clear(&x->header_lines);
-        x->headers_ended = false;
+    if (exchange->body.size == 0 && length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
+        buffer_clear(&exchange->header_lines);
+        exchange->headers_ended = false;
     } else if (data[0] == '\r' || data[0] == '\n') {
-        x->headers_ended = true;
-    } else if (!x->headers_ended) {
+        exchange->headers_ended = true;
+    } else if (!exchange->headers_ended) {
         bool is_continuation = data[0] == ' ' || data[0] == '\t';
-        buffer_add(&x->header_lines, is_continuation ? " " : "\n", 1);
-        buffer_add_bytes(&x->header_lines, trim(data, data + length));
+        buffer_add(&exchange->header_lines, is_continuation ? " " : "\n", 1);
+        buffer_add_bytes(&exchange->header_lines, trim(data, data + length));
     }
     return length;
 }
 
 static size_t on_body(char *data, size_t size, size_t count, void *ctx)
 {
-    struct http_exchange *x = ctx;
-    if (size * count > x->body_bytes_max - x->body.size) {
+    struct http_exchange *exchange = ctx;
+    if (size * count > exchange->body_bytes_max - exchange->body.size) {
         return 0;
     }
-    buffer_add(&x->body, data, size * count);
+    buffer_add(&exchange->body, data, size * count);
     return size * count;
 }
 
-static void encode_response(struct http_exchange *x, struct buffer *out)
+static void encode_response(struct http_exchange *exchange, struct buffer *out)
 {
     struct buffer pairs = {0}, fields = {0};
     uint32_t count = 0;
-    for (const char *line = buffer_text(&x->header_lines); *line != 0;) {
+    for (const char *line = buffer_text(&exchange->header_lines); *line != 0;) {
         const char *end = strchrnul(line, '\n');
         const char *colon = memchr(line, ':', (size_t)(end - line));
         if (colon != NULL) {
@@ -124,25 +124,27 @@ static void encode_response(struct http_exchange *x, struct buffer *out)
             write_str(&pairs, trim(colon + 1, colon + strcspn(colon, "\r\n")));
             count += 2;
         }
-        line = end + (*end != 0);
+        line = *end != 0 ? end + 1 : end;
     }
     write_array(&fields, count);
     buffer_add_bytes(&fields, buffer_bytes(&pairs));
     long status = 0;
-    libcurl.easy_getinfo(x->easy, CURLINFO_RESPONSE_CODE, &status);
+    libcurl.easy_getinfo(exchange->easy, CURLINFO_RESPONSE_CODE, &status);
     write_http_reply(out, &(struct http_reply){.status = (int)status,
                                                .fields = buffer_bytes(&fields),
-                                               .body = buffer_bytes(&x->body)});
+                                               .body = buffer_bytes(&exchange->body)});
     buffer_close(&pairs);
     buffer_close(&fields);
 }
 
-static enum err translate_result(struct http_exchange *x, CURLcode code)
+static enum err translate_result(struct http_exchange *exchange, CURLcode code)
 {
-    const char *detail = x->curl_error[0] != 0 ? x->curl_error : libcurl.easy_strerror(code);
-    if (x->header_bytes > HEADER_BYTES_MAX) {
-        return err_format(&x->errmsg, ERR_TOO_LARGE, "response headers from %s exceed %d bytes",
-                          x->host, HEADER_BYTES_MAX);
+    const char *detail =
+        exchange->curl_error[0] != 0 ? exchange->curl_error : libcurl.easy_strerror(code);
+    if (exchange->header_bytes > HEADER_BYTES_MAX) {
+        return err_format(&exchange->errmsg, ERR_TOO_LARGE,
+                          "response headers from %s exceed %d bytes", exchange->host,
+                          HEADER_BYTES_MAX);
     }
     switch (code) {
     case CURLE_OK:
@@ -151,73 +153,79 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
         return ERR_TIMEOUT;
     case CURLE_WRITE_ERROR:
     case CURLE_FILESIZE_EXCEEDED:
-        return err_format(&x->errmsg, ERR_TOO_LARGE, "response from %s exceeds %zu bytes", x->host,
-                          x->body_bytes_max);
+        return err_format(&exchange->errmsg, ERR_TOO_LARGE, "response from %s exceeds %zu bytes",
+                          exchange->host, exchange->body_bytes_max);
     case CURLE_UNSUPPORTED_PROTOCOL:
     case CURLE_WEIRD_SERVER_REPLY:
-        return err_format(&x->errmsg, ERR_IO, "response from %s is not HTTP: %s", x->host, detail);
+        return err_format(&exchange->errmsg, ERR_IO, "response from %s is not HTTP: %s",
+                          exchange->host, detail);
     case CURLE_GOT_NOTHING:
     case CURLE_PARTIAL_FILE:
     case CURLE_RECV_ERROR:
     case CURLE_SEND_ERROR:
-        return err_format(&x->errmsg, ERR_UNREACHABLE, "connection to %s was lost: %s", x->host,
-                          detail);
+        return err_format(&exchange->errmsg, ERR_UNREACHABLE, "connection to %s was lost: %s",
+                          exchange->host, detail);
     case CURLE_PEER_FAILED_VERIFICATION:
-        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s",
-                          x->host, detail);
+        return err_format(&exchange->errmsg, ERR_UNREACHABLE,
+                          "cannot verify the certificate of %s: %s", exchange->host, detail);
     case CURLE_SSL_CERTPROBLEM:
     case CURLE_SSL_CACERT_BADFILE:
     case CURLE_BAD_FUNCTION_ARGUMENT: /* In recent releases, the result for an unusable key. */
-        return err_format(&x->errmsg, ERR_INVALID, "cannot set up TLS for %s: %s", x->host, detail);
+        return err_format(&exchange->errmsg, ERR_INVALID, "cannot set up TLS for %s: %s",
+                          exchange->host, detail);
     default:
         /* libcurl quotes a malformed proxy URL in full, including its password. */
         if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
             detail = "invalid or unresolvable proxy; check http_proxy and https_proxy";
         }
-        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host, detail);
+        return err_format(&exchange->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s",
+                          exchange->host, detail);
     }
 }
 
-static void free_exchange(struct http_exchange *x)
+static void free_exchange(struct http_exchange *exchange)
 {
-    LIST_REMOVE(x, link);
-    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, false);
-    resolver_cancel(x->resolver);
-    if (x->unix_fd >= 0) {
-        close(x->unix_fd);
+    LIST_REMOVE(exchange, link);
+    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, false);
+    resolver_cancel(exchange->resolver);
+    if (exchange->unix_fd >= 0) {
+        close(exchange->unix_fd);
     }
-    if (x->easy != NULL) {
-        libcurl.multi_remove_handle(x->client->multi, x->easy);
-        libcurl.easy_cleanup(x->easy);
-        http_pool_leave(x->pool);
-        libcurl.slist_free_all(x->headers);
-        libcurl.slist_free_all(x->connect_to);
+    if (exchange->easy != NULL) {
+        libcurl.multi_remove_handle(exchange->client->multi, exchange->easy);
+        libcurl.easy_cleanup(exchange->easy);
+        http_pool_leave(exchange->pool);
+        libcurl.slist_free_all(exchange->headers);
+        libcurl.slist_free_all(exchange->connect_to);
     }
-    loop_timer_free(x->timer);
-    buffer_close(&x->header_lines);
-    buffer_close(&x->body);
-    free(x->host);
-    free(x);
+    loop_timer_free(exchange->timer);
+    buffer_close(&exchange->header_lines);
+    buffer_close(&exchange->body);
+    free(exchange->host);
+    free(exchange);
 }
 
 /* Reports the result. The callback may start or cancel other requests, so this function must not be
  * called from inside libcurl. */
 static void finish_exchange(void *ctx)
 {
-    struct http_exchange *x = ctx;
-    if (x->canceled) {
-        free_exchange(x);
+    struct http_exchange *exchange = ctx;
+    if (exchange->canceled) {
+        free_exchange(exchange);
         return;
     }
     struct buffer response = {0};
-    if (x->err == ERR_OK) {
-        encode_response(x, &response);
-    } else if (x->err == ERR_TIMEOUT) {
-        x->err = err_format(&x->errmsg, ERR_TIMEOUT, "request to %s timed out", x->host);
+    if (exchange->err == ERR_OK) {
+        encode_response(exchange, &response);
+    } else if (exchange->err == ERR_TIMEOUT) {
+        exchange->err =
+            err_format(&exchange->errmsg, ERR_TIMEOUT, "request to %s timed out", exchange->host);
     }
-    x->done(x->ctx, x->err, x->err != ERR_OK ? x->errmsg.text : NULL, buffer_bytes(&response));
+    exchange->done(exchange->ctx, exchange->err,
+                   exchange->err != ERR_OK ? exchange->errmsg.text : NULL, buffer_bytes(&response));
     buffer_close(&response);
-    http_client_cancel(x);
+    /* After a timeout, the exchange may have to wait for its lookup. */
+    http_client_cancel(exchange);
 }
 
 /* ---- Event loop integration ------------------------------------------------------------------ */
@@ -226,13 +234,14 @@ static void run_transfers(struct http_client *c, curl_socket_t fd, int ready)
 {
     int remaining;
     libcurl.multi_socket_action(c->multi, fd, ready, &remaining);
-    for (CURLMsg *m; (m = libcurl.multi_info_read(c->multi, &remaining)) != NULL;) {
-        void *exchange = NULL;
-        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &exchange);
-        struct http_exchange *x = exchange;
-        x->err = translate_result(x, m->data.result);
-        x->lookup = LOOKUP_FINISHED;
-        finish_exchange(x);
+    CURLMsg *m;
+    while ((m = libcurl.multi_info_read(c->multi, &remaining)) != NULL) {
+        void *private_data = NULL;
+        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &private_data);
+        struct http_exchange *exchange = private_data;
+        exchange->err = translate_result(exchange, m->data.result);
+        exchange->lookup = LOOKUP_FINISHED;
+        finish_exchange(exchange);
     }
 }
 
@@ -314,7 +323,7 @@ static bool is_framing_header(const char *name)
            strcasecmp(name, "transfer-encoding") == 0;
 }
 
-static void set_headers(struct http_exchange *x, const struct http_spec *spec)
+static void set_headers(struct http_exchange *exchange, const struct http_spec *spec)
 {
     struct buffer line = {0};
     for (size_t i = 0; i < spec->fields_count; i++) {
@@ -324,17 +333,17 @@ static void set_headers(struct http_exchange *x, const struct http_spec *spec)
             /* In libcurl, "Name;" sends an empty value and "Name:" suppresses a default header. */
             buffer_add_format(&line, "%s%s%s", field->name, field->value[0] != 0 ? ": " : ";",
                               field->value);
-            append_line(&x->headers, buffer_text(&line));
+            append_line(&exchange->headers, buffer_text(&line));
         }
     }
     buffer_close(&line);
-    if (x->pool == NULL) {
-        append_line(&x->headers, "Connection: close");
+    if (exchange->pool == NULL) {
+        append_line(&exchange->headers, "Connection: close");
     }
-    append_line(&x->headers, "Content-Type:");
-    append_line(&x->headers, "Expect:");
-    libcurl.easy_setopt(x->easy, CURLOPT_HTTPHEADER, x->headers);
-    libcurl.easy_setopt(x->easy, CURLOPT_USERAGENT, x->client->agent);
+    append_line(&exchange->headers, "Content-Type:");
+    append_line(&exchange->headers, "Expect:");
+    libcurl.easy_setopt(exchange->easy, CURLOPT_HTTPHEADER, exchange->headers);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_USERAGENT, exchange->client->agent);
 }
 
 static void set_method_and_body(CURL *easy, const struct http_spec *spec)
@@ -354,33 +363,33 @@ static void set_method_and_body(CURL *easy, const struct http_spec *spec)
     }
 }
 
-static void set_destination(struct http_exchange *x, const struct http_spec *spec)
+static void set_destination(struct http_exchange *exchange, const struct http_spec *spec)
 {
     const struct url *url = spec->url;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
-    struct http_client *c = x->client;
+    struct http_client *c = exchange->client;
     char text[URL_TEXT_MAX];
-    libcurl.easy_setopt(x->easy, CURLOPT_URL, url_text(url, text));
-    libcurl.easy_setopt(x->easy, CURLOPT_PATH_AS_IS, 1L);
-    libcurl.easy_setopt(x->easy, CURLOPT_PROXY,
+    libcurl.easy_setopt(exchange->easy, CURLOPT_URL, url_text(url, text));
+    libcurl.easy_setopt(exchange->easy, CURLOPT_PATH_AS_IS, 1L);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_PROXY,
                         socket_path != NULL ? "" : http_proxy_select(&c->proxies, url));
-    libcurl.easy_setopt(x->easy, CURLOPT_NOPROXY, "");
+    libcurl.easy_setopt(exchange->easy, CURLOPT_NOPROXY, "");
     if (c->connect_to.size > 0) {
-        append_line(&x->connect_to, buffer_text(&c->connect_to));
-        libcurl.easy_setopt(x->easy, CURLOPT_CONNECT_TO, x->connect_to);
+        append_line(&exchange->connect_to, buffer_text(&c->connect_to));
+        libcurl.easy_setopt(exchange->easy, CURLOPT_CONNECT_TO, exchange->connect_to);
     } else if (socket_path != NULL) {
-        libcurl.easy_setopt(x->easy, CURLOPT_UNIX_SOCKET_PATH, socket_path);
+        libcurl.easy_setopt(exchange->easy, CURLOPT_UNIX_SOCKET_PATH, socket_path);
     }
 }
 
 static int on_lookup_start(void *resolver, void *reserved, void *ctx)
 {
     (void)resolver, (void)reserved;
-    struct http_exchange *x = ctx;
+    struct http_exchange *exchange = ctx;
     /* A SOCKS proxy can cause a second lookup, which open_socket() does not follow. */
-    if (x->lookup == LOOKUP_NOT_STARTED) {
-        x->lookup = LOOKUP_RUNNING;
-        blocked_calls_begin(x->client->blocked_calls, &x->watched_lookup);
+    if (exchange->lookup == LOOKUP_NOT_STARTED) {
+        exchange->lookup = LOOKUP_RUNNING;
+        blocked_calls_begin(exchange->client->blocked_calls, &exchange->watched_lookup);
     }
     return 0;
 }
@@ -388,10 +397,10 @@ static int on_lookup_start(void *resolver, void *reserved, void *ctx)
 static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
 {
     (void)purpose;
-    struct http_exchange *x = ctx;
-    x->lookup = LOOKUP_FINISHED;
-    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, true);
-    if (x->canceled) {
+    struct http_exchange *exchange = ctx;
+    exchange->lookup = LOOKUP_FINISHED;
+    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, true);
+    if (exchange->canceled) {
         return CURL_SOCKET_BAD;
     }
     return socket(address->family, address->socktype | SOCK_CLOEXEC, address->protocol);
@@ -438,36 +447,36 @@ static void set_tls_files(CURL *easy, const struct http_spec *spec)
         set_pem(easy, CURLOPT_SSLCERT_BLOB, spec->pems[HTTP_CERT_FILE]);
         libcurl.easy_setopt(easy, CURLOPT_SSLKEY, spec->paths[HTTP_KEY_FILE]);
         set_pem(easy, CURLOPT_SSLKEY_BLOB, spec->pems[HTTP_KEY_FILE]);
-        /* Without a password, OpenSSL would prompt for that of an encrypted key. */
+        /* Without a password, OpenSSL would prompt for one if the key is encrypted. */
         libcurl.easy_setopt(easy, CURLOPT_KEYPASSWD, "");
     }
 }
 
-static void prepare_transfer(struct http_exchange *x, const struct http_spec *spec)
+static void prepare_transfer(struct http_exchange *exchange, const struct http_spec *spec)
 {
-    x->easy = libcurl.easy_init();
-    ASSERT(x->easy != NULL);
-    libcurl.easy_setopt(x->easy, CURLOPT_PRIVATE, x);
-    libcurl.easy_setopt(x->easy, CURLOPT_ERRORBUFFER, x->curl_error);
-    libcurl.easy_setopt(x->easy, CURLOPT_HEADERFUNCTION, on_header);
-    libcurl.easy_setopt(x->easy, CURLOPT_HEADERDATA, x);
-    libcurl.easy_setopt(x->easy, CURLOPT_WRITEFUNCTION, on_body);
-    libcurl.easy_setopt(x->easy, CURLOPT_WRITEDATA, x);
-    libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_FUNCTION, on_lookup_start);
-    libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_DATA, x);
-    libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
-    libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETDATA, x);
-    x->pool = http_pool_join(&x->client->pools, spec, x->easy);
-    set_connection_options(x->easy);
-    set_tls_files(x->easy, spec);
-    set_destination(x, spec);
-    set_headers(x, spec);
-    set_method_and_body(x->easy, spec);
+    exchange->easy = libcurl.easy_init();
+    ASSERT(exchange->easy != NULL);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_PRIVATE, exchange);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_ERRORBUFFER, exchange->curl_error);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_HEADERFUNCTION, on_header);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_HEADERDATA, exchange);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_WRITEFUNCTION, on_body);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_WRITEDATA, exchange);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_RESOLVER_START_FUNCTION, on_lookup_start);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_RESOLVER_START_DATA, exchange);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_OPENSOCKETDATA, exchange);
+    exchange->pool = http_pool_join(&exchange->client->pools, spec, exchange->easy);
+    set_connection_options(exchange->easy);
+    set_tls_files(exchange->easy, spec);
+    set_destination(exchange, spec);
+    set_headers(exchange, spec);
+    set_method_and_body(exchange->easy, spec);
 }
 
-static void start_transfer(struct http_exchange *x)
+static void start_transfer(struct http_exchange *exchange)
 {
-    CURLMcode code = libcurl.multi_add_handle(x->client->multi, x->easy);
+    CURLMcode code = libcurl.multi_add_handle(exchange->client->multi, exchange->easy);
     ASSERT(code == CURLM_OK);
 }
 
@@ -498,8 +507,8 @@ static curl_socket_t take_unix_socket(void *ctx, curlsocktype purpose,
                                       struct curl_sockaddr *address)
 {
     (void)purpose;
-    struct http_exchange *x = ctx;
-    struct http_client *c = x->client;
+    struct http_exchange *exchange = ctx;
+    struct http_client *c = exchange->client;
     if (c->full_listener < 0) {
         c->full_listener = open_full_listener();
     }
@@ -507,8 +516,8 @@ static curl_socket_t take_unix_socket(void *ctx, curlsocktype purpose,
     if (getsockname(c->full_listener, &address->addr, &address->addrlen) != 0) {
         return CURL_SOCKET_BAD;
     }
-    const int fd = x->unix_fd;
-    x->unix_fd = -1;
+    const int fd = exchange->unix_fd;
+    exchange->unix_fd = -1;
     return fd;
 }
 
@@ -520,47 +529,50 @@ static int skip_connect(void *ctx, curl_socket_t fd, curlsocktype purpose)
 
 static void on_path_connected(void *ctx, int fd_take, int errnum)
 {
-    struct http_exchange *x = ctx;
-    x->resolver = NULL;
-    x->unix_fd = fd_take;
-    x->lookup = LOOKUP_FINISHED;
-    blocked_calls_end(x->client->blocked_calls, &x->watched_lookup, true);
-    if (x->canceled) {
-        free_exchange(x);
+    struct http_exchange *exchange = ctx;
+    exchange->resolver = NULL;
+    exchange->unix_fd = fd_take;
+    exchange->lookup = LOOKUP_FINISHED;
+    blocked_calls_end(exchange->client->blocked_calls, &exchange->watched_lookup, true);
+    if (exchange->canceled) {
+        free_exchange(exchange);
     } else if (fd_take < 0) {
-        x->err = err_format(&x->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host,
-                            strerror(errnum));
-        finish_exchange(x);
+        exchange->err = err_format(&exchange->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s",
+                                   exchange->host, strerror(errnum));
+        finish_exchange(exchange);
     } else {
-        libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, take_unix_socket);
-        libcurl.easy_setopt(x->easy, CURLOPT_SOCKOPTFUNCTION, skip_connect);
-        start_transfer(x);
+        libcurl.easy_setopt(exchange->easy, CURLOPT_OPENSOCKETFUNCTION, take_unix_socket);
+        libcurl.easy_setopt(exchange->easy, CURLOPT_SOCKOPTFUNCTION, skip_connect);
+        start_transfer(exchange);
     }
 }
 
 /* libcurl would connect on the event loop, where a hung mount would block all requests. */
-static void connect_to_path(struct http_exchange *x, const struct address *path)
+static void connect_to_path(struct http_exchange *exchange, const struct address *path)
 {
-    x->lookup = LOOKUP_RUNNING;
-    blocked_calls_begin(x->client->blocked_calls, &x->watched_lookup);
-    x->resolver = resolver_connect(x->client->loop, path, false, on_path_connected, x);
+    exchange->lookup = LOOKUP_RUNNING;
+    blocked_calls_begin(exchange->client->blocked_calls, &exchange->watched_lookup);
+    exchange->resolver =
+        resolver_connect(exchange->client->loop, path, false, on_path_connected, exchange);
 }
 
 /* A lookup cannot be interrupted, and keeps a thread and several descriptors after its request has
- * ended. Retries during an outage of DNS would otherwise use up those of the node. */
-static enum err check_lookups(struct http_exchange *x)
+ * completed. Without a limit, retries during a DNS outage would use up the node's descriptors. */
+static enum err check_lookups(struct http_exchange *exchange)
 {
     enum { ABANDONED_MAX = 64 };
     uint32_t count = 0;
     const struct http_exchange *other;
-    LIST_FOREACH (other, &x->client->exchanges, link) {
-        count += other->canceled && other->owner == x->owner;
+    LIST_FOREACH (other, &exchange->client->exchanges, link) {
+        if (other->canceled && other->owner == exchange->owner) {
+            count++;
+        }
     }
     if (count >= ABANDONED_MAX) {
         return err_format(
-            &x->errmsg, ERR_BUSY,
+            &exchange->errmsg, ERR_BUSY,
             "cannot connect to %s: %u earlier requests still wait for DNS or a Unix socket",
-            x->host, count);
+            exchange->host, count);
     }
     return ERR_OK;
 }
@@ -569,46 +581,47 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
                                        http_client_done *done, void *ctx)
 {
     char host[URL_TEXT_MAX];
-    struct http_exchange *x = NEW(struct http_exchange);
-    x->client = c;
-    x->owner = spec->owner;
-    x->unix_fd = -1;
-    x->watched_lookup.label = spec->lookup_label;
+    struct http_exchange *exchange = NEW(struct http_exchange);
+    exchange->client = c;
+    exchange->owner = spec->owner;
+    exchange->unix_fd = -1;
+    exchange->watched_lookup.label = spec->lookup_label;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
-    x->host = alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
-    x->body_bytes_max = spec->reply_bytes_max;
-    x->err = ERR_TIMEOUT;
-    x->done = done;
-    x->ctx = ctx;
-    x->timer = loop_timer_new(c->loop, finish_exchange, x);
-    LIST_INSERT_HEAD(&c->exchanges, x, link);
-    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
+    exchange->host =
+        alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
+    exchange->body_bytes_max = spec->reply_bytes_max;
+    exchange->err = ERR_TIMEOUT;
+    exchange->done = done;
+    exchange->ctx = ctx;
+    exchange->timer = loop_timer_new(c->loop, finish_exchange, exchange);
+    LIST_INSERT_HEAD(&c->exchanges, exchange, link);
+    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &exchange->errmsg);
     if (e != ERR_OK) {
         goto fail;
     }
-    e = check_lookups(x);
+    e = check_lookups(exchange);
     if (e != ERR_OK) {
         goto fail;
     }
     struct address path;
     const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
-    if (uses_path && address_from_path(socket_path, &path, &x->errmsg) != ERR_OK) {
+    if (uses_path && address_from_path(socket_path, &path, &exchange->errmsg) != ERR_OK) {
         e = ERR_UNREACHABLE;
         goto fail;
     }
-    loop_timer_set(x->timer, spec->timeout_us);
-    prepare_transfer(x, spec);
+    loop_timer_set(exchange->timer, spec->timeout_us);
+    prepare_transfer(exchange, spec);
     if (uses_path) {
-        connect_to_path(x, &path);
+        connect_to_path(exchange, &path);
     } else {
-        start_transfer(x);
+        start_transfer(exchange);
     }
-    return x;
+    return exchange;
 
 fail:
-    x->err = e;
-    loop_timer_set(x->timer, 0);
-    return x;
+    exchange->err = e;
+    loop_timer_set(exchange->timer, 0);
+    return exchange;
 }
 
 void http_client_flush(struct http_client *c)
@@ -618,17 +631,17 @@ void http_client_flush(struct http_client *c)
     }
 }
 
-void http_client_cancel(struct http_exchange *x)
+void http_client_cancel(struct http_exchange *exchange)
 {
-    if (x->lookup != LOOKUP_RUNNING) {
-        free_exchange(x);
+    if (exchange->lookup != LOOKUP_RUNNING) {
+        free_exchange(exchange);
         return;
     }
     /* Before libcurl 7.87, removing the transfer would block the loop until the lookup finishes.
      * Release the request body, and let the transfer fail in open_socket(). */
-    x->canceled = true;
-    loop_timer_stop(x->timer);
-    libcurl.easy_setopt(x->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
+    exchange->canceled = true;
+    loop_timer_stop(exchange->timer);
+    libcurl.easy_setopt(exchange->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
 }
 
 struct http_client *http_client_new(const struct http_client_options *options)
@@ -654,9 +667,10 @@ void http_client_free(struct http_client *c)
     if (c == NULL) {
         return;
     }
-    for (struct http_exchange *x = LIST_FIRST(&c->exchanges), *next; x != NULL; x = next) {
-        next = LIST_NEXT(x, link);
-        free_exchange(x);
+    for (struct http_exchange *exchange = LIST_FIRST(&c->exchanges), *next; exchange != NULL;
+         exchange = next) {
+        next = LIST_NEXT(exchange, link);
+        free_exchange(exchange);
     }
     http_pools_close(&c->pools);
     if (c->multi != NULL) {

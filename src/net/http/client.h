@@ -40,6 +40,6 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
  * and must not be called from one. */
 void http_client_flush(struct http_client *c);
 /* Closes the connection and frees the exchange without calling its callback. */
-void http_client_cancel(struct http_exchange *x);
+void http_client_cancel(struct http_exchange *exchange);
 
 #endif

@@ -24,7 +24,7 @@ enum {
     SWEEP_US = 1000000,
     READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
     GRPC_SESSION_BYTES = 48 << 10, /* estimate of nghttp2's state and the unprocessed input */
-    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
+    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp does not limit them */
 };
 
 static uint64_t now_us(const struct http_connections *set)
@@ -92,17 +92,18 @@ static void on_evict(void *connection)
 static struct connection *find_oldest(struct http_connections *set,
                                       uint64_t (*since)(const struct connection *c))
 {
-    struct connection *found[2] = {NULL, NULL};
+    struct connection *ordinary = NULL, *exempt = NULL;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
-        struct connection **best = &found[c->user == SHARE_EXEMPT];
+        struct connection **best = c->user == SHARE_EXEMPT ? &exempt : &ordinary;
         uint64_t at = c->evicted || !c->attached ? 0 : since(c);
         if (at != 0 && (*best == NULL || at < since(*best))) {
             *best = c;
         }
     }
-    return found[0] != NULL ? found[0] : found[1];
+    return ordinary != NULL ? ordinary : exempt;
 }
 
+/* Selects connections that may be closed to make room for a new one. */
 static uint64_t unserved_since(const struct connection *c)
 {
     bool is_anonymous_grpc = c->grpc != NULL && c->user == SHARE_UNAUTHENTICATED;
@@ -326,7 +327,7 @@ static void check_framing(struct connection *c, struct evbuffer *in, size_t new_
     while (new_bytes > 0 && reason == NULL) {
         evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - new_bytes, EVBUFFER_PTR_SET);
         evbuffer_peek(in, -1, &at, &part, 1);
-        size_t size = part.iov_len < new_bytes ? part.iov_len : new_bytes;
+        size_t size = min_u64(part.iov_len, new_bytes);
         reason = http_framing_feed(&c->framing, bytes_of(part.iov_base, size), &line_bytes,
                                    &request_bytes);
         new_bytes -= size;
@@ -422,12 +423,12 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     struct http_connections *set = c->set;
     void *call = c->call;
     loop_limit_client_events(set->loop);
-    int rest = c->rejected ? fcntl(bufferevent_getfd(c->bev), F_DUPFD_CLOEXEC, 0) : -1;
-    if (rest >= 0) { /* The client may still be sending the rejected request. */
+    int duplicate = c->rejected ? fcntl(bufferevent_getfd(c->bev), F_DUPFD_CLOEXEC, 0) : -1;
+    if (duplicate >= 0) { /* The client may still be sending the rejected request. */
         /* evhttp closes its descriptor before it removes the events. The duplicate would keep them
          * registered with epoll, and the next user of that number would receive them. */
         bufferevent_disable(c->bev, EV_READ | EV_WRITE);
-        lingering_add(set->lingering, rest);
+        lingering_add(set->lingering, duplicate);
     }
     evbuffer_remove_cb(bufferevent_get_input(c->bev), on_input, c);
     evbuffer_remove_cb(bufferevent_get_output(c->bev), on_output, c);
@@ -439,6 +440,22 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     }
 }
 
+static void attach_connection(struct connection *c)
+{
+    const struct http_connections_options *o = &c->set->options;
+    struct evhttp_connection *connection = evhttp_private_connection(c->bev);
+    evhttp_connection_set_closecb(connection, on_closed, c);
+    /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
+    socket_set_no_delay(bufferevent_getfd(c->bev));
+    socket_set_notsent_lowat(bufferevent_getfd(c->bev), SOCKET_CLIENT_UNSENT_BYTES);
+    if (o->encrypted) {
+        http_applicant_start_handshake(c);
+    }
+    c->http = connection;
+    http_user_set(c, o->authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
+    c->attached = true;
+}
+
 /* Installs close callbacks on new connections, before any input is read. This is deferred because
  * evhttp creates the connection after the bufferevent. */
 static void attach_connections(evutil_socket_t fd, short what, void *ctx)
@@ -447,18 +464,7 @@ static void attach_connections(evutil_socket_t fd, short what, void *ctx)
     struct http_connections *set = ctx;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
         if (!c->attached) {
-            struct evhttp_connection *connection = evhttp_private_connection(c->bev);
-            evhttp_connection_set_closecb(connection, on_closed, c);
-            /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
-            socket_set_no_delay(bufferevent_getfd(c->bev));
-            socket_set_notsent_lowat(bufferevent_getfd(c->bev), SOCKET_CLIENT_UNSENT_BYTES);
-            if (set->options.encrypted) {
-                http_applicant_start_handshake(c);
-            }
-            c->http = connection;
-            http_user_set(c, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED
-                                                                : SHARE_EXEMPT);
-            c->attached = true;
+            attach_connection(c);
         }
     }
     set->arrivals = 0;
@@ -474,20 +480,31 @@ void http_connections_update_accepting(struct http_connections *set)
     set->options.accept(set->options.ctx, can_accept);
 }
 
+static bool has_expired_certificate(const struct connection *c)
+{
+    return c->has_certificate && c->certificate.problem == NULL &&
+           clock_wall_ms(&c->set->clock) >= c->certificate.expires_ms;
+}
+
+/* evhttp does not read while a request is pending, so it does not notice an EOF then. */
+static bool has_unnoticed_eof(const struct connection *c)
+{
+    return c->call != NULL && !c->closing && (bufferevent_get_enabled(c->bev) & EV_READ) == 0 &&
+           socket_peer_closed(bufferevent_getfd(c->bev));
+}
+
 static void check_connection(struct connection *c, uint64_t now)
 {
     const struct http_connections_options *o = &c->set->options;
     uint64_t since_us = incomplete_since(c);
     if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
         evict(c, "request timed out");
-    } else if (c->has_certificate && c->certificate.problem == NULL && !c->evicted &&
-               clock_wall_ms(&c->set->clock) >= c->certificate.expires_ms) {
+    } else if (!c->evicted && has_expired_certificate(c)) {
         evict(c, "the client certificate has expired"); /* The client may have a newer one. */
     } else if (http_user_has_missed_deadline(c, now)) {
         shut_down(c); /* not logged: idle health check connections end this way */
-    } else if (c->call != NULL && !c->closing && (bufferevent_get_enabled(c->bev) & EV_READ) == 0 &&
-               socket_peer_closed(bufferevent_getfd(c->bev))) {
-        c->closing = true; /* evhttp does not read while a request is pending */
+    } else if (has_unnoticed_eof(c)) {
+        c->closing = true;
         o->closing(o->ctx);
     }
 }
@@ -657,7 +674,7 @@ struct http_connections *http_connections_new(struct loop *loop,
     set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);
-    event_priority_set(set->attach_event, 0);
+    event_priority_set(set->attach_event, 0); /* It must run before the first read. */
     return set;
 }
 

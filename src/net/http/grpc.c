@@ -138,6 +138,8 @@ static void reopen_window(struct grpc_stream *st)
     st->unconsumed_bytes = 0;
 }
 
+/* Gives a waiting stream its share of LARGE_BYTES_MAX. While no stream has a share, any size is
+ * granted, so that a message that exceeds the whole budget can still arrive. */
 static void try_grant_large(struct grpc_stream *st)
 {
     struct grpc_session *s = st->session;
@@ -236,12 +238,13 @@ bool grpc_stream_set_long_lived(struct grpc_stream *st)
 {
     struct grpc_session *s = st->session;
     ASSERT(!st->is_long_lived);
-    st->is_long_lived = s->long_lived < (st->method->long_lived < METHOD_LONG_LIVED_MIN
-                                             ? GRPC_STREAMS_MAX - SHORT_STREAMS_MIN
-                                             : GRPC_LONG_LIVED_MAX);
-    if (!st->is_long_lived) {
+    const unsigned limit = st->method->long_lived < METHOD_LONG_LIVED_MIN
+                               ? GRPC_STREAMS_MAX - SHORT_STREAMS_MIN
+                               : GRPC_LONG_LIVED_MAX;
+    if (s->long_lived >= limit) {
         return false;
     }
+    st->is_long_lived = true;
     s->long_lived++;
     st->method->long_lived++;
     /* The call may be waiting for the effect of a later one, which must be able to start. */
@@ -415,14 +418,19 @@ static void start_call(struct grpc_stream *st, struct bytes in)
     fifo_remove(&st->in, GRPC_PREFIX_BYTES + message.size);
 }
 
-/* Delivers the messages up to the first one that is incomplete or invalid. One at a time, they
- * would each cost a round trip to the thread that handles the call. */
+/* Returns true if the input starts with a complete, uncompressed message of an allowed size. */
+static bool starts_with_message(const struct grpc_stream *st, struct bytes in)
+{
+    return in.size > 0 && in.data[0] == 0 && in.size >= GRPC_PREFIX_BYTES + grpc_message_size(in) &&
+           grpc_message_size(in) <= st->limit.bytes_max;
+}
+
+/* Delivers all leading messages that are complete and valid. Delivered separately, each would cost
+ * a round trip to the thread that handles the call. */
 static void deliver_messages(struct grpc_stream *st, struct bytes in)
 {
     struct bytes rest = in;
-    while (rest.size > 0 && rest.data[0] == 0 &&
-           rest.size >= GRPC_PREFIX_BYTES + grpc_message_size(rest) &&
-           grpc_message_size(rest) <= st->limit.bytes_max) {
+    while (starts_with_message(st, rest)) {
         grpc_message_take(&rest);
     }
     const struct bytes messages = bytes_of(in.data, in.size - rest.size);
@@ -534,13 +542,18 @@ const char *grpc_stream_path(const struct grpc_stream *st)
     return st->path;
 }
 
-static void end_headers(struct grpc_stream *st)
+static bool is_grpc_request(const struct grpc_stream *st)
 {
     static const char grpc_type[] = "application/grpc";
-    const struct grpc_session *s = st->session;
     const char *type = grpc_stream_header(st, "content-type");
-    if (!st->is_post || st->path == NULL || st->path[0] != '/' || type == NULL ||
-        strncmp(type, grpc_type, sizeof grpc_type - 1) != 0) {
+    return st->is_post && st->path != NULL && st->path[0] == '/' && type != NULL &&
+           strncmp(type, grpc_type, sizeof grpc_type - 1) == 0;
+}
+
+static void end_headers(struct grpc_stream *st)
+{
+    const struct grpc_session *s = st->session;
+    if (!is_grpc_request(st)) {
         end_call(st);
         set_status(st, GRPC_INTERNAL, "this node serves only gRPC over HTTP/2; use HTTP/1.1");
         submit_response(st, "415");
@@ -781,24 +794,34 @@ const char *grpc_session_receive(struct grpc_session *s, struct bytes in)
     return s->failure;
 }
 
-bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out)
+static void start_queued_calls(struct grpc_session *s)
 {
-    const uint8_t *data;
-    ssize_t size = 0;
-    if (s->failure != NULL) {
-        return false;
-    }
     const struct method *m;
     TAILQ_FOREACH (m, &s->methods, link) {
         while (!TAILQ_EMPTY(&m->queue) && can_start_call(TAILQ_FIRST(&m->queue))) {
             process_input(TAILQ_FIRST(&m->queue));
         }
     }
-    while (out->size < size_max && (size = nghttp2_session_mem_send(s->http2, &data)) > 0) {
+}
+
+bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out)
+{
+    if (s->failure != NULL) {
+        return false;
+    }
+    start_queued_calls(s);
+    while (out->size < size_max) {
+        const uint8_t *data;
+        ssize_t size = nghttp2_session_mem_send(s->http2, &data);
+        if (size < 0) {
+            return false;
+        }
+        if (size == 0) {
+            break;
+        }
         buffer_add(out, data, (size_t)size);
     }
-    return size >= 0 &&
-           (nghttp2_session_want_read(s->http2) || nghttp2_session_want_write(s->http2));
+    return nghttp2_session_want_read(s->http2) || nghttp2_session_want_write(s->http2);
 }
 
 struct grpc_usage grpc_session_usage(const struct grpc_session *s)

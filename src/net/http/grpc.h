@@ -76,7 +76,7 @@ void grpc_session_free(struct grpc_session *s);
 /* Processes input. Returns NULL, or the reason why the connection must be closed. */
 const char *grpc_session_receive(struct grpc_session *s, struct bytes in);
 /* Starts queued calls. Then appends frames until out has at least size_max bytes or nothing more
- * can be sent. Returns false if the session has ended. */
+ * can be sent. Returns false if the session has terminated. */
 bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out);
 struct grpc_usage grpc_session_usage(const struct grpc_session *s);
 

@@ -86,7 +86,7 @@ static void write_frames(struct grpc_socket *s, struct bytes frames)
     }
 }
 
-/* Returns false if the session has ended and all of its output is written. */
+/* Returns false if the session has terminated and all of its output is written. */
 static bool process_output(struct grpc_socket *s)
 {
     struct buffer frames = {0};

@@ -27,7 +27,7 @@ void http_pools_init(struct http_pools *all, struct loop *loop);
 void http_pools_close(struct http_pools *all);
 
 /* Makes a transfer use the connections of a pool, and returns that pool. If the request must not be
- * repeated, or all pools are busy, gives the transfer a connection of its own and returns NULL. */
+ * repeated, or all pools are busy, gives the transfer a dedicated connection and returns NULL. */
 struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec *spec, CURL *easy);
 /* Ends the use of a pool, after the transfer's handle has been freed. Accepts NULL. */
 void http_pool_leave(struct http_pool *pool);

@@ -51,9 +51,13 @@ static bool entry_matches(const char *entry, const struct url *url)
     }
     struct in_addr ipv4;
     bool is_numeric = strchr(url->host, ':') != NULL || inet_pton(AF_INET, url->host, &ipv4) == 1;
-    return strcmp(a.host, "*") == 0 ||
-           (is_numeric ? is_in_network(url->host, a.host)
-                       : is_in_domain(url->host, a.host + (a.host[0] == '.')));
+    if (strcmp(a.host, "*") == 0) {
+        return true;
+    }
+    if (is_numeric) {
+        return is_in_network(url->host, a.host);
+    }
+    return is_in_domain(url->host, a.host[0] == '.' ? a.host + 1 : a.host);
 }
 
 static bool is_excluded(const char *no_proxy, const struct url *url)
@@ -67,10 +71,16 @@ static bool is_excluded(const char *no_proxy, const struct url *url)
     return found;
 }
 
+/* Returns value, or else the first of the two variables that is set, or NULL. upper may be NULL. */
 static const char *value_or_env(const char *value, const char *lower, const char *upper)
 {
-    value = value != NULL ? value : getenv(lower);
-    return value != NULL || upper == NULL ? value : getenv(upper);
+    if (value == NULL) {
+        value = getenv(lower);
+    }
+    if (value == NULL && upper != NULL) {
+        value = getenv(upper);
+    }
+    return value;
 }
 
 const char *http_proxy_select(const struct http_proxy_settings *settings, const struct url *url)

@@ -31,11 +31,22 @@ static bool is_one_of(const char *name, const char *const *known)
     return *known != NULL;
 }
 
+static bool is_repetition(const struct evkeyvalq *pairs, const struct evkeyval *pair)
+{
+    for (const struct evkeyval *earlier = TAILQ_FIRST(pairs); earlier != pair;
+         earlier = TAILQ_NEXT(earlier, next)) {
+        if (strcmp(earlier->key, pair->key) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 bool http_query_find_invalid(const struct http_request *request, const char *const *known,
                              char *name, size_t capacity)
 {
     struct evkeyvalq pairs = {0};
-    const struct evkeyval *pair, *other;
+    const struct evkeyval *pair;
     if (*request->query == 0) {
         return false;
     }
@@ -45,12 +56,8 @@ bool http_query_find_invalid(const struct http_request *request, const char *con
     }
     bool invalid = false;
     TAILQ_FOREACH (pair, &pairs, next) {
-        invalid = invalid || !is_one_of(pair->key, known);
-        for (other = TAILQ_FIRST(&pairs); other != pair && !invalid;
-             other = TAILQ_NEXT(other, next)) {
-            invalid = strcmp(other->key, pair->key) == 0;
-        }
-        if (invalid) {
+        if (!is_one_of(pair->key, known) || is_repetition(&pairs, pair)) {
+            invalid = true;
             snprintf(name, capacity, "%s", pair->key);
             break;
         }

@@ -45,7 +45,7 @@ struct http_call {
     struct grpc_call grpc;
     bool streaming;
     bool is_untimed; /* streaming or deferred; counts toward streaming_count */
-    bool aborted;    /* aborted; freed with the connection */
+    bool aborted;    /* by http_abort(); freed with the connection */
     void (*on_disconnect)(void *ctx, struct http_call *call);
     void (*on_sent)(void *ctx);
     void *ctx;
@@ -105,7 +105,7 @@ const char *http_method_name(enum http_method method)
     return names[method];
 }
 
-static struct bufferevent *request_stream(struct evhttp_request *request)
+static struct bufferevent *request_connection(struct evhttp_request *request)
 {
     return evhttp_connection_get_bufferevent(evhttp_request_get_connection(request));
 }
@@ -114,7 +114,7 @@ static struct bufferevent *request_stream(struct evhttp_request *request)
 static struct bufferevent *connection_of(const struct http_call *call)
 {
     if (call->request != NULL) {
-        return request_stream(call->request);
+        return request_connection(call->request);
     }
     return call->grpc.stream != NULL ? call->grpc.connection : NULL;
 }
@@ -122,7 +122,9 @@ static struct bufferevent *connection_of(const struct http_call *call)
 static void unlink_call(struct http_call *call)
 {
     LIST_REMOVE(call, entry);
-    call->server->streaming_count[call->is_grpc] -= call->is_untimed;
+    if (call->is_untimed) {
+        call->server->streaming_count[call->is_grpc]--;
+    }
     share_release(&call->grpc.slot);
     call->server = NULL;
 }
@@ -154,10 +156,10 @@ static void on_closing(void *ctx)
     }
 }
 
-static void on_connection_lost(void *ctx, void *gone)
+static void on_connection_lost(void *ctx, void *lost_call)
 {
     struct http_server *s = ctx;
-    struct http_call *call = gone;
+    struct http_call *call = lost_call;
     if (!s->closing) {
         /* On disconnect, evhttp leaves an unanswered request for the application to free, except
          * during evhttp_free(). */
@@ -180,9 +182,10 @@ static void dispatch_request(struct http_server *s, struct evhttp_request *reque
     call->server = s;
     call->request = request;
     LIST_INSERT_HEAD(&s->calls, call, entry);
-    http_connections_begin_call(s->connections, request_stream(request), call);
+    http_connections_begin_call(s->connections, request_connection(request), call);
     struct evbuffer *body = evhttp_request_get_input_buffer(request);
-    size_t size = call->body_bytes = evbuffer_get_length(body);
+    size_t size = evbuffer_get_length(body);
+    call->body_bytes = size;
     struct http_request r = {
         .method = request_method(request),
         .path = path,
@@ -317,7 +320,7 @@ bool http_is_open(const struct http_call *call)
     if (call->request == NULL) {
         return call->grpc.stream != NULL;
     }
-    return recv(bufferevent_getfd(request_stream(call->request)), &next, 1,
+    return recv(bufferevent_getfd(request_connection(call->request)), &next, 1,
                 MSG_PEEK | MSG_DONTWAIT) != 0;
 }
 
@@ -350,9 +353,9 @@ static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id u
 bool http_admit(struct http_call *call, share_id user)
 {
     struct http_server *s = call->server;
-    bool has_slot =
-        call->is_grpc ? admit_grpc(s, &call->grpc, user)
-                      : http_connections_admit(s->connections, request_stream(call->request), user);
+    bool has_slot = call->is_grpc ? admit_grpc(s, &call->grpc, user)
+                                  : http_connections_admit(s->connections,
+                                                           request_connection(call->request), user);
     /* Closing its connection would not free an admitted request, so the limit applies here. */
     return has_slot && (call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
                         !budget_is_spent(http_account(call)));
@@ -369,9 +372,9 @@ share_id http_user(const struct http_call *call)
     if (call->is_grpc) {
         return call->grpc.user;
     }
-    return call->request == NULL
-               ? SHARE_UNAUTHENTICATED
-               : http_connections_user(call->server->connections, request_stream(call->request));
+    return call->request == NULL ? SHARE_UNAUTHENTICATED
+                                 : http_connections_user(call->server->connections,
+                                                         request_connection(call->request));
 }
 
 /* ---- responses ------------------------------------------------------------------------------- */
@@ -381,7 +384,7 @@ static struct evhttp_request *detach_request(struct http_call *call)
 {
     struct evhttp_request *request = call->request;
     if (request != NULL) {
-        http_connections_end_call(call->server->connections, request_stream(request));
+        http_connections_end_call(call->server->connections, request_connection(request));
         if (call->is_untimed && !call->streaming) {
             evhttp_connection_set_timeout(evhttp_request_get_connection(request),
                                           (int)call->server->options.timeout_s);
@@ -426,8 +429,8 @@ void http_reply(struct http_call *call, int status, const char *content_type, st
         call->grpc.status = grpc_status_from_http(status);
     } else if (call->grpc.stream != NULL && body.size > 0) {
         grpc_stream_write(call->grpc.stream, body);
-    } else if (status !=
-               HTTP_NOTMODIFIED) { /* On a 304, these headers would describe the cached body. */
+    } else if (status != HTTP_NOTMODIFIED) {
+        /* On a 304, these headers would describe the cached body. */
         http_set_header(call, "Content-Type", content_type);
         set_length(call, body.size); /* HEAD reports the length that GET would return. */
     }
@@ -474,7 +477,7 @@ void http_abort(struct http_call *call)
     }
     call->aborted = true;
     /* evhttp then frees the connection. */
-    shutdown(bufferevent_getfd(request_stream(call->request)), SHUT_RDWR);
+    shutdown(bufferevent_getfd(request_connection(call->request)), SHUT_RDWR);
 }
 
 /* ---- streams ---- */
@@ -492,14 +495,23 @@ bool http_can_stream(const struct http_call *call)
     return s->streaming_count[call->is_grpc] < capacity / 4 * 3;
 }
 
+/* A gRPC call also counts against its user's share. */
+static bool acquire_stream_slot(struct http_call *call)
+{
+    if (!http_can_stream(call)) {
+        return false;
+    }
+    return !call->is_grpc ||
+           share_acquire(&call->server->grpc_streams, call->grpc.user, 1, &call->grpc.slot);
+}
+
 bool http_admit_stream(struct http_call *call, bool is_long_lived)
 {
     struct grpc_call *grpc = &call->grpc;
     if (call->is_grpc && !is_long_lived) {
         return true;
     }
-    if (!http_can_stream(call) || (call->is_grpc && !share_acquire(&call->server->grpc_streams,
-                                                                   grpc->user, 1, &grpc->slot))) {
+    if (!acquire_stream_slot(call)) {
         http_fail(call, 503, ERR_BUSY,
                   "cannot open the stream: this node has too many streaming responses; use another "
                   "node, or raise limits.http_clients");
@@ -527,7 +539,7 @@ static void make_untimed(struct http_call *call)
     }
     call->server->streaming_count[call->is_grpc]++;
     if (call->request != NULL) {
-        struct bufferevent *stream = request_stream(call->request);
+        struct bufferevent *stream = request_connection(call->request);
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
         socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
         struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
@@ -542,7 +554,7 @@ void http_defer(struct http_call *call)
     if (call->request == NULL) {
         return;
     }
-    evhttp_private_watch_eof(request_stream(call->request));
+    evhttp_private_watch_eof(request_connection(call->request));
 }
 
 void http_stream(struct http_call *call, int status, const char *content_type,

@@ -120,7 +120,7 @@ void *http_context(const struct http_call *call);
 /* Charges the request to a user. Call it at most once, from on_request. Returns false if the user
  * has too many connections or no memory for the body; the caller must then reject the request. */
 bool http_admit(struct http_call *call, share_id user);
-/* Returns the user to whom the connection is charged. */
+/* Returns the user that the connection is charged to. */
 share_id http_user(const struct http_call *call);
 /* Returns that user's account, or NULL if the server is closed. */
 struct budget_account *http_account(const struct http_call *call);

@@ -6,6 +6,7 @@
 #include <event2/buffer.h>
 #include <event2/event.h>
 
+#include "base/min.h"
 #include "net/http/connections_internal.h"
 
 void http_user_set(struct connection *c, share_id user)
@@ -64,7 +65,7 @@ static void refuse_for_now(struct connection *c, const char *message)
     bufferevent_event_cb on_event;
     void *ctx;
     c->is_refused = true;
-    /* evhttp would take the end of this write for the end of its own response. */
+    /* evhttp would mistake the end of this write for the end of a response that it has sent. */
     bufferevent_getcb(c->bev, &on_read, NULL, &on_event, &ctx);
     bufferevent_setcb(c->bev, on_read, NULL, on_event, ctx);
     evbuffer_add_printf(bufferevent_get_output(c->bev),
@@ -76,7 +77,7 @@ static void refuse_for_now(struct connection *c, const char *message)
 }
 
 /* evhttp would reject a large body with 413. Clients do not retry after that status, so it is
- * reserved for those that a retry would not help. */
+ * reserved for requests that a retry would not help. */
 void http_user_authenticate_early(struct connection *c)
 {
     const struct authenticator *a = c->set->options.authenticator;
@@ -136,7 +137,7 @@ bool http_user_has_missed_deadline(struct connection *c, uint64_t now)
         recv(bufferevent_getfd(c->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
         c->progress_us = now;
     }
-    uint64_t active_us = c->progress_us > c->since_us ? c->progress_us : c->since_us;
+    uint64_t active_us = max_u64(c->progress_us, c->since_us);
     return now - active_us > AUTHENTICATION_TIMEOUT_US;
 }
 
@@ -145,7 +146,8 @@ struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc
     struct connection *c = ctx;
     const struct http_connections_options *o = &c->set->options;
     const char *token = grpc_stream_header(stream, "authorization");
-    bool has_credentials = token != NULL || c->has_certificate, lacks_slot = false;
+    bool has_credentials = token != NULL || c->has_certificate;
+    bool lacks_slot = false;
     audit_credentials(c, token);
     if (c->user == SHARE_UNAUTHENTICATED && has_credentials) {
         buffer_clear(&c->authorization);
