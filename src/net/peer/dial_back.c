@@ -27,8 +27,11 @@ bool dial_back_is_required(const struct link_in *i)
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg)
 {
     struct link_out *o = links_find(i->links, i->peer.node_id);
-    if ((verdict != ERR_OK && verdict != ERR_CORRUPT) || o == NULL || o->state != LINK_UP ||
-        o->redial_us != 0 || !dial_back_is_required(i)) {
+    if (verdict != ERR_OK && verdict != ERR_CORRUPT) {
+        return verdict;
+    }
+    const bool is_member_running = o != NULL && o->state == LINK_UP && o->redial_us == 0;
+    if (!is_member_running || !dial_back_is_required(i)) {
         return verdict;
     }
     struct dial_back *d = &o->dial_back;

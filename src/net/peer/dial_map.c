@@ -17,20 +17,27 @@ static enum err add(struct dial_map *m, const char *text, size_t size, struct er
     memcpy(m->at[m->count].address, equals + 1, address_size);
     struct address parsed;
     enum err e = address_parse(m->at[m->count].address, 0, &parsed, errmsg);
-    m->count += e == ERR_OK;
+    if (e == ERR_OK) {
+        m->count++;
+    }
     return e;
 }
 
 enum err dial_map_parse(const char *text, struct dial_map *out, struct errmsg *errmsg)
 {
     *out = (struct dial_map){0};
-    enum err e = ERR_OK;
-    while (e == ERR_OK && *text != 0) {
+    while (*text != 0) {
         size_t size = strcspn(text, ",");
-        e = add(out, text, size, errmsg);
-        text += size + (text[size] == ',');
+        enum err e = add(out, text, size, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        text += size;
+        if (*text == ',') {
+            text++;
+        }
     }
-    return e;
+    return ERR_OK;
 }
 
 const char *dial_map_address(const struct dial_map *m, const char *name, const char *address)

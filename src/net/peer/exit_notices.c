@@ -10,6 +10,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "net/address.h"
 #include "net/peer/frames.h"
 #include "net/socket.h"
@@ -30,7 +31,7 @@ struct recipient {
     char address[ADDRESS_TEXT_MAX];
     struct address_list to; /* Empty until the host name has been resolved. */
     int lookup_fd;          /* -1 if no lookup is in progress */
-    uint64_t lookup_us;
+    uint64_t lookup_us;     /* start of the next lookup; UINT64_MAX for a numeric address */
     uint32_t unsent; /* number of undelivered notices, which are always the most recent ones */
     int fd;          /* connection in progress, or -1 */
     uint64_t due_us; /* next retry or connect timeout; 0 after a delivery */
@@ -49,13 +50,13 @@ struct exit_notices {
 struct exit_notices *exit_notices_new(const struct exit_notices_options *options,
                                       const struct log *log)
 {
-    struct exit_notices *d = NEW(struct exit_notices);
-    d->options = *options;
-    if (d->options.lookup == NULL) {
-        d->options.lookup = address_resolve;
+    struct exit_notices *all = NEW(struct exit_notices);
+    all->options = *options;
+    if (all->options.lookup == NULL) {
+        all->options.lookup = address_resolve;
     }
-    d->log = log;
-    return d;
+    all->log = log;
+    return all;
 }
 
 static void close_fd(int *fd)
@@ -66,72 +67,72 @@ static void close_fd(int *fd)
     *fd = -1;
 }
 
-static void close_recipient(struct recipient *l)
+static void close_recipient(struct recipient *r)
 {
-    close_fd(&l->fd);
-    close_fd(&l->lookup_fd);
+    close_fd(&r->fd);
+    close_fd(&r->lookup_fd);
 }
 
-void exit_notices_free(struct exit_notices *d)
+void exit_notices_free(struct exit_notices *all)
 {
-    if (d == NULL) {
+    if (all == NULL) {
         return;
     }
-    for (uint32_t i = 0; i < d->count; i++) {
-        close_recipient(&d->recipients[i]);
+    for (uint32_t i = 0; i < all->count; i++) {
+        close_recipient(&all->recipients[i]);
     }
-    free(d);
+    free(all);
 }
 
 /* ---- peers ---------------------------------------------------------------------------------- */
 
-static void init_recipient(const struct exit_notices *d, struct recipient *l,
+static void init_recipient(const struct exit_notices *all, struct recipient *r,
                            const struct transport_peer *peer)
 {
-    *l = (struct recipient){.id = peer->id, .fd = -1, .lookup_fd = -1};
-    snprintf(l->name, sizeof l->name, "%s", peer->name);
-    snprintf(l->address, sizeof l->address, "%s",
-             dial_map_address(d->options.dial, peer->name, peer->address));
+    *r = (struct recipient){.id = peer->id, .fd = -1, .lookup_fd = -1};
+    snprintf(r->name, sizeof r->name, "%s", peer->name);
+    snprintf(r->address, sizeof r->address, "%s",
+             dial_map_address(all->options.dial, peer->name, peer->address));
 }
 
-static bool is_current_peer(const struct exit_notices *d, const struct recipient *l,
+static bool is_current_peer(const struct exit_notices *all, const struct recipient *r,
                             const struct transport_peer *peers, uint32_t peers_count)
 {
     for (uint32_t i = 0; i < peers_count; i++) {
-        const char *address = dial_map_address(d->options.dial, peers[i].name, peers[i].address);
-        if (peers[i].id == l->id && strcmp(address, l->address) == 0) {
+        const char *address = dial_map_address(all->options.dial, peers[i].name, peers[i].address);
+        if (peers[i].id == r->id && strcmp(address, r->address) == 0) {
             return true;
         }
     }
     return false;
 }
 
-static bool is_known(const struct exit_notices *d, uint64_t id)
+static bool is_known(const struct exit_notices *all, uint64_t id)
 {
-    for (uint32_t i = 0; i < d->count; i++) {
-        if (d->recipients[i].id == id) {
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (all->recipients[i].id == id) {
             return true;
         }
     }
     return false;
 }
 
-void exit_notices_set_peers(struct exit_notices *d, const struct transport_peer *peers,
+void exit_notices_set_peers(struct exit_notices *all, const struct transport_peer *peers,
                             uint32_t peers_count)
 {
     ASSERT(peers_count <= RAFT_MEMBERS_MAX);
     uint32_t kept = 0;
-    for (uint32_t i = 0; i < d->count; i++) {
-        if (is_current_peer(d, &d->recipients[i], peers, peers_count)) {
-            d->recipients[kept++] = d->recipients[i];
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (is_current_peer(all, &all->recipients[i], peers, peers_count)) {
+            all->recipients[kept++] = all->recipients[i];
         } else {
-            close_recipient(&d->recipients[i]);
+            close_recipient(&all->recipients[i]);
         }
     }
-    d->count = kept;
+    all->count = kept;
     for (uint32_t i = 0; i < peers_count; i++) {
-        if (!is_known(d, peers[i].id)) {
-            init_recipient(d, &d->recipients[d->count++], &peers[i]);
+        if (!is_known(all, peers[i].id)) {
+            init_recipient(all, &all->recipients[all->count++], &peers[i]);
         }
     }
 }
@@ -140,106 +141,112 @@ void exit_notices_set_peers(struct exit_notices *d, const struct transport_peer 
 
 /* Must not block on DNS: during a partition, the guardian still has to kill a former leader's
  * children on time. */
-static void start_lookup(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+static void start_lookup(struct exit_notices *all, struct recipient *r, uint64_t now_us)
 {
     struct address address;
     struct errmsg errmsg = {0};
-    close_fd(&l->lookup_fd);
-    l->lookup_us = now_us + LOOKUP_INTERVAL_US;
-    if (address_parse(l->address, 0, &address, &errmsg) != ERR_OK) {
-        log_warn(d->log, "guardian cannot resolve peer", log_text("peer", l->name),
-                 log_text("address", l->address), log_text("reason", errmsg.text));
-    } else if (address_resolve_numeric(&address, &l->to.at[0]) == ERR_OK) {
-        l->to.count = 1;
-        l->lookup_us = UINT64_MAX;
+    close_fd(&r->lookup_fd);
+    r->lookup_us = now_us + LOOKUP_INTERVAL_US;
+    if (address_parse(r->address, 0, &address, &errmsg) != ERR_OK) {
+        log_warn(all->log, "guardian cannot resolve peer", log_text("peer", r->name),
+                 log_text("address", r->address), log_text("reason", errmsg.text));
+    } else if (address_resolve_numeric(&address, &r->to.at[0]) == ERR_OK) {
+        r->to.count = 1;
+        r->lookup_us = UINT64_MAX;
     } else {
-        l->lookup_fd = lookup_start(&address, d->options.lookup);
-        l->lookup_us = now_us + LOOKUP_TIMEOUT_US;
+        r->lookup_fd = lookup_start(&address, all->options.lookup);
+        r->lookup_us = now_us + LOOKUP_TIMEOUT_US;
     }
 }
 
 /* Stores the lookup result, keeping the old address on failure. */
-static void finish_lookup(struct recipient *l, uint64_t now_us)
+static void finish_lookup(struct recipient *r, uint64_t now_us)
 {
     struct address_list to;
-    if (lookup_result(l->lookup_fd, &to, NULL) == ERR_OK) {
-        l->to = to;
+    if (lookup_result(r->lookup_fd, &to, NULL) == ERR_OK) {
+        r->to = to;
     }
-    close_fd(&l->lookup_fd);
-    l->lookup_us = now_us + LOOKUP_INTERVAL_US;
+    close_fd(&r->lookup_fd);
+    r->lookup_us = now_us + LOOKUP_INTERVAL_US;
 }
 
 /* ---- sending --------------------------------------------------------------------------------- */
 
 /* Writes one notice and closes the socket. The kernel completes delivery; there is no reply. */
-static void send_notice(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+static void send_notice(struct exit_notices *all, struct recipient *r, uint64_t now_us)
 {
-    const uint8_t *notice = d->notices[(d->notices_count - l->unsent) % NOTICES_MAX];
-    ssize_t written = send(l->fd, notice, NOTICE_BYTES, MSG_NOSIGNAL);
+    const uint8_t *notice = all->notices[(all->notices_count - r->unsent) % NOTICES_MAX];
+    ssize_t written = send(r->fd, notice, NOTICE_BYTES, MSG_NOSIGNAL);
     if (written < 0 && (errno == EAGAIN || errno == ENOTCONN || errno == EINTR)) {
         return; /* still connecting */
     }
-    close_fd(&l->fd);
-    l->due_us = now_us + RETRY_US;
+    close_fd(&r->fd);
+    r->due_us = now_us + RETRY_US;
     if (written == NOTICE_BYTES) {
-        l->unsent--;
-        l->to.tried = 0;
-        l->due_us = 0;
+        r->unsent--;
+        r->to.tried = 0;
+        r->due_us = 0;
     }
 }
 
-static void dial(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+static void dial(struct exit_notices *all, struct recipient *r, uint64_t now_us)
 {
-    close_fd(&l->fd);
-    l->due_us = now_us + RETRY_US;
-    if (address_list_remaining(&l->to) == 0) {
-        l->to.tried = 0;
+    close_fd(&r->fd);
+    r->due_us = now_us + RETRY_US;
+    if (address_list_remaining(&r->to) == 0) {
+        r->to.tried = 0;
     }
-    l->fd = socket_connect_next(&l->to);
-    if (l->fd >= 0) {
-        l->due_us = now_us + CONNECT_TIMEOUT_US;
-        send_notice(d, l, now_us); /* A local connection may already be established. */
+    r->fd = socket_connect_next(&r->to);
+    if (r->fd >= 0) {
+        r->due_us = now_us + CONNECT_TIMEOUT_US;
+        send_notice(all, r, now_us); /* A local connection may already be established. */
     }
 }
 
-static bool needs_notice(const struct exit_notices *d, const struct recipient *l, uint64_t now_us)
+static bool needs_notice(const struct exit_notices *all, const struct recipient *r, uint64_t now_us)
 {
-    return l->unsent > 0 && now_us < d->until_us;
+    return r->unsent > 0 && now_us < all->until_us;
 }
 
-void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
+void exit_notices_send(struct exit_notices *all, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us)
 {
     uint32_t size = htobe32(EXIT_PROOF_BYTES);
-    uint8_t *notice = d->notices[d->notices_count++ % NOTICES_MAX];
+    uint8_t *notice = all->notices[all->notices_count++ % NOTICES_MAX];
     memcpy(notice, &size, sizeof size);
     exit_proof_encode(proof, notice + FRAME_HEAD_BYTES);
-    d->until_us = now_us + keep_us;
-    for (uint32_t i = 0; i < d->count; i++) {
-        struct recipient *l = &d->recipients[i];
-        l->unsent += l->unsent < NOTICES_MAX;
-        if (l->fd < 0) {
-            l->to.tried = 0;
-            dial(d, l, now_us);
+    all->until_us = now_us + keep_us;
+    for (uint32_t i = 0; i < all->count; i++) {
+        struct recipient *r = &all->recipients[i];
+        if (r->unsent < NOTICES_MAX) {
+            r->unsent++;
+        }
+        if (r->fd < 0) {
+            r->to.tried = 0;
+            dial(all, r, now_us);
         }
     }
 }
 
-uint32_t exit_notices_pending(const struct exit_notices *d)
+uint32_t exit_notices_pending(const struct exit_notices *all)
 {
     uint32_t left = 0;
-    for (uint32_t i = 0; i < d->count; i++) {
-        left += d->recipients[i].unsent > 0;
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (all->recipients[i].unsent > 0) {
+            left++;
+        }
     }
     return left;
 }
 
-uint32_t exit_notices_connecting(const struct exit_notices *d)
+uint32_t exit_notices_connecting(const struct exit_notices *all)
 {
     uint32_t count = 0;
-    for (uint32_t i = 0; i < d->count; i++) {
-        const struct recipient *l = &d->recipients[i];
-        count += l->fd >= 0 || (l->unsent > 0 && l->due_us == 0);
+    for (uint32_t i = 0; i < all->count; i++) {
+        const struct recipient *r = &all->recipients[i];
+        if (r->fd >= 0 || (r->unsent > 0 && r->due_us == 0)) {
+            count++;
+        }
     }
     return count;
 }
@@ -247,31 +254,33 @@ uint32_t exit_notices_connecting(const struct exit_notices *d)
 /* ---- the caller's poll loop ----------------------------------------------------------------- */
 
 /* Returns the descriptor of the connection if there is one, otherwise the lookup descriptor. */
-static int poll_fd(const struct recipient *l)
+static int poll_fd(const struct recipient *r)
 {
-    return l->fd >= 0 ? l->fd : l->lookup_fd;
+    return r->fd >= 0 ? r->fd : r->lookup_fd;
 }
 
-uint32_t exit_notices_prepare(struct exit_notices *d, struct pollfd *fds, uint32_t fds_max)
+uint32_t exit_notices_prepare(struct exit_notices *all, struct pollfd *fds, uint32_t fds_max)
 {
     uint32_t count = 0;
-    for (uint32_t i = 0; i < d->count && count < fds_max; i++) {
-        const struct recipient *l = &d->recipients[i];
-        if (poll_fd(l) >= 0) {
+    for (uint32_t i = 0; i < all->count && count < fds_max; i++) {
+        const struct recipient *r = &all->recipients[i];
+        if (poll_fd(r) >= 0) {
             fds[count++] =
-                (struct pollfd){.fd = poll_fd(l), .events = l->fd >= 0 ? POLLOUT : POLLIN};
+                (struct pollfd){.fd = poll_fd(r), .events = r->fd >= 0 ? POLLOUT : POLLIN};
         }
     }
     return count;
 }
 
-uint64_t exit_notices_deadline_us(const struct exit_notices *d)
+uint64_t exit_notices_deadline_us(const struct exit_notices *all)
 {
     uint64_t due_us = UINT64_MAX;
-    for (uint32_t i = 0; i < d->count; i++) {
-        const struct recipient *l = &d->recipients[i];
-        due_us = l->lookup_us < due_us ? l->lookup_us : due_us;
-        due_us = l->unsent > 0 && l->due_us < due_us ? l->due_us : due_us;
+    for (uint32_t i = 0; i < all->count; i++) {
+        const struct recipient *r = &all->recipients[i];
+        due_us = min_u64(due_us, r->lookup_us);
+        if (r->unsent > 0) {
+            due_us = min_u64(due_us, r->due_us);
+        }
     }
     return due_us;
 }
@@ -286,30 +295,31 @@ static bool is_fd_ready(int fd, const struct pollfd *fds, uint32_t fds_count)
     return false;
 }
 
-static void step_recipient(struct exit_notices *d, struct recipient *l, bool ready, uint64_t now_us)
+static void step_recipient(struct exit_notices *all, struct recipient *r, bool ready,
+                           uint64_t now_us)
 {
-    if (ready && l->fd >= 0) {
-        send_notice(d, l, now_us);
+    if (ready && r->fd >= 0) {
+        send_notice(all, r, now_us);
     } else if (ready) {
-        finish_lookup(l, now_us);
+        finish_lookup(r, now_us);
     }
-    if (now_us >= l->lookup_us) {
-        start_lookup(d, l, now_us);
+    if (now_us >= r->lookup_us) {
+        start_lookup(all, r, now_us);
     }
-    if (needs_notice(d, l, now_us) && now_us >= l->due_us) {
-        dial(d, l, now_us);
-    } else if (l->unsent > 0 && now_us >= d->until_us) {
-        l->unsent = 0; /* The peer's election timeout has expired by now. */
-        close_fd(&l->fd);
+    if (needs_notice(all, r, now_us) && now_us >= r->due_us) {
+        dial(all, r, now_us);
+    } else if (r->unsent > 0 && now_us >= all->until_us) {
+        r->unsent = 0; /* The peer's election timeout has expired by now. */
+        close_fd(&r->fd);
     }
 }
 
-void exit_notices_step(struct exit_notices *d, const struct pollfd *fds, uint32_t fds_count,
+void exit_notices_step(struct exit_notices *all, const struct pollfd *fds, uint32_t fds_count,
                        uint64_t now_us)
 {
-    for (uint32_t i = 0; i < d->count; i++) {
-        struct recipient *l = &d->recipients[i];
-        bool ready = poll_fd(l) >= 0 && is_fd_ready(poll_fd(l), fds, fds_count);
-        step_recipient(d, l, ready, now_us);
+    for (uint32_t i = 0; i < all->count; i++) {
+        struct recipient *r = &all->recipients[i];
+        bool ready = poll_fd(r) >= 0 && is_fd_ready(poll_fd(r), fds, fds_count);
+        step_recipient(all, r, ready, now_us);
     }
 }

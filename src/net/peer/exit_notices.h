@@ -27,27 +27,27 @@ struct exit_notices_options {
 struct exit_notices *exit_notices_new(const struct exit_notices_options *options,
                                       const struct log *log);
 /* Accepts NULL. */
-void exit_notices_free(struct exit_notices *d);
+void exit_notices_free(struct exit_notices *all);
 
 /* Replaces the peer set (at most RAFT_MEMBERS_MAX). Host names are resolved in advance by child
  * processes (lookup.h), which the caller reaps. */
-void exit_notices_set_peers(struct exit_notices *d, const struct transport_peer *peers,
+void exit_notices_set_peers(struct exit_notices *all, const struct transport_peer *peers,
                             uint32_t peers_count);
 
 /* Fills in at most RAFT_MEMBERS_MAX descriptors to poll. Returns the count. */
-uint32_t exit_notices_prepare(struct exit_notices *d, struct pollfd *fds, uint32_t fds_max);
+uint32_t exit_notices_prepare(struct exit_notices *all, struct pollfd *fds, uint32_t fds_max);
 /* Returns the next time to call exit_notices_step(), or UINT64_MAX. */
-uint64_t exit_notices_deadline_us(const struct exit_notices *d);
-void exit_notices_step(struct exit_notices *d, const struct pollfd *fds, uint32_t fds_count,
+uint64_t exit_notices_deadline_us(const struct exit_notices *all);
+void exit_notices_step(struct exit_notices *all, const struct pollfd *fds, uint32_t fds_count,
                        uint64_t now_us);
 
 /* Sends the proof to all peers, after any earlier proofs. Unreachable peers are retried for keep_us in case they are
  * restarting. */
-void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
+void exit_notices_send(struct exit_notices *all, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us);
 /* These functions return the number of peers not yet notified and the number of connections in
  * progress, respectively. */
-uint32_t exit_notices_pending(const struct exit_notices *d);
-uint32_t exit_notices_connecting(const struct exit_notices *d);
+uint32_t exit_notices_pending(const struct exit_notices *all);
+uint32_t exit_notices_connecting(const struct exit_notices *all);
 
 #endif

@@ -14,7 +14,9 @@ void foreign_hosts_record(struct foreign_hosts *table, const char *host, uint64_
     for (unsigned i = 0; i < FOREIGN_HOSTS_MAX; i++) {
         struct foreign_host *entry = &table->at[i];
         if (!is_active(entry, now_us)) {
-            unused = unused != NULL ? unused : entry;
+            if (unused == NULL) {
+                unused = entry;
+            }
         } else if (strcmp(entry->host, host) == 0) {
             entry->last_us = now_us;
             return;

@@ -132,11 +132,15 @@ static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scra
     return stream_read(s, parts, 2);
 }
 
+static int reads_per_event(const struct frame_reader *r)
+{
+    return r->fragmented.blob != NULL ? FRAGMENT_READS_PER_EVENT : READS_PER_EVENT;
+}
+
 enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
                               size_t frame_bytes_max, frame_callback *on_frame, void *ctx)
 {
-    for (int i = 0; i < (r->fragmented.blob != NULL ? FRAGMENT_READS_PER_EVENT : READS_PER_EVENT);
-         i++) {
+    for (int i = 0; i < reads_per_event(r); i++) {
         size_t direct;
         ssize_t got = read_into(r, s, scratch, &direct);
         if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
@@ -146,7 +150,7 @@ enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t 
             return ERR_UNREACHABLE;
         }
         size_t size = (size_t)got;
-        size_t placed = size < direct ? size : direct;
+        size_t placed = min_u64(size, direct);
         count_payload(r, placed);
         enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, on_frame, ctx);
         if (e != ERR_OK || size < direct + FRAME_SCRATCH_BYTES) {
@@ -227,12 +231,15 @@ uint32_t frame_queue_count_frames(const struct frame_queue *q)
     uint32_t frames = 0;
     for (uint32_t i = 0; i < q->count; i++) {
         const struct frame_queued *item = queued_at(q, i);
-        frames += (decode_length(item->head) & ~FRAGMENT_FLAG) == item->frame.size;
+        /* The prefix equals the payload size only in a whole frame or in a last fragment. */
+        if ((decode_length(item->head) & ~FRAGMENT_FLAG) == item->frame.size) {
+            frames++;
+        }
     }
     return frames;
 }
 
-/* Adds an iovec for base, omitting the *skip bytes already sent. */
+/* Adds an iovec for base, omitting the *skip bytes already sent. Returns 1 if added, else 0. */
 static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t *skip)
 {
     if (size <= *skip) {

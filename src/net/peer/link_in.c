@@ -111,10 +111,10 @@ static void write_queue(struct link_in *i)
     }
 }
 
-static void send_reply(struct link_in *i, const struct handshake_reply *a)
+static void send_reply(struct link_in *i, const struct handshake_reply *reply)
 {
     struct buffer encoded = {0};
-    handshake_reply_encode(a, &encoded);
+    handshake_reply_encode(reply, &encoded);
     struct slice frame = slice_copy(buffer_bytes(&encoded));
     buffer_close(&encoded);
     frame_queue_push(&i->queue, frame);
@@ -128,18 +128,18 @@ static void send_handshake_reply(struct link_in *i, enum err verdict, const stru
 {
     ASSERT(is_authenticated(i));
     const struct handshake *self = &i->links->options.self;
-    struct handshake_reply a = {.verdict = verdict};
+    struct handshake_reply reply = {.verdict = verdict};
     const char *message = errmsg->text;
     if (verdict == ERR_OK || verdict == ERR_NO_CLUSTER) {
-        a.self = *links_self(i->links);
+        reply.self = *links_self(i->links);
     } else if (i->peer.cluster_id == self->cluster_id) {
-        a.self.node_id = self->node_id; /* Peers act only on rejections from a member. */
+        reply.self.node_id = self->node_id; /* Peers act only on rejections from a member. */
     } else if (verdict == ERR_WRONG_CLUSTER) {
         message = "peer is in another cluster: if it was recreated by restore or recover, empty "
                   "this data directory and rejoin (moonkeeper invite)";
     }
-    memcpy(a.message, message, strnlen(message, HANDSHAKE_MESSAGE_MAX));
-    send_reply(i, &a);
+    memcpy(reply.message, message, strnlen(message, HANDSHAKE_MESSAGE_MAX));
+    send_reply(i, &reply);
 }
 
 /* Closes older connections from the same peer. They are stale, because a peer keeps only one
@@ -257,14 +257,14 @@ static void audit_denial(struct link_in *i, enum err verdict, const char *reason
 /* Rejects an unauthenticated peer with a fixed message that discloses nothing about this node. */
 static void deny(struct link_in *i, enum err verdict, const char *reason)
 {
-    struct handshake_reply a = {.verdict = verdict};
-    memcpy(a.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
+    struct handshake_reply reply = {.verdict = verdict};
+    memcpy(reply.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
     if (i->stream.tls != NULL) {
         audit_denial(i, verdict, reason);
     } else { /* The peer has presented no credential. */
         log_warning(i, "cannot authenticate peer", verdict, reason);
     }
-    send_reply(i, &a);
+    send_reply(i, &reply);
     link_in_close(i);
 }
 
@@ -298,19 +298,19 @@ static void authenticate(struct link_in *i, struct bytes frame)
     }
 }
 
-/* An older peer can decode only replies of its own version. */
+/* An older peer can decode only replies in the older format. */
 static void reject_version(struct link_in *i, uint64_t version, const char *reason)
 {
-    struct handshake_reply a = {.verdict = ERR_VERSION,
-                                .older_version = version < HANDSHAKE_VERSION ? version : 0};
-    memcpy(a.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
+    struct handshake_reply reply = {.verdict = ERR_VERSION,
+                                    .older_version = version < HANDSHAKE_VERSION ? version : 0};
+    memcpy(reply.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
     log_warning(i, "handshake rejected", ERR_VERSION, reason);
-    send_reply(i, &a);
+    send_reply(i, &reply);
     link_in_close(i);
 }
 
 /* Handles the only frame that an unauthenticated peer can send. */
-static void take_first_frame(struct link_in *i, struct bytes frame)
+static void handle_first_frame(struct link_in *i, struct bytes frame)
 {
     struct exit_proof proof;
     struct errmsg errmsg;
@@ -359,7 +359,7 @@ static bool on_frame(void *ctx, struct slice frame)
     switch (i->state) {
     case LINK_IN_ACCEPTED:
     case LINK_IN_AUTHENTICATING:
-        take_first_frame(i, slice_bytes(frame));
+        handle_first_frame(i, slice_bytes(frame));
         break;
     case LINK_IN_HANDSHAKE:
         handle_hello(i, slice_bytes(frame));
@@ -398,24 +398,41 @@ static bool detect_tls(struct link_in *i)
     return true;
 }
 
+static size_t frame_limit(const struct link_in *i)
+{
+    switch (i->state) {
+    case LINK_IN_UP:
+        return i->links->options.frame_bytes_max;
+    case LINK_IN_JOINING:
+        return HANDSHAKE_BOOTSTRAP_BYTES_MAX;
+    default:
+        return HANDSHAKE_BYTES_MAX;
+    }
+}
+
+/* Before the link is up, an oversized frame is probably the start of another protocol. */
+static void report_oversized_frame(struct link_in *i)
+{
+    static const char message[] = "connection closed: oversized frame";
+    const char *reason = err_message(ERR_TOO_LARGE);
+    if (i->state == LINK_IN_UP) {
+        log_warning(i, message, ERR_TOO_LARGE, reason);
+        return;
+    }
+    struct bytes head = bytes_of(i->reader.head, sizeof i->reader.head);
+    log_warning(i, message, ERR_TOO_LARGE, wrong_port_guess(head, reason));
+    wrong_port_reply(&i->stream, head,
+                     "this is the peer port of a moonkeeper node; RPC and HTTP clients use "
+                     "separate ports");
+}
+
 static void receive_frames(struct link_in *i)
 {
     i->received_us = links_now_us(i->links);
-    size_t limit = i->state == LINK_IN_JOINING ? HANDSHAKE_BOOTSTRAP_BYTES_MAX
-                   : i->state == LINK_IN_UP    ? i->links->options.frame_bytes_max
-                                               : HANDSHAKE_BYTES_MAX;
-    enum err e =
-        frame_reader_receive(&i->reader, &i->stream, i->links->scratch, limit, on_frame, i);
+    enum err e = frame_reader_receive(&i->reader, &i->stream, i->links->scratch, frame_limit(i),
+                                      on_frame, i);
     if (e == ERR_TOO_LARGE) {
-        struct bytes head = bytes_of(i->reader.head, sizeof i->reader.head);
-        bool unauthenticated = i->state != LINK_IN_UP; /* probably another protocol */
-        log_warning(i, "connection closed: oversized frame", e,
-                    unauthenticated ? wrong_port_guess(head, err_message(e)) : err_message(e));
-        if (unauthenticated) {
-            wrong_port_reply(&i->stream, head,
-                             "this is the peer port of a moonkeeper node; RPC and HTTP clients use "
-                             "separate ports");
-        }
+        report_oversized_frame(i);
     }
     if (e == ERR_UNREACHABLE && !is_authenticated(i) && i->stream.tls != NULL) {
         log_warning(i, "connection closed: no handshake", e, tls_stream_error(i->stream.tls));

@@ -199,10 +199,13 @@ void link_out_retry_now(struct link_out *o)
 
 /* ---- dialing --------------------------------------------------------------------------------- */
 
-static void log_warning(struct link_out *o, const char *message, enum err e, const char *reason)
+/* Stores the link's latest error, and logs it under a rate limit. */
+static void report_error(struct link_out *o, const char *message, enum err e, const char *reason)
 {
     o->err = err_format(&o->error, e, "%s", reason);
-    o->down_since_us = o->down_since_us != 0 ? o->down_since_us : links_now_us(o->links);
+    if (o->down_since_us == 0) {
+        o->down_since_us = links_now_us(o->links);
+    }
     if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
         log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
                  log_text("err", err_name(e)), log_text("reason", reason));
@@ -226,7 +229,7 @@ static void connect_next(struct link_out *o)
 {
     int fd = socket_connect_next(&o->candidates);
     if (fd < 0) {
-        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
+        report_error(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
         retry_later(o);
         return;
     }
@@ -250,7 +253,7 @@ static void on_resolved(void *ctx, const struct address_list *to, const struct e
     struct link_out *o = ctx;
     o->resolver = NULL;
     if (to == NULL) {
-        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
+        report_error(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
         retry_later(o);
     } else {
         o->candidates = *to;
@@ -266,7 +269,7 @@ static void dial(struct link_out *o)
     if (address_list_remaining(&o->candidates) > 0) {
         connect_next(o);
     } else if (address_parse(o->address, 0, &address, &errmsg) != ERR_OK) {
-        log_warning(o, "cannot dial peer", ERR_INVALID, errmsg.text);
+        report_error(o, "cannot dial peer", ERR_INVALID, errmsg.text);
         retry_later(o);
     } else if (address_resolve_numeric(&address, &to) == ERR_OK) {
         o->candidates = (struct address_list){.at = {to}, .count = 1};
@@ -357,7 +360,7 @@ static void reject(struct link_out *o, enum err e, const char *reason)
 {
     o->stats.rejected = e;
     o->backoff_us = o->links->options.backoff_max_ms * 1000;
-    log_warning(o, "no link to peer: handshake rejected", e, reason);
+    report_error(o, "no link to peer: handshake rejected", e, reason);
     retry_later(o);
 }
 
@@ -408,9 +411,9 @@ static void continue_tls(struct link_out *o)
 
 static void start_handshake(struct link_out *o)
 {
-    int failed = socket_connect_result(o->stream.fd);
-    if (failed != 0) {
-        fail_link(o, strerror(failed));
+    int errnum = socket_connect_result(o->stream.fd);
+    if (errnum != 0) {
+        fail_link(o, strerror(errnum));
         return;
     }
     link_rescue_stop(o);
@@ -495,7 +498,8 @@ static void handle_pong(struct link_out *o)
         return;
     }
     uint64_t now_us = links_now_us(o->links);
-    uint64_t sent_us = window_record_pong(&o->window, now_us), took_us = now_us - sent_us;
+    uint64_t sent_us = window_record_pong(&o->window, now_us);
+    uint64_t took_us = now_us - sent_us;
     link_rescue_stop(o);
     dial_back_ping_replied(o, sent_us);
     uint64_t *smoothed = &o->stats.round_trip_us;
@@ -508,7 +512,7 @@ static void handle_pong(struct link_out *o)
 }
 
 /* Handles the reply of an authenticated peer. Returns false if the connection was closed. */
-static bool take_reply(struct link_out *o, struct bytes frame)
+static bool handle_reply(struct link_out *o, struct bytes frame)
 {
     struct errmsg errmsg = {0};
     struct handshake_reply reply;
@@ -535,12 +539,12 @@ static bool take_reply(struct link_out *o, struct bytes frame)
 }
 
 /* Handles the reply to this node's proof. Returns false if the connection was closed. */
-static bool take_proof(struct link_out *o, struct bytes frame)
+static bool handle_proof(struct link_out *o, struct bytes frame)
 {
     bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
     enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
     if (is_member && proof == LINK_PROOF_ABSENT) {
-        return take_reply(o, frame); /* The member rejected this node. */
+        return handle_reply(o, frame); /* The member rejected this node. */
     }
     if (is_member || (o->peer == 0 && proof == LINK_PROOF_VALID)) {
         finish_authentication(o);
@@ -564,10 +568,10 @@ static bool on_frame(void *ctx, struct slice frame)
         return false;
     }
     if (o->state == LINK_AUTHENTICATING) {
-        return take_proof(o, slice_bytes(frame));
+        return handle_proof(o, slice_bytes(frame));
     }
     if (o->state == LINK_HANDSHAKE) {
-        return take_reply(o, slice_bytes(frame));
+        return handle_reply(o, slice_bytes(frame));
     }
     if (frame.size > 0) {
         fail_link(o, "unexpected frame on outbound link");
@@ -659,7 +663,7 @@ static void on_timer(void *ctx)
     case LINK_TLS:
     case LINK_AUTHENTICATING:
     case LINK_HANDSHAKE:
-        log_warning(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
+        report_error(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
         retry_later(o);
         break;
     case LINK_UP:
