@@ -129,36 +129,37 @@ bool address_is_loopback(const struct address *a)
 
 /* ---- resolving ---- */
 
-static int resolve_path(const struct address *a, struct socket_address *out)
+static void resolve_path(const struct address *a, struct socket_address *out)
 {
     struct sockaddr_un *local = (struct sockaddr_un *)&out->storage;
     *local = (struct sockaddr_un){.sun_family = AF_UNIX};
     memcpy(local->sun_path, a->host, strnlen(a->host, sizeof local->sun_path - 1));
     out->size = sizeof *local;
-    return 0;
 }
 
+/* Returns 0 or an error code of getaddrinfo(3). */
 static int resolve(const struct address *a, int flags, struct address_list *out)
 {
     *out = (struct address_list){0};
     if (is_path(a)) {
-        return resolve_path(a, &out->at[out->count++]);
+        resolve_path(a, &out->at[out->count++]);
+        return 0;
     }
     char port[8];
     snprintf(port, sizeof port, "%u", a->port);
     struct addrinfo hints = {.ai_socktype = SOCK_STREAM, .ai_flags = flags | AI_NUMERICSERV};
     struct addrinfo *found = NULL;
-    int failed = getaddrinfo(a->host, port, &hints, &found);
-    if (failed == 0) {
-        for (struct addrinfo *i = found; i != NULL && out->count < ADDRESS_LIST_MAX;
-             i = i->ai_next) {
-            struct socket_address *address = &out->at[out->count++];
-            address->size = i->ai_addrlen;
-            memcpy(&address->storage, i->ai_addr, i->ai_addrlen);
-        }
-        freeaddrinfo(found);
+    int code = getaddrinfo(a->host, port, &hints, &found);
+    if (code != 0) {
+        return code;
     }
-    return failed;
+    for (struct addrinfo *i = found; i != NULL && out->count < ADDRESS_LIST_MAX; i = i->ai_next) {
+        struct socket_address *address = &out->at[out->count++];
+        address->size = i->ai_addrlen;
+        memcpy(&address->storage, i->ai_addr, i->ai_addrlen);
+    }
+    freeaddrinfo(found);
+    return 0;
 }
 
 enum err address_resolve_numeric(const struct address *a, struct socket_address *out)
@@ -181,10 +182,10 @@ enum err address_resolve(const struct address *a, struct address_list *out, stru
     if (address_resolve_numeric(a, &out->at[0]) == ERR_OK) {
         return ERR_OK;
     }
-    int failed = resolve(a, 0, out);
-    if (failed != 0) {
+    int code = resolve(a, 0, out);
+    if (code != 0) {
         return err_format(errmsg, ERR_UNREACHABLE, "cannot resolve host \"%s\": %s", a->host,
-                          gai_strerror(failed));
+                          gai_strerror(code));
     }
     return ERR_OK;
 }
@@ -203,11 +204,11 @@ const char *socket_address_text(const struct socket_address *a, char out[ADDRESS
 
 /* ---- listening ---- */
 
-static enum err format_bind_error(const struct address *a, int number, struct errmsg *errmsg)
+static enum err format_bind_error(const struct address *a, int errnum, struct errmsg *errmsg)
 {
     char text[ADDRESS_TEXT_MAX];
     address_text(a, text);
-    switch (number) {
+    switch (errnum) {
     case EADDRINUSE:
         return err_format(errmsg, ERR_LOCKED,
                           "cannot listen on %s: the port is in use; stop the process using it (see "
@@ -222,7 +223,7 @@ static enum err format_bind_error(const struct address *a, int number, struct er
             "cannot listen on %s: permission denied; ports below 1024 require CAP_NET_BIND_SERVICE",
             text);
     default:
-        return err_format(errmsg, ERR_IO, "cannot listen on %s: %s", text, strerror(number));
+        return err_format(errmsg, ERR_IO, "cannot listen on %s: %s", text, strerror(errnum));
     }
 }
 

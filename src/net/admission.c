@@ -107,12 +107,17 @@ static void update_charge(struct applicant *p)
 
 void applicant_report(struct applicant *p, size_t buffer_bytes, bool is_served)
 {
-    if (p->source != NULL) {
-        p->source->unserved_count = p->source->unserved_count + p->is_served - is_served;
-        p->is_served = is_served;
-        p->buffer_bytes = buffer_bytes;
-        update_charge(p);
+    if (p->source == NULL) {
+        return;
     }
+    if (is_served && !p->is_served) {
+        p->source->unserved_count--;
+    } else if (!is_served && p->is_served) {
+        p->source->unserved_count++;
+    }
+    p->is_served = is_served;
+    p->buffer_bytes = buffer_bytes;
+    update_charge(p);
 }
 
 void applicant_request_step(struct applicant *p)
@@ -161,7 +166,9 @@ void applicant_leave(struct applicant *p)
     }
     p->tls_bytes = p->buffer_bytes = 0;
     update_charge(p);
-    s->unserved_count -= !p->is_served;
+    if (!p->is_served) {
+        s->unserved_count--;
+    }
     TAILQ_REMOVE(&s->all, p, by_age);
     p->source = NULL;
     if (TAILQ_EMPTY(&s->all)) {
@@ -251,13 +258,14 @@ static struct applicant *take_next(struct admission *a)
 
 static void run_step(struct admission *a)
 {
-    struct applicant *p = a->current = take_next(a);
+    struct applicant *p = take_next(a);
+    a->current = p;
     int64_t tls_bytes = (int64_t)p->tls_bytes;
     p->steps++;
     tls_memory_count(&tls_bytes);
     p->source->queue->callbacks.on_step(p->connection);
     tls_memory_count(NULL);
-    if (a->current != NULL) {
+    if (a->current != NULL) { /* Otherwise the applicant has left, and may have been freed. */
         /* A step can also free what was allocated between steps. */
         p->tls_bytes = max_u64(tls_bytes > 0 ? (size_t)tls_bytes : 0, a->assumed_tls_bytes);
         update_charge(p);

@@ -5,9 +5,9 @@
  * listener, so a flood mostly delays itself.
  *
  *   time    Steps use at most half of the loop's time, in slices between its other work.
- *   memory  An applicant is charged what OpenSSL allocates during its steps (tls/memory.h) and what
- *           its listener reports. Above the capacity, the address that holds the most loses its
- *           oldest connection. */
+ *   memory  An applicant is charged for OpenSSL's allocations during its steps (tls/memory.h) and
+ *           for the buffers that its listener reports. Above the capacity, the address that holds
+ *           the most loses its oldest connection. */
 #ifndef MK_NET_ADMISSION_H
 #define MK_NET_ADMISSION_H
 
@@ -43,7 +43,7 @@ struct admission_callbacks {
     void (*on_evict)(void *connection);
 };
 
-/* Creates the queue of one listener. If shared is NULL, the listener gets a time budget of its own
+/* Creates the queue of one listener. If shared is NULL, the listener gets a separate time budget
  * and no memory limit. */
 struct admission_queue *admission_queue_new(struct loop *loop, struct admission *shared,
                                             const struct admission_callbacks *callbacks);

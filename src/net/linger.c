@@ -45,7 +45,9 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     char dropped[16384];
     struct lingering_socket *s = ctx;
     ssize_t size = recv(fd, dropped, sizeof dropped, 0);
-    s->bytes += size > 0 ? (size_t)size : 0;
+    if (size > 0) {
+        s->bytes += (size_t)size;
+    }
     if (size == 0 || (size < 0 && errno != EAGAIN && errno != EINTR) || s->bytes > BYTES_MAX) {
         close_socket(s);
     }

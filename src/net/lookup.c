@@ -43,11 +43,11 @@ int lookup_start(const struct address *a, lookup_fn *resolve)
     if (child == 0) {
         run_lookup_child(a, resolve, fds[1], parent);
     }
-    int failed = errno;
+    int saved_errno = errno;
     close(fds[1]);
     if (child < 0) {
         close(fds[0]);
-        errno = failed;
+        errno = saved_errno;
         return -1;
     }
     return fds[0];

@@ -114,17 +114,19 @@ static bool search_proc_net(const char *path, bool is_tcp6, const struct endpoin
     unsigned state;
     bool found = false;
     FILE *file = fopen(path, "re");
+    if (file == NULL) {
+        *user = (uid_t)-1;
+        return false;
+    }
     format_endpoint(remote_end, is_tcp6, from);
     format_endpoint(local_end, is_tcp6, to);
-    while (file != NULL && !found && fgets(line, sizeof line, file) != NULL) {
+    while (!found && fgets(line, sizeof line, file) != NULL) {
         found = sscanf(line, "%*s %47s %47s %x %*s %*s %*s %lu %*s %lu", line_from, line_to, &state,
                        &uid, &inode) == 5 &&
                 strcmp(line_from, from) == 0 && strcmp(line_to, to) == 0 &&
                 identifies_client(state, (uint32_t)inode);
     }
-    if (file != NULL) {
-        fclose(file);
-    }
+    fclose(file);
     *user = found ? (uid_t)uid : (uid_t)-1;
     return found;
 }

@@ -105,9 +105,9 @@ static struct resolver *start(struct resolver *r, struct loop *l, const struct a
     loop_on_wake(l, on_wake, r);
 
     pthread_t thread;
-    int failed = thread_start(thread_main, r, &thread);
-    if (failed != 0) {
-        fail_to_start(r, failed);
+    int errnum = thread_start(thread_main, r, &thread);
+    if (errnum != 0) {
+        fail_to_start(r, errnum);
     } else {
         pthread_detach(thread);
     }

@@ -105,7 +105,7 @@ static enum err describe_error(const struct connection *c, const char *operation
     bool is_tls_error = errnum == EPROTO && c->stream.tls != NULL;
     err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&c->address, text),
                is_tls_error ? tls_stream_error(c->stream.tls) : strerror(errnum));
-    if (errnum != EPERM) { /* which comes from a firewall */
+    if (errnum != EPERM) { /* EPERM comes from a firewall, not from the sandbox. */
         systemd_sandbox_add_hint(errmsg);
     }
     return e;
@@ -263,7 +263,7 @@ static void on_connect_result(struct connection *c)
     finish_call(c, ERR_OK, NULL);
 }
 
-/* The caller holds the lock. */
+/* Wakes the waiter, or else keeps the event for the next one. The caller holds the lock. */
 static void mark_ready(struct connection *c, enum socket_direction direction)
 {
     c->is_ready[direction] = c->waiters[direction] == 0;
@@ -339,8 +339,12 @@ static bool may_look_up(const struct connection *c)
     struct connection *other;
     LIST_FOREACH (other, &c->all->lookups, lookup_link) {
         if (is_abandoned(other)) {
-            name_count += strcmp(other->address.host, c->address.host) == 0;
-            app_count += strcmp(other->lookup.label.app, c->lookup.label.app) == 0;
+            if (strcmp(other->address.host, c->address.host) == 0) {
+                name_count++;
+            }
+            if (strcmp(other->lookup.label.app, c->lookup.label.app) == 0) {
+                app_count++;
+            }
         }
     }
     return c->all->lookups_count < LOOKUPS_MAX && name_count < ABANDONED_PER_NAME_MAX &&
@@ -453,7 +457,8 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
     enum err e = spec->port == 0 ? address_from_path(spec->host, &c->address, &errmsg) : ERR_OK;
 
     pthread_mutex_lock(&all->lock);
-    if (++all->count > all->options.sockets_max) {
+    all->count++; /* A socket that fails to connect also counts until it is closed. */
+    if (all->count > all->options.sockets_max) {
         e = err_format(&errmsg, ERR_BUSY, "the apps of this node already have %u open sockets",
                        all->options.sockets_max);
     } else if (!start_thread(all)) {

@@ -19,6 +19,8 @@ static enum protocol detect_protocol(struct bytes first)
     if (a >= 'A' && a <= 'Z' && b >= 'A' && b <= 'Z') {
         return PROTOCOL_HTTP;
     }
+    /* In MessagePack, a request starts as [0, ...] of length 4, and a notification as [2, ...] of
+     * length 3. */
     if ((a == 0x94 && b == 0x00) || (a == 0x93 && b == 0x02)) {
         return PROTOCOL_RPC;
     }

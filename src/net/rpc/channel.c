@@ -34,7 +34,7 @@ struct rpc_channel {
     bool broken;
     bool notified; /* on_broken() was called */
     bool closed;   /* closed by the owner; freed when no longer busy */
-    uint32_t busy;
+    uint32_t busy; /* depth of running callbacks, which may close the channel */
     struct event *readable;
     struct event *writable;
     struct loop_timer *failed; /* reports failures asynchronously */
@@ -79,9 +79,8 @@ static void disconnect(struct rpc_channel *c)
     /* Fail only the current calls, because callbacks may keep adding new ones. */
     uint32_t end = c->next_msgid;
     struct pending_call *call;
-    /* The analyzer does not see that TAILQ_REMOVE changes what TAILQ_FIRST finds. */
-    while ((call = TAILQ_FIRST(&c->calls)) != NULL &&
-           call->msgid != end) { /* NOLINT(clang-analyzer-unix.Malloc) */
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the previous head was unlinked */
+    while ((call = TAILQ_FIRST(&c->calls)) != NULL && call->msgid != end) {
         complete_call(call, &gone);
     }
 }
@@ -118,14 +117,20 @@ static const char *copy_text(struct bytes text, char *out, size_t capacity)
     return out;
 }
 
-static void handle_response(struct rpc_channel *c, const struct rpc_message *m)
+static struct pending_call *find_call(const struct rpc_channel *c, uint32_t msgid)
 {
     struct pending_call *call;
     TAILQ_FOREACH (call, &c->calls, entry) {
-        if (call->msgid == m->msgid) {
-            break;
+        if (call->msgid == msgid) {
+            return call;
         }
     }
+    return NULL;
+}
+
+static void handle_response(struct rpc_channel *c, const struct rpc_message *m)
+{
+    struct pending_call *call = find_call(c, m->msgid);
     if (call == NULL) {
         return; /* The call has timed out. */
     }
@@ -203,7 +208,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 
 /* ---- output ---------------------------------------------------------------------------------- */
 
-static void connected(struct rpc_channel *c)
+static void mark_connected(struct rpc_channel *c)
 {
     c->connected = true;
     event_add(c->readable, NULL);
@@ -227,7 +232,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
         if (c->out.size > 0) {
             event_add(c->writable, NULL);
         }
-        connected(c); /* Must come last, because it may free the channel. */
+        mark_connected(c); /* Must come last, because it may free the channel. */
         return;
     }
     ssize_t sent = send(fd, c->out.data, c->out.size, MSG_NOSIGNAL);

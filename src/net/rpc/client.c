@@ -112,9 +112,11 @@ static enum err connect_next(struct rpc_client *c, struct address_list *list, ui
         }
         errnum = socket_connect_result(c->stream.fd);
     }
-    return errnum == 0 ? ERR_OK
-                       : err_format(errmsg, ERR_UNREACHABLE, "cannot reach %s: %s", c->address,
-                                    strerror(errnum));
+    if (errnum != 0) {
+        return err_format(errmsg, ERR_UNREACHABLE, "cannot reach %s: %s", c->address,
+                          strerror(errnum));
+    }
+    return ERR_OK;
 }
 
 /* Tries each address of the host until one accepts the connection. */
@@ -152,9 +154,11 @@ enum err rpc_client_open_cancelable(const struct address *address, struct rpc_cl
     if (e != ERR_OK) {
         goto fail;
     }
-    if (keys.trusted != NULL && keys.trusted->all.size > 0 &&
-        (e = run_tls_handshake(c, keys, deadline_us, errmsg)) != ERR_OK) {
-        goto fail;
+    if (keys.trusted != NULL && keys.trusted->all.size > 0) {
+        e = run_tls_handshake(c, keys, deadline_us, errmsg);
+        if (e != ERR_OK) {
+            goto fail;
+        }
     }
     *out = c;
     return ERR_OK;

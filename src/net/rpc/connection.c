@@ -1,3 +1,5 @@
+/* One connection of the RPC server: reads and dispatches its requests, writes its replies, and
+ * applies backpressure. server_internal.h describes its lifetime. */
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -135,6 +137,18 @@ static void report_drain(struct rpc_connection *c)
     }
 }
 
+/* A callback may complete its call, which removes it from the list. */
+static void notify_calls_of_disconnect(struct rpc_connection *c)
+{
+    struct rpc_call *next;
+    for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
+        next = LIST_NEXT(call, entry);
+        if (call->on_disconnect != NULL) {
+            call->on_disconnect(call->ctx, call);
+        }
+    }
+}
+
 void rpc_connection_close(struct rpc_connection *c)
 {
     if (c->closed) {
@@ -161,13 +175,7 @@ void rpc_connection_close(struct rpc_connection *c)
     event_free(c->readable);
     event_free(c->writable);
     stream_close(&c->stream);
-    struct rpc_call *next;
-    for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
-        next = LIST_NEXT(call, entry);
-        if (call->on_disconnect != NULL) {
-            call->on_disconnect(call->ctx, call);
-        }
-    }
+    notify_calls_of_disconnect(c);
     c->busy--;
     rpc_connection_free_if_unused(c);
 }
@@ -364,13 +372,7 @@ void rpc_connection_report_eof(struct rpc_connection *c)
 {
     c->closing = true;
     c->busy++;
-    struct rpc_call *next;
-    for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
-        next = LIST_NEXT(call, entry);
-        if (call->on_disconnect != NULL) { /* Such a call might otherwise never complete. */
-            call->on_disconnect(call->ctx, call);
-        }
-    }
+    notify_calls_of_disconnect(c); /* A waiting call might otherwise never complete. */
     c->busy--;
     rpc_connection_close_if_done(c);
 }
@@ -462,10 +464,7 @@ static void process_input(struct rpc_connection *c)
         }
     } else {
         size_t got = read_some(c);
-        if (got == 0) {
-            return;
-        }
-        if (c->discarding) {
+        if (got == 0 || c->discarding) {
             return;
         }
         input = bytes_of(c->server->scratch, got);

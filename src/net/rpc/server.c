@@ -1,5 +1,4 @@
 #include "net/rpc/server.h"
-#include "net/peer_user.h"
 
 #include <stdlib.h>
 #include <string.h>
@@ -7,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "net/peer_user.h"
 #include "net/rpc/server_internal.h"
 #include "net/socket.h"
 #include "wire/reason.h"
@@ -59,7 +59,9 @@ static void end_call(struct rpc_call *call)
     struct rpc_server *s = c->server;
     ASSERT(c->in_flight > 0);
     LIST_REMOVE(call, entry);
-    c->waiting -= call->is_waiting;
+    if (call->is_waiting) {
+        c->waiting--;
+    }
     c->in_flight--;
     s->in_flight--;
     call->connection = NULL; /* Makes a second reply fail an assertion. */
@@ -229,9 +231,9 @@ const uint8_t *rpc_call_identity(const struct rpc_call *call)
     return call->connection->has_identity ? call->connection->identity : NULL;
 }
 
-void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES])
+void rpc_call_set_identity(struct rpc_call *call, const uint8_t identity[RPC_IDENTITY_BYTES])
 {
-    memcpy(call->connection->identity, mark, RPC_IDENTITY_BYTES);
+    memcpy(call->connection->identity, identity, RPC_IDENTITY_BYTES);
     call->connection->has_identity = true;
 }
 
@@ -345,8 +347,8 @@ static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
     enum { BYTES_PER_S = 16 << 10 };
     uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
                           (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
-    return (c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c)) && !c->paused &&
-           now_us - c->begun_us > allowed_us;
+    bool has_begun = c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c);
+    return has_begun && !c->paused && now_us - c->begun_us > allowed_us;
 }
 
 /* ---- rounds ---- */
@@ -418,6 +420,7 @@ static void tick(void *ctx)
         if (c->out.size == 0) {
             buffer_close(&c->out);
         }
+        /* A handshake that waits for a step is delayed by the node, not by the client. */
         if (applicant_is_waiting(&c->applicant) && rpc_connection_in_handshake(c)) {
             c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
         }

@@ -103,7 +103,7 @@ bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
 /* Opaque identity that the application attaches to a connection. NULL until set. */
 enum { RPC_IDENTITY_BYTES = 32 };
 const uint8_t *rpc_call_identity(const struct rpc_call *call);
-void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES]);
+void rpc_call_set_identity(struct rpc_call *call, const uint8_t identity[RPC_IDENTITY_BYTES]);
 /* Records whether the latest login has failed with BUSY. If so, a request that needs a login must
  * fail with BUSY and this message, because the client may have sent it without awaiting the reply. */
 void rpc_call_set_login_postponed(struct rpc_call *call, bool is_postponed);

@@ -65,7 +65,7 @@ struct rpc_connection {
     bool paused;     /* reading suspended by backpressure */
     bool discarding; /* discarding input after a rejected request */
     bool backlog;    /* input may hold complete messages from before a pause */
-    uint32_t busy;
+    uint32_t busy;   /* depth of running functions that need the connection to stay allocated */
 
     struct event *readable;
     struct event *writable;
@@ -77,7 +77,7 @@ struct rpc_connection {
     bool needs_drain; /* rpc_call_can_reply() returned false */
     LIST_HEAD(, rpc_call) calls;
     uint32_t in_flight;
-    uint32_t waiting;   /* those in flight that do not count toward in_flight_max */
+    uint32_t waiting;   /* calls in flight that do not count toward in_flight_max */
     uint64_t active_us; /* time of the last I/O */
 };
 

@@ -75,13 +75,17 @@ int64_t tls_renewal_ms(const X509 *certificate)
     return expires_ms - (notice_ms < NOTICE_MS_MAX ? notice_ms : NOTICE_MS_MAX);
 }
 
-/* Lowers the deadlines in `out` to those of one certificate. */
+/* Lowers the deadlines in `out` if this certificate has earlier ones. */
 static void limit_validity(const X509 *certificate, struct client_certificate *out)
 {
     int64_t expires_ms = to_unix_ms(X509_get0_notAfter(certificate));
     int64_t renew_ms = tls_renewal_ms(certificate);
-    out->expires_ms = expires_ms < out->expires_ms ? expires_ms : out->expires_ms;
-    out->renew_ms = renew_ms < out->renew_ms ? renew_ms : out->renew_ms;
+    if (expires_ms < out->expires_ms) {
+        out->expires_ms = expires_ms;
+    }
+    if (renew_ms < out->renew_ms) {
+        out->renew_ms = renew_ms;
+    }
 }
 
 static bool is_from_token(const X509 *certificate)

@@ -33,7 +33,9 @@ bool tls_hosts_next(const char **rest, struct tls_host *out)
             return false;
         }
         *rest = host + size;
-        size -= host[size - 1] == '.'; /* Certificates omit the final dot of an absolute name. */
+        if (host[size - 1] == '.') {
+            size--; /* Certificates omit the final dot of an absolute name. */
+        }
         snprintf(out->text, sizeof out->text, "%.*s", (int)size, host);
         struct in6_addr number;
         out->is_address = inet_pton(AF_INET, out->text, &number) == 1 ||

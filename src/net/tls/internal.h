@@ -23,7 +23,7 @@ struct tls_key {
     EVP_PKEY *pair;
     X509 *ca;
     X509 *certificate; /* the default leaf */
-    char *hosts;       /* of the default leaf */
+    char *hosts;       /* names and addresses in the default leaf */
     STACK_OF(X509) * added_leaves;
     long last_serial;
     uint8_t hash[TLS_HASH_BYTES];

@@ -79,11 +79,13 @@ enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *e
 
 bool tls_hashes_contain(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES])
 {
-    bool found = false;
     for (size_t at = 0; at < h->all.size; at += TLS_HASH_BYTES) {
-        found = found || memcmp(h->all.data + at, hash, TLS_HASH_BYTES) == 0; /* not secret */
+        /* The hashes are public, so the comparison need not take constant time. */
+        if (memcmp(h->all.data + at, hash, TLS_HASH_BYTES) == 0) {
+            return true;
+        }
     }
-    return found;
+    return false;
 }
 
 void tls_hashes_close(struct tls_hashes *h)
@@ -245,7 +247,10 @@ const char *tls_pop_error(void)
     unsigned long error = ERR_peek_error();
     const char *text = ERR_reason_error_string(error);
     ERR_clear_error();
-    return text != NULL ? text : error == 0 ? "the connection was closed" : "unknown error";
+    if (text != NULL) {
+        return text;
+    }
+    return error == 0 ? "the connection was closed" : "unknown error";
 }
 
 EVP_PKEY *tls_generate_pair(struct buffer *pem)
@@ -276,6 +281,15 @@ enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+static bool make_default_certificates(struct tls_key *k)
+{
+    if (!make_ca(k, k->hosts)) {
+        return false;
+    }
+    k->certificate = new_leaf(k, "");
+    return k->certificate != NULL;
+}
+
 enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
                       struct errmsg *errmsg)
 {
@@ -289,7 +303,7 @@ enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
     BIO_free(text);
     if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {
         e = err_format(errmsg, ERR_CORRUPT, "no valid private key: %s", tls_pop_error());
-    } else if (!make_ca(k, hosts) || (k->certificate = new_leaf(k, "")) == NULL) {
+    } else if (!make_default_certificates(k)) {
         e = fail_certificate(errmsg);
     }
     if (e != ERR_OK) {

@@ -4,9 +4,9 @@
  * For HTTPS clients, non-expiring certificates are generated from this key at startup: a default
  * leaf, and a CA for `curl --cacert` that is limited to the node's DNS names.
  *
- * A client rejects a leaf if its copy of the CA forbids any of the leaf's names, even one that the
- * client does not use. The DNS names of the default leaf must therefore never change. Each later
- * name gets a leaf of its own, which only the clients that ask for that name (SNI) receive. */
+ * A client rejects a leaf if its copy of the CA forbids any of the leaf's names, even a name that
+ * the client does not use. The DNS names of the default leaf must therefore never change. Each
+ * later name gets a separate leaf, which only the clients that ask for that name (SNI) receive. */
 #ifndef MK_NET_TLS_KEY_H
 #define MK_NET_TLS_KEY_H
 

@@ -35,6 +35,7 @@ enum {
     DER_DEPTH_MAX = 16
 };
 enum { DER_INTEGER = 0x02, DER_BIT_STRING = 0x03, DER_SEQUENCE = 0x30, DER_VERSION = 0xa0 };
+enum { DER_LONG_LENGTH = 0x80 }; /* The other bits give the number of length bytes that follow. */
 enum { HANDSHAKE_HEADER_BYTES = 4 };
 
 static int received_index; /* Index of the size of the handshake in each connection's ex_data. */
@@ -80,10 +81,10 @@ static struct input take_der(struct input *in, uint8_t tag)
 {
     bool has_tag = take_number(in, 1) == tag;
     size_t length = take_number(in, 1);
-    if (!has_tag || length == 0x80 || length > 0x82) {
-        return take(in, SIZE_MAX);
+    if (!has_tag || length == DER_LONG_LENGTH || length > DER_LONG_LENGTH + 2) {
+        return take(in, SIZE_MAX); /* This marks the input as failed. */
     }
-    return length < 0x80 ? take(in, length) : take_vector(in, length - 0x80);
+    return length < DER_LONG_LENGTH ? take(in, length) : take_vector(in, length - DER_LONG_LENGTH);
 }
 
 static bool starts_with(struct input in, struct bytes prefix)
@@ -173,12 +174,15 @@ static size_t count_values(struct input in, int depth)
             tag == (DER_OCTET_STRING | DER_CONSTRUCTED)) {
             return worst_case;
         }
-        count += 1 + (can_contain_values(tag, contents) ? count_values(contents, depth + 1) : 0);
+        count++;
+        if (can_contain_values(tag, contents)) {
+            count += count_values(contents, depth + 1);
+        }
     }
     return count;
 }
 
-/* body is that of a Certificate message (RFC 5246 §7.4.2, RFC 8446 §4.4.2). */
+/* Checks the body of a Certificate message (RFC 5246 §7.4.2, RFC 8446 §4.4.2). */
 static bool is_cheap_chain(struct input body, bool is_tls13)
 {
     if (is_tls13) {

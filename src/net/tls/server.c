@@ -230,12 +230,12 @@ static void on_record_header(int written, int version, int type, const void *dat
 {
     tls_screen_message(written, version, type, data, size, ssl, NULL);
     if (written == 0 && type == SSL3_RT_HEADER) {
-        const struct tls_server *site = SSL_get_ex_data(ssl, 0);
-        const struct tls_plaintext_handler *s = site->plaintext_handler;
+        const struct tls_server *s = SSL_get_ex_data(ssl, 0);
+        const struct tls_plaintext_handler *handler = s->plaintext_handler;
         struct bytes first = bytes_of(data, size);
         SSL_set_msg_callback(ssl, tls_screen_message);
         if (!tls_is_handshake_byte(first.data[0])) {
-            s->callback(s->ctx, stream, first);
+            handler->callback(handler->ctx, stream, first);
         }
     }
 }

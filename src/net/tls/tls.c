@@ -37,7 +37,7 @@ struct tls_stream {
     bool failed;       /* ssl must not be used again */
     int errnum;        /* errno of a socket failure */
     const char *error; /* static OpenSSL error string */
-    bool more;
+    bool more;         /* see tls_stream_has_more() */
     bool filled;       /* the last recv() filled its buffer */
     struct buffer out; /* unsent ciphertext */
     size_t out_sent;
@@ -57,7 +57,9 @@ static int descriptor_read(BIO *b, char *out, int size)
         s->error = "too much data before authentication or outside the stream";
         return -1;
     }
-    size = (size_t)size < s->input_left_bytes ? size : (int)s->input_left_bytes;
+    if ((size_t)size > s->input_left_bytes) {
+        size = (int)s->input_left_bytes;
+    }
     ssize_t got = recv(s->fd, out, (size_t)size, 0);
     if (got > 0 && s->input_left_bytes != SIZE_MAX) {
         s->input_left_bytes -= (size_t)got;
@@ -72,7 +74,9 @@ static int descriptor_read(BIO *b, char *out, int size)
         s->received = true;
         s->first = (uint8_t)out[0];
     }
-    s->eof = s->eof || got == 0;
+    if (got == 0) {
+        s->eof = true;
+    }
     s->filled = got == size;
     return (int)got;
 }
@@ -120,8 +124,13 @@ static void fail(struct tls_stream *s)
 {
     s->failed = true;
     const char *error = tls_pop_error();
-    s->error = s->error != NULL ? s->error : error;
+    if (s->error == NULL) {
+        s->error = error;
+    }
 }
+
+/* The outcome of an SSL call that has succeeded. translate_result() returns the other two. */
+enum { OUTCOME_OK = 1 };
 
 /* Translates an unsuccessful SSL call to -1 with errno set, or 0 at EOF. */
 static ssize_t translate_result(struct tls_stream *s, int returned)
@@ -156,16 +165,16 @@ enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
 {
     s->would_block = false;
     int done = s->failed ? -1 : SSL_do_handshake(s->ssl);
-    ssize_t outcome = done == 1 ? 1 : translate_result(s, done);
-    int number = errno;
+    ssize_t outcome = done == 1 ? OUTCOME_OK : translate_result(s, done);
+    int errnum = errno;
     if (!flush_output(s)) {
         return err_format(errmsg, ERR_UNREACHABLE, "%s", strerror(errno));
     }
-    if (outcome == 1) {
+    if (outcome == OUTCOME_OK) {
         s->more = SSL_has_pending(s->ssl) == 1; /* Data may have arrived with the handshake. */
         return ERR_OK;
     }
-    if (outcome < 0 && number == EAGAIN) {
+    if (outcome < 0 && errnum == EAGAIN) {
         return ERR_BUSY;
     }
     enum { ALERT = 0x15 };
@@ -254,7 +263,8 @@ bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct byt
 
 /* ---- reading -------------------------------------------------------------------------------- */
 
-/* Reads as much of part as is available. Sets *outcome if the last SSL_read() failed. */
+/* Reads as much of part as is available. Sets *waits if no further SSL_read() can succeed without
+ * new input, and *outcome if the last one failed. */
 static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ssize_t *outcome)
 {
     size_t filled = 0;
@@ -277,7 +287,7 @@ static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ss
 
 ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int count)
 {
-    ssize_t total = 0, outcome = 1;
+    ssize_t total = 0, outcome = OUTCOME_OK;
     bool waits = false;
     if (s->failed) {
         errno = EPROTO;
@@ -290,14 +300,14 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
             break;
         }
     }
-    int number = outcome < 0 ? errno : 0;
+    int errnum = outcome < 0 ? errno : 0;
     /* An EOF consumed along with the last data also requires another read. */
-    s->more = !waits || s->filled || (total > 0 && outcome != 1 && number != EAGAIN);
+    s->more = !waits || s->filled || (total > 0 && outcome != OUTCOME_OK && errnum != EAGAIN);
     if (!flush_output(s)) { /* handshake or key update output */
         return -1;
     }
-    errno = number;
-    return total > 0 || outcome == 1 ? total : outcome;
+    errno = errnum;
+    return total > 0 || outcome == OUTCOME_OK ? total : outcome;
 }
 
 void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes)
@@ -527,13 +537,13 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     if (role == TLS_ROLE_CLIENT) {
         SSL_set_connect_state(s->ssl);
     } else {
-        int must = role == TLS_ROLE_SERVER_MUTUAL ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+        int requirement = role == TLS_ROLE_SERVER_MUTUAL ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
         /* The few peer connections keep their 80 KB buffers; reallocating them costs 10% on small
          * records. */
         long mode = role == TLS_ROLE_SERVER_MUTUAL ? 0 : SSL_MODE_RELEASE_BUFFERS;
         SSL_set_mode(s->ssl, mode);
         SSL_set_accept_state(s->ssl);
-        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | must, NULL);
+        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | requirement, NULL);
     }
     return s;
 }
