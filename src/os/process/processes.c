@@ -75,7 +75,8 @@ static void command_free(struct command *c)
     free(c);
 }
 
-static void command(void *ctx, struct command command)
+/* Queues a command for the process thread, which frees its strings and data. */
+static void submit_command(void *ctx, struct command command)
 {
     struct processes *all = ctx;
     struct command *c = NEW(struct command);
@@ -94,52 +95,54 @@ static void port_start(void *ctx, uint64_t call, uint64_t process, const struct 
     copy.cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL;
     copy.input_path = spec->input_path != NULL ? alloc_string(spec->input_path) : NULL;
     copy.user = spec->user != NULL ? alloc_string(spec->user) : NULL;
-    command(ctx, (struct command){
-                     .kind = COMMAND_START, .call = call, .process = process, .spec = copy});
+    submit_command(ctx, (struct command){
+                            .kind = COMMAND_START, .call = call, .process = process, .spec = copy});
 }
 
 static void port_read(void *ctx, uint64_t call, uint64_t process, struct process_read what)
 {
-    command(ctx,
-            (struct command){.kind = COMMAND_READ, .call = call, .process = process, .read = what});
+    submit_command(ctx, (struct command){
+                            .kind = COMMAND_READ, .call = call, .process = process, .read = what});
 }
 
 static void port_write(void *ctx, uint64_t call, uint64_t process, struct bytes data)
 {
     struct command c = {.kind = COMMAND_WRITE, .call = call, .process = process};
     buffer_add_bytes(&c.data, data);
-    command(ctx, c);
+    submit_command(ctx, c);
 }
 
 static void port_wait(void *ctx, uint64_t call, uint64_t process)
 {
-    command(ctx, (struct command){.kind = COMMAND_WAIT, .call = call, .process = process});
+    submit_command(ctx, (struct command){.kind = COMMAND_WAIT, .call = call, .process = process});
 }
 
 static void port_close_input(void *ctx, uint64_t process)
 {
-    command(ctx, (struct command){.kind = COMMAND_CLOSE_INPUT, .process = process});
+    submit_command(ctx, (struct command){.kind = COMMAND_CLOSE_INPUT, .process = process});
 }
 
 static void port_close_output(void *ctx, uint64_t process)
 {
-    command(ctx, (struct command){.kind = COMMAND_CLOSE_OUTPUT, .process = process});
+    submit_command(ctx, (struct command){.kind = COMMAND_CLOSE_OUTPUT, .process = process});
 }
 
-static void port_signal(void *ctx, uint64_t process, int saved_errno)
+static void port_signal(void *ctx, uint64_t process, int number)
 {
-    command(ctx,
-            (struct command){.kind = COMMAND_SIGNAL, .process = process, .signal = saved_errno});
+    submit_command(ctx,
+                   (struct command){.kind = COMMAND_SIGNAL, .process = process, .signal = number});
 }
 
 static void port_hold(void *ctx, uint64_t process, uint64_t until_us)
 {
-    command(ctx, (struct command){.kind = COMMAND_HOLD, .process = process, .until_us = until_us});
+    submit_command(
+        ctx, (struct command){.kind = COMMAND_HOLD, .process = process, .until_us = until_us});
 }
 
 static void port_release(void *ctx, uint64_t call, uint64_t process)
 {
-    command(ctx, (struct command){.kind = COMMAND_RELEASE, .call = call, .process = process});
+    submit_command(ctx,
+                   (struct command){.kind = COMMAND_RELEASE, .call = call, .process = process});
 }
 
 static void execute_command(struct processes *all, struct command *c)
@@ -148,8 +151,8 @@ static void execute_command(struct processes *all, struct command *c)
         subprocess_start(all, c->call, c->process, &c->spec);
         return;
     }
-    struct subprocess *r = subprocess_find(all, c->process);
-    if (r == NULL) {
+    struct subprocess *child = subprocess_find(all, c->process);
+    if (child == NULL) {
         if (c->call != 0) {
             processes_reply(all, c->call, ERR_NOT_FOUND, "no such process", (struct slice){0});
         }
@@ -159,28 +162,28 @@ static void execute_command(struct processes *all, struct command *c)
     case COMMAND_START:
         break;
     case COMMAND_READ:
-        subprocess_read(r, c->call, c->read);
+        subprocess_read(child, c->call, c->read);
         break;
     case COMMAND_WRITE:
-        subprocess_write(r, c->call, buffer_bytes(&c->data));
+        subprocess_write(child, c->call, buffer_bytes(&c->data));
         break;
     case COMMAND_WAIT:
-        subprocess_wait(r, c->call);
+        subprocess_wait(child, c->call);
         break;
     case COMMAND_CLOSE_INPUT:
-        subprocess_close_input(r);
+        subprocess_close_input(child);
         break;
     case COMMAND_CLOSE_OUTPUT:
-        subprocess_close_output(r);
+        subprocess_close_output(child);
         break;
     case COMMAND_SIGNAL:
-        subprocess_signal(r, c->signal);
+        subprocess_signal(child, c->signal);
         break;
     case COMMAND_HOLD:
-        processes_set_lock_deadline(all, r, c->until_us);
+        processes_set_lock_deadline(all, child, c->until_us);
         break;
     case COMMAND_RELEASE:
-        subprocess_release(r, c->call);
+        subprocess_release(child, c->call);
         break;
     }
 }
@@ -236,12 +239,12 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
 /* ---- leases --------------------------------------------------------------------------------- */
 
 /* The caller holds the lock. */
-static void set_deadline(struct subprocess *r)
+static void set_deadline(struct subprocess *child)
 {
-    uint64_t deadline_us = process_deadline_us(r->lease_until_us, r->hold_until_us);
-    supervisor_set_deadline(r->supervisor, deadline_us);
-    if (r->cleanup != NULL) {
-        r->cleanup->deadline_us = deadline_us;
+    uint64_t deadline_us = process_deadline_us(child->lease_until_us, child->hold_until_us);
+    supervisor_set_deadline(child->supervisor, deadline_us);
+    if (child->cleanup != NULL) {
+        child->cleanup->deadline_us = deadline_us;
     }
 }
 
@@ -262,40 +265,40 @@ uint64_t processes_lease_deadline_us(struct processes *all, const struct process
     return until_us;
 }
 
-void processes_add(struct processes *all, struct subprocess *r)
+void processes_add(struct processes *all, struct subprocess *child)
 {
     pthread_mutex_lock(&all->lock);
-    LIST_INSERT_HEAD(&all->subprocesses, r, link);
+    LIST_INSERT_HEAD(&all->subprocesses, child, link);
     all->running_count++;
-    uint64_t until_us = lease_deadline_us(all, r->token, r->lease_until_us);
-    if (until_us != r->lease_until_us) {
-        r->lease_until_us = until_us;
-        set_deadline(r);
+    uint64_t until_us = lease_deadline_us(all, child->token, child->lease_until_us);
+    if (until_us != child->lease_until_us) {
+        child->lease_until_us = until_us;
+        set_deadline(child);
     }
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_remove(struct processes *all, struct subprocess *r)
+void processes_remove(struct processes *all, struct subprocess *child)
 {
     pthread_mutex_lock(&all->lock);
-    LIST_REMOVE(r, link);
+    LIST_REMOVE(child, link);
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_unbind(struct processes *all, struct subprocess *r)
+void processes_unbind(struct processes *all, struct subprocess *child)
 {
     pthread_mutex_lock(&all->lock);
     all->running_count--;
-    r->token = r->hold_until_us = 0;
+    child->token = child->hold_until_us = 0;
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us)
+void processes_set_lock_deadline(struct processes *all, struct subprocess *child, uint64_t until_us)
 {
     pthread_mutex_lock(&all->lock);
-    if (r->hold_until_us != 0) {
-        r->hold_until_us = until_us;
-        set_deadline(r);
+    if (child->hold_until_us != 0) {
+        child->hold_until_us = until_us;
+        set_deadline(child);
     }
     pthread_mutex_unlock(&all->lock);
 }
@@ -303,14 +306,14 @@ void processes_set_lock_deadline(struct processes *all, struct subprocess *r, ui
 static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
 {
     struct processes *all = ctx;
-    struct subprocess *r;
+    struct subprocess *child;
     pthread_mutex_lock(&all->lock);
     all->token = token;
     all->lease_until_us = until_us;
-    LIST_FOREACH (r, &all->subprocesses, link) {
-        if (token != 0 && r->token == token) {
-            r->lease_until_us = until_us;
-            set_deadline(r);
+    LIST_FOREACH (child, &all->subprocesses, link) {
+        if (token != 0 && child->token == token) {
+            child->lease_until_us = until_us;
+            set_deadline(child);
         }
     }
     pthread_mutex_unlock(&all->lock);
@@ -412,17 +415,19 @@ enum err processes_lock_dir(struct processes *all, const char *data_dir, struct 
         return err_format(errmsg, ERR_IO, "cannot open %s: %s", data_dir, strerror(errno));
     }
     for (int ms = 0; flock(fd, LOCK_EX | LOCK_NB) != 0; ms++) {
-        if (errno != EWOULDBLOCK || ms == TIMEOUT_MS) {
+        if (errno != EWOULDBLOCK) {
             int saved_errno = errno;
             close(fd);
-            return saved_errno != EWOULDBLOCK
-                       ? err_format(errmsg, ERR_IO, "cannot lock %s: %s", data_dir,
-                                    strerror(saved_errno))
-                       : err_format(
-                             errmsg, ERR_BUSY,
-                             "child processes from a previous run are still running after SIGKILL; "
-                             "look under the mk-supervisor processes that have %s open",
-                             data_dir);
+            return err_format(errmsg, ERR_IO, "cannot lock %s: %s", data_dir,
+                              strerror(saved_errno));
+        }
+        if (ms == TIMEOUT_MS) {
+            close(fd);
+            return err_format(
+                errmsg, ERR_BUSY,
+                "child processes from a previous run are still running after SIGKILL; "
+                "look under the mk-supervisor processes that have %s open",
+                data_dir);
         }
         poll(NULL, 0, 1);
     }
@@ -434,23 +439,23 @@ enum err processes_lock_dir(struct processes *all, const char *data_dir, struct 
 static void kill_all(struct processes *all)
 {
     enum { TIMEOUT_MS = 2000 };
-    struct subprocess *r, *next;
-    LIST_FOREACH (r, &all->subprocesses, link) {
-        if (!r->exited) {
-            supervisor_kill(r->supervisor);
+    struct subprocess *child, *next;
+    LIST_FOREACH (child, &all->subprocesses, link) {
+        if (!child->exited) {
+            supervisor_kill(child->supervisor);
         }
     }
     for (int ms = 0; ms < TIMEOUT_MS && !LIST_EMPTY(&all->subprocesses); ms++) {
-        for (r = LIST_FIRST(&all->subprocesses); r != NULL; r = next) {
-            next = LIST_NEXT(r, link);
-            if (r->cleanup != NULL || subprocess_has_exited(r)) {
-                subprocess_free(r);
+        for (child = LIST_FIRST(&all->subprocesses); child != NULL; child = next) {
+            next = LIST_NEXT(child, link);
+            if (child->cleanup != NULL || subprocess_has_exited(child)) {
+                subprocess_free(child);
             }
         }
         poll(NULL, 0, LIST_EMPTY(&all->subprocesses) ? 0 : 1);
     }
-    while ((r = LIST_FIRST(&all->subprocesses)) != NULL) {
-        subprocess_free(r);
+    while ((child = LIST_FIRST(&all->subprocesses)) != NULL) {
+        subprocess_free(child);
     }
 }
 

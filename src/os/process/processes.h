@@ -18,7 +18,7 @@ struct processes_options {
     const struct log *log; /* borrowed */
     /* Records cleanup commands; if NULL, cleanup commands are disabled. */
     struct guardian_page *page;
-    /* Directory of the runners' sockets; borrowed. NULL selects the one that systemd uses. */
+    /* Directory of the runners' sockets; borrowed. NULL selects RUNNER_DIRECTORY. */
     const char *runner_dir;
     struct blocked_calls *blocked_calls; /* borrowed; may be NULL */
     /* Completes a port call on the process thread. Takes ownership of the result. */

@@ -60,8 +60,8 @@ struct subprocess {
     uint64_t release_call; /* pending release call, or 0 */
     int status;
     char leftover[PROCESS_NAME_MAX]; /* see supervisor_event.name */
-    struct guardian_cleanup
-        *cleanup;                  /* slot in the guardian's page; NULL for an ordinary process */
+    /* Slot in the guardian's page; NULL for an ordinary process. */
+    struct guardian_cleanup *cleanup;
     _Atomic int32_t *proxy;        /* slot in the guardian's page, or NULL */
     struct event *survivors_timer; /* see wait_for_survivors() */
     unsigned survivors_polls;
@@ -101,17 +101,17 @@ void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
                       const struct process_spec *spec);
 /* Returns NULL if the process is unknown or released. */
 struct subprocess *subprocess_find(struct processes *all, uint64_t id);
-void subprocess_read(struct subprocess *r, uint64_t call, struct process_read what);
-void subprocess_write(struct subprocess *r, uint64_t call, struct bytes data);
-void subprocess_wait(struct subprocess *r, uint64_t call);
-void subprocess_close_input(struct subprocess *r);
-void subprocess_close_output(struct subprocess *r);
-void subprocess_signal(struct subprocess *r, int signal);
-void subprocess_release(struct subprocess *r, uint64_t call);
+void subprocess_read(struct subprocess *child, uint64_t call, struct process_read what);
+void subprocess_write(struct subprocess *child, uint64_t call, struct bytes data);
+void subprocess_wait(struct subprocess *child, uint64_t call);
+void subprocess_close_input(struct subprocess *child);
+void subprocess_close_output(struct subprocess *child);
+void subprocess_signal(struct subprocess *child, int signal);
+void subprocess_release(struct subprocess *child, uint64_t call);
 /* Frees the process without completing its pending calls. */
-void subprocess_free(struct subprocess *r);
+void subprocess_free(struct subprocess *child);
 /* Polls for the exit of the whole process tree. Used after the thread has stopped. */
-bool subprocess_has_exited(struct subprocess *r);
+bool subprocess_has_exited(struct subprocess *child);
 
 /* ---- processes.c ----------------------------------------------------------------------------- */
 
@@ -122,11 +122,12 @@ void processes_runner_path(const struct processes *all, const char *user, char o
 /* Returns the current deadline of the leader lease that the spec refers to. */
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
 /* Registers a process, applying any lease extension made during startup. */
-void processes_add(struct processes *all, struct subprocess *r);
+void processes_add(struct processes *all, struct subprocess *child);
 /* Detaches an exited process from its lease and lock. */
-void processes_unbind(struct processes *all, struct subprocess *r);
-void processes_remove(struct processes *all, struct subprocess *r);
+void processes_unbind(struct processes *all, struct subprocess *child);
+void processes_remove(struct processes *all, struct subprocess *child);
 /* Updates the deadline of the lock that the process runs under. */
-void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us);
+void processes_set_lock_deadline(struct processes *all, struct subprocess *child,
+                                 uint64_t until_us);
 
 #endif

@@ -11,6 +11,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/log.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "os/process/processes_internal.h"
 #include "os/systemd_sandbox.h"
@@ -18,25 +19,31 @@
 
 enum { SURVIVORS_INTERVAL_US = 20000, SURVIVORS_POLLS_MAX = 100 };
 
-static void reply_result(struct subprocess *r, uint64_t call, struct buffer *result)
+static void reply_result(struct subprocess *child, uint64_t call, struct buffer *result)
 {
-    processes_reply(r->all, call, ERR_OK, NULL, slice_copy(buffer_bytes(result)));
+    processes_reply(child->all, call, ERR_OK, NULL, slice_copy(buffer_bytes(result)));
     buffer_close(result);
 }
 
-static void reply_error(struct subprocess *r, uint64_t call, enum err err, const char *message)
+static void reply_ok(struct subprocess *child, uint64_t call)
 {
-    processes_reply(r->all, call, err, message, (struct slice){0});
+    processes_reply(child->all, call, ERR_OK, NULL, (struct slice){0});
 }
 
-static void watch(struct subprocess *r, const char *phase)
+static void reply_error(struct subprocess *child, uint64_t call, enum err err, const char *message)
+{
+    processes_reply(child->all, call, err, message, (struct slice){0});
+}
+
+/* Lets the health check report the phase if it blocks; see os/blocked_calls.h. */
+static void watch_phase(struct subprocess *child, const char *phase)
 {
     struct buffer text = {0};
-    buffer_add_format(&text, "%s %s", phase, r->label.text);
-    r->watched.label = r->label;
-    text_copy(r->watched.label.text, sizeof r->watched.label.text, buffer_text(&text));
+    buffer_add_format(&text, "%s %s", phase, child->label.text);
+    child->watched.label = child->label;
+    text_copy(child->watched.label.text, sizeof child->watched.label.text, buffer_text(&text));
     buffer_close(&text);
-    blocked_calls_begin(r->all->options.blocked_calls, &r->watched);
+    blocked_calls_begin(child->all->options.blocked_calls, &child->watched);
 }
 
 static void call_add(struct waiting_calls *calls, uint64_t call, uint64_t at)
@@ -59,12 +66,19 @@ static uint64_t pop_ready_call(struct waiting_calls *calls, uint64_t reached)
     return call;
 }
 
-static void fail_calls(struct subprocess *r, struct waiting_calls *calls, enum err err,
+static void discard_calls(struct waiting_calls *calls)
+{
+    while (!STAILQ_EMPTY(calls)) {
+        pop_ready_call(calls, UINT64_MAX);
+    }
+}
+
+static void fail_calls(struct subprocess *child, struct waiting_calls *calls, enum err err,
                        const char *message)
 {
     uint64_t call;
     while ((call = pop_ready_call(calls, UINT64_MAX)) != 0) {
-        reply_error(r, call, err, message);
+        reply_error(child, call, err, message);
     }
 }
 
@@ -81,7 +95,7 @@ static void close_stream(struct output_stream *s)
 
 /* Reads until the buffer is full or the pipe is empty. After the child exits, an empty pipe counts
  * as EOF even if another process holds the write end. */
-static void fill_stream(struct subprocess *r, struct output_stream *s)
+static void fill_stream(struct subprocess *child, struct output_stream *s)
 {
     while (s->fd >= 0 && s->buffered.size < PROCESS_UNREAD_MAX) {
         size_t space = PROCESS_UNREAD_MAX - s->buffered.size;
@@ -90,7 +104,7 @@ static void fill_stream(struct subprocess *r, struct output_stream *s)
             s->buffered.size += (size_t)got;
         } else if (got < 0 && errno == EINTR) {
             continue;
-        } else if (got < 0 && errno == EAGAIN && !r->exited) {
+        } else if (got < 0 && errno == EAGAIN && !child->exited) {
             event_add(s->readable, NULL);
             return;
         } else {
@@ -100,18 +114,17 @@ static void fill_stream(struct subprocess *r, struct output_stream *s)
 }
 
 /* Completes the pending read if data or EOF is available. */
-static void complete_read(struct subprocess *r, struct output_stream *s)
+static void complete_read(struct subprocess *child, struct output_stream *s)
 {
     if (s->call == 0) {
         return;
     }
-    uint64_t past = s->wanted - s->begin;
-    if (s->wanted > s->begin) {
-        size_t done = past < s->buffered.size ? (size_t)past : s->buffered.size;
+    if (s->wanted > s->begin) { /* The reader no longer needs the data before its offset. */
+        size_t done = min_u64(s->wanted - s->begin, s->buffered.size);
         buffer_consume(&s->buffered, done);
         s->begin += done;
     }
-    fill_stream(r, s);
+    fill_stream(child, s);
     if (s->buffered.size == 0 && s->fd >= 0) {
         return;
     }
@@ -123,79 +136,79 @@ static void complete_read(struct subprocess *r, struct output_stream *s)
     }
     uint64_t call = s->call;
     s->call = 0;
-    reply_result(r, call, &result);
+    reply_result(child, call, &result);
 }
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
-    struct subprocess *r = ctx;
+    struct subprocess *child = ctx;
     (void)what;
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        if (r->streams[i].fd == fd) {
-            fill_stream(r, &r->streams[i]);
-            complete_read(r, &r->streams[i]);
+        if (child->streams[i].fd == fd) {
+            fill_stream(child, &child->streams[i]);
+            complete_read(child, &child->streams[i]);
             return;
         }
     }
 }
 
-void subprocess_read(struct subprocess *r, uint64_t call, struct process_read what)
+void subprocess_read(struct subprocess *child, uint64_t call, struct process_read what)
 {
-    struct output_stream *s = &r->streams[what.stream];
+    struct output_stream *s = &child->streams[what.stream];
     if (s->call != 0) {
-        reply_error(r, s->call, ERR_CANCELED, "superseded by another read");
+        reply_error(child, s->call, ERR_CANCELED, "superseded by another read");
     }
     s->call = call;
     s->wanted = what.offset;
-    complete_read(r, s);
+    complete_read(child, s);
 }
 
-void subprocess_close_output(struct subprocess *r)
+void subprocess_close_output(struct subprocess *child)
 {
-    struct output_stream *s = &r->streams[PROCESS_STDOUT];
+    struct output_stream *s = &child->streams[PROCESS_STDOUT];
     close_stream(s);
     s->begin += s->buffered.size;
     buffer_consume(&s->buffered, s->buffered.size);
-    complete_read(r, s); /* Report EOF. */
+    complete_read(child, s); /* Report EOF. */
 }
 
 /* ---- stdin ----------------------------------------------------------------------------------- */
 
-static void close_input(struct subprocess *r)
+static void close_input(struct subprocess *child)
 {
-    if (r->input >= 0) {
-        event_free(r->writable);
-        close(r->input);
-        r->input = -1;
-        buffer_close(&r->unwritten);
-        fail_calls(r, &r->writes, ERR_IO, "the process has closed its stdin");
+    if (child->input >= 0) {
+        event_free(child->writable);
+        close(child->input);
+        child->input = -1;
+        buffer_close(&child->unwritten);
+        fail_calls(child, &child->writes, ERR_IO, "the process has closed its stdin");
     }
 }
 
-static void flush_input(struct subprocess *r)
+static void flush_input(struct subprocess *child)
 {
-    while (r->unwritten.size > 0) {
-        ssize_t put = write(r->input, r->unwritten.data, r->unwritten.size);
+    while (child->unwritten.size > 0) {
+        ssize_t put = write(child->input, child->unwritten.data, child->unwritten.size);
         if (put < 0 && errno == EINTR) {
             continue;
         }
         if (put < 0 && errno == EAGAIN) {
-            event_add(r->writable, NULL);
+            event_add(child->writable, NULL);
             return;
         }
         if (put < 0) {
-            close_input(r);
+            close_input(child);
             return;
         }
-        buffer_consume(&r->unwritten, (size_t)put);
-        r->written += (size_t)put;
+        buffer_consume(&child->unwritten, (size_t)put);
+        child->written += (size_t)put;
         uint64_t call;
-        while ((call = pop_ready_call(&r->writes, r->written)) != 0) {
-            reply_error(r, call, ERR_OK, NULL);
+        while ((call = pop_ready_call(&child->writes, child->written)) != 0) {
+            reply_ok(child, call);
         }
     }
-    if (r->close_wanted) {
-        close_input(r);
+    if (child->close_wanted) {
+        close_input(child);
     }
 }
 
@@ -205,185 +218,188 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     flush_input(ctx);
 }
 
-void subprocess_write(struct subprocess *r, uint64_t call, struct bytes data)
+void subprocess_write(struct subprocess *child, uint64_t call, struct bytes data)
 {
-    if (r->input < 0 || r->close_wanted) {
-        reply_error(r, call, ERR_IO, "the process has no stdin pipe, or the pipe is closed");
+    if (child->input < 0 || child->close_wanted) {
+        reply_error(child, call, ERR_IO, "the process has no stdin pipe, or the pipe is closed");
     } else if (data.size == 0) {
-        reply_error(r, call, ERR_OK, NULL);
+        reply_ok(child, call);
     } else {
-        buffer_add_bytes(&r->unwritten, data);
-        call_add(&r->writes, call, r->written + r->unwritten.size);
-        flush_input(r);
+        buffer_add_bytes(&child->unwritten, data);
+        call_add(&child->writes, call, child->written + child->unwritten.size);
+        flush_input(child);
     }
 }
 
-void subprocess_close_input(struct subprocess *r)
+void subprocess_close_input(struct subprocess *child)
 {
-    r->close_wanted = true;
-    if (r->input >= 0) {
-        flush_input(r);
+    child->close_wanted = true;
+    if (child->input >= 0) {
+        flush_input(child);
     }
 }
 
 /* ---- exit ------------------------------------------------------------------------------------ */
 
-static void reply_exit_status(struct subprocess *r, uint64_t call)
+static void reply_exit_status(struct subprocess *child, uint64_t call)
 {
     struct buffer result = {0};
     write_array(&result, 2);
-    write_i64(&result, WIFEXITED(r->status) ? WEXITSTATUS(r->status) : -WTERMSIG(r->status));
-    write_text(&result, r->leftover);
-    reply_result(r, call, &result);
+    write_i64(&result,
+              WIFEXITED(child->status) ? WEXITSTATUS(child->status) : -WTERMSIG(child->status));
+    write_text(&result, child->leftover);
+    reply_result(child, call, &result);
 }
 
-void subprocess_wait(struct subprocess *r, uint64_t call)
+void subprocess_wait(struct subprocess *child, uint64_t call)
 {
-    if (r->exited) {
-        reply_exit_status(r, call);
+    if (child->exited) {
+        reply_exit_status(child, call);
     } else {
-        call_add(&r->waits, call, 0);
+        call_add(&child->waits, call, 0);
     }
 }
 
-void subprocess_signal(struct subprocess *r, int number)
+void subprocess_signal(struct subprocess *child, int number)
 {
-    if (!r->exited) {
-        supervisor_signal(r->supervisor, number);
+    if (!child->exited) {
+        supervisor_signal(child->supervisor, number);
     }
 }
 
-static void close_supervisor(struct subprocess *r)
+static void close_supervisor(struct subprocess *child)
 {
-    if (r->supervisor != NULL) {
-        event_free(r->supervisor_readable);
-        supervisor_free(r->supervisor);
-        r->supervisor = NULL;
+    if (child->supervisor != NULL) {
+        event_free(child->supervisor_readable);
+        supervisor_free(child->supervisor);
+        child->supervisor = NULL;
     }
 }
 
-void subprocess_free(struct subprocess *r)
+void subprocess_free(struct subprocess *child)
 {
-    processes_remove(r->all, r);
-    blocked_calls_end(r->all->options.blocked_calls, &r->watched, false);
-    if (r->survivors_timer != NULL) {
-        event_free(r->survivors_timer);
+    processes_remove(child->all, child);
+    blocked_calls_end(child->all->options.blocked_calls, &child->watched, false);
+    if (child->survivors_timer != NULL) {
+        event_free(child->survivors_timer);
     }
-    close_supervisor(r);
+    close_supervisor(child);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        close_stream(&r->streams[i]);
-        buffer_close(&r->streams[i].buffered);
+        close_stream(&child->streams[i]);
+        buffer_close(&child->streams[i].buffered);
     }
-    if (r->input >= 0) {
-        event_free(r->writable);
-        close(r->input);
+    if (child->input >= 0) {
+        event_free(child->writable);
+        close(child->input);
     }
-    buffer_close(&r->unwritten);
-    free(r->program);
-    free(r->cwd);
-    free(r->user);
-    while (pop_ready_call(&r->writes, UINT64_MAX) != 0 ||
-           pop_ready_call(&r->waits, UINT64_MAX) != 0) {
-    }
-    free(r);
+    buffer_close(&child->unwritten);
+    free(child->program);
+    free(child->cwd);
+    free(child->user);
+    discard_calls(&child->writes);
+    discard_calls(&child->waits);
+    free(child);
 }
 
 /* Completes the release call and frees the process. */
-static void complete_release(struct subprocess *r)
+static void complete_release(struct subprocess *child)
 {
-    if (r->cleanup != NULL) {
-        r->cleanup->state = GUARDIAN_CLEANUP_UNUSED;
+    if (child->cleanup != NULL) {
+        child->cleanup->state = GUARDIAN_CLEANUP_UNUSED;
     }
-    if (r->release_call != 0) {
-        reply_error(r, r->release_call, ERR_OK, NULL);
+    if (child->release_call != 0) {
+        reply_ok(child, child->release_call);
     }
-    subprocess_free(r);
+    subprocess_free(child);
 }
 
-static void set_unkillable(struct subprocess *r, pid_t pid)
+/* Records this child's survivor, or 0. The guardian's page names one survivor of any child. */
+static void set_unkillable(struct subprocess *child, pid_t pid)
 {
-    r->unkillable = pid;
+    child->unkillable = pid;
     const struct subprocess *other;
-    LIST_FOREACH (other, &r->all->subprocesses, link) {
-        pid = pid != 0 ? pid : other->unkillable;
+    LIST_FOREACH (other, &child->all->subprocesses, link) {
+        if (pid == 0) {
+            pid = other->unkillable;
+        }
     }
-    if (r->all->options.page != NULL) {
-        r->all->options.page->unkillable = pid;
+    if (child->all->options.page != NULL) {
+        child->all->options.page->unkillable = pid;
     }
 }
 
 /* Records in the guardian's page that the child and all its descendants are gone. */
-static void confirm_exit(struct subprocess *r)
+static void confirm_exit(struct subprocess *child)
 {
-    if (r->proxy != NULL) {
-        *r->proxy = 0;
-        r->proxy = NULL;
+    if (child->proxy != NULL) {
+        *child->proxy = 0;
+        child->proxy = NULL;
     }
-    if (r->unkillable != 0) {
-        set_unkillable(r, 0);
+    if (child->unkillable != 0) {
+        set_unkillable(child, 0);
     }
 }
 
 /* Handles the exit of the child and all its descendants. */
-static void handle_exit(struct subprocess *r, int status)
+static void handle_exit(struct subprocess *child, int status)
 {
-    r->status = status;
-    r->exited = true;
-    confirm_exit(r);
-    blocked_calls_end(r->all->options.blocked_calls, &r->watched, true);
-    if (r->cleanup != NULL) {
-        r->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
+    child->status = status;
+    child->exited = true;
+    confirm_exit(child);
+    blocked_calls_end(child->all->options.blocked_calls, &child->watched, true);
+    if (child->cleanup != NULL) {
+        child->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
     }
-    processes_unbind(r->all, r);
+    processes_unbind(child->all, child);
     /* The release may wait for a garbage collection, so the descriptors are closed now. Other threads
      * use the supervisor until the process is unbound. */
-    close_supervisor(r);
-    if (r->released) {
-        complete_release(r);
+    close_supervisor(child);
+    if (child->released) {
+        complete_release(child);
         return;
     }
-    close_input(r);
+    close_input(child);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        fill_stream(r, &r->streams[i]);
-        complete_read(r, &r->streams[i]);
+        fill_stream(child, &child->streams[i]);
+        complete_read(child, &child->streams[i]);
     }
     uint64_t call;
-    while ((call = pop_ready_call(&r->waits, UINT64_MAX)) != 0) {
-        reply_exit_status(r, call);
+    while ((call = pop_ready_call(&child->waits, UINT64_MAX)) != 0) {
+        reply_exit_status(child, call);
     }
 }
 
-static void report_unkillable(struct subprocess *r, const struct supervisor_event *event)
+static void report_unkillable(struct subprocess *child, const struct supervisor_event *event)
 {
     /* Without a lease, a process that only waits for storage has no successor to overlap with. */
-    if (r->is_leased || event->errnum == EPERM || event->pid == 0) {
-        set_unkillable(r, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
-    } else if (!r->watched.is_running) {
-        watch(r, "the exit of");
+    if (child->is_leased || event->errnum == EPERM || event->pid == 0) {
+        set_unkillable(child, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
+    } else if (!child->watched.is_running) {
+        watch_phase(child, "the exit of");
     }
-    log_warn(r->all->options.log,
+    log_warn(child->all->options.log,
              event->errnum == EPERM ? "no permission to kill a descendant of an exited child "
                                       "process; waiting for it to exit"
                                     : "process still running after SIGKILL; waiting for it to exit",
              log_i64("pid", event->pid), log_text("name", event->name));
 }
 
-void subprocess_release(struct subprocess *r, uint64_t call)
+void subprocess_release(struct subprocess *child, uint64_t call)
 {
-    r->release_call = call;
-    fail_calls(r, &r->writes, ERR_CANCELED, NULL);
-    fail_calls(r, &r->waits, ERR_CANCELED, NULL);
+    child->release_call = call;
+    fail_calls(child, &child->writes, ERR_CANCELED, NULL);
+    fail_calls(child, &child->waits, ERR_CANCELED, NULL);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        if (r->streams[i].call != 0) {
-            reply_error(r, r->streams[i].call, ERR_CANCELED, NULL);
+        if (child->streams[i].call != 0) {
+            reply_error(child, child->streams[i].call, ERR_CANCELED, NULL);
         }
-        close_stream(&r->streams[i]);
+        close_stream(&child->streams[i]);
     }
-    if (r->exited) {
-        complete_release(r);
+    if (child->exited) {
+        complete_release(child);
     } else {
-        r->released = true;
-        supervisor_kill(r->supervisor);
+        child->released = true;
+        supervisor_kill(child->supervisor);
     }
 }
 
@@ -391,28 +407,28 @@ void subprocess_release(struct subprocess *r, uint64_t call)
 
 struct subprocess *subprocess_find(struct processes *all, uint64_t id)
 {
-    struct subprocess *r;
-    LIST_FOREACH (r, &all->subprocesses, link) {
-        if (r->id == id && !r->released) {
-            return r;
+    struct subprocess *child;
+    LIST_FOREACH (child, &all->subprocesses, link) {
+        if (child->id == id && !child->released) {
+            return child;
         }
     }
     return NULL;
 }
 
-static struct event *new_event(struct subprocess *r, int fd, short what, event_callback_fn cb)
+static struct event *new_event(struct subprocess *child, int fd, short what, event_callback_fn cb)
 {
-    struct event *event = event_new(loop_base(r->all->loop), fd, what, cb, r);
+    struct event *event = event_new(loop_base(child->all->loop), fd, what, cb, child);
     ASSERT(event != NULL);
     return event;
 }
 
-static void reply_start(struct subprocess *r, pid_t pid)
+static void reply_start(struct subprocess *child, pid_t pid)
 {
     struct buffer result = {0};
     write_u64(&result, (uint64_t)pid);
-    reply_result(r, r->start_call, &result);
-    r->start_call = 0;
+    reply_result(child, child->start_call, &result);
+    child->start_call = 0;
 }
 
 static void report_if_unlocked(struct processes *all, const struct supervisor_event *started)
@@ -425,7 +441,7 @@ static void report_if_unlocked(struct processes *all, const struct supervisor_ev
 }
 
 /* Reports a failure to execute the program. */
-static void fail_start(struct subprocess *r, const struct supervisor_event *event)
+static void fail_start(struct subprocess *child, const struct supervisor_event *event)
 {
     struct errmsg errmsg = {""};
     enum err e = ERR_OK;
@@ -433,105 +449,112 @@ static void fail_start(struct subprocess *r, const struct supervisor_event *even
         e = err_format(&errmsg, ERR_IO,
                        "cannot run %s as %s: cannot use the account's runner: %s; see systemctl "
                        "status moonkeeper-runner@%s",
-                       r->program, r->user, strerror(event->errnum), r->user);
-    } else if (r->user != NULL && event->errnum == EPROTO) {
+                       child->program, child->user, strerror(event->errnum), child->user);
+    } else if (child->user != NULL && event->errnum == EPROTO) {
         e = err_format(
             &errmsg, ERR_IO,
             "cannot run %s as %s: the account's runner has rejected the request, and may "
             "be older than the node; run systemctl restart moonkeeper-runner@%s",
-            r->program, r->user, r->user);
+            child->program, child->user, child->user);
     } else if (event->errnum == ETIME) {
         struct clock_port clock = loop_clock();
-        e = clock_now_us(&clock) >= r->lease_until_us
-                ? err_format(&errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
-                             r->program)
-                : err_format(&errmsg, ERR_FENCED, "cannot run %s: the lock was lost", r->program);
+        if (clock_now_us(&clock) >= child->lease_until_us) {
+            e = err_format(&errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
+                           child->program);
+        } else {
+            e = err_format(&errmsg, ERR_FENCED, "cannot run %s: the lock was lost", child->program);
+        }
     } else {
-        e = supervisor_failure(event, r->program, r->cwd, &errmsg);
-        if (r->user == NULL) {
+        e = supervisor_failure(event, child->program, child->cwd, &errmsg);
+        if (child->user == NULL) {
             systemd_sandbox_add_hint(&errmsg);
         }
     }
-    reply_error(r, r->start_call, e, errmsg.text);
-    r->start_call = 0;
+    reply_error(child, child->start_call, e, errmsg.text);
+    child->start_call = 0;
 }
 
 static void on_survivors_timer(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
-    struct subprocess *r = ctx;
-    if (!supervisor_has_survivors(r->supervisor)) {
-        event_del(r->survivors_timer);
-        handle_exit(r, r->status);
-    } else if (r->unkillable == 0 && ++r->survivors_polls == SURVIVORS_POLLS_MAX) {
-        report_unkillable(r, &(struct supervisor_event){.kind = SUPERVISOR_STUCK});
+    struct subprocess *child = ctx;
+    if (!supervisor_has_survivors(child->supervisor)) {
+        event_del(child->survivors_timer);
+        handle_exit(child, child->status);
+    } else if (child->unkillable == 0 && ++child->survivors_polls == SURVIVORS_POLLS_MAX) {
+        report_unkillable(child, &(struct supervisor_event){.kind = SUPERVISOR_STUCK});
     }
 }
 
 /* Postpones the exit, and with it the release of any lease, while processes that outlived their
  * supervisor are running. */
-static void wait_for_survivors(struct subprocess *r, int status)
+static void wait_for_survivors(struct subprocess *child, int status)
 {
-    r->status = status;
-    r->survivors_timer = new_event(r, -1, EV_PERSIST, on_survivors_timer);
-    event_add(r->survivors_timer, &(struct timeval){.tv_usec = SURVIVORS_INTERVAL_US});
+    child->status = status;
+    child->survivors_timer = new_event(child, -1, EV_PERSIST, on_survivors_timer);
+    event_add(child->survivors_timer, &(struct timeval){.tv_usec = SURVIVORS_INTERVAL_US});
+}
+
+static void handle_exit_event(struct subprocess *child, const struct supervisor_event *event)
+{
+    if (event->pid != 0) {
+        report_unkillable(child, event);
+    } else {
+        memcpy(child->leftover, event->name, sizeof child->leftover);
+    }
+    if (child->start_call != 0) {
+        reply_error(child, child->start_call, ERR_IO, "the process supervisor was killed");
+    }
+    event_del(child->supervisor_readable);
+    if (supervisor_has_survivors(child->supervisor)) {
+        wait_for_survivors(child, event->status);
+    } else {
+        handle_exit(child, event->status);
+    }
 }
 
 static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
-    struct subprocess *r = ctx;
+    struct subprocess *child = ctx;
     struct supervisor_event event;
-    while (!r->exited && supervisor_read(r->supervisor, &event)) {
+    while (!child->exited && supervisor_read(child->supervisor, &event)) {
         if (event.kind != SUPERVISOR_STUCK) {
             /* After a release, the first event can result from killing a blocked start. */
-            const bool is_answered = !r->released || r->start_call == 0;
-            blocked_calls_end(r->all->options.blocked_calls, &r->watched, is_answered);
+            const bool is_answered = !child->released || child->start_call == 0;
+            blocked_calls_end(child->all->options.blocked_calls, &child->watched, is_answered);
         }
         switch (event.kind) {
         case SUPERVISOR_STARTED:
-            report_if_unlocked(r->all, &event);
-            reply_start(r, event.pid);
+            report_if_unlocked(child->all, &event);
+            reply_start(child, event.pid);
             break;
         case SUPERVISOR_STUCK:
-            report_unkillable(r, &event);
+            report_unkillable(child, &event);
             break;
         case SUPERVISOR_FAILED:
-            confirm_exit(r);
-            fail_start(r, &event);
-            processes_unbind(r->all, r);
-            complete_release(r);
+            confirm_exit(child);
+            fail_start(child, &event);
+            processes_unbind(child->all, child);
+            complete_release(child);
             return;
         case SUPERVISOR_EXITED:
-            if (event.pid != 0) {
-                report_unkillable(r, &event);
-            } else {
-                memcpy(r->leftover, event.name, sizeof r->leftover);
-            }
-            if (r->start_call != 0) {
-                reply_error(r, r->start_call, ERR_IO, "the process supervisor was killed");
-            }
-            event_del(r->supervisor_readable);
-            if (supervisor_has_survivors(r->supervisor)) {
-                wait_for_survivors(r, event.status);
-            } else {
-                handle_exit(r, event.status);
-            }
+            handle_exit_event(child, &event);
             return;
         }
     }
 }
 
-bool subprocess_has_exited(struct subprocess *r)
+bool subprocess_has_exited(struct subprocess *child)
 {
     struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
-    while (!r->exited && supervisor_read(r->supervisor, &event)) {
-        r->exited = event.kind == SUPERVISOR_EXITED || event.kind == SUPERVISOR_FAILED;
-        if (r->exited && !supervisor_has_survivors(r->supervisor)) {
-            confirm_exit(r);
+    while (!child->exited && supervisor_read(child->supervisor, &event)) {
+        child->exited = event.kind == SUPERVISOR_EXITED || event.kind == SUPERVISOR_FAILED;
+        if (child->exited && !supervisor_has_survivors(child->supervisor)) {
+            confirm_exit(child);
         }
     }
-    return r->exited;
+    return child->exited;
 }
 
 /* Returns an unused slot in the guardian's page, or NULL. */
@@ -569,63 +592,67 @@ static bool has_slot(const struct processes *all, const struct process_spec *spe
     return spec->user == NULL || find_proxy_slot(all) != NULL;
 }
 
-static void register_cleanup(struct subprocess *r, const struct process_cleanup *cleanup)
+static void register_cleanup(struct subprocess *child, const struct process_cleanup *cleanup)
 {
-    r->cleanup = find_cleanup_slot(r->all);
-    ASSERT(r->cleanup != NULL);
-    r->cleanup->pid = supervisor_pid(r->supervisor);
-    memcpy(r->cleanup->secret, cleanup->secret, sizeof cleanup->secret);
-    r->cleanup->deadline_us = process_deadline_us(r->lease_until_us, r->hold_until_us);
-    r->cleanup->timeout_us = cleanup->timeout_us;
-    r->cleanup->state = GUARDIAN_CLEANUP_PENDING;
+    child->cleanup = find_cleanup_slot(child->all);
+    ASSERT(child->cleanup != NULL);
+    child->cleanup->pid = supervisor_pid(child->supervisor);
+    memcpy(child->cleanup->secret, cleanup->secret, sizeof cleanup->secret);
+    child->cleanup->deadline_us = process_deadline_us(child->lease_until_us, child->hold_until_us);
+    child->cleanup->timeout_us = cleanup->timeout_us;
+    child->cleanup->state = GUARDIAN_CLEANUP_PENDING;
 }
 
 static struct subprocess *new_subprocess(struct processes *all, uint64_t call, uint64_t id,
                                          const struct process_spec *spec,
                                          const struct spawned *spawned)
 {
-    struct subprocess *r = NEW(struct subprocess);
-    *r = (struct subprocess){.all = all,
-                             .id = id,
-                             .program = alloc_string(spec->argv[0]),
-                             .cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL,
-                             .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
-                             .supervisor = spawned->supervisor,
-                             .start_call = call,
-                             .label = spec->label,
-                             .is_leased = spec->token != 0 || spec->hold_until_us != 0 ||
-                                          spec->scopes.count > 0,
-                             .input = spawned->input,
-                             .token = spec->token,
-                             .lease_until_us = spec->lease_until_us,
-                             .hold_until_us = spec->hold_until_us};
+    struct subprocess *child = NEW(struct subprocess);
+    *child = (struct subprocess){.all = all,
+                                 .id = id,
+                                 .program = alloc_string(spec->argv[0]),
+                                 .cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL,
+                                 .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
+                                 .supervisor = spawned->supervisor,
+                                 .start_call = call,
+                                 .label = spec->label,
+                                 .is_leased = spec->token != 0 || spec->hold_until_us != 0 ||
+                                              spec->scopes.count > 0,
+                                 .input = spawned->input,
+                                 .token = spec->token,
+                                 .lease_until_us = spec->lease_until_us,
+                                 .hold_until_us = spec->hold_until_us};
     if (spec->cleanup.timeout_us != 0) {
-        register_cleanup(r, &spec->cleanup);
+        register_cleanup(child, &spec->cleanup);
     }
-    watch(r, "the start of");
-    STAILQ_INIT(&r->writes);
-    STAILQ_INIT(&r->waits);
-    if (r->input >= 0) {
-        r->writable = new_event(r, r->input, EV_WRITE, on_writable);
+    watch_phase(child, "the start of");
+    STAILQ_INIT(&child->writes);
+    STAILQ_INIT(&child->waits);
+    if (child->input >= 0) {
+        child->writable = new_event(child, child->input, EV_WRITE, on_writable);
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
-        struct output_stream *s = &r->streams[i];
+        struct output_stream *s = &child->streams[i];
         s->fd = spawned->output[i];
         if (s->fd >= 0) {
-            s->readable = new_event(r, s->fd, EV_READ, on_readable);
+            s->readable = new_event(child, s->fd, EV_READ, on_readable);
             event_add(s->readable, NULL);
         }
     }
-    r->supervisor_readable =
-        new_event(r, supervisor_fd(r->supervisor), EV_READ | EV_PERSIST, on_supervisor_event);
-    event_add(r->supervisor_readable, NULL);
-    processes_add(all, r);
-    return r;
+    child->supervisor_readable = new_event(child, supervisor_fd(child->supervisor),
+                                           EV_READ | EV_PERSIST, on_supervisor_event);
+    event_add(child->supervisor_readable, NULL);
+    processes_add(all, child);
+    return child;
 }
 
 static enum err start(struct processes *all, uint64_t call, uint64_t id,
                       const struct process_spec *spec, struct errmsg *errmsg)
 {
+    if (!has_slot(all, spec)) {
+        return err_format(errmsg, ERR_BUSY, "cannot run %s: %d processes are already running",
+                          spec->argv[0], PROCESS_RUNNING_MAX);
+    }
     char runner[PATH_MAX];
     _Atomic int32_t *proxy = NULL;
     if (spec->user != NULL) {
@@ -642,7 +669,8 @@ static enum err start(struct processes *all, uint64_t call, uint64_t id,
         *proxy = e == ERR_OK ? supervisor_pid(spawned.supervisor) : 0;
     }
     if (e == ERR_OK) {
-        new_subprocess(all, call, id, spec, &spawned)->proxy = proxy;
+        struct subprocess *child = new_subprocess(all, call, id, spec, &spawned);
+        child->proxy = proxy;
     }
     return e;
 }
@@ -653,11 +681,7 @@ void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
     struct process_spec spec = *requested;
     spec.lease_until_us = processes_lease_deadline_us(all, requested);
     struct errmsg errmsg = {""};
-    enum err e =
-        has_slot(all, &spec)
-            ? start(all, call, id, &spec, &errmsg)
-            : err_format(&errmsg, ERR_BUSY, "cannot run %s: %d processes are already running",
-                         spec.argv[0], PROCESS_RUNNING_MAX);
+    enum err e = start(all, call, id, &spec, &errmsg);
     if (e != ERR_OK) {
         processes_reply(all, call, e, errmsg.text, (struct slice){0});
     }
