@@ -77,12 +77,12 @@ int cgroup_create(int parent_fd, const char *name)
     if (fd >= 0 && faccessat(fd, "cgroup.kill", W_OK, 0) == 0) {
         return fd;
     }
-    int number = fd >= 0 ? ENOTSUP : errno;
+    int errnum = fd >= 0 ? ENOTSUP : errno;
     if (fd >= 0) {
         close(fd);
     }
     unlinkat(parent_fd, name, AT_REMOVEDIR);
-    errno = number;
+    errno = errnum;
     return -1;
 }
 
@@ -169,7 +169,7 @@ bool cgroup_is_populated(int fd)
     return !is_empty;
 }
 
-/* A program may have created cgroups of its own. */
+/* A program may have created nested cgroups. */
 static void remove_tree(int parent_fd, const char *name, int depth)
 {
     if (unlinkat(parent_fd, name, AT_REMOVEDIR) == 0 || depth == DEPTH_MAX) {

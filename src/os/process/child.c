@@ -78,7 +78,9 @@ pid_t process_first_child(pid_t parent)
     snprintf(path, sizeof path, "/proc/%d/task/%d/children", (int)parent, (int)parent);
     FILE *file = fopen(path, "re");
     if (file != NULL) {
-        child = fscanf(file, "%d", &child) == 1 ? child : 0;
+        if (fscanf(file, "%d", &child) != 1) {
+            child = 0;
+        }
         fclose(file);
     }
     return child;

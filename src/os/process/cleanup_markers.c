@@ -29,7 +29,7 @@ static void format_name(const struct cleanup_markers *all, const char *label, un
 
 static const char failure_suffix[] = "failed";
 
-/* Derives the name of a failure marker from that of another marker of the command. */
+/* Derives the name of a failure marker from the name of another marker of the command. */
 static void format_failure_name(const char *name, char out[CLEANUP_MARKER_NAME_BYTES])
 {
     snprintf(out, CLEANUP_MARKER_NAME_BYTES, "%.*s%s", HASH_BYTES, name, failure_suffix);
@@ -144,7 +144,7 @@ enum err cleanup_markers_each_failed(const struct cleanup_markers *all, process_
     char own[CLEANUP_MARKER_NAME_BYTES];
     format_name(all, "", 0, own);
     enum err e = ERR_OK;
-    for (const struct dirent *entry; e != ERR_IO && (entry = readdir(listing)) != NULL;) {
+    for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
         /* A supervisor of this process may be about to lock its marker, so that lock is not tested. */
         const bool is_in_use =
             strncmp(entry->d_name, own, PROCESS_BYTES) == 0 && !is_failure_name(entry->d_name);
@@ -152,8 +152,12 @@ enum err cleanup_markers_each_failed(const struct cleanup_markers *all, process_
             continue;
         }
         int fd = open_failed(listing, entry->d_name);
+        if (fd < 0 && is_shortage(errno)) {
+            e = ERR_IO;
+            break;
+        }
         if (fd < 0) {
-            e = is_shortage(errno) ? ERR_IO : ERR_BUSY;
+            e = ERR_BUSY;
             continue;
         }
         visit_marker(fd, visit, ctx);
@@ -212,12 +216,16 @@ void cleanup_markers_forget(const struct cleanup_markers *all, const char *label
 struct cleanup_marker cleanup_marker_create(const struct cleanup_markers *all, const char *label)
 {
     struct cleanup_marker m = {.directory_fd = open_directory(all), .fd = -1};
-    for (unsigned i = 0; m.directory_fd >= 0 && m.fd < 0 && i < PROCESS_RUNNING_MAX; i++) {
+    if (m.directory_fd < 0) {
+        return m;
+    }
+    for (unsigned i = 0; i < PROCESS_RUNNING_MAX; i++) {
         format_name(all, label, i, m.name);
         m.fd = open_locked(m.directory_fd, m.name, O_CREAT);
-    }
-    if (m.fd >= 0) {
-        dprintf(m.fd, "%s", label); /* An empty marker is reported too. */
+        if (m.fd >= 0) {
+            dprintf(m.fd, "%s", label); /* An empty marker is reported too. */
+            break;
+        }
     }
     return m;
 }

@@ -46,8 +46,8 @@ struct cleanup_marker {
     char name[CLEANUP_MARKER_NAME_BYTES];
 };
 
-/* Creates a marker, or takes over an unlocked one that has the same node process and label. A failure
- * is not an error, because it must not prevent the cleanup. */
+/* Creates a marker, or takes over an unlocked marker with the same node process and label. A
+ * failure is not an error, because it must not prevent the cleanup. */
 struct cleanup_marker cleanup_marker_create(const struct cleanup_markers *all, const char *label);
 /* Makes the command count as failed although its supervisor is still waiting for it. */
 void cleanup_marker_unlock(const struct cleanup_marker *marker);

@@ -34,12 +34,11 @@ static const char *read_file(const char *path, struct buffer *out)
 {
     enum { CHUNK_BYTES = 4096 };
     int fd = open(path, O_RDONLY | O_CLOEXEC);
-    ssize_t got = fd >= 0 ? 1 : 0;
-    while (got > 0) {
-        got = read(fd, buffer_reserve(out, CHUNK_BYTES), CHUNK_BYTES);
-        out->size += got > 0 ? (size_t)got : 0;
-    }
     if (fd >= 0) {
+        ssize_t got;
+        while ((got = read(fd, buffer_reserve(out, CHUNK_BYTES), CHUNK_BYTES)) > 0) {
+            out->size += (size_t)got;
+        }
         close(fd);
     }
     return buffer_text(out);
@@ -83,7 +82,9 @@ static void note_thread(void *ctx, pid_t thread)
     struct thread_search *search = ctx;
     char name[PROCESS_NAME_MAX];
     process_name(thread, name);
-    search->has_other |= thread != search->main_thread && strcmp(name, search->name) != 0;
+    if (thread != search->main_thread && strcmp(name, search->name) != 0) {
+        search->has_other = true;
+    }
 }
 
 bool process_all_threads_are_named(pid_t pid, const char *name)

@@ -33,8 +33,10 @@ enum {
     REPLACEMENT_DELAY_US = 20000,
     STUCK_US = 2000000,
     ACCEPT_RETRY_US = 100000,
-    FDS_FIXED = 3, /* waker, listener, SIGTERM */
 };
+
+/* Positions in the poll array. Two entries for each job follow. */
+enum { FD_WAKER, FD_LISTENER, FD_SIGTERM, FDS_FIXED };
 
 /* One connection and its program. */
 struct job {
@@ -142,7 +144,7 @@ static void accept_job(struct runner *r)
     struct job *j = NEW(struct job);
     *j = (struct job){.client_fd = fd, .cgroup_fd = -1, .record_fd = -1};
     r->jobs[r->jobs_count++] = j;
-    /* A name derived from the time differs from those that an earlier runner has left behind. */
+    /* A name derived from the time differs from the names that an earlier runner has used. */
     r->last_name = max_u64(r->last_name + 1, now_us());
     snprintf(j->name, sizeof j->name, RUNNER_JOB_PREFIX "%" PRIu64, r->last_name);
     struct packet_fds witness = {0};
@@ -245,16 +247,18 @@ static void start_job(struct runner *r, struct job *j)
 {
     if (is_deferred(j)) {
         j->record_fd = runner_record_create(r->options->records_fd, j->name, &j->request.spec);
-    }
-    if (is_deferred(j) && j->record_fd < 0) {
-        fail_job(j, errno);
-    } else if (!start_supervisor(r, j)) {
-        fail_job(j, EAGAIN);
-    } else {
-        j->state = JOB_RUNNING;
-        if (!is_deferred(j)) { /* A cleanup command may need another supervisor. */
-            close_stdio(j);
+        if (j->record_fd < 0) {
+            fail_job(j, errno);
+            return;
         }
+    }
+    if (!start_supervisor(r, j)) {
+        fail_job(j, EAGAIN);
+        return;
+    }
+    j->state = JOB_RUNNING;
+    if (!is_deferred(j)) { /* A cleanup command may need another supervisor. */
+        close_stdio(j);
     }
 }
 
@@ -272,7 +276,10 @@ static bool is_same_cleanup(const struct job *a, const struct job *b)
  * to obtain a result. The two copies must not run at the same time. */
 static bool has_running_copy(const struct runner *r, const struct job *j)
 {
-    for (size_t i = 0; is_deferred(j) && i < r->jobs_count; i++) {
+    if (!is_deferred(j)) {
+        return false;
+    }
+    for (size_t i = 0; i < r->jobs_count; i++) {
         if (r->jobs[i]->record_fd >= 0 && is_same_cleanup(r->jobs[i], j)) {
             return true;
         }
@@ -322,8 +329,9 @@ static void read_control(struct runner *r, struct job *j)
         supervisor_kill(j->supervisor);
         return;
     }
-    control.deadline_us =
-        min_u64(control.deadline_us, j->record_fd >= 0 ? RUNNER_TIME_MAX_US : UINT64_MAX);
+    if (j->record_fd >= 0) {
+        control.deadline_us = min_u64(control.deadline_us, RUNNER_TIME_MAX_US);
+    }
     j->request.spec.deadline_us = control.deadline_us;
     supervisor_set_deadline(j->supervisor, control.deadline_us);
     if (j->record_fd >= 0) {
@@ -382,14 +390,22 @@ static bool replace_supervisor(struct runner *r, struct job *j)
     return true;
 }
 
+/* Kills the job's remaining processes, and removes its cgroup. Returns true if none remain. */
+static bool destroy_processes(const struct runner *r, const struct job *j)
+{
+    if (r->options->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) {
+        return false;
+    }
+    return j->supervisor == NULL || !supervisor_has_survivors(j->supervisor);
+}
+
 /* Sends the final event and frees the job, unless any of its processes remain. */
 static bool try_finish_job(struct runner *r, struct job *j)
 {
     if (replace_supervisor(r, j)) {
         return false;
     }
-    if ((r->options->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) ||
-        (j->supervisor != NULL && supervisor_has_survivors(j->supervisor))) {
+    if (!destroy_processes(r, j)) {
         if (now_us() > j->ended_us + STUCK_US) {
             log_stuck(j);
         }
@@ -418,9 +434,10 @@ static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out
     out[0] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
     out[1] = (struct pollfd){.fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1,
                              .events = POLLIN};
-    return j->state == JOB_QUEUED || (j->state == JOB_ENDING && !j->is_stuck)
-               ? now + ENDING_INTERVAL_US
-               : runner_next_check_us(now, j->request.spec.deadline_us);
+    if (j->state == JOB_QUEUED || (j->state == JOB_ENDING && !j->is_stuck)) {
+        return now + ENDING_INTERVAL_US;
+    }
+    return runner_next_check_us(now, j->request.spec.deadline_us);
 }
 
 static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2])
@@ -497,9 +514,10 @@ static void run_once(struct runner *r)
     uint64_t now = now_us();
     bool is_paused = now < r->accept_due_us;
     struct pollfd fds[FDS_FIXED + 2 * JOBS_MAX] = {
-        {.fd = r->waker.fd, .events = POLLIN},
-        {.fd = r->is_stopping || is_paused ? -1 : r->options->listener_fd, .events = POLLIN},
-        {.fd = r->is_stopping ? -1 : r->sigterm_fd, .events = POLLIN}};
+        [FD_WAKER] = {.fd = r->waker.fd, .events = POLLIN},
+        [FD_LISTENER] = {.fd = r->is_stopping || is_paused ? -1 : r->options->listener_fd,
+                         .events = POLLIN},
+        [FD_SIGTERM] = {.fd = r->is_stopping ? -1 : r->sigterm_fd, .events = POLLIN}};
     notify_if_due(r, now);
     uint64_t until_us = min_u64(r->watchdog_due_us, is_paused ? r->accept_due_us : UINT64_MAX);
     for (size_t i = 0; i < r->jobs_count; i++) {
@@ -512,10 +530,10 @@ static void run_once(struct runner *r)
         step_job(r, r->jobs[i], &fds[FDS_FIXED + 2 * i]);
     }
     finish_jobs(r);
-    if (fds[2].revents != 0) {
+    if (fds[FD_SIGTERM].revents != 0) {
         r->is_stopping = true;
         r->watchdog_due_us = 0;
-    } else if (fds[1].revents != 0) {
+    } else if (fds[FD_LISTENER].revents != 0) {
         accept_job(r);
     }
 }

@@ -52,12 +52,12 @@ int runner_record_create(int directory_fd, const char *name, const struct superv
     errno = ENOSPC; /* the cause of a short write */
     bool is_written = write(fd, record.data, record.size) == (ssize_t)record.size &&
                       renameat(directory_fd, draft, directory_fd, name) == 0;
-    int number = errno;
+    int saved_errno = errno;
     buffer_close(&record);
     if (!is_written) {
         close(fd);
     }
-    errno = number;
+    errno = saved_errno;
     return is_written ? fd : -1;
 }
 

@@ -27,20 +27,26 @@ static int create_file(void)
 
 int scopes_join(int *file_fd, const struct process_spec *spec)
 {
-    if (*file_fd < 0 && (*file_fd = create_file()) < 0) {
+    if (*file_fd < 0) {
+        *file_fd = create_file();
+    }
+    if (*file_fd < 0) {
         return -1;
     }
     char path[64]; /* Unlike dup(), reopening creates a file description with its own locks. */
     snprintf(path, sizeof path, "/proc/self/fd/%d", *file_fd);
     int fd = open(path, O_RDONLY | O_CLOEXEC);
-    for (uint32_t i = 0; fd >= 0 && i < spec->scopes.count; i++) {
+    if (fd < 0) {
+        return -1;
+    }
+    for (uint32_t i = 0; i < spec->scopes.count; i++) {
         uint32_t position =
             i == 0 && spec->cleanup.timeout_us != 0 ? spec->cleanup.position : LAST_POSITION;
         struct flock lock = {
             .l_type = F_RDLCK, .l_start = byte_offset(spec->scopes.ids[i], position), .l_len = 1};
         if (fcntl(fd, F_OFD_SETLK, &lock) != 0) {
             close(fd);
-            fd = -1;
+            return -1;
         }
     }
     return fd;

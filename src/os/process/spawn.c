@@ -9,7 +9,7 @@
 
 /* ---- pipes ---------------------------------------------------------------------------------- */
 
-enum { INPUT = 0, OUTPUT = 1, ENDS_PIPES = 3 };
+enum { ENDS_PIPES = 3 };
 
 /* Child and parent ends of stdin, stdout and stderr; -1 if unused. */
 struct ends {
@@ -46,15 +46,15 @@ static bool move_above_stdio(int *fd)
 static bool open_pipe(struct ends *ends, int i, bool piped)
 {
     if (!piped) {
-        ends->child[i] = open("/dev/null", (i == 0 ? O_RDONLY : O_WRONLY) | O_CLOEXEC);
+        ends->child[i] = open("/dev/null", (i == STDIN_FILENO ? O_RDONLY : O_WRONLY) | O_CLOEXEC);
         return move_above_stdio(&ends->child[i]);
     }
     int fds[2];
     if (pipe2(fds, O_CLOEXEC) != 0) {
         return false;
     }
-    ends->child[i] = fds[i == 0 ? 0 : 1];
-    ends->parent[i] = fds[i == 0 ? 1 : 0];
+    ends->child[i] = fds[i == STDIN_FILENO ? 0 : 1];
+    ends->parent[i] = fds[i == STDIN_FILENO ? 1 : 0];
     return move_above_stdio(&ends->child[i]) && move_above_stdio(&ends->parent[i]) &&
            fcntl(ends->parent[i], F_SETFL, O_NONBLOCK) == 0;
 }
@@ -62,8 +62,9 @@ static bool open_pipe(struct ends *ends, int i, bool piped)
 static bool open_pipes(const struct process_spec *spec, struct ends *ends)
 {
     *ends = (struct ends){{-1, -1, -1}, {-1, -1, -1}};
-    return open_pipe(ends, 0, spec->input) && open_pipe(ends, 1, spec->read[PROCESS_STDOUT]) &&
-           open_pipe(ends, 2, spec->read[PROCESS_STDERR]);
+    return open_pipe(ends, STDIN_FILENO, spec->input) &&
+           open_pipe(ends, STDOUT_FILENO, spec->read[PROCESS_STDOUT]) &&
+           open_pipe(ends, STDERR_FILENO, spec->read[PROCESS_STDERR]);
 }
 
 /* ---- the program ---------------------------------------------------------------------------- */
@@ -127,8 +128,8 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         close_ends(ends.parent);
         return e;
     }
-    out->input = ends.parent[0];
-    out->output[PROCESS_STDOUT] = ends.parent[1];
-    out->output[PROCESS_STDERR] = ends.parent[2];
+    out->input = ends.parent[STDIN_FILENO];
+    out->output[PROCESS_STDOUT] = ends.parent[STDOUT_FILENO];
+    out->output[PROCESS_STDERR] = ends.parent[STDERR_FILENO];
     return ERR_OK;
 }

@@ -67,17 +67,26 @@ static void add_string(struct buffer *strings, const char *text, size_t *count)
     *count += 1;
 }
 
-/* Appends the inherited environment without MOONKEEPER_* variables, then the added variables. A
- * detached program does not inherit NOTIFY_SOCKET either. The last definition of a name wins. */
+static bool is_inherited(const char *variable, const struct supervisor_spec *spec)
+{
+    static const char prefix[] = "MOONKEEPER_";
+    if (strncmp(variable, prefix, sizeof prefix - 1) == 0) {
+        return false;
+    }
+    if (spec->detached && has_name(variable, "NOTIFY_SOCKET")) {
+        return false;
+    }
+    return !is_replaced(variable, spec->environment);
+}
+
+/* Appends the inherited variables, unless a runner provides them, and then the added ones. The last
+ * definition of a name wins. */
 static void add_environment(struct buffer *strings, const struct supervisor_spec *spec,
                             size_t *count)
 {
     const char *const *added = spec->environment;
-    static const char prefix[] = "MOONKEEPER_";
     for (size_t i = 0; spec->runner == NULL && environ[i] != NULL; i++) {
-        if (strncmp(environ[i], prefix, sizeof prefix - 1) != 0 &&
-            !(spec->detached && has_name(environ[i], "NOTIFY_SOCKET")) &&
-            !is_replaced(environ[i], added)) {
+        if (is_inherited(environ[i], spec)) {
             add_string(strings, environ[i], count);
         }
     }
@@ -134,9 +143,9 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
         memcpy(*out, &head, sizeof head);
         memcpy((*out)->strings, strings.data, strings.size);
     } else if (fd >= 0) {
-        int number = errno;
+        int saved_errno = errno;
         close(fd);
-        errno = number;
+        errno = saved_errno;
         fd = -1;
     }
     buffer_close(&strings);
@@ -162,33 +171,33 @@ static void reset_signals(void)
 }
 
 /* Runs after vfork() with all signals blocked, so it must use only async-signal-safe calls. */
-static void exec_supervisor(struct spawn_args *b)
+static void exec_supervisor(struct spawn_args *args)
 {
-    if (b->spec->detached) {
+    if (args->spec->detached) {
         reset_signals();
         close_range(STDERR_FILENO + 1, ~0u, CLOSE_RANGE_CLOEXEC);
     }
-    for (int i = 0; b->spec->stdio != NULL && i < STDIO; i++) {
-        dup2(b->spec->stdio[i], i);
+    for (int i = 0; args->spec->stdio != NULL && i < STDIO; i++) {
+        dup2(args->spec->stdio[i], i);
     }
     for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
-        fcntl(b->fds[i], F_SETFD, 0);
+        fcntl(args->fds[i], F_SETFD, 0);
     }
     rlimits_restore();
-    if (b->helper_fd >= 0) {
-        fexecve(b->helper_fd, b->argv, environ);
+    if (args->helper_fd >= 0) {
+        fexecve(args->helper_fd, args->argv, environ);
     }
-    execve("/proc/self/exe", b->argv, environ);
-    b->shared->supervisor_failed = errno;
+    execve("/proc/self/exe", args->argv, environ);
+    args->shared->supervisor_failed = errno;
     _exit(EXIT_FAILURE);
 }
 
 /* Isolates vfork() in its own frame, because it can clobber the caller's registers. */
-static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *b)
+static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *args)
 {
     pid_t pid = vfork(); /* NOLINT(clang-analyzer-security.insecureAPI.vfork) */
     if (pid == 0) {
-        exec_supervisor(b); /* NOLINT(clang-analyzer-unix.Vfork) */
+        exec_supervisor(args); /* NOLINT(clang-analyzer-unix.Vfork) */
         _exit(EXIT_FAILURE);
     }
     return pid;
@@ -221,7 +230,7 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
                               struct supervisor_shared *shared)
 {
     char numbers[SUPERVISOR_CLEANUP_LIMIT][16], limit[24];
-    struct spawn_args b = {
+    struct spawn_args args = {
         .spec = spec,
         .fds = {[SUPERVISOR_OWNER] = socket_fd,
                 [SUPERVISOR_SHARED] = shared_fd,
@@ -231,16 +240,16 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
         .argv = {(char *)(uintptr_t)supervisor_name},
         .shared = shared};
     for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
-        snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
-        b.argv[i] = numbers[i];
+        snprintf(numbers[i], sizeof numbers[i], "%d", args.fds[i]);
+        args.argv[i] = numbers[i];
     }
     snprintf(limit, sizeof limit, "%" PRIu64, cleanup_limit_us(spec));
-    b.argv[SUPERVISOR_CLEANUP_LIMIT] = limit;
+    args.argv[SUPERVISOR_CLEANUP_LIMIT] = limit;
     /* A supervisor runs cleanup_argv with its own binary, which must be the complete one. */
-    b.helper_fd = spec->cleanup_argv == NULL ? move_above_stdio(helper_open()) : -1;
-    pid_t pid = vfork_supervisor(&b);
-    if (b.helper_fd >= 0) {
-        close(b.helper_fd);
+    args.helper_fd = spec->cleanup_argv == NULL ? move_above_stdio(helper_open()) : -1;
+    pid_t pid = vfork_supervisor(&args);
+    if (args.helper_fd >= 0) {
+        close(args.helper_fd);
     }
     int failed = pid > 0 ? shared->supervisor_failed : 0;
     if (failed != 0) {
@@ -264,10 +273,10 @@ static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *
     s->pid = s->fd >= 0 && theirs >= 0 && shared_fd >= 0
                  ? spawn_supervisor(spec, theirs, shared_fd, s->shared)
                  : -1;
-    int number = errno;
+    int saved_errno = errno;
     close(theirs);
     close(shared_fd);
-    errno = number;
+    errno = saved_errno;
     return s->pid > 0;
 }
 
@@ -295,14 +304,14 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
     bool started = setup_and_spawn(s, spec, &before);
-    int number = errno;
+    int saved_errno = errno;
     *out = started ? s : NULL;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (!started) {
         s->pid = 0;
         supervisor_free(s);
         return err_format(errmsg, ERR_IO, "cannot run %s: cannot start its supervisor: %s",
-                          spec->argv[0], strerror(number));
+                          spec->argv[0], strerror(saved_errno));
     }
     return ERR_OK;
 }
@@ -429,25 +438,39 @@ static void wake(const struct supervisor *s)
     }
 }
 
-/* Reaps the monitor unless it is waiting to run cleanup_argv. If the supervisor was killed, first
- * gives the monitor time to kill the tree; survivors are reparented to this process. */
+/* Gives the monitor of a killed supervisor time to kill the tree, and then kills the monitor;
+ * survivors are reparented to this process. Returns false, without reaping the monitor, if a
+ * process is waiting to run cleanup_argv. */
+static bool reap_after_kill(const struct supervisor *s)
+{
+    for (int ms = 0; s->shared->standby_pid == 0 && ms < s->timeout_ms; ms++) {
+        if (waitpid(s->pid, NULL, WNOHANG) != 0) {
+            return true;
+        }
+        poll(NULL, 0, 1);
+    }
+    if (s->shared->standby_pid == 0) {
+        kill(s->pid, SIGKILL);
+    }
+    if (s->shared->standby_pid != 0) { /* The monitor can set this at any time. */
+        return false;
+    }
+    waitpid(s->pid, NULL, 0);
+    return true;
+}
+
+/* Reaps the monitor unless it is waiting to run cleanup_argv. */
 static void reap(struct supervisor *s, bool was_killed)
 {
     wake(s);
-    bool is_running = true;
-    for (int ms = 0; was_killed && is_running && s->shared->standby_pid == 0 && ms < s->timeout_ms;
-         ms++) {
-        is_running = waitpid(s->pid, NULL, WNOHANG) == 0;
-        poll(NULL, 0, is_running ? 1 : 0);
-    }
-    if (was_killed && is_running && s->shared->standby_pid == 0) {
-        kill(s->pid, SIGKILL);
-    }
-    if (is_running && (was_killed ? s->shared->standby_pid == 0 : !s->has_cleanup)) {
+    if (was_killed) {
+        if (reap_after_kill(s)) {
+            s->pid = 0;
+        }
+    } else if (!s->has_cleanup) {
         waitpid(s->pid, NULL, 0);
-        is_running = false;
+        s->pid = 0;
     }
-    s->pid = is_running ? s->pid : 0;
     s->ended = true;
 }
 
@@ -486,7 +509,9 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
 
 bool supervisor_has_survivors(struct supervisor *s)
 {
-    s->is_unconfirmed = s->is_unconfirmed && !cgroup_is_removed(s->witness_fd);
+    if (s->is_unconfirmed && cgroup_is_removed(s->witness_fd)) {
+        s->is_unconfirmed = false;
+    }
     return s->is_unconfirmed || (s->last.pid != 0 && supervisor_kill_orphans(s->all));
 }
 

@@ -1,5 +1,5 @@
-/* Runs a cleanup command once it is due. Each attempt has an ordinary supervisor of its own, which
- * enforces the timeout. */
+/* Runs a cleanup command once it is due. Each attempt runs under a separate, ordinary supervisor,
+ * which enforces the timeout. */
 #include <fcntl.h>
 #include <poll.h>
 #include <stdio.h>

@@ -60,7 +60,7 @@ struct supervisor_shared {
     atomic_bool is_expired;         /* the monitor has begun to kill the tree */
     /* A start can block on a hung mount, and the supervisor then cannot read its socket. */
     atomic_bool is_canceled;      /* the owner has called supervisor_kill() */
-    atomic_bool is_opening_input; /* whoever clears this decides whether the start continues */
+    atomic_bool is_opening_input; /* the start continues only if the supervisor clears this */
     atomic_bool has_started;      /* the program's first exec has returned */
     /* Process waiting to run cleanup_argv if the owner dies, or 0. */
     _Atomic pid_t standby_pid;

@@ -1,4 +1,5 @@
-/* The supervisor process. */
+/* The process that supervisor_start() executes. It becomes a proxy, waits to run a cleanup command,
+ * or forks into a monitor and the supervisor proper; see run() and supervisor.h. */
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/capability.h>
@@ -47,12 +48,12 @@ struct supervisor_state {
     int cgroup_fd;      /* -1: none */
     char oom_score[24]; /* the program's oom_score_adj; empty: inherited */
     struct waker waker;
-    pid_t monitor;      /* original parent */
-    int tty_signal;     /* pending terminal signal, or 0 */
-    pid_t program;      /* 0 after exit */
-    uint64_t exited_us; /* time of the program's exit */
-    bool terminating;   /* termination requested; do not restart */
-    bool detached;
+    pid_t monitor;       /* original parent */
+    int tty_signal;      /* pending terminal signal, or 0 */
+    pid_t program;       /* 0 after exit */
+    uint64_t exited_us;  /* time of the program's exit */
+    bool terminating;    /* termination requested; do not restart */
+    bool has_left_owner; /* detach_from_owner() has run */
     bool canceled;       /* the owner canceled or exited */
     uint64_t stop_by_us; /* SIGKILL time for leftover processes; UINT64_MAX if unset */
     uint64_t killed_us;  /* 0: not yet */
@@ -88,9 +89,10 @@ static void save_tty_signal(struct supervisor_state *s)
     }
 }
 
-static void fail(const struct supervisor_state *s, int number)
+/* Reports an error from the child of vfork(), and exits. */
+static void fail_child(const struct supervisor_state *s, int errnum)
 {
-    s->shared->failed = number;
+    s->shared->failed = errnum;
     _exit(EXIT_FAILURE);
 }
 
@@ -147,35 +149,35 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     if (s->shared->detached) {
         setpgid(0, 0);
     }
-    for (int i = 0; s->detached && i < STDIO; i++) {
+    for (int i = 0; s->has_left_owner && i < STDIO; i++) {
         if (dup2(STDIO + i, i) < 0) {
             close(i);
         }
     }
     if (s->shared->drops_net_admin && !drop_net_admin()) {
-        fail(s, errno);
+        fail_child(s, errno);
     }
     if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
-        fail(s, errno);
+        fail_child(s, errno);
     }
     if (s->oom_score[0] != 0) {
         set_oom_score(s->oom_score);
     }
     if (now_us() >= supervisor_shared_deadline_us(s->shared)) {
-        fail(s, ETIME);
+        fail_child(s, ETIME);
     }
     s->shared->has_processes = true;
     if (s->cwd != NULL && chdir(s->cwd) != 0) {
-        int number = errno;
+        int saved_errno = errno;
         s->shared->failed_at_cwd = true;
-        fail(s, number);
+        fail_child(s, saved_errno);
     }
     if (s->shared->nice != 0) {
         setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + s->shared->nice);
     }
     sigprocmask(SIG_SETMASK, &s->shared->mask, NULL);
     exec_program((const char *const *)s->argv, s->environment);
-    fail(s, errno);
+    fail_child(s, errno);
 }
 
 static __attribute__((noinline)) pid_t vfork_child(const struct supervisor_state *s)
@@ -198,13 +200,13 @@ static pid_t spawn_child(const struct supervisor_state *s)
         return -1;
     }
     pid_t pid = vfork_child(s);
-    int number = errno;
+    int saved_errno = errno;
     char nothing;
     close(fds[1]);
     ssize_t got = read(fds[0], &nothing, 1);
     (void)got;
     close(fds[0]);
-    errno = number;
+    errno = saved_errno;
     return pid;
 }
 
@@ -224,7 +226,7 @@ static bool start_program(struct supervisor_state *s)
     if (!s->shared->keeps_oom_score) {
         choose_oom_score(s);
     }
-    memory_lock(); /* The monitor has the same limit, and its result is the one that is reported. */
+    memory_lock(); /* The monitor has the same limit, and reports its own result. */
     wait_for_monitor(s);
     save_tty_signal(s);
     s->program = spawn_child(s);
@@ -255,7 +257,9 @@ static bool reap(struct supervisor_state *s)
             s->program = 0;
             s->exited_us = now_us();
             s->last.status = status;
-            s->last.expired |= s->shared->is_expired && WIFSIGNALED(status);
+            if (s->shared->is_expired && WIFSIGNALED(status)) {
+                s->last.expired = true;
+            }
         }
     }
     return pid == 0;
@@ -270,12 +274,16 @@ static void signal_one(void *ctx, pid_t pid)
 {
     struct sweep *sweep = ctx;
     bool rejected = kill(pid, sweep->signal) != 0 && errno == EPERM;
-    if (rejected || sweep->stuck.pid == 0) {
+    if (rejected) {
         sweep->stuck.pid = pid;
-        sweep->stuck.errnum = rejected ? EPERM : sweep->stuck.errnum;
+        sweep->stuck.errnum = EPERM;
+    } else if (sweep->stuck.pid == 0) {
+        sweep->stuck.pid = pid;
     }
 }
 
+/* Signals all descendants. Returns a STUCK event that names one of them, preferably a process that
+ * could not be signaled. Its pid is 0 if there are no descendants. */
 static struct supervisor_event signal_all(int number)
 {
     struct sweep sweep = {.signal = number, .stuck = {.kind = SUPERVISOR_STUCK}};
@@ -294,7 +302,9 @@ static void report_stuck(struct supervisor_state *s, struct supervisor_event *st
 
 static void kill_all(struct supervisor_state *s, uint64_t now)
 {
-    s->killed_us = s->killed_us != 0 ? s->killed_us : now;
+    if (s->killed_us == 0) {
+        s->killed_us = now;
+    }
     /* Unlike the later steps, this needs no memory. The ID is reserved until reap() clears it. */
     if (s->program > 0) {
         kill(s->shared->detached ? -s->program : s->program, SIGKILL);
@@ -324,7 +334,9 @@ static void forward_signal(struct supervisor_state *s, int number)
         s->canceled = true;
         return;
     }
-    s->terminating |= number == SIGINT || number == SIGTERM || number == SIGQUIT;
+    if (number == SIGINT || number == SIGTERM || number == SIGQUIT) {
+        s->terminating = true;
+    }
     if (number != 0 && s->program > 0) {
         kill(s->shared->signals_group ? -s->program : s->program, number);
     }
@@ -400,9 +412,13 @@ static void supervise(struct supervisor_state *s)
 {
     while (reap(s)) {
         read_owner_signals(s);
-        s->canceled |= getppid() != s->monitor;
+        if (getppid() != s->monitor) {
+            s->canceled = true;
+        }
         uint64_t now = now_us(), deadline_us = supervisor_shared_deadline_us(s->shared);
-        s->last.expired |= (s->program != 0 || should_restart(s)) && now >= deadline_us;
+        if (now >= deadline_us && (s->program != 0 || should_restart(s))) {
+            s->last.expired = true;
+        }
         uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
         if (s->canceled || now >= end_us || s->killed_us != 0) {
             kill_all(s, now);
@@ -414,7 +430,9 @@ static void supervise(struct supervisor_state *s)
         wait_until(s, end_us);
     }
     /* The monitor may have killed the descendants of a program that was about to be restarted. */
-    s->last.expired |= s->shared->is_expired && should_restart(s);
+    if (s->shared->is_expired && should_restart(s)) {
+        s->last.expired = true;
+    }
     s->shared->has_processes = false;
 }
 
@@ -479,7 +497,7 @@ static void detach_from_owner(struct supervisor_state *s, int lock_fd)
     close_range(s->cgroup_fd >= 0 ? CGROUP_FD + 1 : CGROUP_FD, ~0u, 0);
     s->owner_fd = STDIN_FILENO;
     s->waker.fd = STDERR_FILENO;
-    s->detached = true;
+    s->has_left_owner = true;
 }
 
 /* Waits for the owner to finish cleanup, and executes cleanup_argv if the owner dies first. */
@@ -568,6 +586,42 @@ static int run_proxy(const struct supervisor_state *s, int scopes_fd)
     return supervisor_run_proxy(&spec, &s->shared->deadline_us, s->owner_fd);
 }
 
+/* Forks. The parent becomes the monitor, and the child supervises the program. Both return their
+ * exit status. */
+static int run_monitored(struct supervisor_state *s, int scopes_fd, int lock_fd)
+{
+    if (scopes_fd >= 0 && !scopes_hold(scopes_fd)) {
+        return EXIT_FAILURE;
+    }
+    struct waker monitor_waker;
+    if (!waker_init(&monitor_waker)) {
+        return EXIT_FAILURE;
+    }
+    save_tty_signal(s); /* The child of fork() does not inherit pending signals. */
+    pid_t supervisor = fork();
+    if (supervisor > 0) {
+        supervisor_run_monitor(&(struct monitor_spec){.shared = s->shared,
+                                                      .supervisor = supervisor,
+                                                      .waker = &monitor_waker,
+                                                      .lock_fd = lock_fd,
+                                                      .cgroup_fd = s->cgroup_fd});
+        wait_for_owner_cleanup(s);
+        return EXIT_SUCCESS;
+    }
+    /* fork() does not preserve the parent-death signal, the subreaper attribute or the timer. */
+    prctl(PR_SET_PDEATHSIG, SIGCONT);
+    if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !waker_init(&s->waker)) {
+        return EXIT_FAILURE;
+    }
+    /* Start before detaching so that the program stays in the owner's session. */
+    if (start_program(s)) {
+        detach_from_owner(s, lock_fd);
+        supervise(s);
+        report_exit(s);
+    }
+    return EXIT_SUCCESS;
+}
+
 /* Replaces stdin with the input file. On failure, sends the final event and returns false. Also
  * returns false if the owner is about to kill this process. */
 static bool redirect_input(const struct supervisor_state *s)
@@ -620,35 +674,7 @@ static int run(char **argv)
     if (s.shared->deferral.timeout_us != 0) {
         return run_deferred(&s, scopes_fd);
     }
-    if (scopes_fd >= 0 && !scopes_hold(scopes_fd)) {
-        return EXIT_FAILURE;
-    }
-    struct waker monitor_waker;
-    if (!waker_init(&monitor_waker)) {
-        return EXIT_FAILURE;
-    }
-    save_tty_signal(&s);
-    pid_t supervisor = fork();
-    if (supervisor > 0) {
-        supervisor_run_monitor(&(struct monitor_spec){.shared = s.shared,
-                                                      .supervisor = supervisor,
-                                                      .waker = &monitor_waker,
-                                                      .lock_fd = lock_fd,
-                                                      .cgroup_fd = s.cgroup_fd});
-        wait_for_owner_cleanup(&s);
-        return EXIT_SUCCESS;
-    }
-    prctl(PR_SET_PDEATHSIG, SIGCONT);
-    if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !waker_init(&s.waker)) {
-        return EXIT_FAILURE;
-    }
-    /* Start before detaching so that the program stays in the owner's session. */
-    if (start_program(&s)) {
-        detach_from_owner(&s, lock_fd);
-        supervise(&s);
-        report_exit(&s);
-    }
-    return EXIT_SUCCESS;
+    return run_monitored(&s, scopes_fd, lock_fd);
 }
 
 /* Runs before main(), so any binary that links this file, including tests, can act as a

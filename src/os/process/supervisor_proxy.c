@@ -1,4 +1,4 @@
-/* The proxy: a child of the owner that stands in for a supervisor in a runner. It passes on signals
+/* The proxy: a child of the owner that represents a supervisor in a runner. It passes on signals
  * and deadlines, and exits only when the program's processes are known to be gone. The owner, the
  * guardian and cleanup commands can therefore wait for it as they do for any other supervisor. */
 #include <errno.h>
@@ -106,7 +106,10 @@ static int read_greeting(struct proxy *p)
     /* The owner needs the witness if this process is killed, so it gets a copy before the program
      * can start. */
     p->witness_fd = fds.items[0];
-    return is_deferred(p) || packet_send(p->owner_fd, bytes_of("", 1), &fds) ? 0 : errno;
+    if (!is_deferred(p) && !packet_send(p->owner_fd, bytes_of("", 1), &fds)) {
+        return errno;
+    }
+    return 0;
 }
 
 static int send_request(struct proxy *p)
@@ -138,10 +141,22 @@ static int send_request(struct proxy *p)
 
 static int start(struct proxy *p)
 {
-    int errnum = waker_init(&p->waker) ? connect_to_runner(p) : errno;
-    errnum = errnum != 0 ? errnum : wait_for_greeting(p);
-    errnum = errnum != 0 ? errnum : read_greeting(p);
-    return errnum != 0 ? errnum : send_request(p);
+    if (!waker_init(&p->waker)) {
+        return errno;
+    }
+    int errnum = connect_to_runner(p);
+    if (errnum != 0) {
+        return errnum;
+    }
+    errnum = wait_for_greeting(p);
+    if (errnum != 0) {
+        return errnum;
+    }
+    errnum = read_greeting(p);
+    if (errnum != 0) {
+        return errnum;
+    }
+    return send_request(p);
 }
 
 /* ---- relaying -------------------------------------------------------------------------------- */
@@ -181,6 +196,15 @@ static void disconnect(struct proxy *p)
     p->runner_fd = -1;
 }
 
+/* The runner belongs to another user, so the order of its events is not trusted. */
+static bool is_valid_event(const struct proxy *p, const struct supervisor_event *event)
+{
+    if (event->kind == SUPERVISOR_STARTED) {
+        return !p->has_started && event->pid != 0;
+    }
+    return event->kind != SUPERVISOR_FAILED || !p->has_started;
+}
+
 /* Passes on one event, except that the final one is stored in *last. */
 static void relay_runner(struct proxy *p, struct supervisor_event *last)
 {
@@ -193,8 +217,7 @@ static void relay_runner(struct proxy *p, struct supervisor_event *last)
     }
     packet_fds_close(&fds);
     if (got <= 0 || runner_event_decode(bytes_of(data, (size_t)got), &event) != ERR_OK ||
-        (event.kind == SUPERVISOR_STARTED && (p->has_started || event.pid == 0)) ||
-        (event.kind == SUPERVISOR_FAILED && p->has_started)) {
+        !is_valid_event(p, &event)) {
         disconnect(p);
     } else if (event.kind == SUPERVISOR_STARTED) {
         p->has_started = true;

@@ -36,7 +36,9 @@ static void kill_unless_cleanup(void *ctx, pid_t pid)
 {
     struct pass *pass = ctx;
     uint64_t limit_us = supervisor_cleanup_limit_us(pid);
-    pass->cleanups_count += limit_us != 0;
+    if (limit_us != 0) {
+        pass->cleanups_count++;
+    }
     pass->limit_us = max_u64(pass->limit_us, limit_us);
     if (supervisor_is_running_as(pid)) {
         /* A cleanup command starts when the monitors of the work have exited, so killing one would
@@ -50,7 +52,8 @@ static void kill_unless_cleanup(void *ctx, pid_t pid)
 static void wait_for_cleanups(int cgroup_fd, void (*notify)(const char *state))
 {
     size_t fewest = SIZE_MAX;
-    for (uint64_t until_us = UINT64_MAX; now_us() < until_us; poll(NULL, 0, INTERVAL_MS)) {
+    uint64_t until_us = UINT64_MAX;
+    while (now_us() < until_us) {
         struct pass pass = {0};
         cgroup_each_other_process(cgroup_fd, kill_unless_cleanup, &pass);
         if (pass.cleanups_count == 0) {
@@ -65,6 +68,7 @@ static void wait_for_cleanups(int cgroup_fd, void (*notify)(const char *state))
                      pass.limit_us + STOP_MARGIN_US);
             notify(state);
         }
+        poll(NULL, 0, INTERVAL_MS);
     }
 }
 
@@ -79,7 +83,8 @@ enum err sweep_cgroup(int cgroup_fd, void (*notify)(const char *state), struct e
 {
     wait_for_cleanups(cgroup_fd, notify);
     /* One pass is not enough, because a process can fork before the signal arrives. */
-    for (uint64_t until_us = now_us() + SUPERVISOR_STUCK_US;; poll(NULL, 0, 1)) {
+    const uint64_t until_us = now_us() + SUPERVISOR_STUCK_US;
+    for (;;) {
         pid_t found = 0;
         cgroup_each_other_process(cgroup_fd, kill_process, &found);
         if (found == 0) {
@@ -88,5 +93,6 @@ enum err sweep_cgroup(int cgroup_fd, void (*notify)(const char *state), struct e
         if (now_us() >= until_us) {
             return err_format(errmsg, ERR_TIMEOUT, "process %d cannot be killed", (int)found);
         }
+        poll(NULL, 0, 1);
     }
 }
