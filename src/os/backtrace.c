@@ -107,7 +107,10 @@ static void format_build_id_note(const uint8_t *notes, size_t size, struct buffe
     for (size_t at = 0; at + sizeof note <= size; at += pad_note_field(note.n_descsz)) {
         memcpy(&note, notes + at, sizeof note);
         at += sizeof note + pad_note_field(note.n_namesz);
-        for (size_t i = 0; note.n_type == NT_GNU_BUILD_ID && i < note.n_descsz; i++) {
+        if (note.n_type != NT_GNU_BUILD_ID) {
+            continue;
+        }
+        for (size_t i = 0; i < note.n_descsz; i++) {
             buffer_add_format(out, "%02x", notes[at + i]);
         }
     }

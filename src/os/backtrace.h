@@ -14,7 +14,7 @@ enum { BACKTRACE_STACK_BYTES = 64 << 10 };
 extern const int backtrace_signals[];
 
 /* Clears frames, and makes a crash of any thread fill them before the process dies of its signal.
- * Leaves existing handlers, such as those of a sanitizer, in place. Call it on the main thread. */
+ * Leaves existing handlers, such as a sanitizer's, in place. Call it on the main thread. */
 void backtrace_install(void **frames, size_t frames_max);
 /* Appends "FILE+0xOFFSET ..." for addr2line, innermost frame first, or nothing if no crash was
  * recorded. The crashed process must have been a fork of the caller. A frame in a library that only

@@ -76,23 +76,34 @@ static bool is_checked_copy(const char *full_path)
     return strncmp(strrchr(full_path, '/') + 1, copy_prefix, sizeof copy_prefix - 1) == 0;
 }
 
-/* Reads regular files only, because a pipe or device could block forever. */
+static enum err fail_too_large(struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_TOO_LARGE, "file is larger than %d MiB", FILES_BYTES_MAX >> 20);
+}
+
+/* Accepts regular files only, because a pipe or device could block forever. */
+static enum err check_readable(int descriptor, struct errmsg *errmsg)
+{
+    struct stat info;
+    if (fstat(descriptor, &info) != 0) {
+        return err_from_errno(errno);
+    }
+    if (!S_ISREG(info.st_mode)) {
+        return err_format(errmsg, ERR_IO, "not a regular file");
+    }
+    return info.st_size > FILES_BYTES_MAX ? fail_too_large(errmsg) : ERR_OK;
+}
+
 static enum err read_file(const struct job *job, const char *full_path, struct buffer *result,
                           struct errmsg *errmsg)
 {
-    struct stat info;
     struct buffer content = {0};
     int descriptor =
         open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK | (job->no_follow ? O_NOFOLLOW : 0));
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    enum err e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
-    if (e == ERR_OK && !S_ISREG(info.st_mode)) {
-        e = err_format(errmsg, ERR_IO, "not a regular file");
-    } else if (e == ERR_OK && info.st_size > FILES_BYTES_MAX) {
-        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
-    }
+    enum err e = check_readable(descriptor, errmsg);
     if (is_checked_copy(full_path)) { /* The page cache would hide damage from a scrub. */
         (void)posix_fadvise(descriptor, 0, 0, POSIX_FADV_DONTNEED);
     }
@@ -101,7 +112,7 @@ static enum err read_file(const struct job *job, const char *full_path, struct b
         e = read_all(descriptor, FILES_BYTES_MAX + 1, &content);
     }
     if (e == ERR_OK && content.size > FILES_BYTES_MAX) {
-        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
+        e = fail_too_large(errmsg);
     }
     close(descriptor);
     if (e == ERR_OK) {
@@ -126,6 +137,7 @@ static enum err write_all(int descriptor, struct bytes data)
     return ERR_OK;
 }
 
+/* Syncs the directory whose name ends at slash, a position in full_path. */
 static enum err sync_dir(char *full_path, char *slash)
 {
     *slash = 0;
@@ -145,9 +157,9 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
     if (job->path[0] == '/' || strncmp(full_path, dir, strlen(dir)) != 0) {
         return ERR_OK;
     }
-    enum err e = ERR_OK;
-    for (char *slash = full_path + strlen(dir); e == ERR_OK && (slash = strchr(slash, '/')) != NULL;
-         slash++) {
+    for (char *slash = strchr(full_path + strlen(dir), '/'); slash != NULL;
+         slash = strchr(slash + 1, '/')) {
+        enum err e = ERR_OK;
         *slash = 0;
         mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
         /* An existing directory may stem from a call that failed or did not sync. */
@@ -156,8 +168,11 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
             e = sync_dir(full_path, parent_end);
         }
         *slash = '/';
+        if (e != ERR_OK) {
+            return e;
+        }
     }
-    return e;
+    return ERR_OK;
 }
 
 /* Applies the requested mode and ownership. The defaults are the mode of the replaced file, and its
@@ -233,7 +248,9 @@ static enum err append_record(int descriptor, off_t size_bytes, const struct job
         return err_from_errno(errno);
     }
     struct buffer record = {0};
-    buffer_add_bytes(&record, bytes_of_string(last != '\n' ? "\n" : ""));
+    if (last != '\n') {
+        buffer_add_u8(&record, '\n');
+    }
     buffer_add_bytes(&record, slice_bytes(job->data));
     enum err e = write_all(descriptor, buffer_bytes(&record));
     if (e == ERR_OK && fsync(descriptor) != 0) {
@@ -241,7 +258,7 @@ static enum err append_record(int descriptor, off_t size_bytes, const struct job
     }
     if (e != ERR_OK) {
         const int cause = errno;
-        /* The offset is the end of what this call wrote. If the file ends elsewhere, or has grown by
+        /* The offset is the end of this call's data. If the file ends elsewhere, or has grown by
          * more than the record, truncating it would remove the data of another process. */
         const off_t end = lseek(descriptor, 0, SEEK_CUR);
         if (end > size_bytes && end - size_bytes <= (off_t)record.size &&
@@ -308,6 +325,14 @@ static enum err append_unsynced(const char *dir, const struct job *job, char ful
     return e;
 }
 
+static const char *type_name(mode_t mode)
+{
+    if (S_ISREG(mode)) {
+        return "file";
+    }
+    return S_ISDIR(mode) ? "directory" : "other";
+}
+
 static enum err stat_file(const struct job *job, const char *full_path, struct buffer *result)
 {
     struct stat info;
@@ -315,9 +340,7 @@ static enum err stat_file(const struct job *job, const char *full_path, struct b
         return err_from_errno(errno);
     }
     bool is_file = S_ISREG(info.st_mode);
-    write_file_info(result, &(struct file_info){.type = is_file                 ? "file"
-                                                        : S_ISDIR(info.st_mode) ? "directory"
-                                                                                : "other",
+    write_file_info(result, &(struct file_info){.type = type_name(info.st_mode),
                                                 .size_bytes = is_file ? (uint64_t)info.st_size : 0,
                                                 .mode = info.st_mode,
                                                 .modified_ms = (int64_t)info.st_mtim.tv_sec * 1000 +
@@ -378,8 +401,7 @@ static int remove_if_temp(const char *path, const struct stat *info, int type, s
     return 0;
 }
 
-/* Removes temporary files left by a crash. Other directories are skipped because another node may
- * be using them. */
+/* Sweeps only dir, because another node may be using other directories that scripts write to. */
 void file_job_sweep(const char *dir)
 {
     nftw(dir, remove_if_temp, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
@@ -413,7 +435,6 @@ static enum err run_operation(const char *dir, const struct job *job, struct buf
     return ERR_INVALID;
 }
 
-/* Like run_operation(), but describes the errors of system calls in errmsg, which must be empty. */
 enum err file_job_run(const char *dir, const struct job *job, struct buffer *result,
                       struct errmsg *errmsg)
 {

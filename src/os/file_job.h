@@ -29,8 +29,11 @@ struct job {
 
 struct job *file_job_new(const struct files_request *request);
 void file_job_free(struct job *job);
+/* Performs the job, with dir as the base for relative paths. Blocking. errmsg must be empty, and
+ * receives the cause of a failure. */
 enum err file_job_run(const char *dir, const struct job *job, struct buffer *result,
                       struct errmsg *errmsg);
+/* Removes the temporary files that a crash has left below dir. */
 void file_job_sweep(const char *dir);
 
 #endif

@@ -73,13 +73,16 @@ static bool write_line(const struct log_writer *w, struct bytes line)
     return true;
 }
 
+/* Returns the number of lines that could not be written. */
 static size_t write_lines(const struct log_writer *w, struct bytes text)
 {
     size_t failed = 0;
     while (text.size > 0) {
         const uint8_t *end = memchr(text.data, '\n', text.size);
         size_t size = end != NULL ? (size_t)(end - text.data) + 1 : text.size;
-        failed += !write_line(w, bytes_of(text.data, size));
+        if (!write_line(w, bytes_of(text.data, size))) {
+            failed++;
+        }
         text = bytes_of(text.data + size, text.size - size);
     }
     return failed;
@@ -102,7 +105,7 @@ static void *thread_main(void *arg)
         pthread_mutex_lock(&w->lock);
         w->waiting_bytes -= taken.size;
         buffer_close(&taken);
-        while (failed-- > 0) {
+        for (size_t i = 0; i < failed; i++) {
             count_lost(w);
         }
         if (w->waiting_bytes == 0) {

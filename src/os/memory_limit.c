@@ -8,10 +8,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
-static uint64_t smaller(uint64_t a, uint64_t b)
-{
-    return a < b ? a : b;
-}
+#include "base/min.h"
 
 /* Returns UINT64_MAX if the file is missing or contains "max". */
 static uint64_t read_limit(const char *path)
@@ -34,7 +31,7 @@ static uint64_t hierarchy_limit(const char *root, const char *mount, char *group
         char path[2 * PATH_MAX];
         *end = '\0';
         snprintf(path, sizeof path, "%s%s%s/%s", root, mount, group, file);
-        limit = smaller(limit, read_limit(path));
+        limit = min_u64(limit, read_limit(path));
     }
     return limit;
 }
@@ -53,11 +50,11 @@ uint64_t memory_limit_cgroup_bytes(const char *root)
     while (fgets(line, sizeof line, file) != NULL) {
         char *controller = strstr(line, v1);
         if (strncmp(line, v2, strlen(v2)) == 0) {
-            limit = smaller(
+            limit = min_u64(
                 limit, hierarchy_limit(root, "/sys/fs/cgroup", line + strlen(v2), "memory.max"));
         } else if (controller != NULL) {
             limit =
-                smaller(limit, hierarchy_limit(root, "/sys/fs/cgroup/memory",
+                min_u64(limit, hierarchy_limit(root, "/sys/fs/cgroup/memory",
                                                controller + strlen(v1), "memory.limit_in_bytes"));
         }
     }
@@ -76,8 +73,8 @@ uint64_t memory_limit_bytes(void)
 {
     long pages = sysconf(_SC_PHYS_PAGES);
     uint64_t physical = pages > 0 ? (uint64_t)pages * (uint64_t)sysconf(_SC_PAGESIZE) : UINT64_MAX;
-    return smaller(smaller(physical, memory_limit_cgroup_bytes("")),
-                   smaller(resource_limit(RLIMIT_DATA), resource_limit(RLIMIT_AS)));
+    return min_u64(min_u64(physical, memory_limit_cgroup_bytes("")),
+                   min_u64(resource_limit(RLIMIT_DATA), resource_limit(RLIMIT_AS)));
 }
 
 uint64_t memory_resident_bytes(void)

@@ -20,7 +20,7 @@
 #include "os/loop.h"
 #include "os/thread.h"
 
-enum { CACHED_DIRS_MAX = 8, RESERVE = 4 };
+enum { CACHED_DIRS_MAX = 8, SPARE_FDS = 4 };
 
 struct posix_fs {
     struct fs_port port;
@@ -29,7 +29,7 @@ struct posix_fs {
         char name[16];
         int descriptor;
     } cached_dirs[CACHED_DIRS_MAX]; /* subdirectories kept open for syncing; name "" if unused */
-    _Atomic int reserve[RESERVE];   /* spare descriptors released on EMFILE; -1 if empty */
+    _Atomic int reserve[SPARE_FDS]; /* spare descriptors released on EMFILE; -1 if empty */
     char *path;
     pthread_mutex_t syncs_lock;
     struct histogram syncs;
@@ -50,7 +50,7 @@ struct fs_file {
 
 static void fill_reserve(struct posix_fs *fs)
 {
-    for (int i = 0; i < RESERVE; i++) {
+    for (int i = 0; i < SPARE_FDS; i++) {
         if (atomic_load(&fs->reserve[i]) < 0) {
             atomic_store(&fs->reserve[i], fcntl(fs->directory, F_DUPFD_CLOEXEC, 0));
         }
@@ -59,7 +59,7 @@ static void fill_reserve(struct posix_fs *fs)
 
 static bool release_spare_fd(struct posix_fs *fs)
 {
-    for (int i = 0; i < RESERVE; i++) {
+    for (int i = 0; i < SPARE_FDS; i++) {
         int descriptor = atomic_exchange(&fs->reserve[i], -1);
         if (descriptor >= 0) {
             close(descriptor);
@@ -402,12 +402,12 @@ static enum err fs_check_writable(void *ctx, const char *name, struct errmsg *er
     struct buffer path = {0};
     buffer_add_format(&path, "%s/%s", fs->path, name);
     const char *text = buffer_text(&path);
-    int number = faccessat(AT_FDCWD, text, W_OK, AT_EACCESS) == 0 ? 0 : errno;
-    if (number != 0) {
-        err_format(errmsg, ERR_IO, "cannot write to %s: %s", text, strerror(number));
+    int errnum = faccessat(AT_FDCWD, text, W_OK, AT_EACCESS) == 0 ? 0 : errno;
+    if (errnum != 0) {
+        err_format(errmsg, ERR_IO, "cannot write to %s: %s", text, strerror(errnum));
     }
     buffer_close(&path);
-    return err_from_errno(number);
+    return err_from_errno(errnum);
 }
 
 static uint64_t fs_capacity_bytes(void *ctx)
@@ -542,7 +542,7 @@ static struct posix_fs *posix_fs_new(int directory_take, const char *path)
     struct posix_fs *fs = NEW(struct posix_fs);
     fs->port = (struct fs_port){.ctx = fs, .v = &vtable};
     fs->directory = directory_take;
-    for (int i = 0; i < RESERVE; i++) {
+    for (int i = 0; i < SPARE_FDS; i++) {
         atomic_init(&fs->reserve[i], -1);
     }
     fill_reserve(fs);
@@ -576,7 +576,10 @@ enum err posix_fs_open(const char *path, struct posix_fs **out, struct errmsg *e
         return err;
     }
     /* Sync only after creating the directory; the parent of an existing one may be unreadable. */
-    if (made && (err = sync_parent(fs)) != ERR_OK) {
+    if (made) {
+        err = sync_parent(fs);
+    }
+    if (err != ERR_OK) {
         err_format(errmsg, err, "cannot sync the parent of the data directory %s: %s", path,
                    strerror(errno));
         posix_fs_close(fs);

@@ -51,7 +51,7 @@ struct script_files {
     uint32_t lanes_count;
     uint32_t overdue_count;     /* jobs with is_overdue */
     struct job_list finished;   /* jobs that await their reply */
-    pthread_cond_t has_changed; /* A job or a lane has ended, or the port has stopped. */
+    pthread_cond_t has_changed; /* Signals the end of a job, a lane or the port. */
     pthread_cond_t has_read;    /* A job has set is_done. Other jobs must not prolong that wait. */
     bool is_started, is_swept, is_stopped;
     bool is_released; /* The last lane must free this object. */
@@ -157,7 +157,8 @@ static void *run_lane(void *ctx)
     pthread_cond_destroy(&lane->has_work);
     free(lane->app);
     free(lane);
-    const bool is_last = --f->lanes_count == 0 && f->is_released;
+    f->lanes_count--;
+    const bool is_last = f->lanes_count == 0 && f->is_released;
     pthread_cond_broadcast(&f->has_changed);
     pthread_mutex_unlock(&f->lock);
     if (is_last) {
@@ -192,6 +193,7 @@ static struct lane *find_or_add_lane(struct script_files *f, const char *app)
         free(lane);
         return NULL;
     }
+    /* The thread reads only lane->files before it takes the lock, so the rest can be set now. */
     pthread_detach(thread);
     lane->app = alloc_string(app);
     TAILQ_INIT(&lane->jobs);
@@ -302,7 +304,9 @@ static enum err await_read(struct script_files *f, struct job *job_take, struct 
     struct job *job = job_take;
     int steps = f->overdue_count > 0 ? READ_STEPS_IF_OVERDUE : READ_STEPS;
     while (!job->is_done && steps > 0) {
-        steps -= !wait_for(f, &f->has_read, READ_STEP_MS);
+        if (!wait_for(f, &f->has_read, READ_STEP_MS)) {
+            steps--;
+        }
     }
     if (!job->is_done) {
         job->is_overdue = true;
@@ -323,8 +327,8 @@ static enum err read_now(void *ctx, const struct files_request *request, files_r
 {
     struct script_files *f = ctx;
     if (strlen(request->path) > FILES_PATH_MAX) {
-        return err_format(errmsg, ERR_IO, "cannot read a path of more than 1024 bytes: %s",
-                          request->path);
+        return err_format(errmsg, ERR_IO, "cannot read a path of more than %d bytes: %s",
+                          FILES_PATH_MAX, request->path);
     }
     struct job *job = file_job_new(request);
     job->read = read;

@@ -41,7 +41,7 @@ void script_files_free(struct script_files *f);
 const struct files_port *script_files_port(const struct script_files *f);
 
 /* Performs an operation on the calling thread, with dir as the base for relative paths. The result and
- * the errors are those of the port. errmsg receives the cause without the path. */
+ * the errors are as in port/files.h. errmsg receives the cause without the path. */
 enum err script_files_run(const char *dir, const struct files_request *request,
                           struct buffer *result, struct errmsg *errmsg);
 

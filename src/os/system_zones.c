@@ -88,7 +88,9 @@ static enum err read_local(void *out, size_t capacity, size_t *size)
 {
     char path[PATH_MAX_BYTES] = LOCAL_FILE, with_dst[PATH_MAX_BYTES];
     const char *tz = getenv("TZ");
-    tz += tz != NULL && *tz == ':';
+    if (tz != NULL && *tz == ':') {
+        tz++;
+    }
     if (tz != NULL && *tz != '/') {
         snprintf(path, sizeof path, "%s/%s", zones_directory(), is_zone_name(tz) ? tz : "");
     } else if (tz != NULL) {
@@ -102,10 +104,12 @@ static enum err read_local(void *out, size_t capacity, size_t *size)
             return ERR_OK;
         }
     }
+    if (tz != NULL && is_rule(tz)) {
+        return write_rule(tz, out, capacity, size);
+    }
     /* A rule without dates, such as "EST5EDT", uses the US DST dates. */
     snprintf(with_dst, sizeof with_dst, "%.200s,M3.2.0,M11.1.0", tz != NULL ? tz : "");
-    const char *rule = tz != NULL && is_rule(tz) ? tz : is_rule(with_dst) ? with_dst : "UTC0";
-    return write_rule(rule, out, capacity, size);
+    return write_rule(is_rule(with_dst) ? with_dst : "UTC0", out, capacity, size);
 }
 
 static enum err read_zone(void *ctx, const char *name, void *out, size_t capacity, size_t *size,
@@ -116,13 +120,12 @@ static enum err read_zone(void *ctx, const char *name, void *out, size_t capacit
     if (strcmp(name, "local") == 0) {
         return read_local(out, capacity, size);
     }
-    if (is_zone_name(name)) {
-        snprintf(path, sizeof path, "%s/%s", zones_directory(), name);
-    } else {
+    if (!is_zone_name(name)) {
         return err_format(
             errmsg, ERR_INVALID,
             "invalid time zone name '%s'; expected a name such as Europe/Berlin or UTC", name);
     }
+    snprintf(path, sizeof path, "%s/%s", zones_directory(), name);
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0) {
         return err_format(

@@ -11,7 +11,7 @@
 #endif
 
 /* Starts a joinable thread that runs run(ctx). The thread leaves all signals to the main thread,
- * except for those of a crash (backtrace.h). Returns 0 or an errno value. */
+ * except for the crash signals (backtrace.h). Returns 0 or an errno value. */
 int thread_start(void *(*run)(void *ctx), void *ctx, pthread_t *out);
 
 #endif

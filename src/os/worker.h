@@ -16,7 +16,7 @@ struct worker_job {
     uint64_t (*run)(void *ctx, uint64_t now_us);
 };
 
-/* Starts the thread with all signals blocked. name is limited to 15 characters. Errors: IO. */
+/* Starts the thread with thread_start(). name is limited to 15 characters. Errors: IO. */
 enum err worker_start(const struct worker_job *job, const struct clock_port *clock,
                       const char *name, struct worker **out, struct errmsg *errmsg);
 /* Schedules run(). Thread-safe; calls may be coalesced. */
