@@ -1,7 +1,7 @@
 /* Structural invariant checks for the state tree. */
 #include "base/assert.h"
 #include "state/internal.h"
-#include "state/node.h"
+#include "state/tree_node.h"
 
 struct walk {
     const struct lifetime *lifetime;
@@ -17,9 +17,9 @@ struct bounds {
     const struct record *hi;
 };
 
-static void check_keys(const struct state_node *n, struct bounds b)
+static void check_keys(const struct tree_node *n, struct bounds b)
 {
-    size_t first = node_first(n);
+    size_t first = tree_node_first(n);
     for (size_t i = first; i < n->count; i++) {
         struct bytes key = record_key(n->keys[i]);
         struct bytes lowest = record_key(n->keys[first]);
@@ -27,7 +27,7 @@ static void check_keys(const struct state_node *n, struct bounds b)
         ASSERT(b.hi == NULL || bytes_compare(key, record_key(b.hi)) < 0);
         ASSERT(i == first || bytes_compare(record_key(n->keys[i - 1]), key) < 0);
         ASSERT(common_prefix_size(key, lowest, n->shared) == n->shared);
-        ASSERT(n->heads[i] == node_head(key, n->shared));
+        ASSERT(n->heads[i] == tree_node_head(key, n->shared));
     }
 }
 
@@ -47,15 +47,15 @@ static void check_record(struct walk *w, const struct record *r)
     w->hash = state_hash_add(w->hash, record_hash(r));
 }
 
-static void check_node(struct walk *w, const struct state_node *n, bool is_root, struct bounds b)
+static void check_node(struct walk *w, const struct tree_node *n, bool is_root, struct bounds b)
 {
-    ASSERT(n->object.size_bytes == node_size(n->level));
-    ASSERT(n->count <= NODE_CAPACITY);
-    ASSERT(n->count >= (is_root ? 1 + node_first(n) : NODE_MIN));
+    ASSERT(n->object.size_bytes == tree_node_size(n->level));
+    ASSERT(n->count <= TREE_NODE_CAPACITY);
+    ASSERT(n->count >= (is_root ? 1 + tree_node_first(n) : TREE_NODE_MIN));
     check_object(w, &n->object);
     check_keys(n, b);
     for (size_t i = 0; i < n->count; i++) {
-        if (i >= node_first(n)) {
+        if (i >= tree_node_first(n)) {
             check_object(w, &n->keys[i]->object);
         }
         if (n->level == 0) {

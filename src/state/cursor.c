@@ -2,7 +2,7 @@
 
 #include "base/assert.h"
 #include "state/internal.h"
-#include "state/node.h"
+#include "state/tree_node.h"
 
 /* Loads the record at the cursor's path, moving to the next leaf if the current one is
  * exhausted. */
@@ -20,7 +20,7 @@ static bool load_record(struct state_cursor *c)
         return false;
     }
     for (;;) {
-        const struct state_node *node = c->path[c->depth - 1].node;
+        const struct tree_node *node = c->path[c->depth - 1].node;
         size_t at = c->path[c->depth - 1].at;
         if (node->level == 0) {
             c->key = record_key(node->keys[at]);
@@ -43,9 +43,10 @@ static bool seek(struct state_cursor *c, struct bytes key, bool exclusive)
 {
     bool equal = false;
     c->depth = 0;
-    for (const struct state_node *node = c->root; node != NULL;) {
+    for (const struct tree_node *node = c->root; node != NULL;) {
         ASSERT(c->depth < STATE_HEIGHT_MAX);
-        size_t at = node->level > 0 ? node_child(node, key) : node_rank(node, key, &equal);
+        size_t at =
+            node->level > 0 ? tree_node_child(node, key) : tree_node_rank(node, key, &equal);
         c->path[c->depth].node = node;
         c->path[c->depth].at = at + (equal && exclusive ? 1 : 0);
         c->depth++;

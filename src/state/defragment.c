@@ -5,7 +5,7 @@
 
 #include "base/assert.h"
 #include "state/internal.h"
-#include "state/node.h"
+#include "state/tree_node.h"
 
 enum {
     SLACK_BYTES = 16 << 20,   /* minimum growth in unused memory before a pass starts */
@@ -17,7 +17,7 @@ enum {
 static bool advance(struct defragment *d, const struct tree_path *path)
 {
     for (size_t i = path->depth; i-- > 0;) {
-        const struct state_node *node = path->step[i].node;
+        const struct tree_node *node = path->step[i].node;
         size_t next = path->step[i].at + 1;
         if (node->level > 0 && next < node->count) {
             struct bytes separator = record_key(node->keys[next]);

@@ -1,7 +1,7 @@
 #include "state/lifetime.h"
 
 #include "base/assert.h"
-#include "state/node.h"
+#include "state/tree_node.h"
 
 enum {
     CHUNK_CAPACITY = 252,
@@ -23,7 +23,7 @@ struct retired_tree {
     uint64_t epoch; /* Earlier snapshots may reference the tree. */
     size_t depth;
     struct {
-        struct state_node *node;
+        struct tree_node *node;
         size_t at;
     } path[STATE_HEIGHT_MAX];
     STAILQ_ENTRY(retired_tree) link;
@@ -128,7 +128,7 @@ void lifetime_retire(struct lifetime *l, struct object *o)
     free_or_defer(l, o, l->epoch);
 }
 
-void lifetime_retire_tree(struct lifetime *l, struct state_node *root)
+void lifetime_retire_tree(struct lifetime *l, struct tree_node *root)
 {
     if (root == NULL) {
         return;
@@ -144,7 +144,7 @@ void lifetime_retire_tree(struct lifetime *l, struct state_node *root)
 /* Advances the traversal by one step. A node is released after its children. */
 static size_t step_retired_tree(struct lifetime *l, struct retired_tree *d)
 {
-    struct state_node *node = d->path[d->depth - 1].node;
+    struct tree_node *node = d->path[d->depth - 1].node;
     size_t at = d->path[d->depth - 1].at++;
     if (at == node->count) {
         d->depth--;
@@ -156,7 +156,7 @@ static size_t step_retired_tree(struct lifetime *l, struct retired_tree *d)
         d->path[d->depth].at = 0;
         d->depth++;
     }
-    return at >= node_first(node) ? free_or_defer(l, &node->keys[at]->object, d->epoch) : 1;
+    return at >= tree_node_first(node) ? free_or_defer(l, &node->keys[at]->object, d->epoch) : 1;
 }
 
 static size_t reclaim_released(struct lifetime *l, struct state_snapshot *snapshot)

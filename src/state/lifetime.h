@@ -58,7 +58,7 @@ static inline bool lifetime_is_shared(const struct lifetime *l, const struct obj
 /* Frees an object removed from the current tree once no snapshot references it. */
 void lifetime_retire(struct lifetime *l, struct object *o);
 /* Retires an entire tree incrementally. Accepts NULL. */
-void lifetime_retire_tree(struct lifetime *l, struct state_node *root);
+void lifetime_retire_tree(struct lifetime *l, struct tree_node *root);
 
 struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current);
 void lifetime_release(struct lifetime *l, struct state_snapshot *snapshot);

@@ -1,7 +1,7 @@
 /* Range and prefix deletion. */
 #include "base/bytes.h"
-#include "state/node.h"
 #include "state/state.h"
+#include "state/tree_node.h"
 
 size_t state_delete_range(struct state *s, struct state_range range, size_t count_max)
 {

@@ -145,7 +145,7 @@ uint64_t state_retained_total_bytes(const struct state *s);
 
 #define STATE_HEIGHT_MAX 12
 
-struct state_node;
+struct tree_node;
 
 /* Caller-allocated iterator over a state or snapshot. Needs no cleanup.
  *
@@ -160,11 +160,11 @@ struct state_cursor {
 
     /* Private to cursor.c. */
     const struct state *state; /* NULL: over a snapshot */
-    const struct state_node *root;
+    const struct tree_node *root;
     uint64_t writes;
     size_t depth;
     struct {
-        const struct state_node *node;
+        const struct tree_node *node;
         size_t at;
     } path[STATE_HEIGHT_MAX];
     size_t last_size;

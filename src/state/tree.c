@@ -4,32 +4,33 @@
 
 #include "base/assert.h"
 #include "state/lifetime.h"
-#include "state/node.h"
+#include "state/tree_node.h"
 
 /* ---- Lookup ---------------------------------------------------------------------------------- */
 
 const struct record *tree_get(const struct tree *t, struct bytes key)
 {
-    const struct state_node *node = t->root;
+    const struct tree_node *node = t->root;
     if (node == NULL) {
         return NULL;
     }
     while (node->level > 0) {
-        node = node->children[node_child(node, key)];
+        node = node->children[tree_node_child(node, key)];
     }
     bool equal;
-    size_t at = node_rank(node, key, &equal);
+    size_t at = tree_node_rank(node, key, &equal);
     return equal ? node->keys[at] : NULL;
 }
 
 bool tree_find(const struct tree *t, struct bytes key, struct tree_path *path_out)
 {
     bool equal = false;
-    struct state_node *node = t->root;
+    struct tree_node *node = t->root;
     path_out->depth = 0;
     while (node != NULL) {
         ASSERT(path_out->depth < STATE_HEIGHT_MAX);
-        size_t at = node->level > 0 ? node_child(node, key) : node_rank(node, key, &equal);
+        size_t at =
+            node->level > 0 ? tree_node_child(node, key) : tree_node_rank(node, key, &equal);
         path_out->step[path_out->depth].node = node;
         path_out->step[path_out->depth].at = at;
         path_out->depth++;
@@ -41,7 +42,7 @@ bool tree_find(const struct tree *t, struct bytes key, struct tree_path *path_ou
 struct record *tree_at(const struct tree_path *path)
 {
     ASSERT(path->depth > 0);
-    const struct state_node *leaf = path->step[path->depth - 1].node;
+    const struct tree_node *leaf = path->step[path->depth - 1].node;
     size_t at = path->step[path->depth - 1].at;
     ASSERT(leaf->level == 0);
     ASSERT(at < leaf->count);
@@ -51,7 +52,7 @@ struct record *tree_at(const struct tree_path *path)
 bool tree_is_end(const struct tree_path *path)
 {
     for (size_t i = 0; i < path->depth; i++) {
-        const struct state_node *node = path->step[i].node;
+        const struct tree_node *node = path->step[i].node;
         size_t end = node->level > 0 ? node->count - 1u : node->count;
         if (path->step[i].at != end) {
             return false;
@@ -62,22 +63,22 @@ bool tree_is_end(const struct tree_path *path)
 
 /* ---- Copy-on-write --------------------------------------------------------------------------- */
 
-static struct state_node *new_node(struct lifetime *l, unsigned level)
+static struct tree_node *new_node(struct lifetime *l, unsigned level)
 {
-    struct state_node *node = lifetime_alloc(l, node_size(level));
-    node_init(node, level);
+    struct tree_node *node = lifetime_alloc(l, tree_node_size(level));
+    tree_node_init(node, level);
     return node;
 }
 
 /* Returns the node, or a copy if it is shared. The caller must update the parent. */
-static struct state_node *make_writable(struct lifetime *l, struct state_node *node)
+static struct tree_node *make_writable(struct lifetime *l, struct tree_node *node)
 {
     if (!lifetime_is_shared(l, &node->object)) {
         return node;
     }
-    struct state_node *copy = lifetime_alloc(l, node_size(node->level));
+    struct tree_node *copy = lifetime_alloc(l, tree_node_size(node->level));
     memcpy((char *)copy + sizeof copy->object, (const char *)node + sizeof node->object,
-           node_size(node->level) - sizeof copy->object);
+           tree_node_size(node->level) - sizeof copy->object);
     lifetime_retire(l, &node->object);
     return copy;
 }
@@ -85,7 +86,7 @@ static struct state_node *make_writable(struct lifetime *l, struct state_node *n
 static void make_path_writable(struct tree *t, struct lifetime *l, struct tree_path *path)
 {
     for (size_t i = 0; i < path->depth; i++) {
-        struct state_node *node = make_writable(l, path->step[i].node);
+        struct tree_node *node = make_writable(l, path->step[i].node);
         path->step[i].node = node;
         if (i == 0) {
             t->root = node;
@@ -113,10 +114,10 @@ static void *relocate(struct lifetime *l, struct object *o, size_t *copied_bytes
 size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *path)
 {
     size_t copied_bytes = 0;
-    struct state_node **link = &t->root;
+    struct tree_node **link = &t->root;
     make_path_writable(t, l, path);
     for (size_t i = 0; i < path->depth; i++) {
-        struct state_node *node = relocate(l, &(*link)->object, &copied_bytes);
+        struct tree_node *node = relocate(l, &(*link)->object, &copied_bytes);
         size_t at = path->step[i].at;
         *link = path->step[i].node = node;
         if (node->level == 0) {
@@ -160,8 +161,8 @@ static void subtract_from_totals(struct tree *t, const struct record *r)
 }
 
 /* Creates the shortest key that separates two adjacent leaves. */
-static struct record *new_separator(struct lifetime *l, const struct state_node *left,
-                                    const struct state_node *right)
+static struct record *new_separator(struct lifetime *l, const struct tree_node *left,
+                                    const struct tree_node *right)
 {
     struct bytes lower = record_key(left->keys[left->count - 1]);
     struct bytes upper = record_key(right->keys[0]);
@@ -171,18 +172,19 @@ static struct record *new_separator(struct lifetime *l, const struct state_node 
 }
 
 /* Splits a full node and inserts the key. Returns the new right sibling and sets *separator_out. */
-static struct state_node *split_and_insert(struct lifetime *l, struct state_node *left, size_t at,
-                                           struct record *key, struct state_node *child,
-                                           struct record **separator_out)
+static struct tree_node *split_and_insert(struct lifetime *l, struct tree_node *left, size_t at,
+                                          struct record *key, struct tree_node *child,
+                                          struct record **separator_out)
 {
     /* Split unevenly on append, because sequential inserts never refill the left node. */
-    size_t split_at = at == left->count ? NODE_CAPACITY - NODE_MIN : NODE_CAPACITY / 2;
-    struct state_node *right = new_node(l, left->level);
-    *separator_out = node_split(left, right, split_at);
+    size_t split_at =
+        at == left->count ? TREE_NODE_CAPACITY - TREE_NODE_MIN : TREE_NODE_CAPACITY / 2;
+    struct tree_node *right = new_node(l, left->level);
+    *separator_out = tree_node_split(left, right, split_at);
     if (at <= split_at) {
-        node_insert(left, at, key, child);
+        tree_node_insert(left, at, key, child);
     } else {
-        node_insert(right, at - split_at, key, child);
+        tree_node_insert(right, at - split_at, key, child);
     }
     if (left->level == 0) {
         *separator_out = new_separator(l, left, right);
@@ -191,13 +193,13 @@ static struct state_node *split_and_insert(struct lifetime *l, struct state_node
 }
 
 static void grow_root(struct tree *t, struct lifetime *l, struct record *separator,
-                      struct state_node *right)
+                      struct tree_node *right)
 {
-    struct state_node *root = new_node(l, t->root->level + 1u);
+    struct tree_node *root = new_node(l, t->root->level + 1u);
     root->keys[0] = NULL;
     root->children[0] = t->root;
     root->count = 1;
-    node_insert(root, 1, separator, right);
+    tree_node_insert(root, 1, separator, right);
     t->root = root;
 }
 
@@ -206,17 +208,17 @@ void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, str
     add_to_totals(t, r);
     if (t->root == NULL) {
         t->root = new_node(l, 0);
-        node_insert(t->root, 0, r, NULL);
+        tree_node_insert(t->root, 0, r, NULL);
         return;
     }
     make_path_writable(t, l, path);
     struct record *key = r;
-    struct state_node *child = NULL;
+    struct tree_node *child = NULL;
     for (size_t i = path->depth; i-- > 0;) {
-        struct state_node *node = path->step[i].node;
+        struct tree_node *node = path->step[i].node;
         size_t at = path->step[i].at + (node->level > 0 ? 1 : 0);
-        if (node->count < NODE_CAPACITY) {
-            node_insert(node, at, key, child);
+        if (node->count < TREE_NODE_CAPACITY) {
+            tree_node_insert(node, at, key, child);
             return;
         }
         child = split_and_insert(l, node, at, key, child, &key);
@@ -229,7 +231,7 @@ struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path
 {
     make_path_writable(t, l, path);
     struct record *old = tree_at(path);
-    struct state_node *leaf = path->step[path->depth - 1].node;
+    struct tree_node *leaf = path->step[path->depth - 1].node;
     /* The key is unchanged, so shared and heads remain valid. */
     leaf->keys[path->step[path->depth - 1].at] = r;
     subtract_from_totals(t, old);
@@ -240,24 +242,24 @@ struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path
 /* --- Removing --- */
 
 /* Fixes an underfull child by merging it with a sibling or borrowing from one. */
-static void rebalance(struct lifetime *l, struct state_node *parent, size_t slot)
+static void rebalance(struct lifetime *l, struct tree_node *parent, size_t slot)
 {
     size_t left_slot = slot > 0 ? slot - 1 : 0;
-    struct state_node *left = make_writable(l, parent->children[left_slot]);
-    struct state_node *right = make_writable(l, parent->children[left_slot + 1]);
+    struct tree_node *left = make_writable(l, parent->children[left_slot]);
+    struct tree_node *right = make_writable(l, parent->children[left_slot + 1]);
     parent->children[left_slot] = left;
     parent->children[left_slot + 1] = right;
 
     size_t count = (size_t)left->count + right->count;
-    size_t left_count = count <= NODE_MERGED_MAX ? count : count / 2;
+    size_t left_count = count <= TREE_NODE_MERGED_MAX ? count : count / 2;
     struct record *old = parent->keys[left_slot + 1];
-    struct record *between = node_redistribute(left, right, old, left_count);
+    struct record *between = tree_node_redistribute(left, right, old, left_count);
     if (right->count == 0) {
-        node_remove(parent, left_slot + 1);
+        tree_node_remove(parent, left_slot + 1);
         lifetime_retire(l, &right->object);
     } else {
         between = left->level == 0 ? new_separator(l, left, right) : between;
-        node_set_key(parent, left_slot + 1, between);
+        tree_node_set_key(parent, left_slot + 1, between);
     }
     if (left->level == 0) {
         lifetime_retire(l, &old->object);
@@ -266,7 +268,7 @@ static void rebalance(struct lifetime *l, struct state_node *parent, size_t slot
 
 static void shrink_root(struct tree *t, struct lifetime *l)
 {
-    struct state_node *root = t->root;
+    struct tree_node *root = t->root;
     if (root->level == 0 && root->count == 0) {
         t->root = NULL;
         lifetime_retire(l, &root->object);
@@ -282,8 +284,8 @@ struct record *tree_remove(struct tree *t, struct lifetime *l, struct tree_path 
     struct record *r = tree_at(path);
     subtract_from_totals(t, r);
     size_t i = path->depth - 1;
-    node_remove(path->step[i].node, path->step[i].at);
-    for (; i > 0 && path->step[i].node->count < NODE_MIN; i--) {
+    tree_node_remove(path->step[i].node, path->step[i].at);
+    for (; i > 0 && path->step[i].node->count < TREE_NODE_MIN; i--) {
         rebalance(l, path->step[i - 1].node, path->step[i - 1].at);
     }
     shrink_root(t, l);

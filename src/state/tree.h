@@ -15,7 +15,7 @@ struct record;
 
 /* A zero-initialized tree is empty. */
 struct tree {
-    struct state_node *root; /* NULL when empty */
+    struct tree_node *root; /* NULL when empty */
     uint64_t count;
     uint64_t bytes;
     uint64_t charged_bytes; /* see state_charged_bytes() */
@@ -26,7 +26,7 @@ struct tree {
 struct tree_path {
     size_t depth;
     struct {
-        struct state_node *node;
+        struct tree_node *node;
         size_t at;
     } step[STATE_HEIGHT_MAX];
 };

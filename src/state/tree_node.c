@@ -1,4 +1,4 @@
-#include "state/node.h"
+#include "state/tree_node.h"
 
 #include <endian.h>
 #include <string.h>
@@ -8,13 +8,13 @@
 /* Heads are recomputed once they share this many leading bytes. */
 enum { HEAD_WASTE_MAX = 4 };
 
-size_t node_size(unsigned level)
+size_t tree_node_size(unsigned level)
 {
-    size_t children = level > 0 ? NODE_CAPACITY * sizeof(struct state_node *) : 0;
-    return sizeof(struct state_node) + children;
+    size_t children = level > 0 ? TREE_NODE_CAPACITY * sizeof(struct tree_node *) : 0;
+    return sizeof(struct tree_node) + children;
 }
 
-void node_init(struct state_node *n, unsigned level)
+void tree_node_init(struct tree_node *n, unsigned level)
 {
     ASSERT(level < STATE_HEIGHT_MAX);
     n->count = 0;
@@ -34,7 +34,7 @@ size_t common_prefix_size(struct bytes a, struct bytes b, size_t limit)
 }
 
 /* Short keys are zero-padded, so equal heads do not imply equal keys. */
-uint64_t node_head(struct bytes key, size_t shared)
+uint64_t tree_node_head(struct bytes key, size_t shared)
 {
     uint64_t head = 0;
     if (key.size >= shared + sizeof head) {
@@ -72,7 +72,7 @@ static struct bytes key_suffix(struct bytes key, size_t shared)
 }
 
 /* Searches the keys with an equal head, starting at lo. */
-static size_t search_by_suffix(const struct state_node *n, struct bytes key, uint64_t head,
+static size_t search_by_suffix(const struct tree_node *n, struct bytes key, uint64_t head,
                                size_t lo, bool *equal_out)
 {
     struct bytes rest = key_suffix(key, n->shared);
@@ -96,9 +96,9 @@ static size_t search_by_suffix(const struct state_node *n, struct bytes key, uin
     return lo;
 }
 
-size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out)
+size_t tree_node_rank(const struct tree_node *n, struct bytes key, bool *equal_out)
 {
-    size_t first = node_first(n);
+    size_t first = tree_node_first(n);
     *equal_out = false;
     if (n->count <= first) {
         return first;
@@ -113,7 +113,7 @@ size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out)
             return first;
         }
     }
-    uint64_t head = node_head(key, n->shared);
+    uint64_t head = tree_node_head(key, n->shared);
     size_t at = head_lower_bound(n->heads, head, first, n->count);
     if (at == n->count || n->heads[at] != head) {
         return at;
@@ -121,17 +121,17 @@ size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out)
     return search_by_suffix(n, key, head, at, equal_out);
 }
 
-size_t node_child(const struct state_node *n, struct bytes key)
+size_t tree_node_child(const struct tree_node *n, struct bytes key)
 {
     bool equal;
-    size_t at = node_rank(n, key, &equal);
+    size_t at = tree_node_rank(n, key, &equal);
     return equal ? at : at - 1;
 }
 
 /* Recomputes the common prefix and all heads. */
-static void rebuild_heads(struct state_node *n)
+static void rebuild_heads(struct tree_node *n)
 {
-    size_t first = node_first(n);
+    size_t first = tree_node_first(n);
     if (n->count <= first) {
         return;
     }
@@ -139,15 +139,15 @@ static void rebuild_heads(struct state_node *n)
     struct bytes highest = record_key(n->keys[n->count - 1]);
     n->shared = (uint16_t)common_prefix_size(lowest, highest, STATE_KEY_BYTES_MAX);
     for (size_t i = first; i < n->count; i++) {
-        n->heads[i] = node_head(record_key(n->keys[i]), n->shared);
+        n->heads[i] = tree_node_head(record_key(n->keys[i]), n->shared);
     }
 }
 
 /* Recomputes the heads after a split only if they have become poor discriminators, because reading
  * the keys causes cache misses. */
-static void maybe_rebuild_heads(struct state_node *n)
+static void maybe_rebuild_heads(struct tree_node *n)
 {
-    size_t first = node_first(n);
+    size_t first = tree_node_first(n);
     if (n->count > first) {
         uint64_t different = n->heads[first] ^ n->heads[n->count - 1];
         if (different >> (64 - 8 * HEAD_WASTE_MAX) == 0) {
@@ -157,9 +157,9 @@ static void maybe_rebuild_heads(struct state_node *n)
 }
 
 /* Updates shared and heads for a new key at slot `at`. */
-static void update_head(struct state_node *n, size_t at)
+static void update_head(struct tree_node *n, size_t at)
 {
-    size_t first = node_first(n);
+    size_t first = tree_node_first(n);
     size_t last = n->count - 1u;
     struct bytes key = record_key(n->keys[at]);
     if (first == last) {
@@ -171,13 +171,13 @@ static void update_head(struct state_node *n, size_t at)
             return;
         }
     }
-    n->heads[at] = node_head(key, n->shared);
+    n->heads[at] = tree_node_head(key, n->shared);
 }
 
-void node_insert(struct state_node *n, size_t at, struct record *key, struct state_node *child)
+void tree_node_insert(struct tree_node *n, size_t at, struct record *key, struct tree_node *child)
 {
-    ASSERT(n->count < NODE_CAPACITY);
-    ASSERT(at >= node_first(n) && at <= n->count);
+    ASSERT(n->count < TREE_NODE_CAPACITY);
+    ASSERT(at >= tree_node_first(n) && at <= n->count);
     size_t moved = n->count - at;
     memmove(n->heads + at + 1, n->heads + at, moved * sizeof n->heads[0]);
     memmove(n->keys + at + 1, n->keys + at, moved * sizeof n->keys[0]);
@@ -190,9 +190,9 @@ void node_insert(struct state_node *n, size_t at, struct record *key, struct sta
     update_head(n, at);
 }
 
-void node_remove(struct state_node *n, size_t at)
+void tree_node_remove(struct tree_node *n, size_t at)
 {
-    ASSERT(at >= node_first(n) && at < n->count);
+    ASSERT(at >= tree_node_first(n) && at < n->count);
     size_t moved = n->count - at - 1;
     memmove(n->heads + at, n->heads + at + 1, moved * sizeof n->heads[0]);
     memmove(n->keys + at, n->keys + at + 1, moved * sizeof n->keys[0]);
@@ -202,14 +202,14 @@ void node_remove(struct state_node *n, size_t at)
     n->count--;
 }
 
-void node_set_key(struct state_node *n, size_t at, struct record *key)
+void tree_node_set_key(struct tree_node *n, size_t at, struct record *key)
 {
-    ASSERT(at >= node_first(n) && at < n->count);
+    ASSERT(at >= tree_node_first(n) && at < n->count);
     n->keys[at] = key;
     update_head(n, at);
 }
 
-struct record *node_split(struct state_node *left, struct state_node *right, size_t at)
+struct record *tree_node_split(struct tree_node *left, struct tree_node *right, size_t at)
 {
     ASSERT(left->level == right->level && right->count == 0);
     ASSERT(at > 0 && at < left->count);
@@ -230,8 +230,8 @@ struct record *node_split(struct state_node *left, struct state_node *right, siz
     return separator;
 }
 
-static void fill(struct state_node *n, size_t count, struct record *const *keys,
-                 struct state_node *const *children)
+static void fill(struct tree_node *n, size_t count, struct record *const *keys,
+                 struct tree_node *const *children)
 {
     memcpy(n->keys, keys, count * sizeof keys[0]);
     if (n->level > 0) {
@@ -242,15 +242,15 @@ static void fill(struct state_node *n, size_t count, struct record *const *keys,
     rebuild_heads(n);
 }
 
-struct record *node_redistribute(struct state_node *left, struct state_node *right,
-                                 struct record *separator, size_t left_count)
+struct record *tree_node_redistribute(struct tree_node *left, struct tree_node *right,
+                                      struct record *separator, size_t left_count)
 {
-    struct record *keys[2 * NODE_CAPACITY];
-    struct state_node *children[2 * NODE_CAPACITY];
+    struct record *keys[2 * TREE_NODE_CAPACITY];
+    struct tree_node *children[2 * TREE_NODE_CAPACITY];
     size_t count = (size_t)left->count + right->count;
     ASSERT(left->level == right->level);
-    ASSERT(left_count <= NODE_CAPACITY && left_count <= count);
-    ASSERT(count - left_count <= NODE_CAPACITY);
+    ASSERT(left_count <= TREE_NODE_CAPACITY && left_count <= count);
+    ASSERT(count - left_count <= TREE_NODE_CAPACITY);
 
     memcpy(keys, left->keys, left->count * sizeof keys[0]);
     memcpy(keys + left->count, right->keys, right->count * sizeof keys[0]);
