@@ -124,7 +124,9 @@ static size_t free_or_defer(struct lifetime *l, struct object *o, uint64_t epoch
 
 void lifetime_retire(struct lifetime *l, struct object *o)
 {
-    l->retained_total_bytes += lifetime_is_shared(l, o) ? o->size_bytes : 0;
+    if (lifetime_is_shared(l, o)) {
+        l->retained_total_bytes += o->size_bytes;
+    }
     free_or_defer(l, o, l->epoch);
 }
 
@@ -133,30 +135,34 @@ void lifetime_retire_tree(struct lifetime *l, struct tree_node *root)
     if (root == NULL) {
         return;
     }
-    struct retired_tree *d = alloc_metadata(l, sizeof *d);
-    d->epoch = l->epoch;
-    d->depth = 1;
-    d->path[0].node = root;
-    d->path[0].at = 0;
-    STAILQ_INSERT_TAIL(&l->retired_trees, d, link);
+    struct retired_tree *tree = alloc_metadata(l, sizeof *tree);
+    tree->epoch = l->epoch;
+    tree->depth = 1;
+    tree->path[0].node = root;
+    tree->path[0].at = 0;
+    STAILQ_INSERT_TAIL(&l->retired_trees, tree, link);
 }
 
-/* Advances the traversal by one step. A node is released after its children. */
-static size_t step_retired_tree(struct lifetime *l, struct retired_tree *d)
+/* Advances the traversal by one slot, and returns the cost in steps. A node is released after its
+ * children. */
+static size_t step_retired_tree(struct lifetime *l, struct retired_tree *tree)
 {
-    struct tree_node *node = d->path[d->depth - 1].node;
-    size_t at = d->path[d->depth - 1].at++;
+    struct tree_node *node = tree->path[tree->depth - 1].node;
+    size_t at = tree->path[tree->depth - 1].at++;
     if (at == node->count) {
-        d->depth--;
-        return free_or_defer(l, &node->object, d->epoch);
+        tree->depth--;
+        return free_or_defer(l, &node->object, tree->epoch);
     }
     if (node->level > 0) {
-        ASSERT(d->depth < STATE_HEIGHT_MAX);
-        d->path[d->depth].node = node->children[at];
-        d->path[d->depth].at = 0;
-        d->depth++;
+        ASSERT(tree->depth < STATE_HEIGHT_MAX);
+        tree->path[tree->depth].node = node->children[at];
+        tree->path[tree->depth].at = 0;
+        tree->depth++;
     }
-    return at >= tree_node_first(node) ? free_or_defer(l, &node->keys[at]->object, d->epoch) : 1;
+    if (at < tree_node_first(node)) {
+        return 1; /* This slot has no key. */
+    }
+    return free_or_defer(l, &node->keys[at]->object, tree->epoch);
 }
 
 static size_t reclaim_released(struct lifetime *l, struct state_snapshot *snapshot)
@@ -170,12 +176,12 @@ static size_t reclaim_released(struct lifetime *l, struct state_snapshot *snapsh
     return 1;
 }
 
-static size_t reclaim_retired_tree(struct lifetime *l, struct retired_tree *d)
+static size_t reclaim_retired_tree(struct lifetime *l, struct retired_tree *tree)
 {
-    size_t steps = step_retired_tree(l, d);
-    if (d->depth == 0) {
+    size_t steps = step_retired_tree(l, tree);
+    if (tree->depth == 0) {
         STAILQ_REMOVE_HEAD(&l->retired_trees, link);
-        free_metadata(l, &d->object);
+        free_metadata(l, &tree->object);
     }
     return steps;
 }

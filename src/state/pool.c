@@ -163,16 +163,16 @@ static struct slab *add_slab(struct pool *p, struct size_class c)
     return s;
 }
 
-/* Allocates a cell and sets its index. */
+/* Returns a cell whose index is set. A cell that was freed has kept its index. */
 static struct object *alloc_cell(struct slab *s)
 {
-    uint8_t *cell = s->cells + (size_t)s->touched * s->cell_bytes;
     if (s->free != NULL) {
-        cell = (uint8_t *)s->free;
-        ASAN_UNPOISON_MEMORY_REGION(cell, s->cell_bytes);
-        s->free = s->free->next;
-        return (struct object *)(void *)cell;
+        struct free_cell *reused = s->free;
+        ASAN_UNPOISON_MEMORY_REGION(reused, s->cell_bytes);
+        s->free = reused->next;
+        return (struct object *)(void *)reused;
     }
+    uint8_t *cell = s->cells + (size_t)s->touched * s->cell_bytes;
     ASAN_UNPOISON_MEMORY_REGION(cell, s->cell_bytes);
     struct object *o = (struct object *)(void *)cell;
     o->cell = (uint16_t)s->touched++;
@@ -195,7 +195,8 @@ struct object *pool_alloc(struct pool *p, uint32_t size_bytes)
     struct object *o = alloc_cell(s);
     p->unused_bytes -= c.cell_bytes;
     o->size_bytes = size_bytes;
-    if (++s->live == s->capacity) {
+    s->live++;
+    if (s->live == s->capacity) {
         LIST_REMOVE(s, link);
     }
     return o;
@@ -215,7 +216,8 @@ bool pool_should_move(const struct pool *p, struct object *o)
     struct size_class c = size_class_for(o->size_bytes);
     const struct slab *s = slab_of(o, c);
     bool is_being_filled = s == LIST_FIRST(&p->classes[c.number].open);
-    return !is_being_filled && 4 * s->live < 3 * s->capacity;
+    bool is_sparse = 4 * s->live < 3 * s->capacity;
+    return !is_being_filled && is_sparse;
 }
 
 void pool_free(struct pool *p, struct object *o)
@@ -236,9 +238,10 @@ void pool_free(struct pool *p, struct object *o)
     p->unused_bytes += c.cell_bytes;
     ASAN_POISON_MEMORY_REGION(at, c.cell_bytes);
     struct slab_list *open = &p->classes[c.number].open;
-    if (s->live-- == s->capacity) {
+    if (s->live == s->capacity) {
         LIST_INSERT_HEAD(open, s, link);
     }
+    s->live--;
     /* Keep the last open slab to avoid repeatedly creating and freeing it. */
     bool alone = LIST_FIRST(open) == s && LIST_NEXT(s, link) == NULL;
     if (s->live == 0 && !alone) {

@@ -14,7 +14,9 @@ void read_set_add(struct state_read_set *read_set, struct bytes key)
     if (read_set->count < STATE_READ_SET_MAX) {
         read_set->keys[read_set->count].hash = hash_bytes(key);
     }
-    read_set->count += !watches_all_keys(read_set);
+    if (!watches_all_keys(read_set)) {
+        read_set->count++;
+    }
 }
 
 void read_set_add_all(struct state_read_set *read_set)

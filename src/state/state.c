@@ -96,14 +96,14 @@ void state_set_listener(struct state *s, const struct state_listener *listener)
     s->listener = *listener;
 }
 
-static void notify_listener(const struct state_listener *f, const struct record *old,
+static void notify_listener(const struct state_listener *listener, const struct record *old,
                             const struct record *current)
 {
     struct bytes key = record_key(current != NULL ? current : old);
-    if (f->changed != NULL && key.size >= f->prefix.size &&
-        memcmp(key.data, f->prefix.data, f->prefix.size) == 0) {
-        f->changed(f->ctx, key, old != NULL ? record_value(old) : (struct bytes){0},
-                   current != NULL ? record_value(current) : (struct bytes){0});
+    if (listener->changed != NULL && key.size >= listener->prefix.size &&
+        memcmp(key.data, listener->prefix.data, listener->prefix.size) == 0) {
+        listener->changed(listener->ctx, key, old != NULL ? record_value(old) : (struct bytes){0},
+                          current != NULL ? record_value(current) : (struct bytes){0});
     }
 }
 
@@ -292,7 +292,7 @@ uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot)
     return snapshot->tree.bytes;
 }
 
-bool state_reclaim(struct state *s, size_t nodes_max)
+bool state_reclaim(struct state *s, size_t steps_max)
 {
-    return lifetime_reclaim(&s->lifetime, nodes_max);
+    return lifetime_reclaim(&s->lifetime, steps_max);
 }

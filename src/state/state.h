@@ -190,10 +190,10 @@ struct state_hash state_snapshot_hash(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_count(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot);
 
-/* Frees up to nodes_max unreachable objects, counting each 4 KiB as an extra object. Returns true
+/* Frees up to steps_max unreachable objects, counting each 4 KiB as an extra object. Returns true
  * if work remains. Writes also reclaim a few objects. 256 objects take about 25 µs, or 0.2 ms if
  * pages are unmapped. */
-bool state_reclaim(struct state *s, size_t nodes_max);
+bool state_reclaim(struct state *s, size_t steps_max);
 
 /* Performs one step of defragmentation if deletions have left a large amount of memory unused. The
  * contents do not change, but borrowed keys and values become invalid. Must not be called during a

@@ -136,6 +136,7 @@ size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *pat
 
 /* --- Inserting --- */
 
+/* See state_charged_bytes(). A system entry, whose key begins with a zero byte, is free. */
 static uint64_t charge_of(const struct record *r)
 {
     if (r->key_size > 0 && r->bytes[0] == 0) {
@@ -258,7 +259,9 @@ static void rebalance(struct lifetime *l, struct tree_node *parent, size_t slot)
         tree_node_remove(parent, left_slot + 1);
         lifetime_retire(l, &right->object);
     } else {
-        between = left->level == 0 ? new_separator(l, left, right) : between;
+        if (left->level == 0) {
+            between = new_separator(l, left, right);
+        }
         tree_node_set_key(parent, left_slot + 1, between);
     }
     if (left->level == 0) {
