@@ -24,17 +24,20 @@ enum files_operation {
     /* Replies with the file contents (bin). Errors: NOT_FOUND, TOO_LARGE (over FILES_BYTES_MAX),
      * IO. */
     FILES_READ,
-    /* Atomically replaces the file and replies with nil once it is durable. Errors: NOT_FOUND (parent of an absolute path), NO_SPACE, IO. */
+    /* Atomically replaces the file and replies with nil once it is durable. Errors: NOT_FOUND
+     * (parent of an absolute path), NO_SPACE, IO. */
     FILES_WRITE,
     /* Appends to a regular file of any size, which is created if necessary, and replies with nil once the
      * data and the file's name are durable. A failure removes the data again if possible, but a crash
      * can leave a part of it. Errors: as for FILES_WRITE. */
     FILES_APPEND,
-    /* Follows symbolic links and replies with write_file_info() of wire/file_reply.h. Errors: NOT_FOUND, IO. */
+    /* Follows symbolic links and replies with write_file_info() of wire/file_reply.h. Errors:
+     * NOT_FOUND, IO. */
     FILES_STAT,
     /* Replies with write_file_names(). Errors: NOT_FOUND, TOO_LARGE, IO. */
     FILES_LIST,
-    /* Removes a file, a symbolic link or an empty directory, and replies with nil once the removal is durable. Errors: NOT_FOUND, IO. */
+    /* Removes a file, a symbolic link or an empty directory, and replies with nil once the removal
+     * is durable. Errors: NOT_FOUND, IO. */
     FILES_REMOVE,
     /* The next two are for files that a crash of the host may damage, and do not sync. */
 
@@ -63,7 +66,7 @@ struct files_request {
     /* FILES_READ, FILES_WRITE and FILES_STAT do not follow a link in the last component. */
     bool no_follow;
     /* The exact permission bits. FILES_WRITE and FILES_APPEND also accept FILES_MODE_DEFAULT, which
-     * preserves those of an existing file. */
+     * preserves the mode of an existing file. */
     int mode;
     /* FILES_WRITE fails unless it can assign this. Simulated files have no owner. */
     struct files_ownership ownership;

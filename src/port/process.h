@@ -5,7 +5,7 @@
  * NOT_FOUND for an unknown process; the other functions ignore unknown processes. Calls for the
  * same process run in order.
  *
- * A process is finished only when all of its descendants have exited, even those that changed
+ * A process is finished only when all of its descendants have exited, even if they changed
  * process group or session. Descendants that outlive it receive stop_signal and are killed after
  * stop_us. The whole process tree is killed when the process is released, the port closes, the node
  * exits, or the associated leader lease or lock expires. In the last three cases, it is killed even

@@ -70,6 +70,11 @@ static inline bool transport_find_error(const struct transport_port *t, uint64_t
     return t->error != NULL && t->error(t->ctx, peer, out);
 }
 
+static inline const char *transport_find_duplicate(const struct transport_port *t, uint64_t peer)
+{
+    return t->duplicate != NULL ? t->duplicate(t->ctx, peer) : NULL;
+}
+
 static inline uint64_t transport_round_trip_us(const struct transport_port *t, uint64_t peer)
 {
     return t->round_trip_us != NULL ? t->round_trip_us(t->ctx, peer) : 0;

@@ -26,6 +26,7 @@ struct app_request {
     uint64_t timeout_us;
 };
 
+/* Reads the member and the app. The default member is the leader, or this node if there is none. */
 static struct app_request read_target(const struct call *c, struct params *p)
 {
     struct app_request q = {.member = bytes_of_string(members_name(c->n, raft_leader(c->n->raft)))};
@@ -196,7 +197,9 @@ void method_app_check(const struct call *c, struct params *p)
 void method_app_reloads(const struct call *c, struct params *p)
 {
     struct app_request q = {.member = bytes_of_string(c->n->name), .has_after = params_next(p)};
-    q.after = q.has_after ? read_u64(&p->r) : 0;
+    if (q.has_after) {
+        q.after = read_u64(&p->r);
+    }
     q.timeout_us = params_timeout_us(p);
     send_request(c, p, &q);
 }
@@ -219,7 +222,7 @@ void method_app_restart(const struct call *c, struct params *p)
 void method_hook_skip(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);
-    q.index = params_next(p) ? read_u64(&p->r) : 0;
+    q.index = params_optional_u64(p);
     if (q.index == 0 || q.index > INT64_MAX) {
         reader_fail(&p->r, ERR_INVALID);
     }

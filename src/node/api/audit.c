@@ -51,6 +51,11 @@ static struct record make_record(struct node *n, const struct user *user, const 
     return r;
 }
 
+static const char *get_actor(const struct record *r)
+{
+    return r->is_owner ? "(host)" : r->user;
+}
+
 static void write_log_line(struct record *r)
 {
     bool names_member = strncmp(r->method, "members_", strlen("members_")) == 0;
@@ -58,7 +63,7 @@ static void write_log_line(struct record *r)
     size_t count = 0;
     fields[count++] = log_text("method", r->method);
     fields[count++] = log_text(names_member ? "member" : "subject", r->subject);
-    fields[count++] = log_text("by", r->is_owner ? "(host)" : r->user);
+    fields[count++] = log_text("by", get_actor(r));
     fields[count++] = log_text("client", r->address);
     if (r->is_control_record || r->action[0] != 0) {
         fields[count++] = log_text("state", r->state);
@@ -83,10 +88,10 @@ static void log_denial(const struct record *r, const char *reason)
     if (!log_limit_allows_burst(limit, node_now(r->n), DENIALS_MAX)) {
         return;
     }
-    const struct log_field fields[] = {
-        log_text("method", r->method), log_text("by", r->is_owner ? "(host)" : r->user),
-        log_text("client", r->address), log_text("reason", reason != NULL ? reason : ""),
-        log_u64("suppressed", limit->last_suppressed)};
+    const struct log_field fields[] = {log_text("method", r->method), log_text("by", get_actor(r)),
+                                       log_text("client", r->address),
+                                       log_text("reason", reason != NULL ? reason : ""),
+                                       log_u64("suppressed", limit->last_suppressed)};
     log_write_audit(r->n->ports.log, LOG_LEVEL_INFO, "request denied", fields,
                     sizeof fields / sizeof *fields);
 }
@@ -196,17 +201,26 @@ static bool is_join(const struct call *c)
     return strcmp(c->method->name, "members_join") == 0;
 }
 
+static bool is_privileged(const char *permission)
+{
+    return strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0 ||
+           strcmp(permission, "backup") == 0;
+}
+
 bool audit_covers_method(const struct call *c)
 {
-    if (is_join(c)) {
-        return c->caller->user != NULL;
+    const struct node_method *method = c->method;
+    if (c->caller->user == NULL) {
+        return false;
     }
-    const char *permission = c->method->permission;
-    return c->caller->user != NULL && permission != NULL &&
-           (c->method->flags & METHOD_POLLED) == 0 &&
-           (strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0 ||
-            strcmp(permission, "backup") == 0 ||
-            (c->method->flags & (METHOD_ACTS_ON_APP | METHOD_READS_APP)) != 0);
+    if (is_join(c)) {
+        return true;
+    }
+    if (method->permission == NULL || (method->flags & METHOD_POLLED) != 0) {
+        return false;
+    }
+    return is_privileged(method->permission) ||
+           (method->flags & (METHOD_ACTS_ON_APP | METHOD_READS_APP)) != 0;
 }
 
 static struct bytes get_text_param(const struct call *c, uint32_t position)
@@ -218,9 +232,9 @@ static struct bytes get_text_param(const struct call *c, uint32_t position)
 /* Source code can contain secrets, so it is logged but not added to the event history. */
 static void log_console_input(const struct call *c, const struct record *r)
 {
-    const struct log_field fields[] = {
-        log_text("subject", r->subject), log_text("by", r->is_owner ? "(host)" : r->user),
-        log_text("client", r->address), log_raw("source", get_text_param(c, 2))};
+    const struct log_field fields[] = {log_text("subject", r->subject),
+                                       log_text("by", get_actor(r)), log_text("client", r->address),
+                                       log_raw("source", get_text_param(c, 2))};
     log_write_audit(c->n->ports.log, LOG_LEVEL_INFO, "console input", fields,
                     sizeof fields / sizeof *fields);
 }
@@ -304,6 +318,26 @@ static void watch_for_denial(const struct call *c, struct audit_reply *reply)
     *reply = (struct audit_reply){on_ordinary_reply, command};
 }
 
+static struct record make_action_record(struct node *n, const struct user *user,
+                                        const struct machine_request *q,
+                                        const struct admin_action *action)
+{
+    char method[TEXT_BYTES];
+    snprintf(method, sizeof method, "%.*s %.*s", (int)q->machine.size,
+             (const char *)q->machine.data, (int)q->name.size, (const char *)q->name.data);
+    struct record r = make_record(n, user, method);
+    copy_printable(buffer_bytes(&action->subject), r.subject);
+    copy_printable(action->state, r.state);
+    copy_printable(buffer_bytes(&action->description), r.action);
+    if (action->login.size > 0) {
+        copy_printable(action->login, r.user);
+    }
+    r.is_control_record = action->is_control_record;
+    r.detail_name = action->detail_name;
+    buffer_add_bytes(&r.detail, buffer_bytes(&action->detail));
+    return r;
+}
+
 enum err audit_command(const struct call *c, const struct machine_request *q,
                        struct audit_reply *reply, struct buffer *new_args, struct errmsg *errmsg)
 {
@@ -319,19 +353,7 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
     struct admin_action action;
     enum err e = admin_action_inspect(&user, q, clock_wall_ms(c->n->ports.clock), &action, errmsg);
     if (e == ERR_OK && action.is_administrative) {
-        char method[TEXT_BYTES];
-        snprintf(method, sizeof method, "%.*s %.*s", (int)q->machine.size,
-                 (const char *)q->machine.data, (int)q->name.size, (const char *)q->name.data);
-        struct record r = make_record(c->n, &user, method);
-        copy_printable(buffer_bytes(&action.subject), r.subject);
-        copy_printable(action.state, r.state);
-        copy_printable(buffer_bytes(&action.description), r.action);
-        if (action.login.size > 0) {
-            copy_printable(action.login, r.user);
-        }
-        r.is_control_record = action.is_control_record;
-        r.detail_name = action.detail_name;
-        buffer_add_bytes(&r.detail, buffer_bytes(&action.detail));
+        const struct record r = make_action_record(c->n, &user, q, &action);
         *reply = await_reply(c, &r);
     } else if (e == ERR_OK) {
         watch_for_denial(c, reply);

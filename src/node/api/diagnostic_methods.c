@@ -7,13 +7,21 @@
 
 enum { STATUS_TIMEOUT_US = 1000000 };
 
+/* Users that are subject to shares may fill only half of the table of requests to peers. */
+static bool can_ask_peer(const struct call *c)
+{
+    if (share_id_of(c->caller->user) == SHARE_EXEMPT) {
+        return !peer_rpc_is_full(c->n);
+    }
+    return !peer_rpc_is_half_full(c->n);
+}
+
 /* Replies with the output of describe() on the member that the optional parameter names. */
 static void describe_member(const struct call *c, struct params *p,
                             void (*describe)(struct node *n, struct buffer *out))
 {
     struct node *n = c->n;
-    struct bytes name =
-        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
+    struct bytes name = params_optional_text(p, MEMBER_NAME_MAX);
     raft_id member;
     if (!params_end(p)) {
         call_reject_params(c, NULL);
@@ -33,8 +41,7 @@ static void describe_member(const struct call *c, struct params *p,
         call_reply_status(c, ERR_UNREACHABLE, "not connected to the target node");
         return;
     }
-    if (share_id_of(c->caller->user) == SHARE_EXEMPT ? peer_rpc_is_full(n)
-                                                     : peer_rpc_is_half_full(n)) {
+    if (!can_ask_peer(c)) {
         call_reply_status(c, ERR_BUSY, NULL);
         return;
     }

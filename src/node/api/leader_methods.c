@@ -3,28 +3,10 @@
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
-void method_transfer(const struct call *c, struct params *p)
+static void forward_transfer(const struct call *c, struct bytes name, uint64_t timeout_us,
+                             bool is_urgent)
 {
     struct node *n = c->n;
-    struct bytes name =
-        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
-    uint64_t timeout_us = params_timeout_us(p);
-    bool is_urgent = params_next(p) && read_bool(&p->r);
-    raft_id target;
-    if (!params_end(p)) {
-        call_reject_params(c, NULL);
-        return;
-    }
-    if (!call_find_member(c, name, &target)) {
-        return;
-    }
-    if (node_is_leader(n)) {
-        transfer_begin(n, target, timeout_us, c->caller->reply, c->caller->ctx);
-        if (is_urgent) {
-            transfer_hurry(n);
-        }
-        return;
-    }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
     if (link == NULL || !link->up) {
         call_reply_status(c, ERR_NOT_LEADER, "no leader is available");
@@ -47,6 +29,30 @@ void method_transfer(const struct call *c, struct params *p)
     peer_rpc_request_mutating(n, link->id, "transfer", buffer_bytes(&params),
                               timeout_us + transfer_grace_us(n), c->caller->reply, c->caller->ctx);
     buffer_close(&params);
+}
+
+void method_transfer(const struct call *c, struct params *p)
+{
+    struct node *n = c->n;
+    struct bytes name = params_optional_text(p, MEMBER_NAME_MAX);
+    uint64_t timeout_us = params_timeout_us(p);
+    bool is_urgent = params_next(p) && read_bool(&p->r);
+    raft_id target;
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    if (!call_find_member(c, name, &target)) {
+        return;
+    }
+    if (node_is_leader(n)) {
+        transfer_begin(n, target, timeout_us, c->caller->reply, c->caller->ctx);
+        if (is_urgent) {
+            transfer_hurry(n);
+        }
+        return;
+    }
+    forward_transfer(c, name, timeout_us, is_urgent);
 }
 
 void method_step_down(const struct call *c, struct params *p)

@@ -50,7 +50,8 @@ static void write_result(const struct renewals *all, struct buffer *out)
 
 static void finish_one(struct renewals *all)
 {
-    if (--all->unfinished_count > 0) {
+    all->unfinished_count--;
+    if (all->unfinished_count > 0) {
         return;
     }
     if (all->result_count == 0 && all->err != ERR_OK) {
@@ -175,9 +176,10 @@ void lease_renewals_propose(struct node *n, struct bytes params, const struct no
 {
     struct renewals *all = read_renewals(params);
     if (all == NULL) {
+        struct errmsg errmsg;
+        err_format(&errmsg, ERR_INVALID, "renew_leases takes 1 to %d lease IDs", RENEWALS_MAX);
         caller->reply(caller->ctx,
-                      &(struct node_reply){.err = ERR_INVALID,
-                                           .message = "renew_leases takes 1 to 1024 lease IDs"});
+                      &(struct node_reply){.err = ERR_INVALID, .message = errmsg.text});
         return;
     }
     all->reply = caller->reply;

@@ -1,12 +1,12 @@
 /* Reports queue lengths and memory usage. */
+#include "base/min.h"
 #include "node/node_internal.h"
 
 static uint64_t max_held_appends(const struct node *n)
 {
     uint64_t max = 0;
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
-        const struct peer_link *link = n->peers.links[i];
-        max = link->held_count > max ? link->held_count : max;
+        max = max_u64(max, n->peers.links[i]->held_count);
     }
     return max;
 }

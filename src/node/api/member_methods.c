@@ -120,13 +120,12 @@ void method_members_join(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_JOIN};
     struct bytes invitation_id = params_text(p, TOKEN_TEXT_MAX);
-    change.id = params_next(p) ? read_u64(&p->r) : 0;
+    change.id = params_optional_u64(p);
     if (params_next(p)) {
         read_text(&p->r, change.address, sizeof change.address);
     }
     next_hash(p, change.key);
-    struct bytes name =
-        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
+    struct bytes name = params_optional_text(p, MEMBER_NAME_MAX);
     if (change.id == 0 || (name.size > 0 && memchr(name.data, 0, name.size) != NULL)) {
         reader_fail(&p->r, ERR_INVALID);
     } else if (name.size > 0) {

@@ -179,11 +179,12 @@ const struct node_method node_methods[] = {
 
 const struct node_method *node_method_find(struct bytes name)
 {
-    const struct node_method *m = node_methods;
-    while (m->name != NULL && !bytes_is(name, m->name)) {
-        m++;
+    for (const struct node_method *m = node_methods; m->name != NULL; m++) {
+        if (bytes_is(name, m->name)) {
+            return m;
+        }
     }
-    return m->name != NULL ? m : NULL;
+    return NULL;
 }
 
 void node_call(struct node *n, struct bytes method, struct bytes params, node_reply_fn reply,

@@ -33,6 +33,16 @@ struct bytes params_text(struct params *p, size_t size_max)
     return read_str_or_bin(&p->r, size_max);
 }
 
+uint64_t params_optional_u64(struct params *p)
+{
+    return params_next(p) ? read_u64(&p->r) : 0;
+}
+
+struct bytes params_optional_text(struct params *p, size_t size_max)
+{
+    return params_next(p) ? read_str_or_bin(&p->r, size_max) : (struct bytes){0};
+}
+
 uint64_t params_clamp_timeout(uint64_t timeout_ms)
 {
     return (timeout_ms < TIMEOUT_MS_MAX ? timeout_ms : TIMEOUT_MS_MAX) * 1000;
@@ -114,11 +124,12 @@ static void parse_option(struct params *p, struct options *o, struct bytes key)
 
 static bool is_known(struct bytes key, const struct option_names *known)
 {
-    size_t i = 0;
-    while (known->at[i] != NULL && !bytes_is(key, known->at[i])) {
-        i++;
+    for (size_t i = 0; known->at[i] != NULL; i++) {
+        if (bytes_is(key, known->at[i])) {
+            return true;
+        }
     }
-    return known->at[i] != NULL;
+    return false;
 }
 
 struct options params_options(struct params *p, const struct option_names *known)
@@ -156,11 +167,12 @@ struct options params_options(struct params *p, const struct option_names *known
 
 void params_scope_key(struct options *o, struct bytes user)
 {
-    struct buffer combined = {0};
-    buffer_add(&combined, o->key, user.size > 0 ? sizeof o->key : 0);
-    buffer_add_bytes(&combined, user);
-    if (user.size > 0) {
-        set_key(o, buffer_bytes(&combined));
+    if (user.size == 0) {
+        return;
     }
+    struct buffer combined = {0};
+    buffer_add(&combined, o->key, sizeof o->key);
+    buffer_add_bytes(&combined, user);
+    set_key(o, buffer_bytes(&combined));
     buffer_close(&combined);
 }

@@ -11,7 +11,7 @@ enum { DEFAULT_TIMEOUT_MS = 5000, COMMAND_NAME_MAX = 256 };
 
 struct params {
     struct reader r;
-    uint32_t left;
+    uint32_t left; /* Number of parameters that have not been read. */
 };
 
 /* Advances to the next parameter. Returns false if it is missing or nil. */
@@ -20,7 +20,12 @@ bool params_next(struct params *p);
 struct bytes params_raw(struct params *p);
 /* Reads a required string parameter. */
 struct bytes params_text(struct params *p, size_t size_max);
+/* These read an optional parameter, and return 0 or empty bytes if it is missing. */
+uint64_t params_optional_u64(struct params *p);
+struct bytes params_optional_text(struct params *p, size_t size_max);
+/* Limits a timeout to the maximum, and converts it to microseconds. */
 uint64_t params_clamp_timeout(uint64_t timeout_ms);
+/* Reads an optional timeout in milliseconds, whose default is DEFAULT_TIMEOUT_MS. */
 uint64_t params_timeout_us(struct params *p);
 /* Returns false if any parameter was malformed or there are too many. */
 bool params_end(struct params *p);
@@ -47,7 +52,9 @@ struct options {
     const char *error; /* Error message, or NULL. */
 };
 
+/* Reads an optional map of options. The caller must check the field `error` of the result. */
 struct options params_options(struct params *p, const struct option_names *known);
+/* Parses the name of a read level. Sets o->error if the name is unknown. */
 enum read_level params_level(struct options *o, struct bytes text);
 /* Scopes the idempotency key to a user so that different users' keys cannot collide. */
 void params_scope_key(struct options *o, struct bytes user);

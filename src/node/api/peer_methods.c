@@ -36,17 +36,18 @@ static void on_node_info(struct node *n, raft_id from, struct bytes params)
         return;
     }
     link = peers_find(n, from);
-    if (link != NULL) {
-        memcpy(link->client_address, client, sizeof client);
-        memcpy(link->http_address, http, sizeof http);
-        link->max_version = max_version;
-        link->health.outdated_release[0] = '\0';
-        if (max_version < n->cluster_version.supported) {
-            health_request_release(n, from);
-        }
-        node_request_round(n); /* The cluster version may now be raised. */
-        reconcile_schedule(n);
+    if (link == NULL) {
+        return;
     }
+    memcpy(link->client_address, client, sizeof client);
+    memcpy(link->http_address, http, sizeof http);
+    link->max_version = max_version;
+    link->health.outdated_release[0] = '\0';
+    if (max_version < n->cluster_version.supported) {
+        health_request_release(n, from);
+    }
+    node_request_round(n); /* The cluster version may now be raised. */
+    reconcile_schedule(n);
 }
 
 static void on_forwarded_entries(struct node *n, raft_id from, struct bytes params)
@@ -72,9 +73,9 @@ static void on_command_rejected(struct node *n, raft_id from, struct bytes param
     read_fixed_bin(&r, session, sizeof session);
     uint64_t seq = read_u64(&r);
     read_text(&r, code, sizeof code);
-    if (reader_end(&r) == ERR_OK && err_from_name(code) != ERR_COUNT &&
-        err_from_name(code) != ERR_OK) {
-        proposals_rejected(n, session, seq, err_from_name(code));
+    const enum err err = err_from_name(code);
+    if (reader_end(&r) == ERR_OK && err != ERR_COUNT && err != ERR_OK) {
+        proposals_rejected(n, session, seq, err);
     }
 }
 

@@ -6,7 +6,7 @@
 #include "node/node.h"
 
 void peer_methods_dispatch(struct node *n, raft_id from, struct slice frame);
-/* Sends this node's name, addresses and supported version to a peer. */
+/* Sends this node's addresses and highest supported cluster version to a peer. */
 void peer_methods_send_node_info(struct node *n, raft_id peer);
 
 #endif

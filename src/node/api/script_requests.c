@@ -56,15 +56,12 @@ static void find_user(struct node *n, const struct script_request *request)
     read_array_of(&r, 1);
     token_hash(read_str_or_bin(&r, SIZE_MAX), hash);
     enum err e = reader_end(&r);
-    if (e != ERR_OK) {
-        goto done;
+    if (e == ERR_OK) {
+        e = node_find_user(n, hash, &user, &errmsg);
     }
-    e = node_find_user(n, hash, &user, &errmsg);
-    if (e != ERR_OK) {
-        goto done;
+    if (e == ERR_OK) {
+        write_str(&name, user.name);
     }
-    write_str(&name, user.name);
-done:
     script_host_reply(n->scripts, request->id, e, errmsg.text, slice_copy(buffer_bytes(&name)));
     buffer_close(&name);
 }
@@ -188,7 +185,7 @@ static enum err authorize(struct node *n, const struct script_request *request, 
     return e;
 }
 
-/* A request to load a state machine, whose name only the reply has. */
+/* A request to load a state machine. Its name is not known until the reply arrives. */
 struct loader {
     struct node *n;
     struct script_caller *caller;
@@ -225,11 +222,11 @@ static void dispatch_method(struct node *n, const struct script_request *request
     struct script_caller *c = NEW(struct script_caller);
     *c = (struct script_caller){.host = n->scripts, .id = request->id, .account = request->account};
     struct bytes params = slice_bytes(request->params);
+    const share_id app = request->is_limited ? share_id_of_app(request->app) : SHARE_EXEMPT;
     const struct node_caller caller = {.reply = reply_to_script,
                                        .ctx = c,
                                        .user = user,
-                                       .app = request->is_limited ? share_id_of_app(request->app)
-                                                                  : SHARE_EXEMPT,
+                                       .app = app,
                                        .account = request->account,
                                        .ignores_soft_limit = request->ignores_soft_limit,
                                        .is_script = true,

@@ -29,24 +29,35 @@ static struct bytes user_name(const struct call *c)
                                                                            : u->name;
 }
 
+/* Returns the caller's token or, if it has none, its name. Empty for internal callers. */
+static struct bytes user_credential(const struct call *c)
+{
+    const struct user *u = c->caller->user;
+    if (u == NULL) {
+        return (struct bytes){0};
+    }
+    return u->token.size > 0 ? u->token : u->name;
+}
+
 /* Encodes [machine, name, args, user, credential]. The credential is used to reauthorize a query
  * that has blocked. */
 static void write_query(const struct call *c, const struct machine_request *q, struct buffer *out)
 {
-    const struct user *u = c->caller->user;
     write_array(out, 5);
     write_str(out, q->machine);
     write_str(out, q->name);
     write_raw(out, q->args);
     write_str(out, user_name(c));
-    write_str(out, u == NULL ? (struct bytes){0} : u->token.size > 0 ? u->token : u->name);
+    write_str(out, user_credential(c));
 }
 
 bool call_authorize(const struct call *c, const struct machine_request *q)
 {
+    if (c->caller->user == NULL) {
+        return true;
+    }
     struct errmsg errmsg = {""};
-    enum err err =
-        c->caller->user != NULL ? users_authorize(c->n, c->caller->user, q, &errmsg) : ERR_OK;
+    enum err err = users_authorize(c->n, c->caller->user, q, &errmsg);
     if (err != ERR_OK) {
         call_reply_status(c, err, errmsg.text);
     }
@@ -75,6 +86,65 @@ static void propose_as_read(const struct call *c, const struct machine_request *
     buffer_close(&query);
 }
 
+/* Adds the proposal of a command that has passed all checks. args replaces q->args in the entry. */
+static void add_proposal(const struct call *c, const struct machine_request *q, struct bytes args,
+                         const struct entry_origin *origin, const struct options *o,
+                         struct audit_reply reply)
+{
+    struct buffer envelope = {0}; /* bytes before and after the arguments */
+    entry_begin_command(origin, &envelope);
+    write_array(&envelope, 2);
+    write_str(&envelope, q->name);
+    const size_t head_size = envelope.size;
+    entry_end_command(origin, &envelope);
+    const struct bytes head = bytes_of(envelope.data, head_size);
+    const struct bytes tail = bytes_of(envelope.data + head_size, envelope.size - head_size);
+    proposals_add(c->n, &(struct proposal){.kind = ENTRY_COMMAND,
+                                           .machine = q->machine,
+                                           .payload = {head, args, tail},
+                                           .user = c->caller->user,
+                                           .app = c->caller->app,
+                                           .request = q,
+                                           .is_fenced = o->fenced,
+                                           .account = c->caller->account,
+                                           .key = o->keyed ? o->key : NULL,
+                                           .timeout_us = o->timeout_us,
+                                           .forward = o->forward,
+                                           .batchable = o->batchable,
+                                           .reply = reply.fn,
+                                           .ctx = reply.ctx});
+    buffer_close(&envelope);
+}
+
+/* Checks the fence of an authorized command, audits the command and proposes it. */
+static void propose_as_write(const struct call *c, const struct machine_request *q,
+                             struct options *o)
+{
+    const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
+    const bool is_admin = user_has_permission(user, "admin", (struct bytes){0});
+    const struct entry_origin origin = {
+        .fence = o->fence, .fence_key = o->fence_key, .user = user->name, .is_admin = is_admin};
+    struct errmsg errmsg = {""};
+    enum err err = fence_check_proposal(c->n, &origin, c->caller->user, &errmsg);
+    if (err != ERR_OK) {
+        call_reply_status(c, err, errmsg.text);
+        return;
+    }
+    struct buffer new_args = {0};
+    struct audit_reply reply = {c->caller->reply, c->caller->ctx};
+    err = audit_command(c, q, &reply, &new_args, &errmsg);
+    if (err != ERR_OK) {
+        call_reply_status(c, err, errmsg.text);
+        buffer_close(&new_args);
+        return;
+    }
+    if (o->keyed) {
+        params_scope_key(o, origin.user);
+    }
+    add_proposal(c, q, new_args.size > 0 ? buffer_bytes(&new_args) : q->args, &origin, o, reply);
+    buffer_close(&new_args);
+}
+
 void method_propose(const struct call *c, struct params *p)
 {
     struct bytes machine = params_text(p, ENTRY_MACHINE_NAME_MAX);
@@ -95,56 +165,9 @@ void method_propose(const struct call *c, struct params *p)
     }
     if (c->caller->user != NULL && user_is_read_only(c->caller->user)) {
         propose_as_read(c, &q, &o);
-        return;
+    } else {
+        propose_as_write(c, &q, &o);
     }
-    const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
-    const struct entry_origin origin = {.fence = o.fence,
-                                        .fence_key = o.fence_key,
-                                        .user = user->name,
-                                        .is_admin =
-                                            user_has_permission(user, "admin", (struct bytes){0})};
-    struct errmsg errmsg = {""};
-    enum err err = fence_check_proposal(c->n, &origin, c->caller->user, &errmsg);
-    if (err != ERR_OK) {
-        call_reply_status(c, err, errmsg.text);
-        return;
-    }
-    struct buffer new_args = {0};
-    struct audit_reply reply = {c->caller->reply, c->caller->ctx};
-    err = audit_command(c, &q, &reply, &new_args, &errmsg);
-    if (err != ERR_OK) {
-        call_reply_status(c, err, errmsg.text);
-        buffer_close(&new_args);
-        return;
-    }
-    struct buffer envelope = {0}; /* bytes before and after the arguments */
-    entry_begin_command(&origin, &envelope);
-    write_array(&envelope, 2);
-    write_str(&envelope, command);
-    const size_t head_size = envelope.size;
-    entry_end_command(&origin, &envelope);
-    const struct bytes head = bytes_of(envelope.data, head_size);
-    const struct bytes tail = bytes_of(envelope.data + head_size, envelope.size - head_size);
-    args = new_args.size > 0 ? buffer_bytes(&new_args) : args;
-    if (o.keyed) {
-        params_scope_key(&o, origin.user);
-    }
-    proposals_add(c->n, &(struct proposal){.kind = ENTRY_COMMAND,
-                                           .machine = machine,
-                                           .payload = {head, args, tail},
-                                           .user = c->caller->user,
-                                           .app = c->caller->app,
-                                           .request = &q,
-                                           .is_fenced = o.fenced,
-                                           .account = c->caller->account,
-                                           .key = o.keyed ? o.key : NULL,
-                                           .timeout_us = o.timeout_us,
-                                           .forward = o.forward,
-                                           .batchable = o.batchable,
-                                           .reply = reply.fn,
-                                           .ctx = reply.ctx});
-    buffer_close(&envelope);
-    buffer_close(&new_args);
 }
 
 /* Authorizes a query, stores the query and its caller in r, and queues r. */
@@ -221,11 +244,10 @@ void method_range_next(const struct call *c, struct params *p)
                              .level = READ_LOCAL,
                              .index = c->n->apply.last_applied,
                              .timeout_us = KV_CURSOR_SECONDS * UINT64_C(1000000)};
-    uint64_t *const numbers[] = {&r.range.cursor, &r.range.offset, &r.range.at.revision,
-                                 &r.range.at.changes};
-    for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
-        *numbers[i] = params_next(p) ? read_u64(&p->r) : 0;
-    }
+    r.range.cursor = params_optional_u64(p);
+    r.range.offset = params_optional_u64(p);
+    r.range.at.revision = params_optional_u64(p);
+    r.range.at.changes = params_optional_u64(p);
     struct machine_request q = make_kv_query("range", (struct bytes){0});
     struct errmsg errmsg = {""};
     share_id user = share_id_of(c->caller->user);
@@ -240,7 +262,7 @@ void method_range_next(const struct call *c, struct params *p)
 
 void method_range_close(const struct call *c, struct params *p)
 {
-    uint64_t cursor = params_next(p) ? read_u64(&p->r) : 0;
+    uint64_t cursor = params_optional_u64(p);
     if (!params_end(p) || cursor == 0) {
         call_reject_params(c, NULL);
         return;
@@ -253,12 +275,12 @@ void method_changes(const struct call *c, struct params *p)
 {
     bool has_prefix = params_next(p); /* Only scripts may omit the prefix; see script/script.h. */
     struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
-    uint64_t from = params_next(p) ? read_u64(&p->r) : 0;
+    uint64_t from = params_optional_u64(p);
     uint64_t timeout_us = params_timeout_us(p);
     struct bytes lo = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     struct bytes hi = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
-    uint64_t last = params_next(p) ? read_u64(&p->r) : 0;
-    uint64_t batch_bytes = params_next(p) ? read_u64(&p->r) : 0;
+    uint64_t last = params_optional_u64(p);
+    uint64_t batch_bytes = params_optional_u64(p);
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
         call_reject_params(c, NULL);
         return;

@@ -31,6 +31,16 @@ static void put_u64_or_nil(struct buffer *out, const char *key, bool known, uint
     }
 }
 
+static void put_text_or_nil(struct buffer *out, const char *key, const char *text)
+{
+    write_text(out, key);
+    if (text != NULL) {
+        write_text(out, text);
+    } else {
+        write_nil(out);
+    }
+}
+
 /* Writes the link error, or nil if the link is up. */
 static void put_link_error(const struct node *n, struct buffer *out, raft_id peer)
 {
@@ -44,18 +54,6 @@ static void put_link_error(const struct node *n, struct buffer *out, raft_id pee
     err_format(&text, ERR_UNREACHABLE, "no link for %.1f s: %s", (double)error.duration_us / 1e6,
                error.reason);
     write_text(out, text.text);
-}
-
-static void put_duplicate(const struct node *n, struct buffer *out, raft_id peer)
-{
-    const struct transport_port *t = n->ports.transport;
-    const char *report = t->duplicate != NULL ? t->duplicate(t->ctx, peer) : NULL;
-    write_text(out, "duplicate");
-    if (report != NULL) {
-        write_text(out, report);
-    } else {
-        write_nil(out);
-    }
 }
 
 /* Writes per-peer status. Only the leader has replication progress and append round-trip times;
@@ -78,15 +76,10 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         put_u64_or_nil(out, "lag", is_leader,
                        s->last.index > p->match ? s->last.index - p->match : 0);
         put_u64_or_nil(out, "rtt_us", round_trip_us > 0, round_trip_us);
-        write_text(out, "mode");
-        if (is_leader) {
-            write_text(out, progress_name(p->mode));
-        } else {
-            write_nil(out);
-        }
+        put_text_or_nil(out, "mode", is_leader ? progress_name(p->mode) : NULL);
         write_bool_field(out, "online", link != NULL && link->up);
         put_link_error(n, out, p->id);
-        put_duplicate(n, out, p->id);
+        put_text_or_nil(out, "duplicate", transport_find_duplicate(n->ports.transport, p->id));
         map_end(map);
     }
 }
@@ -105,18 +98,6 @@ static void put_state(struct node *n, struct buffer *out)
     write_text(out, "quota");
     quota_write_status(n, out);
     map_end(map);
-}
-
-/* Writes the reason why this node has not joined a cluster, or nil. */
-static void put_wait_reason(struct node *n, struct buffer *out)
-{
-    const char *reason = node_wait_reason(n);
-    write_text(out, "wait_reason");
-    if (reason != NULL) {
-        write_text(out, reason);
-    } else {
-        write_nil(out);
-    }
 }
 
 static void put_stalls(const struct node *n, struct buffer *out)
@@ -165,21 +146,21 @@ static void put_stuck(const struct node *n, struct buffer *out)
 /* Writes the last detected divergence, or nil. */
 static void put_divergence(const struct node *n, struct buffer *out)
 {
-    const struct hash_check *a = &n->hash_check;
+    const struct hash_check *check = &n->hash_check;
     write_text(out, "diverged");
-    if (a->diverged_index == 0) {
+    if (check->diverged_index == 0) {
         write_nil(out);
         return;
     }
     struct open_map map = map_begin(out);
-    write_u64_field(out, "index", a->diverged_index);
-    write_text_field(out, "machine", a->machine);
+    write_u64_field(out, "index", check->diverged_index);
+    write_text_field(out, "machine", check->machine);
     write_text(out, "nodes");
-    write_array(out, a->diverged_count);
-    for (uint32_t i = 0; i < a->diverged_count; i++) {
-        write_text(out, members_name(n, a->diverged[i]));
+    write_array(out, check->diverged_count);
+    for (uint32_t i = 0; i < check->diverged_count; i++) {
+        write_text(out, members_name(n, check->diverged[i]));
     }
-    write_text_field(out, "message", a->text);
+    write_text_field(out, "message", check->text);
     map_end(map);
 }
 
@@ -275,9 +256,8 @@ void node_status(struct node *n, struct buffer *out)
 
     struct open_map map = map_begin(out);
     write_text_field(out, "id", n->name);
-    const char *address = members_address(n, n->id);
-    write_text_field(out, "addr",
-                     address[0] != 0 ? address : n->peer_address); /* Not a member yet. */
+    const char *registered = members_address(n, n->id); /* Empty until this node is a member. */
+    write_text_field(out, "addr", registered[0] != 0 ? registered : n->peer_address);
     write_text_field(out, "client", n->client_address);
     write_text_field(out, "cluster", n->cluster);
     write_text_field(out, "version", MK_VERSION);
@@ -302,7 +282,7 @@ void node_status(struct node *n, struct buffer *out)
     put_peers(n, out, s);
     put_state(n, out);
     write_u64_field(out, "cluster_version", n->cluster_version.current);
-    put_wait_reason(n, out);
+    put_text_or_nil(out, "wait_reason", node_wait_reason(n));
     put_stalls(n, out);
     put_health(n, out);
     put_stuck(n, out);

@@ -18,10 +18,10 @@ void method_snapshot(const struct call *c, struct params *p)
 
 static bool parse_chunk_request(struct params *p, struct snapshot_chunk_request *out)
 {
-    uint64_t *const numbers[] = {&out->min, &out->last.index, &out->last.term, &out->offset_bytes};
-    for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
-        *numbers[i] = params_next(p) ? read_u64(&p->r) : 0;
-    }
+    out->min = params_optional_u64(p);
+    out->last.index = params_optional_u64(p);
+    out->last.term = params_optional_u64(p);
+    out->offset_bytes = params_optional_u64(p);
     return params_end(p);
 }
 
@@ -73,7 +73,7 @@ void method_log_skip(const struct call *c, struct params *p)
 {
     struct node *n = c->n;
     struct skip_request q = {.reply = c->caller->reply, .ctx = c->caller->ctx};
-    q.target = params_next(p) ? read_u64(&p->r) : 0;
+    q.target = params_optional_u64(p);
     q.force = params_next(p) && read_bool(&p->r);
     q.timeout_us = params_timeout_us(p);
     if (!params_end(p) || q.target == 0) {
