@@ -80,7 +80,7 @@ static void on_term_change(struct node *n, const struct raft_note *note)
     hook_events_emit(n, "term_change", note->term, fields_end(fields));
 }
 
-/* Posts a step_down that the Raft core has not reported. The observer is therefore not told. */
+/* Posts a step_down that the Raft core has not reported. The observer does not receive it. */
 static void post_demotion(struct node *n, const char *reason)
 {
     struct open_map fields = fields_begin(n);
@@ -100,7 +100,7 @@ void hook_events_stop(struct node *n)
 }
 
 /* Posts a state in which the node has started. Hooks need it to correct what they have done in the
- * previous process. It is not a change, so neither the log nor the observer is told. */
+ * previous process. It is not a change, so it is neither logged nor passed to the observer. */
 static void post_recovered(struct node *n, const char *name, struct bytes fields)
 {
     if (n->scripts != NULL) {
@@ -184,11 +184,15 @@ static struct reachability count_reachable(struct node *n, raft_id leader)
     uint32_t reachable = 0, voters = 0;
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
+        if (!members->at[i].voter) {
+            continue;
+        }
+        voters++;
         raft_id id = members->at[i].id;
         const struct peer_link *link = peers_find(n, id);
-        bool up = id == n->id || id == leader || (link != NULL && link->up);
-        voters += members->at[i].voter;
-        reachable += members->at[i].voter && up;
+        if (id == n->id || id == leader || (link != NULL && link->up)) {
+            reachable++;
+        }
     }
     return (struct reachability){.reachable = reachable, .needed = voters / 2 + 1};
 }
@@ -254,7 +258,9 @@ static void detect_quorum_loss(struct node *n, const struct raft_note *note)
 static void on_leader_elected(struct node *n, const struct raft_note *note)
 {
     raft_id leader = note->leader_elected.leader;
-    n->counters.leader_changes += note->term != n->hook_events.leader_term;
+    if (note->term != n->hook_events.leader_term) {
+        n->counters.leader_changes++;
+    }
     n->hook_events.leader_term = note->term;
     emit_quorum_regained(n, leader, note->term); /* Must see whether this is the first leader. */
     n->hook_events.leaders_found++;
@@ -499,7 +505,7 @@ static void fill_view_peers(struct node *n, struct script_view *view,
 {
     const struct membership *members = members_current(n);
     view->peers_count = 0;
-    view->quorum = 0;
+    uint32_t voters = 0;
     for (uint32_t i = 0; i < members->count && i < SCRIPT_PEERS_MAX; i++) {
         const struct membership_member *m = &members->at[i];
         struct script_peer *peer = &view->peers[view->peers_count++];
@@ -519,9 +525,9 @@ static void fill_view_peers(struct node *n, struct script_view *view,
                 peer->rtt_us = status->peers[j].round_trip_us;
             }
         }
-        view->quorum += m->voter;
+        voters += m->voter;
     }
-    view->quorum = view->quorum / 2 + 1;
+    view->quorum = voters / 2 + 1;
 }
 
 /* Returns the value of script_view.aging_index. n->status must be current. */

@@ -20,15 +20,16 @@ struct hook_events {
     bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
     struct buffer fields;    /* scratch */
     struct script_view view; /* scratch */
-    enum raft_step_down_reason last_reason;
+    enum raft_step_down_reason last_reason; /* Reason of the last step_down event. */
 };
 
 /* Publishes the state that the node has recovered from its disk. */
 void hook_events_start(struct node *n);
-/* Publishes the role of the Raft core that has replaced that of a node without a cluster. */
+/* Publishes the new role of a node that has just joined a cluster. */
 void hook_events_join(struct node *n);
 /* Must be called before the shutdown of the scripts begins. */
 void hook_events_stop(struct node *n);
+/* Logs a note of the Raft core, and emits its event. */
 void hook_events_note(struct node *n, const struct raft_note *note);
 /* Records that this leader has applied its no-op, and emits leader_ready. */
 void hook_events_leader_ready(struct node *n, raft_index index);
@@ -43,9 +44,9 @@ void hook_events_snapshot(struct node *n, const char *kind, const struct store_s
 void hook_events_presence(struct node *n, raft_id member, bool online, int64_t seen_ms, bool first);
 /* Publishes the current view to scripts. */
 void hook_events_publish_view(struct node *n);
-/* Marks the view as stale if the lease or cluster time has changed
- * significantly. */
+/* Marks the view as stale if the lease or cluster time has changed significantly. */
 void hook_events_end_turn(struct node *n, uint64_t now_us);
+/* Logs and emits a membership event, such as member_added, for the entry at index. */
 void hook_events_member(struct node *n, const char *event, const struct membership_member *m,
                         raft_index index);
 

@@ -14,6 +14,7 @@
  * counts as silent, because it runs no apps. */
 #include <string.h>
 
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -145,10 +146,10 @@ static uint64_t next_hold_us(const struct node *n, const struct presence_member 
     uint64_t min_us = raft_stall_timeout_us(&n->options.raft);
     bool flaps = m->online_us != 0 && now_us - m->online_us < FLAP_US;
     uint64_t hold_us = flaps && m->hold_us != 0 ? 2 * m->hold_us : min_us;
-    uint64_t max_us = min_us > HOLD_US_MAX ? min_us : HOLD_US_MAX;
-    return hold_us < max_us ? hold_us : max_us;
+    return min_u64(hold_us, max_u64(min_us, HOLD_US_MAX));
 }
 
+/* Updates a peer's status from the time of its last contact. Returns true if the status changed. */
 static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint64_t now_us)
 {
     struct presence_member *m = find_or_add_member(n, peer->id);
@@ -158,8 +159,8 @@ static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint
     uint64_t silent_us = now_us - peer->last_contact_us;
     bool silent =
         silent_us >= raft_stall_timeout_us(&n->options.raft) || peers_has_withdrawn(n, peer->id);
-    bool contacted =
-        peer->last_contact_us > n->presence.leader_since_us; /* Ignore contact before this term. */
+    /* Contact before this term does not count. */
+    bool contacted = peer->last_contact_us > n->presence.leader_since_us;
     if (silent || !contacted) {
         m->contact_since_us = 0;
     } else if (m->contact_since_us == 0) {
@@ -172,7 +173,9 @@ static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint
     }
     bool steady = m->contact_since_us != 0 && now_us - m->contact_since_us >= m->hold_us;
     if (!silent && (m->online || steady || (!m->known && contacted))) {
-        m->online_us = m->online ? m->online_us : now_us;
+        if (!m->online) {
+            m->online_us = now_us;
+        }
         return set_status(n, m, true, seen_ms);
     }
     return false;
@@ -182,12 +185,17 @@ static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint
 static bool has_quorum(const struct node *n, uint64_t now_us)
 {
     const struct membership_member *self = membership_find(members_current(n), n->id);
-    uint32_t voters = self != NULL && self->voter, reached = voters;
+    uint32_t voters = self != NULL && self->voter ? 1 : 0;
+    uint32_t reached = voters;
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         struct raft_peer_status peer = raft_peer_status(n->raft, i);
-        voters += peer.voter;
-        reached +=
-            peer.voter && now_us - peer.last_contact_us < raft_stall_timeout_us(&n->options.raft);
+        if (!peer.voter) {
+            continue;
+        }
+        voters++;
+        if (now_us - peer.last_contact_us < raft_stall_timeout_us(&n->options.raft)) {
+            reached++;
+        }
     }
     return reached >= voters / 2 + 1;
 }
@@ -252,6 +260,7 @@ void presence_on_update(struct node *n, raft_id from, struct bytes params)
     read_array_of(&r, 3);
     raft_term term = read_u64(&r);
     uint64_t seq = read_u64(&r);
+    /* The list is read twice, so that a malformed update changes nothing. */
     struct reader members = r;
     uint32_t count = read_array(&r);
     for (uint32_t i = 0; i < count; i++) {

@@ -15,7 +15,7 @@ struct presence_member {
     /* Leader only. */
     uint64_t contact_since_us; /* Start of continuous contact, or 0. */
     uint64_t online_us;        /* Time this leader last marked the member online, or 0. */
-    uint64_t hold_us;
+    uint64_t hold_us;          /* Duration of contact after which it is marked online again. */
 };
 
 struct presence {

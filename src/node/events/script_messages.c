@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
@@ -112,6 +113,7 @@ static uint64_t clamp_timeout_us(uint64_t timeout_ms)
     return (timeout_ms < TIMEOUT_MS_MAX ? timeout_ms : TIMEOUT_MS_MAX) * 1000;
 }
 
+/* out must have room for text and a terminator. */
 static void copy_bytes(char *out, struct bytes text)
 {
     memcpy(out, text.data, text.size);
@@ -129,10 +131,13 @@ void script_messages_receive_call(struct node *n, raft_id from, struct bytes par
     const char *name = members_name(n, from);
     enum err err = reader_end(&r);
     n->counters.messages_received++;
-    if (err != ERR_OK || name[0] == 0) {
-        reply_error(n, reply, ctx, err == ERR_OK ? ERR_REJECTED : err,
-                    err == ERR_OK ? "the target node does not recognize the sender as a member"
-                                  : NULL);
+    if (err != ERR_OK) {
+        reply_error(n, reply, ctx, err, NULL);
+        return;
+    }
+    if (name[0] == 0) {
+        reply_error(n, reply, ctx, ERR_REJECTED,
+                    "the target node does not recognize the sender as a member");
         return;
     }
     struct script_call request = {.payload = slice_copy(payload),
@@ -185,7 +190,7 @@ uint64_t script_messages_deadline(const struct node *n)
     uint64_t at = UINT64_MAX;
     const struct message_call *call;
     TAILQ_FOREACH (call, &n->messages.waiting, link) {
-        at = call->deadline_us < at ? call->deadline_us : at;
+        at = min_u64(at, call->deadline_us);
     }
     return at;
 }
@@ -274,6 +279,9 @@ void script_messages_call(struct node *n, struct bytes params, node_reply_fn rep
     buffer_close(&encoded);
 }
 
+/* ---- Requests from clients ------------------------------------------------------------------- */
+
+/* A pending call of script_messages_relay(). */
 struct inspection {
     struct node *n;
     node_reply_fn reply;
@@ -284,14 +292,15 @@ struct inspection {
 
 static void finish_inspection(void *ctx, const struct node_reply *reply)
 {
-    struct inspection *i = ctx;
-    share_release(&i->claim);
+    struct inspection *inspection = ctx;
+    share_release(&inspection->claim);
     /* Clients repeat a request after these two errors, but the target may have received it. */
     bool is_interrupted = reply->err == ERR_UNREACHABLE || reply->err == ERR_SHUTDOWN;
     const struct node_reply unknown = {.err = ERR_OUTCOME_UNKNOWN,
                                        .message = "the target node went away before it replied"};
-    node_reply(i->n, i->reply, i->ctx, i->has_effects && is_interrupted ? &unknown : reply);
-    free(i);
+    node_reply(inspection->n, inspection->reply, inspection->ctx,
+               inspection->has_effects && is_interrupted ? &unknown : reply);
+    free(inspection);
 }
 
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
@@ -322,9 +331,10 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
         reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to apps"));
         return;
     }
-    struct inspection *i = NEW(struct inspection);
-    *i = (struct inspection){.n = n, .reply = caller->reply, .ctx = caller->ctx, .claim = claim};
-    i->has_effects = options.has_effects;
+    struct inspection *inspection = NEW(struct inspection);
+    *inspection =
+        (struct inspection){.n = n, .reply = caller->reply, .ctx = caller->ctx, .claim = claim};
+    inspection->has_effects = options.has_effects;
     char topic[SCRIPT_TOPIC_MAX];
     snprintf(topic, sizeof topic, SCRIPT_INSPECT_PREFIX "%s", method);
     struct buffer call = {0};
@@ -333,6 +343,6 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     write_text(&call, topic);
     write_raw(&call, params);
     write_u64(&call, options.timeout_us / 1000);
-    script_messages_call(n, buffer_bytes(&call), finish_inspection, i);
+    script_messages_call(n, buffer_bytes(&call), finish_inspection, inspection);
     buffer_close(&call);
 }

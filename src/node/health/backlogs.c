@@ -25,21 +25,20 @@ static void check_space(const struct subscribed_prefix *entry, struct bytes stat
     const bool has_refused =
         activity->refused_ms > activity->acknowledged_ms ||
         (activity->refused_ms != 0 && now_ms - activity->refused_ms < REFUSAL_SHOWN_MS);
-    struct problem *error = NULL;
     if (view_bool(status, "has_gap")) {
-        error = problems_add(out, PROBLEM_SUBSCRIPTION_FULL, name,
-                             "subscription %s has dropped changes for lack of space", name);
+        struct problem *problem =
+            problems_add(out, PROBLEM_SUBSCRIPTION_FULL, name,
+                         "subscription %s has dropped changes for lack of space", name);
+        problem->severity = SEVERITY_ERROR;
     } else if (has_refused && bytes >= max_bytes / 2) { /* Otherwise, one write was too large. */
-        error =
+        struct problem *problem =
             problems_add(out, PROBLEM_SUBSCRIPTION_FULL, name,
                          "the backlog of subscription %s is full, and writes are refused", name);
+        problem->severity = SEVERITY_ERROR;
     } else if (bytes * 100 / FULL_PERCENT >= max_bytes) {
         problems_add(out, PROBLEM_SUBSCRIPTION_FULL, name,
                      "the backlog of subscription %s uses %" PRIu64 " of %" PRIu64 " bytes", name,
                      bytes, max_bytes);
-    }
-    if (error != NULL) {
-        error->severity = SEVERITY_ERROR;
     }
 }
 

@@ -1,3 +1,4 @@
+/* Computes the list of a node's problems; see health.h. */
 #include "node/health/backlogs.h"
 #include "node/health/margins.h"
 #include "node/node_internal.h"

@@ -18,8 +18,8 @@ struct node;
 
 /* Measures how long an activity has made no progress. */
 struct stall {
-    bool waiting;
-    uint64_t position;
+    bool waiting;      /* Work was pending at the last sample. */
+    uint64_t position; /* Measure of progress. A change restarts the duration. */
     uint64_t duration_us;
 };
 
@@ -44,7 +44,7 @@ struct health {
     struct stall write, probe, commit, apply, scripts, election;
     struct majority_clock majority_clock;
     struct clock_dispute clock_dispute;
-    int64_t earliest_origin_ms; /* Of the voters' clocks; see majority_clock.h. */
+    int64_t earliest_origin_ms; /* Earliest origin of a voter's clock; see majority_clock.h. */
     raft_term led_term;         /* Latest term in which this node has led. */
     uint64_t dispute_limit_us;  /* End of the period after an election that can have a dispute. */
     struct problems problems;   /* Result of the last sample. */

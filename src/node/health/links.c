@@ -1,4 +1,5 @@
-/* With every sample, a node sends a report to each peer:
+/* Checks the links to the peers, and the quorum and clocks that they reveal. With every sample, a
+ * node sends a report to each peer:
  *
  *   notify  health [heard, disk_failing, commit_index, wall_ms]
  *
@@ -45,9 +46,14 @@ void health_sample_links(struct node *n)
             send_report(n, link);
         }
         struct peer_health *peer = &link->health;
-        peer->inbound_silence_us += peer->heard ? 0 : health_interval_us(n);
-        peer->outbound_silence_us += peer->is_unheard ? health_interval_us(n) : 0;
-        peer->heard = peer->is_unheard = false;
+        if (!peer->heard) {
+            peer->inbound_silence_us += health_interval_us(n);
+        }
+        if (peer->is_unheard) {
+            peer->outbound_silence_us += health_interval_us(n);
+        }
+        peer->heard = false;
+        peer->is_unheard = false;
     }
 }
 
@@ -76,7 +82,9 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
     read_array_of(&r, 4);
     peer.has_report = true;
     peer.is_unheard = !read_bool(&r);
-    peer.outbound_silence_us = peer.is_unheard ? peer.outbound_silence_us : 0;
+    if (!peer.is_unheard) {
+        peer.outbound_silence_us = 0;
+    }
     peer.disk_failing = read_bool(&r);
     peer.commit_index = read_u64(&r);
     int64_t wall_ms = read_i64(&r);
@@ -191,16 +199,18 @@ static bool is_in_service(const struct node *n)
 
 void health_check_links(struct node *n, struct problems *out)
 {
-    const struct transport_port *t = n->ports.transport;
+    if (!is_in_service(n)) {
+        return;
+    }
     const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count && is_in_service(n); i++) {
+    for (uint32_t i = 0; i < members->count; i++) {
         const struct peer_link *link = peers_find(n, members->at[i].id);
         if (link == NULL) {
             continue;
         }
         check_link(n, link, out);
         check_release(n, link, out);
-        const char *clone = t->duplicate != NULL ? t->duplicate(t->ctx, link->id) : NULL;
+        const char *clone = transport_find_duplicate(n->ports.transport, link->id);
         if (clone != NULL) {
             problems_add(out, PROBLEM_PEER_CLONED, members->at[i].name, "rejected a clone: %s",
                          clone);
@@ -243,10 +253,14 @@ static struct voters count_voters(struct node *n, const struct membership *membe
         v.total++;
         if (members->at[i].id == n->id) {
             v.reachable++;
-            v.unwritable += disk_full_locally(n) || health_is_disk_failing(n);
+            if (disk_full_locally(n) || health_is_disk_failing(n)) {
+                v.unwritable++;
+            }
         } else if (link != NULL && !has_failed(n, link)) {
             v.reachable++;
-            v.unwritable += node_now(n) < link->full_until_us || link->health.disk_failing;
+            if (node_now(n) < link->full_until_us || link->health.disk_failing) {
+                v.unwritable++;
+            }
         }
     }
     return v;
@@ -357,7 +371,9 @@ static void update_dispute(struct node *n, bool is_contradicted, bool has_majori
     if (node_is_clock_disputed(n) && has_majority) {
         dispute->until_us = now_us;
     } else if (!node_is_clock_disputed(n) && is_contradicted && !has_majority) {
-        dispute->from_us = dispute->until_us != 0 ? dispute->from_us : now_us;
+        if (dispute->until_us == 0) { /* This is the first dispute of the term. */
+            dispute->from_us = now_us;
+        }
         dispute->until_us = n->health.dispute_limit_us;
     } else {
         return;
@@ -394,7 +410,9 @@ void health_compare_clocks(struct node *n)
         origins_ms[count++] = origin_ms;
         if (!has_failed(n, link)) {
             connected++;
-            contradicting += llabs(origin_ms - own_ms) > MAJORITY_CLOCK_TOLERANCE_MS;
+            if (llabs(origin_ms - own_ms) > MAJORITY_CLOCK_TOLERANCE_MS) {
+                contradicting++;
+            }
         }
     }
     qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);

@@ -1,3 +1,4 @@
+/* Takes the periodic health samples, and announces problems that appear or end; see health.h. */
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/map.h"

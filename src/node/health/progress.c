@@ -1,3 +1,4 @@
+/* Measures and reports stalls of the disk, the log and the script thread; see health.h. */
 #include <inttypes.h>
 
 #include "base/min.h"
@@ -85,18 +86,26 @@ static bool is_apply_stalled(const struct node *n)
            n->stuck.at == 0;
 }
 
-const char *health_stale_reason(struct node *n)
+/* An election that is in progress does not count until it has lasted for a grace period. */
+static bool has_lost_leader(struct node *n)
 {
+    if (raft_leader(n->raft) != 0) {
+        return !health_has_leader(n);
+    }
     uint64_t grace_us = max_u64(LEADERLESS_US_MIN, 2 * n->options.raft.election_max_us);
     const struct stall *election = &n->health.election;
-    bool is_overdue =
-        election->duration_us >= grace_us && election->position == n->hook_events.leaders_found;
-    if (raft_leader(n->raft) == 0 ? is_overdue : !health_has_leader(n)) {
+    return election->duration_us >= grace_us && election->position == n->hook_events.leaders_found;
+}
+
+const char *health_stale_reason(struct node *n)
+{
+    if (has_lost_leader(n)) {
         return "cannot wait for changes: this node has no leader; use another node";
     }
-    return is_apply_stalled(n) || n->stuck.at != 0
-               ? "cannot wait for changes: this node has fallen behind the leader; use another node"
-               : NULL;
+    if (is_apply_stalled(n) || n->stuck.at != 0) {
+        return "cannot wait for changes: this node has fallen behind the leader; use another node";
+    }
+    return NULL;
 }
 
 static bool is_disk_low(const struct node *n, const struct store_status *disk)

@@ -47,7 +47,9 @@ void kv_change_encode(const struct kv_change *change, uint8_t *out)
     out = put_u32(out, (uint32_t)change->key.size);
     out = put_u32(out, (uint32_t)change->before.size);
     out = put_u32(out, (uint32_t)change->after.size);
-    put_bytes(put_bytes(put_bytes(out, change->key), change->before), change->after);
+    out = put_bytes(out, change->key);
+    out = put_bytes(out, change->before);
+    put_bytes(out, change->after);
 }
 
 bool kv_change_decode(struct bytes *encoded, struct kv_change *out)
@@ -57,7 +59,9 @@ bool kv_change_decode(struct bytes *encoded, struct kv_change *out)
     }
     uint32_t key_bytes, before_bytes, after_bytes;
     const uint8_t *from = get_u64(encoded->data, &out->index);
-    from = get_u32(get_u32(get_u32(from, &key_bytes), &before_bytes), &after_bytes);
+    from = get_u32(from, &key_bytes);
+    from = get_u32(from, &before_bytes);
+    from = get_u32(from, &after_bytes);
     const uint64_t size = (uint64_t)HEADER_BYTES + key_bytes + before_bytes + after_bytes;
     if (size > encoded->size) {
         return false;
@@ -154,7 +158,9 @@ void kv_history_record(struct kv_history *h, const struct kv_change *change)
     }
     struct history_block *block = TAILQ_LAST(&h->blocks, history_blocks);
     const bool is_full = block == NULL || block->data->size - block->used < size;
-    block = is_full ? add_block(h, size) : block;
+    if (is_full) {
+        block = add_block(h, size);
+    }
     const size_t part = block->used / (BLOCK_BYTES / HISTORY_BLOCK_PARTS);
     if (part > 0 && part < HISTORY_BLOCK_PARTS && block->marks[part] == 0) {
         block->marks[part] = (uint32_t)block->used;
@@ -367,37 +373,48 @@ static bool is_oversized(const struct kv_history *h, struct kv_change change,
     return bytes > h->bytes_max && bytes > ENTRY_BYTES_MAX;
 }
 
-/* Adds a change if it matches the query. Returns false if the reply must end before it. */
-static bool scan_change(struct history_scan *r, const struct kv_change *change,
-                        struct kv_history_position rest)
+static bool has_reached_limit(const struct history_scan *scan, const struct kv_change *next)
 {
-    bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
-                   ++r->visited > VISITED_MAX || (r->q->last != 0 && change->index > r->q->last) ||
-                   (r->q->batch_bytes != 0 && r->changes.size >= r->q->batch_bytes);
-    if (r->last != change->index && is_full) {
-        r->next = change->index;
-        return false;
-    }
-    r->last = change->index;
-    struct bytes key = key_of(r->history, change);
-    if (!kv_keys_contain(&r->q->keys, key) ||
-        (r->q->watcher != NULL && !script_host_wants_change(r->q->watcher, change->index, key))) {
+    const struct kv_history_query *q = scan->q;
+    if (scan->count >= REPLY_CHANGES_MAX || scan->changes.size >= REPLY_BYTES_MAX ||
+        scan->visited > VISITED_MAX) {
         return true;
     }
-    if (r->added != change->index && is_oversized(r->history, *change, rest)) {
-        r->next = change->index;
-        r->is_blocked = true;
+    return (q->last != 0 && next->index > q->last) ||
+           (q->batch_bytes != 0 && scan->changes.size >= q->batch_bytes);
+}
+
+/* Adds a change if it matches the query. Returns false if the reply must end before it. */
+static bool scan_change(struct history_scan *scan, const struct kv_change *change,
+                        struct kv_history_position rest)
+{
+    scan->visited++;
+    const bool begins_entry = scan->last != change->index;
+    if (begins_entry && has_reached_limit(scan, change)) {
+        scan->next = change->index;
         return false;
     }
-    r->added = change->index;
-    r->count++;
-    write_map(&r->changes,
+    scan->last = change->index;
+    struct bytes key = key_of(scan->history, change);
+    if (!kv_keys_contain(&scan->q->keys, key) ||
+        (scan->q->watcher != NULL &&
+         !script_host_wants_change(scan->q->watcher, change->index, key))) {
+        return true;
+    }
+    if (scan->added != change->index && is_oversized(scan->history, *change, rest)) {
+        scan->next = change->index;
+        scan->is_blocked = true;
+        return false;
+    }
+    scan->added = change->index;
+    scan->count++;
+    write_map(&scan->changes,
               2 + (uint32_t)(change->after.size > 0) + (uint32_t)(change->before.size > 0));
-    write_u64_field(&r->changes, "index", change->index);
-    write_text(&r->changes, "key");
-    machine_kv_write_key(key, &r->changes);
-    write_record(&r->changes, "after", change->after);
-    write_record(&r->changes, "before", change->before);
+    write_u64_field(&scan->changes, "index", change->index);
+    write_text(&scan->changes, "key");
+    machine_kv_write_key(key, &scan->changes);
+    write_record(&scan->changes, "after", change->after);
+    write_record(&scan->changes, "before", change->before);
     return true;
 }
 
@@ -430,7 +447,7 @@ static void write_compacted(raft_index first, struct buffer *out)
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out)
 {
     struct kv_history *h = &n->history;
-    struct history_scan r = {.q = q, .history = h};
+    struct history_scan scan = {.q = q, .history = h};
     const raft_index from = skip_unchanged(n, q);
     if (from < h->first) {
         write_compacted(h->first, out);
@@ -439,16 +456,16 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
     struct kv_history_position at = kv_history_seek(h, from);
     struct kv_change change;
     bool has_room = true;
-    while (has_room && r.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
-        has_room = scan_change(&r, &change, at);
+    while (has_room && scan.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
+        has_room = scan_change(&scan, &change, at);
     }
-    bool has_reply = r.count > 0 || !has_room;
-    if (r.is_blocked && r.count == 0) {
-        write_compacted(r.next + 1, out);
+    bool has_reply = scan.count > 0 || !has_room;
+    if (scan.is_blocked && scan.count == 0) {
+        write_compacted(scan.next + 1, out);
     } else if (has_reply) {
-        write_changes(out, r.count, buffer_bytes(&r.changes),
-                      r.next != 0 ? r.next : n->apply.last_applied + 1);
+        write_changes(out, scan.count, buffer_bytes(&scan.changes),
+                      scan.next != 0 ? scan.next : n->apply.last_applied + 1);
     }
-    buffer_close(&r.changes);
+    buffer_close(&scan.changes);
     return has_reply;
 }

@@ -41,8 +41,8 @@ struct kv_history {
     uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
     raft_index pinned;       /* Changes from this index on are not evicted. */
     raft_index first;        /* The history is complete from this index on. */
-    raft_index summarized;
-    raft_index floor; /* The cluster has not been restored from a backup since this index. */
+    raft_index summarized;   /* The summary is complete from this index on. */
+    raft_index floor;        /* The cluster has not been restored from a backup since this index. */
     struct kv_summary evicted;
     struct buffer prefix; /* State key prefix of kv records. */
     struct buffer scratch;
@@ -77,9 +77,9 @@ void kv_history_init(struct kv_history *h, uint64_t bytes_max);
 void kv_history_close(struct kv_history *h);
 /* Starts recording the changes that the node applies. */
 void kv_history_listen(struct node *n);
-/* Appends a change, whose index must not be lower than that of the previous one. */
+/* Appends a change. Changes must be recorded in log order. */
 void kv_history_record(struct kv_history *h, const struct kv_change *change);
-/* Replaces the changes and the summary with those of `from`, which must be closed afterward. */
+/* Moves the changes and the summary from `from` to h. The caller must still close `from`. */
 void kv_history_replace(struct kv_history *h, struct kv_history *from);
 
 /* Returns the position of the first change at or after index `from`. */

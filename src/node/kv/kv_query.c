@@ -106,6 +106,8 @@ enum err kv_query_parse(struct bytes args, struct kv_query *out, struct errmsg *
         return err_format(errmsg, ERR_INVALID,
                           "cannot read the range: use only one of key, prefix, or from and to");
     }
-    out->count |= out->count_only;
+    if (out->count_only) {
+        out->count = true;
+    }
     return ERR_OK;
 }

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "machine/kv.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
@@ -64,11 +65,13 @@ void kv_ranges_close_all(struct node *n)
 
 static struct kv_cursor *find_cursor(struct node *n, uint64_t id, share_id user)
 {
-    struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors);
-    while (c != NULL && (c->id != id || c->user != user)) {
-        c = TAILQ_NEXT(c, link);
+    struct kv_cursor *c;
+    TAILQ_FOREACH (c, &n->ranges.cursors, link) {
+        if (c->id == id && c->user == user) {
+            return c;
+        }
     }
-    return c;
+    return NULL;
 }
 
 static enum err report_missing_cursor(struct errmsg *errmsg)
@@ -100,12 +103,12 @@ void kv_ranges_close(struct node *n, uint64_t cursor, share_id user)
 
 void kv_ranges_cancel(struct node *n, uint64_t request_id)
 {
-    struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors);
-    while (c != NULL && c->request_id != request_id) {
-        c = TAILQ_NEXT(c, link);
-    }
-    if (c != NULL) {
-        free_cursor(n, c);
+    struct kv_cursor *c;
+    TAILQ_FOREACH (c, &n->ranges.cursors, link) {
+        if (c->request_id == request_id) {
+            free_cursor(n, c);
+            return;
+        }
     }
 }
 
@@ -149,9 +152,10 @@ void kv_ranges_round(struct node *n)
     struct kv_cursor *next;
     for (struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
-        if (is_over_budget &&
-            (retained - c->retained_total_bytes > budget / 2 ||
-             (excess_history > budget / 2 && kv_history_blocks_eviction(h, c->revision + 1)))) {
+        bool holds_data = retained - c->retained_total_bytes > budget / 2;
+        bool holds_history =
+            excess_history > budget / 2 && kv_history_blocks_eviction(h, c->revision + 1);
+        if (is_over_budget && (holds_data || holds_history)) {
             free_cursor(n, c);
             node_request_round(n); /* The next cursor may also exceed the budget. */
         } else if (c->revision + 1 < pinned) {
@@ -168,8 +172,7 @@ void kv_ranges_round(struct node *n)
 static enum err charge_cursor(struct kv_ranges *r, struct kv_cursor *c, struct errmsg *errmsg)
 {
     uint64_t bytes = sizeof *c + c->args.size + kv_scan_memory_bytes(&c->scan);
-    uint64_t bytes_min = r->pool.capacity / CURSORS_MAX;
-    bytes = bytes > bytes_min ? bytes : bytes_min;
+    bytes = max_u64(bytes, r->pool.capacity / CURSORS_MAX);
     if (bytes <= c->charged_bytes) {
         return ERR_OK;
     }
@@ -216,7 +219,9 @@ static enum err check_revision(struct node *n, raft_index revision, struct errms
                           revision, n->apply.last_applied);
     }
     raft_index oldest = machine_kv_compacted(n->state);
-    oldest = n->history.first > oldest + 1 ? n->history.first - 1 : oldest;
+    if (n->history.first > oldest + 1) {
+        oldest = n->history.first - 1; /* A read needs only the changes after its revision. */
+    }
     if (revision < oldest) {
         return err_format(errmsg, ERR_EXPIRED,
                           "cannot read revision %" PRIu64 ": it has been compacted; the oldest "
@@ -259,7 +264,9 @@ static enum err start_scan(struct node *n, struct kv_cursor *c, struct errmsg *e
                           "cannot list the keys: sort, descending and prepare require the range "
                           "method");
     }
-    q->limit = c->is_list && q->limit == 0 ? LIST_DEFAULT : q->limit;
+    if (c->is_list && q->limit == 0) {
+        q->limit = LIST_DEFAULT;
+    }
     c->revision = q->revision != 0 ? q->revision : n->apply.last_applied;
     kv_scan_init(&c->scan, n, q, (struct kv_version){.revision = c->revision});
     return ERR_OK;

@@ -56,10 +56,18 @@ static void set_prefix_end(struct kv_scan *s, struct bytes prefix)
     set_bound(s, buffer_bytes(&s->scratch), &s->hi);
 }
 
+static struct bytes get_first_key(const struct kv_query *q)
+{
+    if (q->key.data != NULL) {
+        return q->key;
+    }
+    return q->prefix.data != NULL ? q->prefix : q->from;
+}
+
 static void set_bounds(struct kv_scan *s)
 {
     const struct kv_query *q = s->query;
-    struct bytes from = q->key.data != NULL ? q->key : q->prefix.data != NULL ? q->prefix : q->from;
+    struct bytes from = get_first_key(q);
     if (q->after.data != NULL && bytes_compare(q->after, from) >= 0) {
         set_bound_after(s, q->after, &s->lo);
     } else {
@@ -152,6 +160,7 @@ static bool is_before(struct kv_scan *s, const struct scan_entry *a, const struc
     return s->query->descending ? order > 0 : order < 0;
 }
 
+/* Adds an entry to the heap. A sorted array is a valid heap, so ordered entries are appended. */
 static void push_entry(struct kv_scan *s, const struct scan_entry *e)
 {
     ARRAY_MAKE_ROOM(s->entries, s->matched, s->capacity, CAPACITY_MIN);
@@ -171,7 +180,9 @@ static void pop_entry(struct kv_scan *s)
     size_t size = s->matched - s->selected - 1, at = 0;
     struct scan_entry first = heap[0], last = heap[size];
     for (size_t child = 1; child < size; child = 2 * at + 1) {
-        child += child + 1 < size && is_before(s, &heap[child + 1], &heap[child]);
+        if (child + 1 < size && is_before(s, &heap[child + 1], &heap[child])) {
+            child++;
+        }
         if (!is_before(s, &heap[child], &last)) {
             break;
         }
@@ -199,6 +210,22 @@ static bool is_within(uint64_t value, uint64_t min, uint64_t max)
     return value >= min && (max == 0 || value <= max);
 }
 
+static uint64_t get_rank(const struct kv_record *r, enum kv_sort sort)
+{
+    switch (sort) {
+    case KV_SORT_CHANGES:
+        return r->changes;
+    case KV_SORT_CREATED:
+        return r->created;
+    case KV_SORT_VERSION:
+        return r->version;
+    case KV_SORT_KEY:
+    case KV_SORT_VALUE:
+        break;
+    }
+    return 0;
+}
+
 /* Collects a record of the range if it passes the filters. */
 static void collect(struct kv_scan *s, struct bytes path, struct bytes stored)
 {
@@ -206,10 +233,7 @@ static void collect(struct kv_scan *s, struct bytes path, struct bytes stored)
     const struct kv_record r = decode_record(stored);
     if (!q->count_only && is_within(r.version, q->min_version, q->max_version) &&
         is_within(r.created, q->min_created, q->max_created)) {
-        uint64_t rank = q->sort == KV_SORT_CHANGES   ? r.changes
-                        : q->sort == KV_SORT_CREATED ? r.created
-                        : q->sort == KV_SORT_VERSION ? r.version
-                                                     : 0;
+        uint64_t rank = get_rank(&r, q->sort);
         push_entry(s, &(struct scan_entry){.path = path, .record = stored, .rank = rank});
     }
 }
@@ -233,7 +257,8 @@ static void scan_state(struct kv_scan *s)
     bool on = s->snapshot != NULL ? state_seek_snapshot(&c, s->snapshot, s->resume)
                                   : state_seek(&c, s->state, s->resume);
     for (; on && compare_bytes(s, c.key, buffer_bytes(&s->hi)) < 0; on = state_next(&c)) {
-        if (++s->work > STEP_UNITS) {
+        s->work++;
+        if (s->work > STEP_UNITS) {
             s->resume = c.key;
             return;
         }
@@ -251,14 +276,25 @@ static void scan_state(struct kv_scan *s)
     s->phase = found_only_key ? KV_SCAN_SORT : KV_SCAN_HISTORY;
 }
 
+static bool is_in_range(struct kv_scan *s, struct bytes path)
+{
+    return compare_bytes(s, path, buffer_bytes(&s->lo)) >= 0 &&
+           compare_bytes(s, path, buffer_bytes(&s->hi)) < 0;
+}
+
+/* Collects the record that a change has replaced. The first at.changes changes after the revision
+ * are included in the read, so they contribute their new record instead. */
 static void visit_change(struct kv_scan *s, const struct kv_change *change)
 {
     bool is_included = s->changes_left > 0 && change->index == s->at.revision + 1;
     struct bytes stored = is_included ? change->after : change->before;
-    s->changes_left -= is_included;
-    if (stored.size > 0 && compare_bytes(s, change->key, buffer_bytes(&s->lo)) >= 0 &&
-        compare_bytes(s, change->key, buffer_bytes(&s->hi)) < 0 &&
-        (is_included || is_old_enough(s, stored))) {
+    if (is_included) {
+        s->changes_left--;
+    }
+    if (stored.size == 0 || !is_in_range(s, change->key)) {
+        return;
+    }
+    if (is_included || is_old_enough(s, stored)) {
         s->count++;
         collect(s, change->key, stored);
     }
@@ -286,7 +322,8 @@ static void select_entries(struct kv_scan *s)
         if (!s->is_ordered) {
             pop_entry(s);
         }
-        s->selected_bytes += get_result_bytes(s, get_selected(s, s->selected++));
+        s->selected_bytes += get_result_bytes(s, get_selected(s, s->selected));
+        s->selected++;
     }
 }
 
@@ -317,7 +354,8 @@ void kv_scan_write(struct kv_scan *s, struct buffer *out)
     uint32_t count = 0;
     size_t bytes = 0;
     while (s->written + count < s->selected && count < PAGE_RECORDS_MAX && bytes < PAGE_BYTES_MAX) {
-        bytes += get_result_bytes(s, get_selected(s, s->written + count++));
+        bytes += get_result_bytes(s, get_selected(s, s->written + count));
+        count++;
     }
     write_array(out, count);
     for (uint32_t i = 0; i < count; i++) {

@@ -92,7 +92,7 @@ void kv_summary_close(struct kv_summary *s)
 /* The sorted items are the leaves of a trie, and the boundary between two neighbors belongs to the
  * node at their common prefix. The density of a node is the product of the numbers of children on
  * the path from the root to that node. Collapsing the densest nodes first gives sibling subtrees
- * equal shares of the summary, so many keys under one prefix cost other prefixes no precision. */
+ * equal shares of the summary, so a crowded prefix does not reduce the precision of the others. */
 struct boundary {
     uint64_t density;
     uint8_t shared_bytes;
@@ -118,7 +118,9 @@ static void assign_densities(struct boundary *b, uint32_t count, uint64_t parent
             shared_bytes = b[i].shared_bytes;
             children = 1;
         }
-        children += b[i].shared_bytes == shared_bytes;
+        if (b[i].shared_bytes == shared_bytes) {
+            children++;
+        }
     }
     const uint64_t density = min_u64(parent_density, UINT64_MAX / children) * children;
     for (uint32_t start = 0, i = 0; i <= count; i++) {
@@ -139,7 +141,9 @@ static uint32_t count_sparser(const struct boundary *b, uint32_t count, uint64_t
 {
     uint32_t found = 0;
     for (uint32_t i = 0; i < count; i++) {
-        found += b[i].density < density;
+        if (b[i].density < density) {
+            found++;
+        }
     }
     return found;
 }
