@@ -174,7 +174,7 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
 {
     struct raft_event event = {
         .type = RAFT_EVENT_EXIT_PROOF, .now_us = node_now(n), .exit_proof = {.node_id = peer}};
-    memcpy(event.exit_proof.secret, secret, 16);
+    memcpy(event.exit_proof.secret, secret, EXIT_PROOF_SECRET_BYTES);
     hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
     const struct peer_link *link = peers_find(n, peer);
@@ -238,7 +238,10 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
     health_on_frame(n, peer);
     switch (peer_frame_classify(slice_bytes(frame))) {
     case PEER_FRAME_RAFT:
-        return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
+        if (quarantine_isolates(n)) {
+            return true;
+        }
+        return receive_raft(n, peer, incarnation, frame);
     case PEER_FRAME_RPC:
         peer_methods_dispatch(n, peer, frame);
         break;

@@ -25,7 +25,7 @@ struct recovery {
     uint32_t version;        /* Cluster version after the entries so far, if the log begins at 1. */
     struct raft_entry *entries;
     size_t count, capacity;
-    enum err err;
+    enum err err; /* First decoding error, which open_store() reports. */
 };
 
 static void on_identity(void *ctx, const struct store_identity *identity)
@@ -88,6 +88,30 @@ static enum err on_snapshot_end(void *ctx, struct errmsg *errmsg)
     return machines_reload(n->machines, errmsg);
 }
 
+/* Records the membership, cluster time and cluster version that an entry carries. Errors: see
+ * members_append(). */
+static enum err recover_entry(struct node *n, uint64_t index, const struct entry *entry)
+{
+    struct recovery *r = n->recovery;
+    if (entry->kind == ENTRY_CONFIG) {
+        enum err e = members_append(n, index, entry->payload);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    if (entry->cluster_time_ms > r->cluster_time_ms) {
+        r->cluster_time_ms = entry->cluster_time_ms;
+    }
+    if (entry->kind == ENTRY_VERSION) {
+        r->version = cluster_version_decode(entry);
+    }
+    bool has_whole_log = index == r->count + 1;
+    if (has_whole_log && cluster_version_is_obsolete(r->version, entry)) {
+        n->cluster_version.obsolete_index = index;
+    }
+    return ERR_OK;
+}
+
 static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
 {
     struct node *n = ctx;
@@ -98,21 +122,11 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
     ARRAY_MAKE_ROOM(r->entries, r->count, r->capacity, 1024);
     struct entry entry;
     enum err e = entry_decode(slice_bytes(body), &entry);
-    if (e == ERR_OK && entry.kind == ENTRY_CONFIG) {
-        e = members_append(n, index, entry.payload);
+    if (e == ERR_OK) {
+        e = recover_entry(n, index, &entry);
     }
-    if (e != ERR_OK && r->err == ERR_OK) {
+    if (r->err == ERR_OK) {
         r->err = e;
-    }
-    if (e == ERR_OK && entry.cluster_time_ms > r->cluster_time_ms) {
-        r->cluster_time_ms = entry.cluster_time_ms;
-    }
-    if (e == ERR_OK && entry.kind == ENTRY_VERSION) {
-        r->version = cluster_version_decode(&entry);
-    }
-    bool has_whole_log = index == r->count + 1;
-    if (e == ERR_OK && has_whole_log && cluster_version_is_obsolete(r->version, &entry)) {
-        n->cluster_version.obsolete_index = index;
     }
     r->entries[r->count++] = (struct raft_entry){
         .term = term,
@@ -129,9 +143,10 @@ static enum err on_changes_piece(void *ctx, struct bytes piece)
     struct node *n = ctx;
     /* The outcomes come first, but the files of release 0.4 have none. */
     const bool is_first = n->history_import.copy == NULL;
-    return is_first && outcomes_import(&n->apply.outcomes, piece)
-               ? ERR_OK
-               : kv_history_import_piece(n, piece);
+    if (is_first && outcomes_import(&n->apply.outcomes, piece)) {
+        return ERR_OK;
+    }
+    return kv_history_import_piece(n, piece);
 }
 
 /* Loads the outcomes and the key history that were saved with the snapshot. Without a snapshot,
@@ -172,6 +187,28 @@ static void start_core(struct node *n, const struct store_recovered *recovered,
                                                       .term = recovered->committed.term});
 }
 
+static void set_defaults(struct node_options *o)
+{
+    if (o->pending_max == 0) {
+        o->pending_max = DEFAULT_PENDING_MAX;
+    }
+    if (o->proposal_bytes_max == 0) {
+        o->proposal_bytes_max = DEFAULT_PROPOSAL_BYTES;
+    }
+    if (o->cache_bytes_max == 0) {
+        o->cache_bytes_max = DEFAULT_CACHE_BYTES;
+    }
+    if (o->history_bytes_max == 0) {
+        o->history_bytes_max = DEFAULT_HISTORY_BYTES;
+    }
+    if (o->range_bytes_max == 0) {
+        o->range_bytes_max = DEFAULT_RANGE_BYTES;
+    }
+    if (o->session_ttl_ms == 0) {
+        o->session_ttl_ms = DEFAULT_SESSION_TTL_MS;
+    }
+}
+
 static void copy_options(struct node *n, const struct node_options *options)
 {
     n->options = *options;
@@ -187,13 +224,7 @@ static void copy_options(struct node *n, const struct node_options *options)
     o->client_address = n->client_address;
     o->http_address = n->http_address;
     o->peer_address = n->peer_address;
-    o->pending_max = o->pending_max != 0 ? o->pending_max : DEFAULT_PENDING_MAX;
-    o->proposal_bytes_max =
-        o->proposal_bytes_max != 0 ? o->proposal_bytes_max : DEFAULT_PROPOSAL_BYTES;
-    o->cache_bytes_max = o->cache_bytes_max != 0 ? o->cache_bytes_max : DEFAULT_CACHE_BYTES;
-    o->history_bytes_max = o->history_bytes_max != 0 ? o->history_bytes_max : DEFAULT_HISTORY_BYTES;
-    o->range_bytes_max = o->range_bytes_max != 0 ? o->range_bytes_max : DEFAULT_RANGE_BYTES;
-    o->session_ttl_ms = o->session_ttl_ms != 0 ? o->session_ttl_ms : DEFAULT_SESSION_TTL_MS;
+    set_defaults(o);
 }
 
 static enum err open_machines(struct node *n, struct errmsg *errmsg)
@@ -279,13 +310,8 @@ static enum err check_restore_complete(const struct node *n, struct errmsg *errm
     return ERR_OK;
 }
 
-enum err node_open(const struct node_options *options, const struct node_ports *ports,
-                   struct node **out, struct errmsg *errmsg)
+static void init_subsystems(struct node *n)
 {
-    struct node *n = NEW(struct node);
-    copy_options(n, options);
-    n->ports = *ports;
-    n->started_us = node_now(n);
     STAILQ_INIT(&n->deferred_replies);
     log_cache_init(&n->log, 1, n->options.cache_bytes_max);
     members_init(n);
@@ -302,24 +328,21 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     snapshot_install_init(n);
     stuck_init(n);
     repair_init(n);
+}
 
+/* Loads the snapshot and the log, and creates the Raft core from them. */
+static enum err recover(struct node *n, const struct node_options *options, struct errmsg *errmsg)
+{
     struct store_recovered recovered;
     struct recovery recovery = {.version = options->initial_cluster_version};
-    enum err e = check_restore_complete(n, errmsg);
+    enum err e = open_store(n, &recovered, &recovery, errmsg);
     if (e != ERR_OK) {
-        goto fail;
+        free(recovery.entries);
+        return e;
     }
-    e = open_machines(n, errmsg);
-    if (e != ERR_OK) {
-        goto fail;
-    }
-    e = open_store(n, &recovered, &recovery, errmsg);
-    if (e != ERR_OK) {
-        goto fail;
-    }
-    recovered.fresh = recovered.fresh || n->cluster_id == 0; /* No promises can exist yet. */
     bootstrap_init(n, &options->members);
     if (n->cluster_id == 0) {
+        recovered.fresh = true; /* No promises can exist yet. */
         log_info(n->ports.log, "waiting to join a cluster",
                  log_text("reason", node_wait_reason(n)));
     }
@@ -336,7 +359,30 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     members_compact(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
-    recovery.entries = NULL;
+    return ERR_OK;
+}
+
+enum err node_open(const struct node_options *options, const struct node_ports *ports,
+                   struct node **out, struct errmsg *errmsg)
+{
+    struct node *n = NEW(struct node);
+    copy_options(n, options);
+    n->ports = *ports;
+    n->started_us = node_now(n);
+    init_subsystems(n);
+
+    enum err e = check_restore_complete(n, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = open_machines(n, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
+    e = recover(n, options, errmsg);
+    if (e != ERR_OK) {
+        goto fail;
+    }
     e = address_book_load(ports->fs, ports->log, &n->address_book, errmsg);
     if (e != ERR_OK) {
         goto fail;
@@ -353,7 +399,6 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     return ERR_OK;
 
 fail:
-    free(recovery.entries);
     node_free(n);
     return e;
 }

@@ -1,6 +1,6 @@
 #include "node/options.h"
 
-enum { MS = 1000 };
+enum { US_PER_MS = 1000 };
 
 /* Widens the timeout range when pre-vote is disabled, because randomization is then the only
  * protection against repeated split votes. */
@@ -13,11 +13,11 @@ uint64_t config_election_ms(const struct config *c)
 
 static struct raft_options make_raft_options(const struct config *c)
 {
-    uint64_t min_us = c->election_min_ms * MS;
+    uint64_t min_us = c->election_min_ms * US_PER_MS;
     return (struct raft_options){
         .election_min_us = min_us,
-        .election_max_us = config_election_ms(c) * MS,
-        .heartbeat_us = c->heartbeat_ms * MS,
+        .election_max_us = config_election_ms(c) * US_PER_MS,
+        .heartbeat_us = c->heartbeat_ms * US_PER_MS,
         .lease_us = min_us,
         .drift_permille = 100,
         .window_entries = 16384,
@@ -26,7 +26,7 @@ static struct raft_options make_raft_options(const struct config *c)
         .append_bytes_max = 1 << 20,
         .uncommitted_bytes_max = 64 << 20,
         .transfer_timeout_us = min_us,
-        .disk_timeout_us = c->disk_timeout_ms * MS,
+        .disk_timeout_us = c->disk_timeout_ms * US_PER_MS,
         .prevote = c->prevote,
         .check_quorum = c->check_quorum,
         .fast_failover = c->fast_failover,
@@ -55,6 +55,6 @@ struct node_options config_options(const struct config *c)
 
 struct script_limits config_script_limits(const struct config *c)
 {
-    return (struct script_limits){.budget_us = c->limits.script_budget_ms * MS,
+    return (struct script_limits){.budget_us = c->limits.script_budget_ms * US_PER_MS,
                                   .memory_bytes = c->limits.script_memory_bytes};
 }

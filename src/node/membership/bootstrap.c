@@ -66,27 +66,35 @@ uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *
     return hash_initial_members(n->cluster, initial);
 }
 
+/* The initial member whose name sorts first coordinates the bootstrap. */
+static bool is_first_member(const struct membership *initial, const char *name)
+{
+    for (uint32_t i = 0; i < initial->count; i++) {
+        if (strcmp(initial->at[i].name, name) < 0) {
+            return false;
+        }
+    }
+    return membership_find_name(initial, name) != NULL;
+}
+
 void bootstrap_init(struct node *n, const struct membership *initial)
 {
-    struct bootstrap *f = &n->bootstrap;
-    f->initial = *initial;
+    struct bootstrap *b = &n->bootstrap;
+    b->initial = *initial;
     if (initial->count == 0) {
         return; /* Wait to be added to a cluster. */
     }
-    f->bootstrap_hash = hash_initial_members(n->cluster, initial);
+    b->bootstrap_hash = hash_initial_members(n->cluster, initial);
     if (n->cluster_id != 0) {
         return; /* Keep the hash for members that missed the bootstrap. */
     }
     for (uint32_t i = 0; i < initial->count; i++) {
-        struct membership_member *m = &f->initial.at[i];
+        struct membership_member *m = &b->initial.at[i];
         bool is_self = strcmp(m->name, n->name) == 0;
-        f->is_coordinator = f->is_coordinator || is_self;
         m->id = is_self ? n->id : 0;
         membership_set_key(m, is_self ? n->options.key : NULL);
     }
-    for (uint32_t i = 0; i < initial->count; i++) {
-        f->is_coordinator = f->is_coordinator && strcmp(n->name, initial->at[i].name) <= 0;
-    }
+    b->is_coordinator = is_first_member(initial, n->name);
 }
 
 /* ---- Joining --------------------------------------------------------------------------------- */
@@ -130,21 +138,21 @@ static void create_cluster(struct node *n)
 /* Records the ID and key of an initial member. */
 static void record_initial_member(struct node *n, const struct node_peer *peer)
 {
-    struct bootstrap *f = &n->bootstrap;
-    if (!f->is_coordinator || peer->bootstrap_hash != f->bootstrap_hash) {
+    struct bootstrap *b = &n->bootstrap;
+    if (!b->is_coordinator || peer->bootstrap_hash != b->bootstrap_hash) {
         return; /* The link layer has already logged the mismatch. */
     }
-    const struct membership_member *same_id = membership_find(&f->initial, peer->id);
+    const struct membership_member *same_id = membership_find(&b->initial, peer->id);
     if (same_id != NULL && strcmp(same_id->name, peer->name) != 0) {
         return; /* The peer claims another member's ID. */
     }
-    for (uint32_t i = 0; i < f->initial.count; i++) {
-        if (strcmp(f->initial.at[i].name, peer->name) == 0) {
-            f->initial.at[i].id = peer->id;
-            membership_set_key(&f->initial.at[i], peer->key);
+    for (uint32_t i = 0; i < b->initial.count; i++) {
+        if (strcmp(b->initial.at[i].name, peer->name) == 0) {
+            b->initial.at[i].id = peer->id;
+            membership_set_key(&b->initial.at[i], peer->key);
         }
     }
-    if (all_ids_known(&f->initial) && !has_deadline_passed(n)) {
+    if (all_ids_known(&b->initial) && !has_deadline_passed(n)) {
         create_cluster(n);
     }
 }
@@ -228,48 +236,48 @@ void bootstrap_on_peer_attempt(struct node *n, const struct node_peer *peer)
     }
 }
 
-static void list_missing(const struct bootstrap *f, struct buffer *out)
+static void list_missing(const struct bootstrap *b, struct buffer *out)
 {
-    for (uint32_t i = 0; i < f->initial.count; i++) {
-        if (f->initial.at[i].id == 0) {
-            buffer_add_format(out, "%s%s (%s)", out->size > 0 ? ", " : "", f->initial.at[i].name,
-                              f->initial.at[i].address);
+    for (uint32_t i = 0; i < b->initial.count; i++) {
+        if (b->initial.at[i].id == 0) {
+            buffer_add_format(out, "%s%s (%s)", out->size > 0 ? ", " : "", b->initial.at[i].name,
+                              b->initial.at[i].address);
         }
     }
 }
 
 const char *node_wait_reason(struct node *n)
 {
-    const struct bootstrap *f = &n->bootstrap;
+    const struct bootstrap *b = &n->bootstrap;
     if (n->cluster_id != 0) {
         return NULL;
     }
     struct buffer missing = {0};
-    if (f->is_coordinator) {
-        list_missing(f, &missing);
+    if (b->is_coordinator) {
+        list_missing(b, &missing);
     }
     buffer_clear(&n->scratch);
-    if (f->claimed_by[0] != 0) {
+    if (b->claimed_by[0] != 0) {
         buffer_add_format(
             &n->scratch,
             "the data directory is new, but the cluster of %s has a different one registered for "
             "%s; if the old one is lost, run on any member: moonkeeper members replace %s",
-            f->claimed_by, n->name, n->name);
+            b->claimed_by, n->name, n->name);
     } else if (has_deadline_passed(n)) {
         buffer_add_format(
             &n->scratch,
             "the data directory is new, and bootstrap_until has passed or is not set; restart the "
             "node with a join token, or restart all initial members with a later time");
-    } else if (f->is_coordinator && f->initial.count == 1) {
+    } else if (b->is_coordinator && b->initial.count == 1) {
         buffer_add_format(&n->scratch,
                           "the data directory was created without a cluster; to bootstrap a "
                           "single-node cluster, stop the node and move the directory aside");
-    } else if (f->is_coordinator) {
+    } else if (b->is_coordinator) {
         buffer_add_format(&n->scratch,
                           "the data directory is new; bootstrap requires all initial members to be "
                           "running with new directories; waiting for %s",
                           buffer_text(&missing));
-    } else if (f->initial.count > 0) {
+    } else if (b->initial.count > 0) {
         buffer_add_format(
             &n->scratch,
             "this data directory is new; waiting for the other initial members to bootstrap the "

@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "node/node_internal.h"
 
 enum { RETRY_US = 20000 }; /* Retry interval while the core is busy. */
@@ -41,10 +42,8 @@ static bool is_unresponsive(const struct node *n, raft_id id)
 {
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         struct raft_peer_status peer = raft_peer_status(n->raft, i);
-        uint64_t led_since_us = n->presence.leader_since_us;
-        uint64_t since_us =
-            peer.last_contact_us > led_since_us ? peer.last_contact_us : led_since_us;
         if (peer.id == id) {
+            uint64_t since_us = max_u64(peer.last_contact_us, n->presence.leader_since_us);
             return node_now(n) - since_us >= raft_stall_timeout_us(&n->options.raft);
         }
     }
@@ -57,44 +56,66 @@ static bool is_alive(struct node *n, const struct membership_member *m)
     return m->id == n->id || (link != NULL && link->up && !is_unresponsive(n, m->id));
 }
 
-static bool replaces_live_member(struct node *n, const struct member_change *w,
-                                 struct errmsg *errmsg)
+/* Rejects the replacement of a member that is still running. Errors: CONFLICT. */
+static enum err check_replacement(struct node *n, const struct member_change *change,
+                                  struct errmsg *errmsg)
 {
-    const struct membership_member *m = membership_find_name(members_current(n), w->name);
-    bool wrong = w->kind == MEMBER_CHANGE_REPLACE && m != NULL && is_alive(n, m);
-    if (wrong) {
-        err_format(errmsg, ERR_CONFLICT,
-                   "%s is still running, or failed only seconds ago. Stop it and try again, or add "
-                   "the new host (moonkeeper invite) and then remove %s",
-                   w->name, w->name);
+    const struct membership_member *m = membership_find_name(members_current(n), change->name);
+    if (change->kind != MEMBER_CHANGE_REPLACE || m == NULL || !is_alive(n, m)) {
+        return ERR_OK;
     }
-    return wrong;
+    return err_format(
+        errmsg, ERR_CONFLICT,
+        "%s is still running, or failed only seconds ago. Stop it and try again, or add "
+        "the new host (moonkeeper invite) and then remove %s",
+        change->name, change->name);
 }
 
-/* Returns true if removing the voter would leave too few reachable voters for a quorum. */
-static bool would_lose_quorum(struct node *n, const struct member_change *w, struct errmsg *errmsg)
+/* Rejects a removal that would leave too few reachable voters for a quorum. Errors: CONFLICT. */
+static enum err check_removal(struct node *n, const struct member_change *change,
+                              struct errmsg *errmsg)
 {
     const struct membership *members = members_current(n);
-    const struct membership_member *removed = membership_find_name(members, w->name);
+    const struct membership_member *removed = membership_find_name(members, change->name);
+    if (change->kind != MEMBER_CHANGE_REMOVE || removed == NULL || !removed->voter) {
+        return ERR_OK;
+    }
     const char *unreachable = "";
     uint32_t voters = 0, live_voters = 0;
     for (uint32_t i = 0; i < members->count; i++) {
         const struct membership_member *m = &members->at[i];
-        bool counts = m->voter && m != removed;
-        bool alive = counts && is_alive(n, m);
-        voters += counts;
-        live_voters += alive;
-        unreachable = counts && !alive ? m->name : unreachable;
+        if (!m->voter || m == removed) {
+            continue;
+        }
+        voters++;
+        if (is_alive(n, m)) {
+            live_voters++;
+        } else {
+            unreachable = m->name;
+        }
     }
-    bool loses_quorum = w->kind == MEMBER_CHANGE_REMOVE && removed != NULL && removed->voter &&
-                        voters > 0 && live_voters <= voters / 2;
-    if (loses_quorum) {
-        err_format(
-            errmsg, ERR_CONFLICT,
-            "%s is unreachable, so removing %s would lose the quorum; remove or replace %s first",
-            unreachable, w->name, unreachable);
+    if (voters == 0 || live_voters > voters / 2) {
+        return ERR_OK;
     }
-    return loses_quorum;
+    return err_format(
+        errmsg, ERR_CONFLICT,
+        "%s is unreachable, so removing %s would lose the quorum; remove or replace %s first",
+        unreachable, change->name, unreachable);
+}
+
+/* Applies a change to members if it is safe. Errors: CONFLICT; see also member_change_apply(). */
+static enum err apply_if_safe(struct node *n, const struct member_change *change,
+                              struct membership *members, struct errmsg *errmsg)
+{
+    enum err err = check_replacement(n, change, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = check_removal(n, change, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    return member_change_apply(members, change, node_cluster_time_ms(n), errmsg);
 }
 
 static void propose(struct node *n)
@@ -109,11 +130,7 @@ static void propose(struct node *n)
     struct membership members = *members_current(n);
     address_book_apply(&n->address_book, &members);
     c->errmsg = (struct errmsg){""};
-    enum err err = replaces_live_member(n, &c->request.change, &c->errmsg) ||
-                           would_lose_quorum(n, &c->request.change, &c->errmsg)
-                       ? ERR_CONFLICT
-                       : member_change_apply(&members, &c->request.change, node_cluster_time_ms(n),
-                                             &c->errmsg);
+    enum err err = apply_if_safe(n, &c->request.change, &members, &c->errmsg);
     if (err == ERR_BUSY) {
         return;
     }
@@ -141,13 +158,13 @@ void change_applied(struct node *n, struct raft_pos pos)
     if (!c->active || pos.index != c->at.index) {
         return;
     }
-    bool ours = pos.term == c->at.term;
-    if (ours && c->is_noop) {
-        finish_change(n, c->result, c->result != ERR_OK ? c->errmsg.text : NULL);
-        return;
+    if (pos.term != c->at.term) {
+        finish_change(n, ERR_NOT_LEADER, "membership change aborted by a leader change; try again");
+    } else if (c->is_noop && c->result != ERR_OK) {
+        finish_change(n, c->result, c->errmsg.text);
+    } else {
+        finish_change(n, ERR_OK, NULL);
     }
-    finish_change(n, ours ? ERR_OK : ERR_NOT_LEADER,
-                  ours ? NULL : "membership change aborted by a leader change; try again");
 }
 
 void change_on_snapshot_installed(struct node *n)
@@ -204,15 +221,19 @@ void change_on_removed(struct node *n)
 /* Returns true for a join whose token matches no invitation in any retained configuration. Such
  * requests are rejected immediately, so that token guessing cannot consume log entries or delay
  * other changes. */
-static bool has_invalid_join_token(const struct node *n, const struct member_change *w,
+static bool has_invalid_join_token(const struct node *n, const struct member_change *change,
                                    struct errmsg *errmsg)
 {
-    bool known = w->kind != MEMBER_CHANGE_JOIN;
-    for (size_t i = 0; i < n->members.count && !known; i++) {
-        struct membership members = n->members.stack[i].members;
-        known = member_change_apply(&members, w, node_cluster_time_ms(n), errmsg) != ERR_DENIED;
+    if (change->kind != MEMBER_CHANGE_JOIN) {
+        return false;
     }
-    return !known;
+    for (size_t i = 0; i < n->members.count; i++) {
+        struct membership members = n->members.stack[i].members;
+        if (member_change_apply(&members, change, node_cluster_time_ms(n), errmsg) != ERR_DENIED) {
+            return false;
+        }
+    }
+    return true;
 }
 
 /* Only a leader that holds a lease is certain to know about every invitation. A follower forwards
@@ -257,6 +278,29 @@ void change_begin(struct node *n, const struct change_request *q)
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
+static void time_out(struct node *n)
+{
+    const struct change *c = &n->change;
+    if (c->is_noop) {
+        finish_change(n, c->result == ERR_OK ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT,
+                      "timed out confirming the membership: the leader cannot reach a quorum");
+    } else if (c->at.index != 0) {
+        finish_change(n, ERR_OUTCOME_UNKNOWN,
+                      "the change is in the log but not committed yet; check moonkeeper members");
+    } else if (c->request.change.kind == MEMBER_CHANGE_PROMOTE) {
+        finish_change(n, ERR_TIMEOUT,
+                      "the learner is not running or has not caught up, or the previous "
+                      "change is not committed yet");
+    } else {
+        finish_change(n, ERR_TIMEOUT, "the previous membership change is not committed yet");
+    }
+}
+
+static bool awaits_retry(const struct change *c)
+{
+    return c->tried && c->at.index == 0;
+}
+
 void change_tick(struct node *n, uint64_t now_us)
 {
     const struct change *c = &n->change;
@@ -265,19 +309,9 @@ void change_tick(struct node *n, uint64_t now_us)
     }
     if (is_entry_overwritten(n)) {
         finish_change(n, ERR_NOT_LEADER, "membership change aborted by a leader change");
-    } else if (now_us >= c->deadline_us && c->is_noop) {
-        finish_change(n, c->result == ERR_OK ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT,
-                      "timed out confirming the membership: the leader cannot reach a quorum");
-    } else if (now_us >= c->deadline_us && c->at.index != 0) {
-        finish_change(n, ERR_OUTCOME_UNKNOWN,
-                      "the change is in the log but not committed yet; check moonkeeper members");
     } else if (now_us >= c->deadline_us) {
-        finish_change(n, ERR_TIMEOUT,
-                      c->request.change.kind == MEMBER_CHANGE_PROMOTE
-                          ? "the learner is not running or has not caught up, or the previous "
-                            "change is not committed yet"
-                          : "the previous membership change is not committed yet");
-    } else if (c->at.index == 0 && c->tried && now_us >= c->retry_us) {
+        time_out(n);
+    } else if (awaits_retry(c) && now_us >= c->retry_us) {
         propose(n);
     }
 }
@@ -288,8 +322,7 @@ uint64_t change_deadline(const struct node *n)
     if (!c->active) {
         return UINT64_MAX;
     }
-    bool waits = c->at.index != 0 || !c->tried || c->deadline_us < c->retry_us;
-    return waits ? c->deadline_us : c->retry_us;
+    return awaits_retry(c) ? min_u64(c->deadline_us, c->retry_us) : c->deadline_us;
 }
 
 void change_close(struct node *n)

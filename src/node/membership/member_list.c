@@ -12,7 +12,10 @@ static const char *key_text(const uint8_t key[MEMBER_KEY_BYTES], char out[2 * ME
 {
     static const uint8_t none[MEMBER_KEY_BYTES];
     out[0] = 0;
-    for (size_t i = 0; i < MEMBER_KEY_BYTES && memcmp(key, none, sizeof none) != 0; i++) {
+    if (memcmp(key, none, sizeof none) == 0) {
+        return out;
+    }
+    for (size_t i = 0; i < MEMBER_KEY_BYTES; i++) {
         snprintf(out + 2 * i, 3, "%02x", key[i]);
     }
     return out;
@@ -35,20 +38,20 @@ static void put_member(struct node *n, struct buffer *out, const struct membersh
 
 /* Writes an invitation, omitting its token. */
 static void put_invitation(struct node *n, struct buffer *out,
-                           const struct membership_invitation *i)
+                           const struct membership_invitation *invitation)
 {
-    int64_t left_ms = i->expires_ms - node_cluster_time_ms(n);
-    bool has_token = membership_has_token(i);
+    int64_t left_ms = invitation->expires_ms - node_cluster_time_ms(n);
+    bool has_token = membership_has_token(invitation);
     struct open_map map = map_begin(out);
-    write_text_field(out, "id", i->name);
-    write_text_field(out, "peer", i->address);
+    write_text_field(out, "id", invitation->name);
+    write_text_field(out, "peer", invitation->address);
     write_text_field(out, "client", "");
     write_text_field(out, "http", "");
     write_bool_field(out, "voter", false);
     write_text_field(out, "key", "");
     write_text(out, "invited"); /* Remaining uses and lifetime; zeros if there is no token. */
     struct open_map invited = map_begin(out);
-    write_u64_field(out, "hosts", has_token ? i->uses : 0);
+    write_u64_field(out, "hosts", has_token ? invitation->uses : 0);
     write_u64_field(out, "left_ms", has_token && left_ms > 0 ? (uint64_t)left_ms : 0);
     map_end(invited);
     map_end(map);

@@ -1,5 +1,6 @@
-/* Keeps a node out of service while its data directory may be a clone, an older copy, damaged or the only good copy. A quarantined node does not serve clients, run scripts or remain leader. It keeps its peer
- * links and answers `status`. Private to this directory. */
+/* Keeps a node out of service while its data directory may be a clone, an older copy, damaged or
+ * the only good copy. A quarantined node does not serve clients, run scripts or remain leader. It
+ * keeps its peer links and answers `status`. Private to src/node. */
 #ifndef MK_NODE_MEMBERSHIP_QUARANTINE_H
 #define MK_NODE_MEMBERSHIP_QUARANTINE_H
 
@@ -22,7 +23,7 @@ enum quarantine_reason {
      * in the file "conflict", because a restarted node knows only an earlier commit index and could
      * allow the leader to truncate the log. */
     QUARANTINE_LOG_CONFLICT,
-    /* The state differs from that of a majority (divergence.h). A resync ends the quarantine. */
+    /* A majority has a different state (divergence.h). A resync ends the quarantine. */
     QUARANTINE_DIVERGED,
 };
 

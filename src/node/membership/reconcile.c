@@ -19,37 +19,53 @@ void reconcile_schedule(struct node *n)
     }
 }
 
+/* Returns the joiner with this name, or else a new slot, or NULL if there is no room. */
+static struct membership_member *find_or_add_joiner(struct reconcile *reconcile, const char *name)
+{
+    for (uint32_t i = 0; i < reconcile->joiners_count; i++) {
+        if (strcmp(reconcile->joiners[i].name, name) == 0) {
+            return &reconcile->joiners[i];
+        }
+    }
+    if (reconcile->joiners_count == JOINERS_MAX) {
+        return NULL;
+    }
+    return &reconcile->joiners[reconcile->joiners_count++];
+}
+
 void reconcile_on_new_peer(struct node *n, const struct node_peer *peer)
 {
-    struct reconcile *c = &n->reconcile;
     if (membership_find_invitation(members_current(n), peer->name) == NULL || !node_is_leader(n)) {
         return;
     }
-    uint32_t at = 0;
-    while (at < c->joiners_count && strcmp(c->joiners[at].name, peer->name) != 0) {
-        at++;
-    }
-    if (at == JOINERS_MAX) {
+    struct membership_member *joiner = find_or_add_joiner(&n->reconcile, peer->name);
+    if (joiner == NULL) {
         return; /* The peer will be contacted again. */
     }
-    c->joiners_count += at == c->joiners_count;
-    c->joiners[at].id = peer->id;
-    membership_set_key(&c->joiners[at], peer->key);
-    snprintf(c->joiners[at].name, sizeof c->joiners[at].name, "%s", peer->name);
+    joiner->id = peer->id;
+    membership_set_key(joiner, peer->key);
+    snprintf(joiner->name, sizeof joiner->name, "%s", peer->name);
     reconcile_schedule(n);
 }
 
-/* ---- Each function makes one change to m or returns false ------------------------------------ */
+/* ---- Changes --------------------------------------------------------------------------------- */
 
+/* Returns true if the joiner is neither a current nor a former member. */
+static bool is_newcomer(const struct membership *m, const struct membership_member *joiner)
+{
+    return membership_find(m, joiner->id) == NULL && !membership_was_removed(m, joiner->id) &&
+           !membership_key_was_removed(m, joiner->key);
+}
+
+/* Adds one joiner to m, or returns false. The joiner stays queued, because the proposal can fail. It
+ * is dropped by a later call, when it is no longer eligible. */
 static bool admit_joiner(struct node *n, struct membership *m)
 {
-    struct reconcile *c = &n->reconcile;
-    while (c->joiners_count > 0) {
-        const struct membership_member *joiner = &c->joiners[c->joiners_count - 1];
+    struct reconcile *reconcile = &n->reconcile;
+    while (reconcile->joiners_count > 0) {
+        const struct membership_member *joiner = &reconcile->joiners[reconcile->joiners_count - 1];
         const struct membership_invitation *invited = membership_find_invitation(m, joiner->name);
-        if (invited != NULL && !membership_has_token(invited) &&
-            membership_find(m, joiner->id) == NULL && !membership_was_removed(m, joiner->id) &&
-            !membership_key_was_removed(m, joiner->key)) {
+        if (invited != NULL && !membership_has_token(invited) && is_newcomer(m, joiner)) {
             struct membership_member member = {.id = joiner->id, .will_vote = invited->will_vote};
             memcpy(member.name, invited->name, sizeof member.name);
             memcpy(member.address, invited->address, sizeof member.address);
@@ -58,7 +74,7 @@ static bool admit_joiner(struct node *n, struct membership *m)
             m->at[m->count++] = member;
             return true;
         }
-        c->joiners_count--;
+        reconcile->joiners_count--;
     }
     return false;
 }
@@ -75,8 +91,8 @@ static bool has_caught_up(const struct node *n, raft_id id)
     return false;
 }
 
-/* An even number of voters adds no fault tolerance, so an odd-sized cluster waits until two
- * learners are ready and promotes them consecutively. */
+/* Promotes one learner in m, or returns false. An even number of voters adds no fault tolerance, so
+ * an odd-sized cluster waits until two learners are ready and promotes them consecutively. */
 static bool promote_learner(struct node *n, struct membership *m)
 {
     struct membership_member *ready = NULL;
@@ -112,13 +128,13 @@ static bool has_pending_promotion(const struct membership *m)
 
 void reconcile_tick(struct node *n, uint64_t now_us)
 {
-    struct reconcile *c = &n->reconcile;
-    if (now_us < c->due_us) {
+    struct reconcile *reconcile = &n->reconcile;
+    if (now_us < reconcile->due_us) {
         return;
     }
-    c->due_us = UINT64_MAX;
+    reconcile->due_us = UINT64_MAX;
     if (!node_is_leader(n)) {
-        c->joiners_count = 0;
+        reconcile->joiners_count = 0;
         return;
     }
     struct membership members = *members_current(n);
@@ -126,9 +142,9 @@ void reconcile_tick(struct node *n, uint64_t now_us)
         address_book_apply(&n->address_book, &members)) {
         struct raft_pos at;
         batch_propose_config(n, &members, &at); /* Fails if another change is in progress. */
-        c->due_us = now_us + RETRY_US;
+        reconcile->due_us = now_us + RETRY_US;
     } else if (has_pending_promotion(&members)) {
-        c->due_us = now_us + POLL_US;
+        reconcile->due_us = now_us + POLL_US;
     }
 }
 

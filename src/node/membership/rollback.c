@@ -53,7 +53,7 @@ void rollback_receive_evidence(struct node *n, raft_id from, struct bytes params
     }
 }
 
-static bool all_peers_accept_us(const struct node *n)
+static bool are_all_links_up(const struct node *n)
 {
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         if (!n->peers.links[i]->up) {
@@ -66,7 +66,7 @@ static bool all_peers_accept_us(const struct node *n)
 struct raft_pos rollback_review(struct node *n)
 {
     struct rollback *r = &n->rollback;
-    if (r->rejected && (node_has_caught_up(n) || all_peers_accept_us(n))) {
+    if (r->rejected && (node_has_caught_up(n) || are_all_links_up(n))) {
         r->rejected = false;
     }
     if (r->lost.index != 0 && !raft_pos_before(node_last_pos(n), r->lost)) {

@@ -1,4 +1,4 @@
-/* Detects a data directory that was replaced by an older copy. Private to this directory.
+/* Detects a data directory that was replaced by an older copy. Private to src/node.
  *
  * A leader records the last committed entry that each peer has acknowledged. Committed entries are
  * never truncated, so the record stays valid after a leader change. It is kept in memory and sent
