@@ -83,6 +83,12 @@ static inline void machine_charge(lua_State *L, uint64_t units)
     }
 }
 
+/* Raises an error if code that cannot raise one has exhausted the budget. [-0, +0, e] */
+static inline void machine_check_budget(lua_State *L)
+{
+    machine_charge(L, 0);
+}
+
 /* Charges for scanning or copying bytes. */
 static inline void machine_charge_bytes(lua_State *L, size_t size_bytes)
 {

@@ -175,7 +175,7 @@ static int proxy_index(lua_State *L)
         }
     }
     struct st_node node = st_tree_get(&st->tree, &p->place, &key);
-    machine_charge(L, 0);
+    machine_check_budget(L);
     push_node(L, p, &key, 2, &node);
     return 1;
 }
@@ -326,7 +326,7 @@ static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
     struct st_node node;
     machine_charge(L, p->kind == PROXY_VIEW ? COST_PER_STEP : COST_PER_TRACKED_STEP);
     bool more = st_tree_next(&p->st->tree, &p->place, from, &key, &node);
-    machine_charge(L, 0);
+    machine_check_budget(L);
     if (!more) {
         if (node.kind == ST_NO_TABLE) {
             raise_no_table(L);

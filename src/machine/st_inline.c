@@ -66,32 +66,35 @@ struct merge_iterator {
     struct bytes next_value;
 };
 
-static bool merge_next(struct merge_iterator *c, struct value_key *key, struct bytes *value)
+static bool merge_next(struct merge_iterator *merge, struct value_key *key, struct bytes *value)
 {
     for (;;) {
-        if (!c->has_lookahead) {
-            c->has_lookahead = st_elements_next(&c->elements, &c->next_key, &c->next_value);
+        if (!merge->has_lookahead) {
+            merge->has_lookahead =
+                st_elements_next(&merge->elements, &merge->next_key, &merge->next_value);
         }
         int order = 1;
-        if (!c->merged) {
-            order = c->has_lookahead ? value_key_compare(c->key, &c->next_key) : -1;
+        if (!merge->merged) {
+            order = merge->has_lookahead ? value_key_compare(merge->key, &merge->next_key) : -1;
         }
         if (order <= 0) {
-            c->merged = true;
-            c->has_lookahead = c->has_lookahead && order != 0;
-            if (c->value.size == 0) {
+            merge->merged = true;
+            if (order == 0) {
+                merge->has_lookahead = false; /* The update replaces this element. */
+            }
+            if (merge->value.size == 0) {
                 continue;
             }
-            *key = *c->key;
-            *value = c->value;
+            *key = *merge->key;
+            *value = merge->value;
             return true;
         }
-        if (!c->has_lookahead) {
+        if (!merge->has_lookahead) {
             return false;
         }
-        c->has_lookahead = false;
-        *key = c->next_key;
-        *value = c->next_value;
+        merge->has_lookahead = false;
+        *key = merge->next_key;
+        *value = merge->next_value;
         return true;
     }
 }
@@ -104,10 +107,10 @@ void st_inline_put(struct bytes table, const struct value_key *key, struct bytes
     struct value_key each_key;
     struct bytes each_value;
 
-    struct merge_iterator c = start;
+    struct merge_iterator merge = start;
     uint32_t count = 0;
     bool sequence = true;
-    while (merge_next(&c, &each_key, &each_value)) {
+    while (merge_next(&merge, &each_key, &each_value)) {
         count++;
         sequence =
             sequence && each_key.kind == VALUE_KEY_INTEGER && each_key.integer == (int64_t)count;
@@ -118,8 +121,8 @@ void st_inline_put(struct bytes table, const struct value_key *key, struct bytes
     } else {
         write_map(out, count);
     }
-    c = start;
-    while (merge_next(&c, &each_key, &each_value)) {
+    merge = start;
+    while (merge_next(&merge, &each_key, &each_value)) {
         if (!array) {
             value_key_write(out, &each_key);
         }

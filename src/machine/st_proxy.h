@@ -46,13 +46,13 @@ void proxy_push_leaf(lua_State *L, const struct st_node *node);
 /* Reads the key at index 2 for an assignment to p, and checks that p is writable. [-0, +0, e] */
 struct value_key proxy_check_assignment(lua_State *L, const struct proxy *p);
 /* Encodes the value at index for storage in p. The result is valid until the next call. The caller
- * sets the limits and callbacks of w. Errors: those of value_write(), with the reason in w. */
+ * sets the limits and callbacks of w. Errors: see value_write(), with the reason in w. */
 enum err proxy_encode(lua_State *L, const struct proxy *p, int index, struct value_writer *w);
 /* Like proxy_encode(), with the limits of a single entry. [-0, +0, e] */
 struct bytes proxy_check_value(lua_State *L, const struct proxy *p, int index);
 /* Sets p[key] in the state, or deletes it if value is empty. [-0, +0, e] */
 void proxy_store(lua_State *L, struct proxy *p, const struct value_key *key, struct bytes value);
-/* Appends the contents that are stored at p's path. Errors: those of value_write(). */
+/* Appends the contents that are stored at p's path. Errors: see value_write(). */
 enum err proxy_write_stored(struct value_writer *w, const struct proxy *p);
 
 /* ---- st_tracked.c ---------------------------------------------------------------------------- */

@@ -32,7 +32,7 @@
 /* User values of a tracked table. Each is nil until it is needed. */
 enum {
     SLOTS = 1,   /* key -> the proxy of a stored table, or an assigned table */
-    CONTENTS,    /* detached tables: the elements, except for those that SLOTS overrides */
+    CONTENTS,    /* detached tables: the elements, unless SLOTS overrides them */
     SORTED_KEYS, /* detached tables: the keys at the start of the latest iteration */
     USER_VALUES = SORTED_KEYS,
 };
@@ -40,9 +40,10 @@ enum {
 /* A lookup costs a little less than through a view, which offsets the larger proxies. */
 enum { COST_PER_SLOT = 2, COST_PER_LOOKUP = 8 };
 
-/* Registry keys of the metatable, and of the running command's assignments of tables. The latter is
- * a list that alternates between an attached table and a key. */
+/* Registry key of the metatable. */
 static const char metatable_key;
+/* Registry key of the running command's assignments of tables. They form a list that alternates
+ * between an attached table and a key. */
 static const char assignments_key;
 
 /* See push_slot_key(). */
@@ -322,7 +323,7 @@ static int tracked_index(lua_State *L)
         return 1;
     }
     struct st_node node = st_tree_get(&p->st->tree, &p->place, &key);
-    machine_charge(L, 0);
+    machine_check_budget(L);
     push_stored(L, 2, &node);
     return 1;
 }
@@ -351,7 +352,9 @@ static int tracked_newindex(lua_State *L)
     struct machine_run *run = machine_current_run(L);
     machine_charge(L, COST_PER_SLOT);
     if (st_push_contents(L, 1)) {
-        run->meter.removed += lua_isnil(L, 3) ? 1 : 0;
+        if (lua_isnil(L, 3)) {
+            run->meter.removed++;
+        }
         lua_replace(L, 1);
         lua_settable(L, 1);
         return 0;
@@ -412,7 +415,11 @@ static enum err write_attached(lua_State *L, struct merge *merge)
         return e;
     }
     struct st_elements elements = st_elements_of(buffer_bytes(&merge->stored));
-    (elements.array ? write_array : write_map)(w->out, elements.left);
+    if (elements.array) {
+        write_array(w->out, elements.left);
+    } else {
+        write_map(w->out, elements.left);
+    }
     struct value_key key;
     struct bytes value;
     w->depth++;

@@ -14,6 +14,7 @@
  * encoding when the table is empty. */
 enum { MARKER = 0xc1, MARKER_BYTES = 2, MARKER_MAP = 0, MARKER_EMPTY_ARRAY = 1 };
 enum { BISECTING_CLUSTER_VERSION = 5 };
+/* Appended to a table's path, these bytes sort after and before all of its descendants. */
 enum { BEYOND_SUBTREE = 0xff, BEFORE_SUBTREE = 0x01 };
 enum {
     COST_PER_ENTRY = 16,
@@ -108,11 +109,15 @@ static bool seek_inline(struct st_tree *t, struct bytes table, struct st_lower_b
         return false;
     }
     struct st_elements e = st_elements_of(table);
-    bool more = charge_inline_scan(t, table) && st_elements_next(&e, key, value);
-    while (more && !satisfies_bound(key, from)) {
-        more = st_elements_next(&e, key, value);
+    if (!charge_inline_scan(t, table)) {
+        return false;
     }
-    return more;
+    while (st_elements_next(&e, key, value)) {
+        if (satisfies_bound(key, from)) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static bool get_inline(struct st_tree *t, struct bytes table, const struct value_key *key,
@@ -249,24 +254,28 @@ static enum err put_marker(struct st_tree *t, bool empty_array)
 static enum err store_expanded(struct st_tree *t, struct bytes table)
 {
     struct st_elements e = st_elements_of(table);
-    enum err failed = put_marker(t, e.array);
+    enum err err = put_marker(t, e.array);
     size_t size = t->path.size;
     struct value_key key;
     struct bytes value;
-    while (failed == ERR_OK && st_elements_next(&e, &key, &value)) {
+    while (err == ERR_OK && st_elements_next(&e, &key, &value)) {
         st_path_add(&t->path, &key);
-        failed = put(t, value);
+        err = put(t, value);
         t->path.size = size;
     }
-    return failed;
+    return err;
 }
 
 /* Returns true if a table that is being stored should be expanded at once. */
 static bool needs_expansion(struct st_tree *t, struct bytes table)
 {
     uint64_t count = st_elements_of(table).left;
-    if (count == 0 || !t->splits_bulky || table.size <= BULKY_VALUES) {
-        return count == 0;
+    if (count == 0) {
+        return true;
+    }
+    /* Each value takes at least one byte, so a small table need not be scanned. */
+    if (!t->splits_bulky || table.size <= BULKY_VALUES) {
+        return false;
     }
     struct reader r = reader_of(table);
     uint64_t values = read_extent(&r).values;
@@ -513,36 +522,36 @@ static enum err bisect_length(struct st_tree *t, struct st_table_ref *table, uin
     return ERR_OK;
 }
 
-enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length)
+/* Counts the consecutive keys from 1 in an inline table. *length must be 0. */
+static enum err count_inline_length(struct st_tree *t, struct bytes table, uint64_t *length)
 {
-    *length = 0;
-    struct st_node node = find_table(t, table);
-    if (node.kind == ST_INLINE) {
-        if (!charge_inline_scan(t, node.value)) {
-            return ERR_TIMEOUT;
+    if (!charge_inline_scan(t, table)) {
+        return ERR_TIMEOUT;
+    }
+    /* In canonical form, a map containing key 1 has holes or non-sequence keys. */
+    struct st_elements e = st_elements_of(table);
+    struct value_key key;
+    struct bytes value;
+    while (st_elements_next(&e, &key, &value)) {
+        const int64_t expected = (int64_t)*length + 1;
+        if (key.kind != VALUE_KEY_INTEGER || key.integer > expected) {
+            break;
         }
-        /* In canonical form, a map containing key 1 has holes or non-sequence keys. */
-        struct st_elements e = st_elements_of(node.value);
-        struct value_key key;
-        struct bytes value;
-        while (st_elements_next(&e, &key, &value) && key.kind == VALUE_KEY_INTEGER &&
-               key.integer <= (int64_t)*length + 1) {
-            *length += key.integer == (int64_t)*length + 1 ? 1 : 0;
+        if (key.integer == expected) {
+            (*length)++;
         }
-        return ERR_OK;
     }
-    if (node.kind != ST_EXPANDED) {
-        return ERR_NOT_FOUND;
-    }
-    if (machines_cluster_version(t->state) >= BISECTING_CLUSTER_VERSION) {
-        return bisect_length(t, table, length);
-    }
-    /* Entries of earlier versions must keep their costs, and their results for tables with holes. */
+    return ERR_OK;
+}
+
+/* Counts the consecutive keys from 1 in an expanded table. *length must be 0. */
+static enum err count_expanded_length(struct st_tree *t, struct bytes table, uint64_t *length)
+{
     struct value_key key = {.kind = VALUE_KEY_INTEGER, .integer = 1};
     struct st_lower_bound first = {.key = &key, .inclusive = true};
     struct state_cursor c;
-    bool more = seek_element(t, &c, table->path, first);
-    while (more && element_key(t, &c, table->path, &key) && key.kind == VALUE_KEY_INTEGER &&
+    bool more = seek_element(t, &c, table, first);
+    while (more && element_key(t, &c, table, &key) && key.kind == VALUE_KEY_INTEGER &&
            key.integer == (int64_t)*length + 1) {
         if (!meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
@@ -551,6 +560,23 @@ enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t 
         more = next_element(t, &c);
     }
     return ERR_OK;
+}
+
+enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length)
+{
+    *length = 0;
+    struct st_node node = find_table(t, table);
+    if (node.kind == ST_INLINE) {
+        return count_inline_length(t, node.value, length);
+    }
+    if (node.kind != ST_EXPANDED) {
+        return ERR_NOT_FOUND;
+    }
+    if (machines_cluster_version(t->state) >= BISECTING_CLUSTER_VERSION) {
+        return bisect_length(t, table, length);
+    }
+    /* Entries of earlier versions must keep their costs, and their results for tables with holes. */
+    return count_expanded_length(t, table->path, length);
 }
 
 /* ---- encoding ------------------------------------------------------------------------------ */
@@ -690,10 +716,12 @@ static void dump_entry(struct st_tree *t, const struct state_cursor *c, struct b
         st_path_parse(bytes_of(c->key.data + ends[i], ends[i + 1] - ends[i]), &key, &t->scratch);
         value_key_write(out, &key);
     }
-    if (is_marker(c->value)) {
-        (c->value.data[1] == MARKER_EMPTY_ARRAY ? write_array : write_map)(out, 0);
-    } else {
+    if (!is_marker(c->value)) {
         write_raw(out, c->value);
+    } else if (c->value.data[1] == MARKER_EMPTY_ARRAY) {
+        write_array(out, 0);
+    } else {
+        write_map(out, 0);
     }
     write_bool(out, is_marker(c->value));
 }
@@ -710,7 +738,7 @@ void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struc
     uint32_t count = 0;
     struct state_cursor c;
     bool more = state_seek(&c, t->state, current_path(t)) && begins_with(c.key, root);
-    /* A large entry gets a page of its own, so that no page is much larger than one entry. */
+    /* A large entry is alone on its page, so that no page is much larger than one entry. */
     while (more && (count == 0 || entries.size + c.value.size < DUMP_PAGE_BYTES)) {
         dump_entry(t, &c, &entries);
         count++;

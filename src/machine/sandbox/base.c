@@ -191,7 +191,9 @@ void machine_sorted_keys_push(lua_State *L, int table)
         lua_pop(L, 1);
         bool is_key = value_key_get(L, -1, &keys[i]);
         ASSERT(is_key); /* checked by count_elements() */
-        string_bytes += keys[i].kind == VALUE_KEY_STRING ? keys[i].string.size : 0;
+        if (keys[i].kind == VALUE_KEY_STRING) {
+            string_bytes += keys[i].string.size;
+        }
         sorted = sorted && (i == 0 || value_key_compare(&keys[i - 1], &keys[i]) < 0);
         i++;
     }
@@ -236,11 +238,12 @@ static bool is_fatal_error(lua_State *L)
     return run->meter.exhausted || run->out_of_memory || run->is_inconsistent;
 }
 
+/* Returns the results of pcall or xpcall, or raises an error that must not be caught. */
 static int finish_call(lua_State *L, int status)
 {
-    if (machine_is_memory_error(machine_current_run(L)->machines, status) &&
-        !machine_current_run(L)->meter.exhausted) {
-        machine_current_run(L)->out_of_memory = true;
+    struct machine_run *run = machine_current_run(L);
+    if (machine_is_memory_error(run->machines, status) && !run->meter.exhausted) {
+        run->out_of_memory = true;
     }
     if (is_fatal_error(L)) {
         return lua_error(L);
@@ -248,8 +251,8 @@ static int finish_call(lua_State *L, int status)
     if (status == LUA_OK) {
         return lua_gettop(L);
     }
-    machine_current_run(L)->is_rejecting = false;
-    machine_charge(L, machine_current_run(L)->error_units);
+    run->is_rejecting = false;
+    machine_charge(L, run->error_units);
     lua_pushboolean(L, 0);
     lua_insert(L, -2);
     return 2;
@@ -400,10 +403,11 @@ static int mk_copy(lua_State *L)
     }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
     buffer_close(packed);
-    return e == ERR_OK
-               ? 1
-               : luaL_error(L,
-                            "copy exceeds the memory limit or has too many colliding numeric keys");
+    if (e != ERR_OK) {
+        return luaL_error(L,
+                          "copy exceeds the memory limit or has too many colliding numeric keys");
+    }
+    return 1;
 }
 
 /* array(t?) */
@@ -422,12 +426,22 @@ struct words {
     size_t count;
 };
 
+/* Finds the next word of a space-separated list and advances past it. Returns false at the end. */
+static bool next_word(const char **list, struct bytes *out)
+{
+    const char *start = *list + strspn(*list, " ");
+    *out = bytes_of(start, strcspn(start, " "));
+    *list = start + out->size;
+    return out->size > 0;
+}
+
 static void split_words(const char *list, struct words *out)
 {
+    struct bytes word;
     out->count = 0;
-    for (size_t size; *(list += strspn(list, " ")) != 0 && out->count < WORDS_MAX; list += size) {
-        size = strcspn(list, " ");
-        snprintf(out->text[out->count], WORD_BYTES_MAX, "%.*s", (int)size, list);
+    while (out->count < WORDS_MAX && next_word(&list, &word)) {
+        snprintf(out->text[out->count], WORD_BYTES_MAX, "%.*s", (int)word.size,
+                 (const char *)word.data);
         out->at[out->count] = out->text[out->count];
         out->count++;
     }
@@ -435,9 +449,9 @@ static void split_words(const char *list, struct words *out)
 
 static bool is_known(const struct value_key *key, const char *list)
 {
-    for (size_t size; *(list += strspn(list, " ")) != 0; list += size) {
-        size = strcspn(list, " ");
-        if (key->kind == VALUE_KEY_STRING && bytes_equal(key->string, bytes_of(list, size))) {
+    struct bytes word;
+    while (next_word(&list, &word)) {
+        if (key->kind == VALUE_KEY_STRING && bytes_equal(key->string, word)) {
             return true;
         }
     }
@@ -449,7 +463,8 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
     struct words words;
     split_words(list, &words);
     value_key_push(L, key);
-    const char *name = lua_tostring(L, -1), *suggestion = nearest_name(name, words.at, words.count);
+    const char *name = lua_tostring(L, -1);
+    const char *suggestion = nearest_name(name, words.at, words.count);
     /* Only the last part of a message may exceed MACHINE_COST_MESSAGE_BYTES. */
     name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
     lua_createtable(L, 0, 2);

@@ -11,6 +11,7 @@
 #include "machine/sandbox/opcode.h"
 
 enum {
+    /* Signature, version, format, test bytes, three type sizes, a test integer and a test float. */
     HEADER_BYTES = 4 + 1 + 1 + 6 + 3 + 8 + 8,
     UPVALUES_MAX = 256,
     NESTING_MAX = 200, /* the compiler's own limit on nested functions */
@@ -30,10 +31,11 @@ enum constant {
     CONSTANT_LONG_STRING = 0x14,
 };
 
+/* Parser of the output of lua_dump(). */
 struct dump {
     const uint8_t *at;
     const uint8_t *end;
-    bool bad;
+    bool bad; /* The input is malformed. All further reads return zero or NULL. */
     struct machine_bytecode *found;
     void (*visit_line)(void *ctx, int64_t line); /* may be NULL */
     void *ctx;
@@ -134,7 +136,8 @@ static void move_calls(struct bytes code, int64_t *lines)
         if (opcode == OPCODE_CALL || opcode == OPCODE_TAILCALL) {
             lines[i] = register_lines[operand_a(instruction)];
         } else if (opcode != OPCODE_JMP && opcode != OPCODE_EXTRAARG) { /* These have no A. */
-            for (int r = opcode == OPCODE_LOADNIL ? operand_b(instruction) : 0; r >= 0; r--) {
+            const int registers = opcode == OPCODE_LOADNIL ? operand_b(instruction) + 1 : 1;
+            for (int r = 0; r < registers; r++) {
                 register_lines[operand_a(instruction) + r] = lines[i];
             }
         }
@@ -170,8 +173,11 @@ static void read_lines(struct dump *d, struct bytes code, int64_t first_line, bo
 {
     const uint8_t *start = d->at;
     const size_t count = code.size / 4;
-    int64_t *lines = alloc_resize(NULL, count, sizeof *lines), line = first_line;
-    d->bad = consume_size(d) != count || d->bad;
+    int64_t *lines = alloc_resize(NULL, count, sizeof *lines);
+    int64_t line = first_line;
+    if (consume_size(d) != count) {
+        d->bad = true;
+    }
     const uint8_t *differences = consume(d, count);
     consume_size(d); /* number of absolute lines */
     for (size_t i = 0; i < count && !d->bad; i++) {
@@ -210,7 +216,7 @@ static void skip_names(struct dump *d)
     }
 }
 
-/* Maps a function's upvalues to those of the root function. */
+/* Maps a function's upvalues to the root function's upvalues. */
 struct upvalues {
     size_t count;
     int root_index[UPVALUES_MAX];
@@ -248,8 +254,9 @@ static void scan_instructions(struct dump *d, struct bytes code, const struct up
             up->root_index[upvalue] != NO_ROOT_UPVALUE) {
             d->found->assigned_upvalue = up->root_index[upvalue];
         }
-        d->found->has_variable_cost =
-            d->found->has_variable_cost || has_variable_cost(instruction, before, following);
+        if (has_variable_cost(instruction, before, following)) {
+            d->found->has_variable_cost = true;
+        }
         before = instruction;
     }
 }
@@ -320,10 +327,14 @@ static size_t read_dump(lua_State *L, int index, struct dump *d)
     d->at = d->copied = bytes.data;
     d->end = bytes.data + bytes.size;
     const uint8_t *header = consume(d, HEADER_BYTES);
-    d->bad = d->bad || !is_supported_header(header);
+    if (header != NULL && !is_supported_header(header)) {
+        d->bad = true;
+    }
     consume_byte(d); /* upvalues of the root */
     read_function(d, NULL, 0);
-    d->bad = d->bad || d->at != d->end;
+    if (d->at != d->end) {
+        d->bad = true;
+    }
     if (d->normalized != NULL) {
         buffer_add(d->normalized, d->copied, (size_t)(d->end - d->copied));
     }

@@ -50,8 +50,8 @@ void machine_cost_charge_string(lua_State *L, size_t size_bytes)
     machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
 }
 
-/* Exhausts the budget if the stack is too large. A command could catch any other error and go on to
- * recurse further. */
+/* Exhausts the budget if the stack is too large. A command could catch any other error and continue
+ * its recursion. */
 static void check_stack_size(lua_State *L, const lua_Debug *ar)
 {
     const struct machine_run *run = machine_current_run(L);
@@ -184,7 +184,9 @@ static bool removes_element(lua_State *L, const lua_Debug *ar, uint32_t i)
 static void on_instruction(lua_State *L, lua_Debug *ar)
 {
     const uint32_t *at = instruction_at(ar);
-    machine_current_run(L)->meter.removed += removes_element(L, ar, *at) ? 1 : 0;
+    if (removes_element(L, ar, *at)) {
+        machine_current_run(L)->meter.removed++;
+    }
     machine_charge(L, base_cost(*at) + operand_cost(L, ar, at));
     check_stack_size(L, ar);
     machine_collect(machine_current_run(L)->machines);
@@ -192,8 +194,9 @@ static void on_instruction(lua_State *L, lua_Debug *ar)
 
 static void on_sample(lua_State *L, lua_Debug *ar)
 {
-    machine_current_run(L)->meter.removed +=
-        removes_element(L, ar, *instruction_at(ar)) ? INSTRUCTIONS_PER_STEP : 0;
+    if (removes_element(L, ar, *instruction_at(ar))) {
+        machine_current_run(L)->meter.removed += INSTRUCTIONS_PER_STEP;
+    }
     machine_charge(L, INSTRUCTIONS_PER_STEP * base_cost(*instruction_at(ar)));
     check_stack_size(L, ar);
     machine_collect(machine_current_run(L)->machines);

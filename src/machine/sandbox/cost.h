@@ -19,9 +19,9 @@
 enum {
     /* Shorter strings incur no extra cost. */
     MACHINE_COST_STRING_BYTES = 2048,
-    /* The allocator does not charge for shorter strings; the operations
-     * that create them do. Lua builds messages from pieces whose size depends on its release, and
-     * caches C strings by their address. */
+    /* The allocator does not charge for shorter strings; the operations that create them do. Lua
+     * builds messages from pieces whose size depends on its release, and caches C strings by their
+     * address. */
     MACHINE_COST_MESSAGE_BYTES = 512,
     /* Number of values an instruction may process at no extra cost. */
     MACHINE_COST_VALUES = 16,
@@ -30,7 +30,7 @@ enum {
 /* Prepares a new Lua state for metering. Call it from the outermost C function. [-0, +0, -] */
 void machine_cost_open(lua_State *L);
 
-/* Returns the instruction after the one that the Lua function of an activation record is executing. */
+/* Returns the instruction that follows the current instruction of a Lua function's activation. */
 uint32_t machine_cost_next_instruction(const lua_Debug *ar);
 
 /* Charges for a new string, unless the allocator will. An operation must call this if its other

@@ -107,12 +107,14 @@ static void record_error(struct freeze_context *f, const char *format, ...)
 /* Detects stateful iterators. All other library closures have only C functions as upvalues. */
 static bool is_stateful_iterator(lua_State *L, int index)
 {
-    bool keeps = false;
-    for (int i = 1; !keeps && lua_getupvalue(L, index, i) != NULL; i++) {
-        keeps = !lua_iscfunction(L, -1);
+    for (int i = 1; lua_getupvalue(L, index, i) != NULL; i++) {
+        bool is_state = !lua_iscfunction(L, -1);
         lua_pop(L, 1);
+        if (is_state) {
+            return true;
+        }
     }
-    return keeps;
+    return false;
 }
 
 /* Queues a reachable value. name is used in error messages. */
@@ -219,6 +221,8 @@ enum err machine_freeze(lua_State *L, int index, bool *has_variable_cost, struct
     if (e != ERR_OK) {
         return err_format(errmsg, e, "unsupported Lua bytecode format");
     }
-    return f.rejection.text[0] == 0 ? ERR_OK
-                                    : err_format(errmsg, ERR_INVALID, "%s", f.rejection.text);
+    if (f.rejection.text[0] != 0) {
+        return err_format(errmsg, ERR_INVALID, "%s", f.rejection.text);
+    }
+    return ERR_OK;
 }

@@ -122,7 +122,8 @@ static void skip_symbol(struct scan *s)
     uint8_t c = *s->at++;
     uint8_t following = s->at < s->end ? *s->at : 0;
     if (c == '.' && following == '.') {
-        s->at += s->end - s->at > 1 && s->at[1] == '.' ? 2 : 1;
+        bool is_ellipsis = s->end - s->at > 1 && s->at[1] == '.';
+        s->at += is_ellipsis ? 2 : 1;
     } else if ((following == '=' && (c == '=' || c == '~' || c == '<' || c == '>')) ||
                (following == c && (c == '<' || c == '>' || c == '/'))) {
         s->at++;
@@ -143,12 +144,15 @@ static void skip_blanks(struct scan *s)
     }
 }
 
+/* words ends with NULL. Comparing the first byte avoids most of the full comparisons. */
 static bool is_one_of(struct bytes name, const char *const *words)
 {
-    while (*words != NULL && (name.data[0] != (uint8_t) * *words || !bytes_is(name, *words))) {
-        words++;
+    for (size_t i = 0; words[i] != NULL; i++) {
+        if (name.data[0] == (uint8_t)words[i][0] && bytes_is(name, words[i])) {
+            return true;
+        }
     }
-    return *words != NULL;
+    return false;
 }
 
 /* Enforces the jump and nesting limits that bound compilation time. */
@@ -161,9 +165,15 @@ static enum err check_word(struct scan *s, struct bytes word, struct errmsg *err
         s->jumps++;
     } else if (is_one_of(word, opening) && s->blocks < BLOCKS_NESTED_MAX) {
         s->is_function[s->blocks] = bytes_is(word, "function");
-        s->functions += s->is_function[s->blocks++] ? 1 : 0;
+        if (s->is_function[s->blocks]) {
+            s->functions++;
+        }
+        s->blocks++;
     } else if (is_one_of(word, closing) && s->blocks > 0) {
-        s->functions -= s->is_function[--s->blocks] ? 1 : 0;
+        s->blocks--;
+        if (s->is_function[s->blocks]) {
+            s->functions--;
+        }
     }
     if (s->jumps > JUMPS_MAX) {
         return err_format(
@@ -199,7 +209,7 @@ static enum err scan_token(struct scan *s, struct errmsg *errmsg)
         }
         return check_word(s, name, errmsg);
     } else if (c == ':' && following == ':') {
-        s->at += 2;
+        s->at += 2; /* Each "::" of a label counts as a jump. */
         return check_word(s, bytes_of_string("goto"), errmsg);
     } else if (c == '^') {
         return err_format(errmsg, ERR_INVALID,

@@ -29,7 +29,7 @@ static void charge_arguments(lua_State *L)
     }
 }
 
-/* Upvalue: the original function, which must have no upvalues of its own. */
+/* Upvalue: the original function, which must not use upvalues. */
 static int call_original(lua_State *L)
 {
     normalize_arguments(L);
@@ -91,15 +91,19 @@ static int string_format(lua_State *L)
         at++;
         at += strspn(at, "-+ #0123456789.");
         machine_charge(L, *at == 'f' ? UNITS_PER_LONG_CONVERSION : UNITS_PER_CONVERSION);
-        argument += *at != '%';
+        if (*at != '%') {
+            argument++;
+        }
         if (*at == 'q' && lua_type(L, argument) == LUA_TSTRING) {
-            machine_charge(L,
-                           lua_rawlen(L, argument)); /* control bytes expand to numeric escapes */
+            /* Control bytes expand to numeric escapes. */
+            machine_charge(L, lua_rawlen(L, argument));
         }
         if (*at == 'p') {
             return luaL_error(L, "%%p prints an address, which differs between nodes");
         }
-        at += at < end ? 1 : 0;
+        if (at < end) {
+            at++;
+        }
     }
     for (int i = 2; i <= lua_gettop(L); i++) {
         int type = lua_type(L, i);
@@ -129,7 +133,8 @@ static int next_code(lua_State *L)
     if (results > 0) {
         const char *first = lua_tostring(L, 1) + lua_tointeger(L, -2) - 1;
         int leading_ones = __builtin_clz(~((uint32_t)(uint8_t)*first << 24));
-        if (is_continuation(first[leading_ones > 0 ? leading_ones : 1])) {
+        int sequence_bytes = leading_ones > 0 ? leading_ones : 1;
+        if (is_continuation(first[sequence_bytes])) {
             return luaL_error(L, "invalid UTF-8 code");
         }
     }

@@ -36,7 +36,9 @@ static int table_concat(lua_State *L)
         size_t size;
         machine_normalize_nan(L, -1);
         lua_tolstring(L, -1, &size);
-        size += i < to ? separator_size : 0;
+        if (i < to) {
+            size += separator_size;
+        }
         machine_charge_bytes(L, size);
         total += size;
         if (total > MACHINE_STRING_BYTES_MAX) {
@@ -210,8 +212,11 @@ static void merge(struct sort_state *s, lua_Integer low, lua_Integer middle, lua
             lua_remove(L, take_b ? -2 : -1);
         }
         lua_rawseti(L, s->to, i);
-        a += take_b ? 0 : 1;
-        b += take_b ? 1 : 0;
+        if (take_b) {
+            b++;
+        } else {
+            a++;
+        }
     }
 }
 

@@ -115,11 +115,12 @@ void subscription_delete(struct state *state, const struct subscription *s)
 
 uint32_t subscriptions_find(const struct subscriptions *all, const char *name)
 {
-    uint32_t i = 0;
-    while (i < all->count && strcmp(all->at[i].name, name) != 0) {
-        i++;
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (strcmp(all->at[i].name, name) == 0) {
+            return i;
+        }
     }
-    return i;
+    return all->count;
 }
 
 void subscriptions_load(struct subscriptions *all)

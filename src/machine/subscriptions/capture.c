@@ -1,6 +1,7 @@
 /* Copies the changes of a command to the backlogs and enforces their size limits. */
 #include <inttypes.h>
 
+#include "base/min.h"
 #include "machine/kv.h"
 #include "machine/subscriptions/backlog.h"
 #include "state/state.h"
@@ -54,22 +55,17 @@ static void on_change(void *ctx, struct bytes state_key, struct bytes before, st
     }
 }
 
-static uint64_t larger(uint64_t a, uint64_t b)
-{
-    return a > b ? a : b;
-}
-
 /* Returns the number of bytes that the changes may add to the backlog. */
 static uint64_t backlog_room(const struct subscription *s, const struct matched_changes *m,
                              const struct subscriptions_write *write)
 {
     uint64_t limit = s->max_bytes;
     if (write->uses_reserve && m->has_set) {
-        limit += larger(s->max_bytes / 2, WRITE_RESERVE_BYTES_MIN);
+        limit += max_u64(s->max_bytes / 2, WRITE_RESERVE_BYTES_MIN);
     } else if (!m->has_set) {
-        limit += larger(s->max_bytes / 4, DELETE_RESERVE_BYTES_MIN);
+        limit += max_u64(s->max_bytes / 4, DELETE_RESERVE_BYTES_MIN);
     }
-    return larger(limit, s->bytes) - s->bytes;
+    return max_u64(limit, s->bytes) - s->bytes;
 }
 
 /* Returns the number of bytes that the changes may add to the state. A command can always reuse
@@ -89,7 +85,7 @@ static uint64_t quota_room(const struct state *state, const struct matched_chang
         limit += (quota->reserve_limit_bytes - limit) / 2;
     }
     uint64_t used = state_charged_bytes(state);
-    return larger(larger(limit, write->before_bytes), used) - used;
+    return max_u64(max_u64(limit, write->before_bytes), used) - used;
 }
 
 static enum err reject_write(const struct subscription *s, bool exceeds_quota,
@@ -107,27 +103,31 @@ static enum err reject_write(const struct subscription *s, bool exceeds_quota,
                       s->name, s->bytes, s->max_bytes);
 }
 
+/* Appends the changes to the backlog or, if they do not fit, drops them or rejects the command. */
 static enum err record_changes(struct state *state, struct subscription *s,
                                const struct matched_changes *m,
                                const struct subscriptions_write *write,
                                struct subscription_activity *activity, struct errmsg *errmsg)
 {
-    uint64_t in_backlog = backlog_room(s, m, write), in_quota = quota_room(state, m, write);
-    if (!backlog_append(state, s, &m->changes, in_quota < in_backlog ? in_quota : in_backlog)) {
-        if (m->has_set && !s->drops) {
-            if (in_quota < in_backlog) {
-                const uint64_t needed_bytes =
-                    state_charged_bytes(state) + larger(in_quota + 1, m->changes.pairs.size);
-                *write->refused_bytes = needed_bytes - write->before_bytes;
-            } else {
-                activity->refused_ms = write->command->at.cluster_time_ms;
-            }
-            return reject_write(s, in_quota < in_backlog, errmsg);
-        }
-        backlog_drop(s, &m->changes);
+    const uint64_t in_backlog = backlog_room(s, m, write), in_quota = quota_room(state, m, write);
+    if (backlog_append(state, s, &m->changes, min_u64(in_quota, in_backlog))) {
+        subscription_save(state, s);
+        return ERR_OK;
     }
-    subscription_save(state, s);
-    return ERR_OK;
+    if (!m->has_set || s->drops) {
+        backlog_drop(s, &m->changes);
+        subscription_save(state, s);
+        return ERR_OK;
+    }
+    const bool exceeds_quota = in_quota < in_backlog;
+    if (exceeds_quota) {
+        const uint64_t needed_bytes =
+            state_charged_bytes(state) + max_u64(in_quota + 1, m->changes.pairs.size);
+        *write->refused_bytes = needed_bytes - write->before_bytes;
+    } else {
+        activity->refused_ms = write->command->at.cluster_time_ms;
+    }
+    return reject_write(s, exceeds_quota, errmsg);
 }
 
 enum err subscriptions_capture(struct subscriptions *all, const struct subscriptions_write *write,

@@ -2,6 +2,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "machine/kv.h"
 #include "machine/subscriptions/backlog.h"
@@ -108,9 +109,10 @@ static enum err read_argument(struct reader *r, const struct handler *h, struct 
     for (const struct field_rule *f = fields; f < fields + FIELDS_COUNT; f++) {
         if (bytes_is(name, f->name) && (f->field & (h->required | h->optional) & ~c->given) != 0) {
             c->given |= f->field;
-            return read_field(r, f->field, c) && r->err == ERR_OK
-                       ? ERR_OK
-                       : err_format(c->errmsg, ERR_INVALID, "%s must be %s", f->name, f->expected);
+            if (!read_field(r, f->field, c) || r->err != ERR_OK) {
+                return err_format(c->errmsg, ERR_INVALID, "%s must be %s", f->name, f->expected);
+            }
+            return ERR_OK;
         }
     }
     return err_format(c->errmsg, ERR_INVALID, "%s has an unknown or duplicate argument", h->name);
@@ -120,16 +122,18 @@ static enum err read_arguments(const struct handler *h, struct call *c)
 {
     struct reader r = reader_of(c->request->args);
     uint32_t count = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0;
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
-        e = read_argument(&r, h, c);
-    }
-    for (size_t i = 0; i < FIELDS_COUNT && e == ERR_OK; i++) {
-        if ((fields[i].field & h->required & ~c->given) != 0) {
-            e = err_format(c->errmsg, ERR_INVALID, "%s is missing", fields[i].name);
+    for (uint32_t i = 0; i < count; i++) {
+        enum err e = read_argument(&r, h, c);
+        if (e != ERR_OK) {
+            return e;
         }
     }
-    return e;
+    for (size_t i = 0; i < FIELDS_COUNT; i++) {
+        if ((fields[i].field & h->required & ~c->given) != 0) {
+            return err_format(c->errmsg, ERR_INVALID, "%s is missing", fields[i].name);
+        }
+    }
+    return ERR_OK;
 }
 
 /* ---- management ------------------------------------------------------------------------------ */
@@ -175,9 +179,10 @@ static enum err subscribe(struct call *c)
 
 static enum err find_named(const struct call *c, struct subscription *out)
 {
-    return subscription_find(c->all->state, c->name, out)
-               ? ERR_OK
-               : err_format(c->errmsg, ERR_NOT_FOUND, "subscription %s does not exist", c->name);
+    if (!subscription_find(c->all->state, c->name, out)) {
+        return err_format(c->errmsg, ERR_NOT_FOUND, "subscription %s does not exist", c->name);
+    }
+    return ERR_OK;
 }
 
 /* If the caller stops before the backlog is empty, the subscriber sees the deleted rows as a gap. */
@@ -235,15 +240,18 @@ static enum err list_subscriptions(struct call *c)
 static enum err find_owned(const struct call *c, struct subscription *out)
 {
     enum err e = find_named(c, out);
-    if (e == ERR_OK && out->id != c->id) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (out->id != c->id) {
         return err_format(c->errmsg, ERR_FENCED, "subscription %s was deleted and created again",
                           c->name);
     }
-    if (e == ERR_OK && strcmp(out->app, c->app) != 0) {
+    if (strcmp(out->app, c->app) != 0) {
         return err_format(c->errmsg, ERR_CONFLICT, "application %s has taken over subscription %s",
                           out->app, c->name);
     }
-    return e;
+    return ERR_OK;
 }
 
 static enum err read_backlog(struct call *c)
@@ -273,7 +281,7 @@ static enum err acknowledge(struct call *c)
         return err_format(c->errmsg, ERR_TOO_LARGE, "cannot acknowledge more than %d commands",
                           BACKLOG_DISCARD_ROWS_MAX);
     }
-    s.acknowledged = c->sequence > s.acknowledged ? c->sequence : s.acknowledged;
+    s.acknowledged = max_u64(s.acknowledged, c->sequence);
     subscription_save(c->all->state, &s);
     const uint32_t i = subscriptions_find(c->all, s.name);
     if (i < c->all->count) {
