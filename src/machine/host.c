@@ -120,8 +120,7 @@ void machine_collect(struct machines *m)
 {
     if (m->memory.used_bytes > m->collect_at_bytes) {
         lua_gc(m->L, LUA_GCCOLLECT);
-        size_t twice = 2 * m->memory.used_bytes;
-        m->collect_at_bytes = twice > COLLECTED_BYTES_MIN ? twice : COLLECTED_BYTES_MIN;
+        m->collect_at_bytes = max_u64(2 * m->memory.used_bytes, COLLECTED_BYTES_MIN);
     }
 }
 
@@ -182,10 +181,11 @@ static enum err read_error(lua_State *L, void *ctx)
     lua_pushliteral(L, "message");
     bool has_message = lua_rawget(L, 1) == LUA_TSTRING;
     err_format(errmsg, code, "%s", has_message ? lua_tostring(L, -1) : err_message(code));
-    size_t start = call->result != NULL ? call->result->size : 0;
-    if (call->result != NULL &&
-        value_encode(L, 1, ERROR_VALUE_BYTES_MAX, call->result, NULL) != ERR_OK) {
-        call->result->size = start; /* omit unserializable error values */
+    if (call->result != NULL) {
+        size_t start = call->result->size;
+        if (value_encode(L, 1, ERROR_VALUE_BYTES_MAX, call->result, NULL) != ERR_OK) {
+            call->result->size = start; /* omit unserializable error values */
+        }
     }
     return code;
 }
@@ -198,6 +198,8 @@ static int call_read_error(lua_State *L)
     return 0;
 }
 
+/* Returns the outcome of a call that has ended with this Lua status, and empties the stack. A failed
+ * allocation takes precedence over all other outcomes, because other nodes may not have had it. */
 static enum err finish_call(struct machines *m, struct frame *frame, int status)
 {
     lua_State *L = m->L;

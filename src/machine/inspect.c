@@ -46,9 +46,10 @@ static enum err compare(lua_State *L, void *ctx)
     if (c->earlier->info.version < c->installed->compatible_from) {
         err_format(&c->incompatibility, ERR_OK, "declares compatible_from = %" PRIu64,
                    c->installed->compatible_from);
-    } else if (command != NULL || query != NULL) {
-        err_format(&c->incompatibility, ERR_OK, "has no %s \"%.64s\"",
-                   command != NULL ? "command" : "query", command != NULL ? command : query);
+    } else if (command != NULL) {
+        err_format(&c->incompatibility, ERR_OK, "has no command \"%.64s\"", command);
+    } else if (query != NULL) {
+        err_format(&c->incompatibility, ERR_OK, "has no query \"%.64s\"", query);
     }
     return ERR_OK;
 }
@@ -74,10 +75,10 @@ struct lookup {
 
 static enum err look_up_command(lua_State *L, void *ctx)
 {
-    struct lookup *l = ctx;
-    lua_rawgeti(L, LUA_REGISTRYINDEX, l->machine->apply_ref);
-    lua_pushlstring(L, (const char *)l->name.data, l->name.size);
-    l->is_found = lua_istable(L, -2) && lua_rawget(L, -2) == LUA_TFUNCTION;
+    struct lookup *lookup = ctx;
+    lua_rawgeti(L, LUA_REGISTRYINDEX, lookup->machine->apply_ref);
+    lua_pushlstring(L, (const char *)lookup->name.data, lookup->name.size);
+    lookup->is_found = lua_istable(L, -2) && lua_rawget(L, -2) == LUA_TFUNCTION;
     return ERR_OK;
 }
 
@@ -89,10 +90,10 @@ static bool has_command(struct machines *m, const struct machine *machine, struc
         (strcmp(machine->info.name, "kv") == 0 && subscriptions_can_handle(&request))) {
         return true;
     }
-    struct lookup l = {.machine = machine, .name = name};
+    struct lookup lookup = {.machine = machine, .name = name};
     struct errmsg errmsg;
-    const struct machine_call call = {.body = look_up_command, .ctx = &l, .errmsg = &errmsg};
-    return machine_call(m, &call) == ERR_OK && l.is_found;
+    const struct machine_call call = {.body = look_up_command, .ctx = &lookup, .errmsg = &errmsg};
+    return machine_call(m, &call) == ERR_OK && lookup.is_found;
 }
 
 bool machines_source_has_command(struct bytes source, const char *name)

@@ -15,8 +15,8 @@
 #include "machine/internal.h"
 
 bool inspect_handles(struct bytes name);
-/* Appends the result, or nothing on failure. Errors: DENIED, BUSY (a dump during removal), and
- * those of machine_load(). */
+/* Appends the result, or nothing on failure. Errors: DENIED, BUSY (a dump during removal); see
+ * also machine_load(). */
 enum err inspect_query(struct machines *m, struct machine *machine,
                        const struct machine_query *query, struct buffer *result,
                        struct errmsg *errmsg);

@@ -151,22 +151,27 @@ static enum err activate(struct machines *m, struct setup *s, struct bytes sourc
     return e == ERR_OK || e == ERR_IO ? e : ERR_REJECTED;
 }
 
+static bool has_stored_source(const struct machines *m, const char *name, struct bytes source)
+{
+    struct buffer key = {0};
+    struct bytes stored;
+    machine_source_key(&key, name);
+    bool is_equal = state_get(m->state, buffer_bytes(&key), &stored) && bytes_equal(stored, source);
+    buffer_close(&key);
+    return is_equal;
+}
+
 /* Returns the installed state machine with identical source, or NULL. */
 static const struct machine *find_source(const struct machines *m, struct bytes source)
 {
     uint64_t hash = XXH3_64bits(source.data, source.size);
-    const struct machine *found = NULL;
-    for (size_t i = 0; i < m->count && found == NULL; i++) {
-        struct buffer key = {0};
-        struct bytes kept;
-        machine_source_key(&key, m->list[i]->info.name);
-        if (m->list[i]->info.hash == hash && state_get(m->state, buffer_bytes(&key), &kept) &&
-            bytes_equal(kept, source)) {
-            found = m->list[i];
+    for (size_t i = 0; i < m->count; i++) {
+        const struct machine *machine = m->list[i];
+        if (machine->info.hash == hash && has_stored_source(m, machine->info.name, source)) {
+            return machine;
         }
-        buffer_close(&key);
     }
-    return found;
+    return NULL;
 }
 
 enum err machines_check_proposal(const struct machines *m, struct bytes source,
@@ -189,7 +194,7 @@ static enum err replace_take(struct machines *m, struct machine *machine, struct
     enum err e = activate(m, &setup, source, errmsg);
     if (e != ERR_OK) {
         if (before != NULL) {
-            machine->st = NULL;
+            machine->st = NULL; /* The installed version still owns it. */
         }
         discard(m, machine);
         return e;
@@ -209,7 +214,9 @@ static uint64_t loaded_units(const struct machines *m, const struct machine *exc
 {
     uint64_t units = 0;
     for (size_t i = 0; i < m->count; i++) {
-        units += m->list[i] != excluded ? m->list[i]->load_units : 0;
+        if (m->list[i] != excluded) {
+            units += m->list[i]->load_units;
+        }
     }
     return units;
 }
@@ -260,18 +267,19 @@ enum err machines_install(struct machines *m, const struct machine_position *at,
         discard(m, machine);
         return e;
     }
-    if (before != NULL && machine->info.version <= before->info.version) {
-        bool older = machine->info.version < before->info.version;
-        if (older && info != NULL) {
+    if (before != NULL && machine->info.version < before->info.version) {
+        if (info != NULL) {
             *info = before->info; /* the installed version is kept */
-        } else if (!older) {
-            err_format(errmsg, ERR_CONFLICT,
-                       "version %llu of state machine %s is already installed with different "
-                       "source; increment the version",
-                       (unsigned long long)before->info.version, before->info.name);
         }
         discard(m, machine);
-        return older ? ERR_OK : ERR_CONFLICT;
+        return ERR_OK;
+    }
+    if (before != NULL && machine->info.version == before->info.version) {
+        discard(m, machine);
+        return err_format(errmsg, ERR_CONFLICT,
+                          "version %llu of state machine %s is already installed with different "
+                          "source; increment the version",
+                          (unsigned long long)before->info.version, before->info.name);
     }
     if (loaded_units(m, before) + machine->load_units > LOADED_UNITS_MAX) {
         discard(m, machine);
@@ -289,7 +297,7 @@ static enum err attach(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
-/* Errors: those of machine_load(), CORRUPT. */
+/* Loads the source that is stored under a name. Errors: CORRUPT; see also machine_load(). */
 static enum err load_stored(struct machines *m, struct bytes name, struct bytes source,
                             struct machine **out, struct errmsg *errmsg)
 {
@@ -334,13 +342,16 @@ enum err machines_reload(struct machines *m, struct errmsg *errmsg)
     subscriptions_load(&m->subscriptions);
     const uint8_t prefix[] = {MACHINES_KEY_SYSTEM, MACHINES_KEY_SOURCES};
     struct state_cursor c;
-    enum err e = ERR_OK;
-    bool more = state_seek(&c, m->state, bytes_of(prefix, sizeof prefix));
-    while (more && e == ERR_OK && c.key.size > sizeof prefix &&
-           memcmp(c.key.data, prefix, sizeof prefix) == 0) {
+    for (bool on = state_seek(&c, m->state, bytes_of(prefix, sizeof prefix)); on;
+         on = state_next(&c)) {
+        if (c.key.size <= sizeof prefix || memcmp(c.key.data, prefix, sizeof prefix) != 0) {
+            break;
+        }
         struct bytes name = bytes_of(c.key.data + sizeof prefix, c.key.size - sizeof prefix);
-        e = reload_one(m, name, c.value, errmsg);
-        more = state_next(&c);
+        enum err e = reload_one(m, name, c.value, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
-    return e;
+    return ERR_OK;
 }

@@ -81,9 +81,9 @@ struct machine_call {
 };
 enum err machine_call(struct machines *m, const struct machine_call *call);
 
-/* Returns true if a state machine sees st as tracked tables (st.h). The bundled
- * state machines never do: they are written for views, and the kv fast path and subscriptions
- * depend on the order of their writes. */
+/* Returns true if a state machine sees st as tracked tables (st.h). The bundled state machines never
+ * do: they are written for views, and the kv fast path and subscriptions depend on the order of
+ * their writes. */
 bool machine_tracks_tables(const struct machine *machine);
 /* Pushes the `st` argument of a state machine's function. [-0, +1, m] */
 void machine_push_st(lua_State *L, const struct machine *machine);

@@ -113,13 +113,15 @@ static bool read_arguments(struct reader *r, struct arguments *a)
         case FIELD_IF_VERSION:
             a->if_version = reader_peek(r) == WIRE_UINT ? read_u64(r) : UINT64_MAX;
             break;
-        default:
+        case FIELD_VALUE:
             a->value = read_raw(r);
+            break;
         }
     }
     return count > 0 && r->err == ERR_OK;
 }
 
+/* Returns true if all required fields are given, no unlisted one is, and the key is not empty. */
 static bool has_only(const struct arguments *a, unsigned required, unsigned optional)
 {
     return (a->given & required) == required && (a->given & ~(required | optional)) == 0 &&
@@ -160,23 +162,23 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
 }
 
 /* Returns the state key of a kv record. */
-static struct bytes record_path(struct kv_context *t, struct bytes key)
+static struct bytes record_path(struct kv_context *ctx, struct bytes key)
 {
-    struct buffer *path = &t->kv->path;
-    if (t->kv->table_bytes == 0) {
+    struct buffer *path = &ctx->kv->path;
+    if (ctx->kv->table_bytes == 0) {
         machine_kv_prefix(path);
-        t->kv->table_bytes = path->size;
+        ctx->kv->table_bytes = path->size;
     }
-    path->size = t->kv->table_bytes;
+    path->size = ctx->kv->table_bytes;
     machine_kv_add_key(key, path);
     return buffer_bytes(path);
 }
 
-/* Must take constant time, because one request can visit
- * a thousand large records and this work is not metered. */
-bool machine_kv_read_record(struct bytes kept, struct kv_record *out)
+/* Must take constant time, because one request can visit a thousand large records and this work is
+ * not metered. */
+bool machine_kv_read_record(struct bytes stored, struct kv_record *out)
 {
-    struct reader r = reader_of(kept);
+    struct reader r = reader_of(stored);
     read_array_of(&r, RECORD_FIELDS);
     out->version = read_u64(&r);
     out->created = read_u64(&r);
@@ -191,11 +193,13 @@ bool machine_kv_read_record(struct bytes kept, struct kv_record *out)
     return r.err == ERR_OK;
 }
 
-static bool find_record(const struct kv_context *t, struct bytes path, struct kv_record *out)
+/* Zeroes *out if the key does not exist. Returns false only if its record is malformed. */
+static bool find_record(const struct kv_context *ctx, struct bytes path, struct kv_record *out)
 {
     *out = (struct kv_record){0};
-    struct bytes kept;
-    return !state_get_for_update(t->call->state, path, &kept) || machine_kv_read_record(kept, out);
+    struct bytes stored;
+    return !state_get_for_update(ctx->call->state, path, &stored) ||
+           machine_kv_read_record(stored, out);
 }
 
 static bool is_cheap(struct bytes value)
@@ -216,29 +220,30 @@ static bool write_value(struct bytes value, struct buffer *out)
 }
 
 /* Returns false if the key has already been modified or a subscription must record the change. */
-static bool mark_changed(struct kv_context *t, struct bytes key)
+static bool mark_changed(struct kv_context *ctx, struct bytes key)
 {
-    if (subscriptions_match(t->call->subscriptions, key)) {
+    if (subscriptions_match(ctx->call->subscriptions, key)) {
         return false;
     }
     uint64_t hash = XXH3_64bits(key.data, key.size);
-    for (size_t i = 0; i < t->changed_count; i++) {
-        if (t->changed[i] == hash) {
+    for (size_t i = 0; i < ctx->changed_count; i++) {
+        if (ctx->changed[i] == hash) {
             return false;
         }
     }
-    t->changed[t->changed_count++] = hash;
+    ctx->changed[ctx->changed_count++] = hash;
     return true;
 }
 
-/* Writes a record. old is the current record, which must have no lease. */
-static bool put(struct kv_context *t, struct bytes path, const struct kv_record *old,
+/* Writes a record. old is the current record, which must have no lease. Returns false if Lua must
+ * handle the value, or if the write might exceed the quota. */
+static bool put(struct kv_context *ctx, struct bytes path, const struct kv_record *old,
                 struct bytes value)
 {
-    struct buffer *record = &t->kv->record;
+    struct buffer *record = &ctx->kv->record;
     buffer_clear(record);
     write_array(record, RECORD_FIELDS);
-    uint64_t index = t->call->index;
+    uint64_t index = ctx->call->index;
     write_u64(record, index);
     write_u64(record, old->version != 0 ? old->created : index);
     write_u64(record, old->changes + 1);
@@ -247,10 +252,10 @@ static bool put(struct kv_context *t, struct bytes path, const struct kv_record 
         return false;
     }
     uint64_t growth_bytes_max = path.size + record->size + STATE_ENTRY_OVERHEAD_BYTES;
-    if (state_charged_bytes(t->call->state) + growth_bytes_max > t->call->limit_bytes) {
+    if (state_charged_bytes(ctx->call->state) + growth_bytes_max > ctx->call->limit_bytes) {
         return false;
     }
-    return state_set(t->call->state, path, buffer_bytes(record)) == ERR_OK;
+    return state_set(ctx->call->state, path, buffer_bytes(record)) == ERR_OK;
 }
 
 /* Returns true if the if_version condition is absent or satisfied. */
@@ -259,14 +264,9 @@ static bool version_matches(const struct arguments *a, const struct kv_record *r
     return (a->given & FIELD_IF_VERSION) == 0 || a->if_version == r->version;
 }
 
-static void write_key(struct buffer *out, struct bytes key)
-{
-    value_key_write(out, &(struct value_key){.kind = VALUE_KEY_STRING, .string = key});
-}
-
 void machine_kv_write_key(struct bytes key, struct buffer *out)
 {
-    write_key(out, key);
+    value_key_write(out, &(struct value_key){.kind = VALUE_KEY_STRING, .string = key});
 }
 
 void machine_kv_write_record(struct bytes record, struct buffer *out)
@@ -290,82 +290,84 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
 
 /* ---- commands (replies are maps with sorted keys) -------------------------------------------- */
 
-static bool set(struct kv_context *t, const struct arguments *a)
+/* An operation returns false if it must run in Lua. */
+
+static bool set(struct kv_context *ctx, const struct arguments *a)
 {
     if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
-    struct bytes path = record_path(t, a->key);
+    struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
-    if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
-        !mark_changed(t, a->key) || !put(t, path, &old, a->value)) {
+    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old) ||
+        !mark_changed(ctx, a->key) || !put(ctx, path, &old, a->value)) {
         return false;
     }
-    write_map(t->result, 2);
-    write_u64_field(t->result, "index", t->call->index);
-    write_u64_field(t->result, "version", t->call->index);
+    write_map(ctx->result, 2);
+    write_u64_field(ctx->result, "index", ctx->call->index);
+    write_u64_field(ctx->result, "version", ctx->call->index);
     return true;
 }
 
-static bool create(struct kv_context *t, const struct arguments *a)
+static bool create(struct kv_context *ctx, const struct arguments *a)
 {
     if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
     char text[KEY_BYTES_MAX + 1];
     memcpy(text, a->prefix.data, a->prefix.size);
-    snprintf(text + a->prefix.size, CREATED_BYTES + 1, "%016" PRIx64, t->call->index);
+    snprintf(text + a->prefix.size, CREATED_BYTES + 1, "%016" PRIx64, ctx->call->index);
     struct bytes key = bytes_of(text, a->prefix.size + CREATED_BYTES);
-    struct bytes path = record_path(t, key);
+    struct bytes path = record_path(ctx, key);
     struct kv_record old;
-    if (!find_record(t, path, &old) || old.version != 0 || !mark_changed(t, key) ||
-        !put(t, path, &old, a->value)) {
+    if (!find_record(ctx, path, &old) || old.version != 0 || !mark_changed(ctx, key) ||
+        !put(ctx, path, &old, a->value)) {
         return false;
     }
-    write_map(t->result, 3);
-    write_u64_field(t->result, "index", t->call->index);
-    write_text(t->result, "key");
-    write_key(t->result, key);
-    write_u64_field(t->result, "version", t->call->index);
+    write_map(ctx->result, 3);
+    write_u64_field(ctx->result, "index", ctx->call->index);
+    write_text(ctx->result, "key");
+    machine_kv_write_key(key, ctx->result);
+    write_u64_field(ctx->result, "version", ctx->call->index);
     return true;
 }
 
-static bool delete (struct kv_context *t, const struct arguments *a)
+static bool delete (struct kv_context *ctx, const struct arguments *a)
 {
     if (!has_only(a, FIELD_KEY, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
-    struct bytes path = record_path(t, a->key);
+    struct bytes path = record_path(ctx, a->key);
     struct kv_record old;
-    if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
-        (old.version != 0 && !mark_changed(t, a->key))) {
+    if (!find_record(ctx, path, &old) || old.has_lease || !version_matches(a, &old) ||
+        (old.version != 0 && !mark_changed(ctx, a->key))) {
         return false;
     }
-    bool deleted = state_delete(t->call->state, path);
-    write_map(t->result, 2);
-    write_bool_field(t->result, "deleted", deleted);
-    write_u64_field(t->result, "index", t->call->index);
+    bool deleted = state_delete(ctx->call->state, path);
+    write_map(ctx->result, 2);
+    write_bool_field(ctx->result, "deleted", deleted);
+    write_u64_field(ctx->result, "index", ctx->call->index);
     return true;
 }
 
-static bool get(struct kv_context *t, const struct arguments *a)
+static bool get(struct kv_context *ctx, const struct arguments *a)
 {
     struct kv_record found;
     bool is_query = (a->given & FIELD_OP) == 0;
-    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(t, record_path(t, a->key), &found) ||
+    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(ctx, record_path(ctx, a->key), &found) ||
         (!is_query && !is_cheap(found.value))) {
         return false;
     }
-    struct buffer *out = t->result;
+    struct buffer *out = ctx->result;
     if (found.version == 0) {
         write_map(out, 1);
-        write_u64_field(out, "index", t->call->index);
+        write_u64_field(out, "index", ctx->call->index);
         return true;
     }
     write_map(out, found.has_lease ? 6 : 5);
     write_u64_field(out, "changes", found.changes);
     write_u64_field(out, "created", found.created);
-    write_u64_field(out, "index", t->call->index);
+    write_u64_field(out, "index", ctx->call->index);
     if (found.has_lease) {
         write_text(out, "lease");
         write_i64(out, found.lease);
@@ -376,7 +378,7 @@ static bool get(struct kv_context *t, const struct arguments *a)
     return true;
 }
 
-typedef bool (*operation_fn)(struct kv_context *t, const struct arguments *a);
+typedef bool (*operation_fn)(struct kv_context *ctx, const struct arguments *a);
 
 static operation_fn lookup_operation(struct bytes name)
 {
@@ -393,7 +395,7 @@ static operation_fn lookup_operation(struct bytes name)
 }
 
 /* Runs a transaction whose arguments are ops and optionally reserve, in this order. */
-static bool run_all(struct kv_context *t, struct reader *r)
+static bool run_operations(struct kv_context *ctx, struct reader *r)
 {
     uint32_t fields = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
     if (fields < 1 || fields > 2 || !bytes_is(read_str_or_bin(r, SIZE_MAX), "ops") ||
@@ -404,56 +406,59 @@ static bool run_all(struct kv_context *t, struct reader *r)
     if (count == 0 || count > OPERATIONS_MAX) {
         return false;
     }
-    size_t start = t->result->size;
-    write_map(t->result, 3);
-    write_u64_field(t->result, "index", t->call->index);
-    write_text(t->result, "results");
-    write_array(t->result, count);
+    size_t start = ctx->result->size;
+    write_map(ctx->result, 3);
+    write_u64_field(ctx->result, "index", ctx->call->index);
+    write_text(ctx->result, "results");
+    write_array(ctx->result, count);
     for (uint32_t i = 0; i < count; i++) {
         struct arguments a;
         operation_fn run = read_arguments(r, &a) ? lookup_operation(a.op) : NULL;
-        if (run == NULL || !run(t, &a) || t->result->size - start > RESULTS_BYTES_MAX) {
+        if (run == NULL || !run(ctx, &a) || ctx->result->size - start > RESULTS_BYTES_MAX) {
             return false;
         }
     }
-    write_bool_field(t->result, "succeeded", true);
+    write_bool_field(ctx->result, "succeeded", true);
     bool is_supported =
         fields == 1 || (bytes_is(read_str_or_bin(r, SIZE_MAX), "reserve") && read_bool(r));
     return is_supported && reader_end(r) == ERR_OK;
 }
 
 /* Runs a transaction atomically. */
-static bool txn(struct kv_context *t, struct reader *r)
+static bool txn(struct kv_context *ctx, struct reader *r)
 {
-    state_begin(t->call->state);
-    bool done = run_all(t, r);
+    state_begin(ctx->call->state);
+    bool done = run_operations(ctx, r);
     if (done) {
-        state_commit(t->call->state);
+        state_commit(ctx->call->state);
     } else {
-        state_rollback(t->call->state);
+        state_rollback(ctx->call->state);
     }
     return done;
 }
 
+/* Runs one operation, or a transaction if operation is NULL. */
 static bool run(struct machine_kv *kv, const struct machine_kv_call *call, operation_fn operation,
                 struct buffer *result)
 {
-    struct kv_context t;
-    t.call = call;
-    t.kv = kv;
-    t.result = result;
-    t.changed_count = 0;
+    struct kv_context ctx;
+    ctx.call = call;
+    ctx.kv = kv;
+    ctx.result = result;
+    ctx.changed_count = 0;
     struct reader r = reader_of(call->args);
     size_t start = result->size;
     bool done;
     if (operation != NULL) {
         struct arguments a;
         done = read_arguments(&r, &a) && reader_end(&r) == ERR_OK && (a.given & FIELD_OP) == 0 &&
-               operation(&t, &a);
+               operation(&ctx, &a);
     } else {
-        done = txn(&t, &r);
+        done = txn(&ctx, &r);
     }
-    result->size = done ? result->size : start;
+    if (!done) {
+        result->size = start;
+    }
     return done;
 }
 
@@ -461,10 +466,13 @@ bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result)
 {
     operation_fn operation = lookup_operation(call->name);
-    if (operation == get || (operation == NULL && !bytes_is(call->name, "txn"))) {
-        return bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
+    if (operation != NULL) {
+        return operation != get && run(kv, call, operation, result); /* get is only a query */
     }
-    return run(kv, call, operation, result);
+    if (bytes_is(call->name, "txn")) {
+        return run(kv, call, NULL, result);
+    }
+    return bytes_is(call->name, "lease_keep") && machine_kv_keep_leases(kv, call, result);
 }
 
 /* ---- ranges --------------------------------------------------------------------------------- */
@@ -476,63 +484,72 @@ struct range {
     bool keys_only, count_only;
 };
 
-static struct bytes *lookup_bound(struct range *a, struct bytes name)
+static struct bytes *lookup_bound(struct range *range, struct bytes name)
 {
-    return bytes_is(name, "prefix")  ? &a->prefix
-           : bytes_is(name, "from")  ? &a->from
-           : bytes_is(name, "to")    ? &a->to
-           : bytes_is(name, "after") ? &a->after
-                                     : NULL;
+    if (bytes_is(name, "prefix")) {
+        return &range->prefix;
+    }
+    if (bytes_is(name, "from")) {
+        return &range->from;
+    }
+    if (bytes_is(name, "to")) {
+        return &range->to;
+    }
+    if (bytes_is(name, "after")) {
+        return &range->after;
+    }
+    return NULL;
 }
 
 /* Returns false if the fast path does not support the arguments. */
-static bool read_range(struct reader *r, struct range *a)
+static bool read_range(struct reader *r, struct range *range)
 {
-    *a = (struct range){0};
+    *range = (struct range){0};
     uint32_t count = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
     for (uint32_t i = 0; i < count; i++) {
         struct bytes name = read_str_or_bin(r, SIZE_MAX);
-        struct bytes *bound = lookup_bound(a, name);
+        struct bytes *bound = lookup_bound(range, name);
         enum wire_type type = reader_peek(r);
         if (bound != NULL && bound->data == NULL) {
             *bound = read_str_or_bin(r, SIZE_MAX);
-        } else if (bytes_is(name, "limit") && type == WIRE_UINT && a->limit == 0) {
-            a->limit = read_u64(r);
-            if (a->limit == 0) {
+        } else if (bytes_is(name, "limit") && type == WIRE_UINT && range->limit == 0) {
+            range->limit = read_u64(r);
+            if (range->limit == 0) {
                 return false;
             }
         } else if (bytes_is(name, "keys_only") && type == WIRE_BOOL) {
-            a->keys_only = read_bool(r);
+            range->keys_only = read_bool(r);
         } else if (bytes_is(name, "count_only") && type == WIRE_BOOL) {
-            a->count_only = read_bool(r);
+            range->count_only = read_bool(r);
         } else {
             return false;
         }
     }
-    bool has_both = a->prefix.data != NULL && (a->from.data != NULL || a->to.data != NULL);
-    bool counts_part = a->count_only && (a->limit != 0 || a->keys_only);
-    return count > 0 && reader_end(r) == ERR_OK && a->limit <= LIST_MAX && !has_both &&
+    bool has_both =
+        range->prefix.data != NULL && (range->from.data != NULL || range->to.data != NULL);
+    bool counts_part = range->count_only && (range->limit != 0 || range->keys_only);
+    return count > 0 && reader_end(r) == ERR_OK && range->limit <= LIST_MAX && !has_both &&
            !counts_part;
 }
 
 /* Returns the inclusive lower bound of the range. */
-static struct bytes range_start(struct kv_context *t, const struct range *a)
+static struct bytes range_start(struct kv_context *ctx, const struct range *range)
 {
-    struct bytes from = a->prefix.data != NULL ? a->prefix : a->from;
-    if (a->after.data == NULL || bytes_compare(a->after, from) < 0) {
+    struct bytes from = range->prefix.data != NULL ? range->prefix : range->from;
+    if (range->after.data == NULL || bytes_compare(range->after, from) < 0) {
         return from;
     }
-    buffer_clear(&t->kv->from);
-    buffer_add_bytes(&t->kv->from, a->after);
-    buffer_add_u8(&t->kv->from, 0); /* immediate successor */
-    return buffer_bytes(&t->kv->from);
+    buffer_clear(&ctx->kv->from);
+    buffer_add_bytes(&ctx->kv->from, range->after);
+    buffer_add_u8(&ctx->kv->from, 0); /* immediate successor */
+    return buffer_bytes(&ctx->kv->from);
 }
 
 /* Reads the key at the cursor, valid until the next call. Returns false at the end of the range. */
-static bool key_at(struct kv_context *t, const struct range *a, const struct state_cursor *c,
+static bool key_at(struct kv_context *ctx, const struct range *range, const struct state_cursor *c,
                    struct bytes *key)
 {
-    struct machine_kv *kv = t->kv;
+    struct machine_kv *kv = ctx->kv;
     if (c->key.size <= kv->table_bytes ||
         memcmp(c->key.data, kv->path.data, kv->table_bytes) != 0) {
         return false;
@@ -542,9 +559,9 @@ static bool key_at(struct kv_context *t, const struct range *a, const struct sta
     st_path_parse(rest, &found, &kv->record);
     *key = found.string;
     bool has_prefix =
-        key->size >= a->prefix.size &&
-        (a->prefix.size == 0 || memcmp(key->data, a->prefix.data, a->prefix.size) == 0);
-    return has_prefix && (a->to.data == NULL || bytes_compare(*key, a->to) < 0);
+        key->size >= range->prefix.size &&
+        (range->prefix.size == 0 || memcmp(key->data, range->prefix.data, range->prefix.size) == 0);
+    return has_prefix && (range->to.data == NULL || bytes_compare(*key, range->to) < 0);
 }
 
 void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
@@ -554,7 +571,7 @@ void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool key
     write_u64_field(out, "changes", r->changes);
     write_u64_field(out, "created", r->created);
     write_text(out, "key");
-    write_key(out, key);
+    machine_kv_write_key(key, out);
     if (r->has_lease) {
         write_text(out, "lease");
         write_i64(out, r->lease);
@@ -566,49 +583,58 @@ void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool key
     write_u64_field(out, "version", r->version);
 }
 
+/* Returns the maximum number of keys that one reply lists or counts. */
+static uint64_t get_limit(const struct range *range)
+{
+    if (range->count_only) {
+        return COUNT_MAX;
+    }
+    return range->limit != 0 ? range->limit : LIST_DEFAULT;
+}
+
 /* Writes {items or count, index, next}. next is the last key returned and is present only if more
  * keys remain. */
-static bool list(struct kv_context *t, const struct range *a)
+static bool list(struct kv_context *ctx, const struct range *range)
 {
-    struct buffer *items = &t->kv->items, *last = &t->kv->from;
-    uint64_t max = a->count_only ? COUNT_MAX : a->limit != 0 ? a->limit : LIST_DEFAULT;
+    struct buffer *items = &ctx->kv->items, *last = &ctx->kv->from;
+    uint64_t max = get_limit(range);
     uint64_t count = 0;
     size_t bytes = 0;
     bool has_more = false;
     struct state_cursor c;
     struct bytes key;
     buffer_clear(items);
-    bool on = state_seek(&c, t->call->state, record_path(t, range_start(t, a)));
-    for (; on && key_at(t, a, &c, &key); on = state_next(&c)) {
+    bool on = state_seek(&c, ctx->call->state, record_path(ctx, range_start(ctx, range)));
+    for (; on && key_at(ctx, range, &c, &key); on = state_next(&c)) {
         struct kv_record r;
-        bytes += key.size + (a->keys_only || a->count_only ? 0 : c.value.size);
-        has_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !a->count_only);
+        bytes += key.size + (range->keys_only || range->count_only ? 0 : c.value.size);
+        has_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !range->count_only);
         if (has_more) {
             break;
         }
-        if (!a->count_only && !machine_kv_read_record(c.value, &r)) {
-            return false;
+        if (!range->count_only) {
+            if (!machine_kv_read_record(c.value, &r)) {
+                return false;
+            }
+            machine_kv_write_item(key, &r, range->keys_only, items);
         }
         count++;
-        if (!a->count_only) {
-            machine_kv_write_item(key, &r, a->keys_only, items);
-        }
         buffer_clear(last);
         buffer_add_bytes(last, key);
     }
-    write_map(t->result, 2u + has_more);
-    if (a->count_only) {
-        write_u64_field(t->result, "count", count);
+    write_map(ctx->result, 2u + has_more);
+    if (range->count_only) {
+        write_u64_field(ctx->result, "count", count);
     }
-    write_u64_field(t->result, "index", t->call->index);
-    if (!a->count_only) {
-        write_text(t->result, "items");
-        write_array(t->result, (uint32_t)count);
-        write_raw(t->result, buffer_bytes(items));
+    write_u64_field(ctx->result, "index", ctx->call->index);
+    if (!range->count_only) {
+        write_text(ctx->result, "items");
+        write_array(ctx->result, (uint32_t)count);
+        write_raw(ctx->result, buffer_bytes(items));
     }
     if (has_more) {
-        write_text(t->result, "next");
-        write_key(t->result, buffer_bytes(last));
+        write_text(ctx->result, "next");
+        machine_kv_write_key(buffer_bytes(last), ctx->result);
     }
     return true;
 }
@@ -619,13 +645,13 @@ bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
     if (!bytes_is(call->name, "list")) {
         return bytes_is(call->name, "get") && run(kv, call, get, result);
     }
-    struct kv_context t;
-    t.call = call;
-    t.kv = kv;
-    t.result = result;
+    struct kv_context ctx;
+    ctx.call = call;
+    ctx.kv = kv;
+    ctx.result = result;
     struct range range;
     struct reader r = reader_of(call->args);
-    return read_range(&r, &range) && list(&t, &range);
+    return read_range(&r, &range) && list(&ctx, &range);
 }
 
 struct bytes machines_protected_prefixes(struct machines *m)

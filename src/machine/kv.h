@@ -59,7 +59,7 @@ struct kv_record {
     int64_t lease;
 };
 /* Decodes a stored record in constant time. Returns false if it is malformed. */
-bool machine_kv_read_record(struct bytes kept, struct kv_record *out);
+bool machine_kv_read_record(struct bytes stored, struct kv_record *out);
 /* Encodes an item of a listing: {key, value, version, created, changes, lease}. */
 void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
                            struct buffer *out);
@@ -77,7 +77,7 @@ struct machine_kv_call {
     struct bytes args;
     uint64_t limit_bytes; /* state quota; a write that might exceed it is handled in Lua */
     /* Set only for commands. */
-    uint64_t version; /* of the installed state machine */
+    uint64_t version; /* version of the installed state machine */
     int64_t cluster_time_ms;
     struct bytes user; /* empty if unrestricted */
 };

@@ -8,10 +8,12 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "machine/internal.h"
 #include "machine/sandbox/freeze.h"
 
-enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64, GROUP = 50 };
+enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64 };
+enum { GROUP_WORDS = 50 }; /* number of words that one compilation can rule out */
 
 /* An identifier and optional field, e.g. "math", "random". */
 struct word {
@@ -82,6 +84,16 @@ static void push_sandbox_value(lua_State *L, int environment, const struct word 
     }
 }
 
+static void add_if_undefined(lua_State *L, int environment, struct lint *lint,
+                             const struct word *word)
+{
+    push_sandbox_value(L, environment, word);
+    if (lua_isnil(L, -1)) {
+        add_word(lint, word);
+    }
+    lua_pop(L, 1);
+}
+
 /* Collects all identifiers that the sandbox does not define. */
 static enum err find_words(lua_State *L, void *ctx)
 {
@@ -101,15 +113,14 @@ static enum err find_words(lua_State *L, void *ctx)
             read_identifier(source, &next, word.field)) {
             word.at = at + 1;
         }
-        for (int whole = 1; whole >= 0 && !is_field; whole--) {
-            word.field[0] = whole ? word.field[0] : 0;
-            word.at = whole ? word.at : at - strlen(word.name);
-            push_sandbox_value(L, environment, &word);
-            if (lua_isnil(L, -1)) {
-                add_word(lint, &word);
-            }
-            lua_pop(L, 1);
+        if (is_field) {
+            continue;
         }
+        /* Check the name with its field, if any, and then the name alone. */
+        add_if_undefined(L, environment, lint, &word);
+        word.field[0] = 0;
+        word.at = at - strlen(word.name);
+        add_if_undefined(L, environment, lint, &word);
     }
     return ERR_OK;
 }
@@ -146,9 +157,12 @@ static enum effect test_insertion(lua_State *L, const struct lint *lint, size_t 
     buffer_add_bytes(&changed, bytes_of_string(text));
     buffer_add(&changed, lint->source.data + at, lint->source.size - at);
     struct buffer code = compile(L, &changed);
-    bool same = code.size == lint->code.size && code.size > 0 &&
-                memcmp(code.data, lint->code.data, code.size) == 0;
-    enum effect effect = code.size == 0 ? COMPILE_ERROR : same ? NONE : CODE_CHANGED;
+    enum effect effect = CODE_CHANGED;
+    if (code.size == 0) {
+        effect = COMPILE_ERROR;
+    } else if (bytes_equal(buffer_bytes(&code), buffer_bytes(&lint->code))) {
+        effect = NONE;
+    }
     buffer_close(&code);
     return effect;
 }
@@ -204,8 +218,8 @@ static int find_undefined_use(lua_State *L)
     struct buffer source = {0};
     buffer_add_bytes(&source, lint->source);
     lint->code = compile(L, &source);
-    for (size_t i = 0; i < lint->count; i += GROUP) {
-        size_t count = lint->count - i < GROUP ? lint->count - i : GROUP;
+    for (size_t i = 0; i < lint->count; i += GROUP_WORDS) {
+        size_t count = min_u64(lint->count - i, GROUP_WORDS);
         if (test_shadowing(L, lint, &lint->words[i], count) == NONE) {
             continue;
         }

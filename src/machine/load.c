@@ -244,6 +244,32 @@ static int ref_field(lua_State *L, const char *part)
     return luaL_ref(L, LUA_REGISTRYINDEX);
 }
 
+/* Validates and freezes the definition on top of the stack. */
+static enum err check_definition(lua_State *L, struct load_context *l)
+{
+    if (!lua_istable(L, -1)) {
+        return ERR_INVALID;
+    }
+    enum err e = check_fields(L, l);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = read_compatible_from(L, l);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_functions(L, l, "apply");
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_functions(L, l, "query");
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = machine_freeze(L, -1, &l->machine->precise_metering, l->errmsg);
+    return e == ERR_VERSION ? ERR_INVALID : e;
+}
+
 static enum err load(lua_State *L, void *ctx)
 {
     struct load_context *l = ctx;
@@ -257,21 +283,9 @@ static enum err load(lua_State *L, void *ctx)
     snprintf(chunk_name, sizeof chunk_name, "=%s", l->machine->info.name);
     lua_settop(L, 0);
     run_source(L, l, chunk_name);
-    e = lua_istable(L, -1) ? check_fields(L, l) : ERR_INVALID;
-    if (e == ERR_OK) {
-        e = read_compatible_from(L, l);
-    }
-    if (e == ERR_OK) {
-        e = check_functions(L, l, "apply");
-    }
-    if (e == ERR_OK) {
-        e = check_functions(L, l, "query");
-    }
-    if (e == ERR_OK) {
-        e = machine_freeze(L, -1, &l->machine->precise_metering, l->errmsg);
-    }
+    e = check_definition(L, l);
     if (e != ERR_OK) {
-        return e == ERR_VERSION ? ERR_INVALID : e;
+        return e;
     }
     machine_contents_push(L, -1);
     struct machine *machine = l->machine;
@@ -282,6 +296,38 @@ static enum err load(lua_State *L, void *ctx)
     machine->apply_ref = ref_field(L, "apply");
     machine->query_ref = ref_field(L, "query");
     return ERR_OK;
+}
+
+/* Runs the source and sets l->machine, which the caller must unload even on failure. */
+static enum err create_machine(struct load_context *l)
+{
+    struct machines *m = l->m;
+    struct machine *machine = NEW(struct machine);
+    machine->init_ref = LUA_NOREF;
+    machine->migrate_ref = LUA_NOREF;
+    machine->migrate_step_ref = LUA_NOREF;
+    machine->wake_ref = LUA_NOREF;
+    machine->apply_ref = LUA_NOREF;
+    machine->query_ref = LUA_NOREF;
+    machine->coverage = m->coverage != NULL ? coverage_find(m->coverage, l->source, "") : NULL;
+    l->machine = machine;
+    struct machine_call call = {.body = load,
+                                .ctx = l,
+                                .instructions_max = LOAD_INSTRUCTIONS_MAX,
+                                .precise_metering = true,
+                                .source_bytes = l->source.size,
+                                .coverage = machine->coverage,
+                                .errmsg = l->errmsg};
+    enum err e = machine_call(m, &call);
+    /* A long string created at load time may be used by any command. */
+    if (m->run.has_long_string) {
+        machine->precise_metering = true;
+    }
+    machine->source_bytes = l->source.size;
+    machine->is_bundled = is_bundled(machine);
+    machine->is_builtin_kv = machine_kv_is_builtin(l->source);
+    machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + l->source.size;
+    return e;
 }
 
 enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
@@ -298,28 +344,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         e = machine_source_translate(source, &l.translated, errmsg);
     }
     if (e == ERR_OK) {
-        l.machine = NEW(struct machine);
-        l.machine->init_ref = LUA_NOREF;
-        l.machine->migrate_ref = LUA_NOREF;
-        l.machine->migrate_step_ref = LUA_NOREF;
-        l.machine->wake_ref = LUA_NOREF;
-        l.machine->apply_ref = LUA_NOREF;
-        l.machine->query_ref = LUA_NOREF;
-        l.machine->coverage = m->coverage != NULL ? coverage_find(m->coverage, source, "") : NULL;
-        struct machine_call call = {.body = load,
-                                    .ctx = &l,
-                                    .instructions_max = LOAD_INSTRUCTIONS_MAX,
-                                    .precise_metering = true,
-                                    .source_bytes = source.size,
-                                    .coverage = l.machine->coverage,
-                                    .errmsg = errmsg};
-        e = machine_call(m, &call);
-        /* A long string created at load time may be used by any command. */
-        l.machine->precise_metering = l.machine->precise_metering || m->run.has_long_string;
-        l.machine->source_bytes = source.size;
-        l.machine->is_bundled = is_bundled(l.machine);
-        l.machine->is_builtin_kv = machine_kv_is_builtin(source);
-        l.machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + source.size;
+        e = create_machine(&l);
     }
     buffer_close(&l.translated);
     buffer_close(&l.bytecode);

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "lua/value.h"
 #include "machine/inspect.h"
 #include "machine/internal.h"
@@ -19,6 +20,7 @@ enum {
     /* About 1 ms. The leader polls every state machine after each batch of entries. */
     WAKE_INSTRUCTIONS_MAX = 100000,
     UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
+    SHOWN_NAME_BYTES_MAX = 64,               /* longer names are cut in error messages */
     MACHINE_ERROR_CLUSTER_VERSION = 4,
     QUOTA_BYTES_CLUSTER_VERSION = 5, /* adds meta.quota_bytes */
 };
@@ -43,7 +45,7 @@ static enum err push_function(lua_State *L, const struct invocation *in)
     if (!lua_istable(L, -2) || lua_rawget(L, -2) != LUA_TFUNCTION) {
         return err_format(in->errmsg, ERR_NOT_FOUND, "state machine %s has no %s \"%.*s\"",
                           in->machine->info.name, in->kind,
-                          (int)(in->name.size > 64 ? 64 : in->name.size),
+                          (int)min_u64(in->name.size, SHOWN_NAME_BYTES_MAX),
                           (const char *)in->name.data);
     }
     return ERR_OK;
@@ -121,12 +123,14 @@ static bool has_failed_by_mistake(const struct invocation *in)
 static enum err run(struct invocation *in)
 {
     size_t start = in->result->size;
-    const uint64_t argument_units = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
+    uint64_t instructions_max = in->instructions_max;
+    if (instructions_max == 0) {
+        instructions_max =
+            in->m->instructions_max + reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
+    }
     struct machine_call call = {.body = invoke,
                                 .ctx = in,
-                                .instructions_max = in->instructions_max != 0
-                                                        ? in->instructions_max
-                                                        : in->m->instructions_max + argument_units,
+                                .instructions_max = instructions_max,
                                 .result = in->result,
                                 .errmsg = in->errmsg};
     enum err e = machine_run(in->m, in->machine, &call);
@@ -136,7 +140,7 @@ static enum err run(struct invocation *in)
     return e == ERR_REJECTED && has_failed_by_mistake(in) ? ERR_MACHINE_ERROR : e;
 }
 
-/* [name] or [name, arguments] */
+/* Parses a command, which is [name] or [name, arguments]. Errors: INVALID. */
 static enum err read_payload(struct invocation *in, struct bytes payload)
 {
     struct reader r = reader_of(payload);
@@ -156,7 +160,7 @@ static enum err find_machine(struct invocation *in, struct bytes name)
     in->machine = machine_find(in->m, name);
     if (in->machine == NULL) {
         return err_format(in->errmsg, ERR_NOT_FOUND, "unknown state machine \"%.*s\"",
-                          (int)(name.size > 64 ? 64 : name.size), (const char *)name.data);
+                          (int)min_u64(name.size, SHOWN_NAME_BYTES_MAX), (const char *)name.data);
     }
     return ERR_OK;
 }
@@ -376,13 +380,16 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     if (in.machine->is_builtin_kv && machine_kv_query(&m->kv, &fast_call, result)) {
         return ERR_OK;
     }
-    if (inspect_handles(query->name) || in.machine->activity != MACHINE_READY) {
-        e = inspect_handles(query->name) ? inspect_query(m, in.machine, query, result, errmsg)
-                                         : maintenance_reject(in.machine, errmsg);
+    if (inspect_handles(query->name)) {
+        e = inspect_query(m, in.machine, query, result, errmsg);
         if (e != ERR_OK) {
             write_nil(result);
         }
         return e;
+    }
+    if (in.machine->activity != MACHINE_READY) {
+        write_nil(result);
+        return maintenance_reject(in.machine, errmsg);
     }
     const struct subscriptions_request request = {
         .is_query = true, .name = query->name, .args = query->args, .at = query->at};

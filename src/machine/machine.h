@@ -60,7 +60,7 @@ struct machines_options {
     /* Budget per command in VM instructions, or 0 for the default. Library functions also charge
      * per byte and element. Must be identical on all nodes. */
     uint64_t instructions_max;
-    /* Node-local Lua memory limit; exceeding it causes ERR_IO. 0 means 1 GiB. */
+    /* Node-local Lua memory limit; exceeding it causes ERR_IO. 0 means 2 GiB. */
     size_t memory_bytes_max;
     struct coverage *coverage; /* borrowed, may be NULL; see lua/coverage.h */
 };
@@ -85,8 +85,8 @@ struct machine_info {
     uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Validates source. Does not access the state. Errors: ERR_INVALID (errmsg
- * has the reason and line), ERR_TOO_LARGE. */
+/* Validates source. Does not access the state. Errors: ERR_INVALID (errmsg has the reason and
+ * line), ERR_TOO_LARGE. */
 enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
 /* Like machines_check(), but does not compile source that is already installed. */

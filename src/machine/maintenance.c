@@ -7,6 +7,7 @@
 #include "wire/writer.h"
 
 enum {
+    PROGRESS_FIELDS = 5,
     RETRY_MS = 10000,
     CURSOR_BYTES_MAX = 64 * 1024,
     DELETIONS_PER_STEP = 8192,
@@ -32,7 +33,7 @@ static struct progress read_progress(const struct machines *m, const struct mach
     struct bytes value;
     if (state_get(m->state, st_prefix(machine->st), &value)) {
         struct reader r = reader_of(value);
-        read_array_of(&r, 5);
+        read_array_of(&r, PROGRESS_FIELDS);
         p.activity = (enum machine_activity)read_u32_max(&r, MACHINE_REMOVING);
         p.from = read_u64(&r);
         p.cursor = read_str_or_bin(&r, SIZE_MAX);
@@ -50,7 +51,7 @@ static void write_progress(struct machines *m, const struct machine *machine,
         return;
     }
     struct buffer value = {0};
-    write_array(&value, 5);
+    write_array(&value, PROGRESS_FIELDS);
     write_u64(&value, p->activity);
     write_u64(&value, p->from);
     write_bin(&value, p->cursor);

@@ -25,14 +25,14 @@ enum err maintenance_check_upgrade(struct machines *m, const struct machine *ins
                                    const struct machine *next, struct errmsg *errmsg);
 /* Runs the next step of the migration in progress, or else the first step of a migration from this
  * version. Requires an open transaction and a writable st; call maintenance_load() after the
- * transaction. quota may be NULL. Errors: those of machines_apply(). */
+ * transaction. quota may be NULL. Errors: see machines_apply(). */
 enum err maintenance_migrate(struct machines *m, const struct machine *machine, uint64_t from,
                              const struct machine_quota *quota, struct errmsg *errmsg);
 
 /* Returns true if maintenance_apply() must handle the command instead of the state machine. */
 bool maintenance_handles(const struct machine *machine, struct bytes name);
-/* Applies such a command, which may free machine. Errors: BUSY, DENIED, INVALID, and those of a
- * migration step. */
+/* Applies such a command, which may free machine. Errors: BUSY, DENIED, INVALID; see also
+ * maintenance_migrate(). */
 enum err maintenance_apply(struct machines *m, struct machine *machine, struct bytes name,
                            const struct machine_command *command, struct errmsg *errmsg);
 

@@ -1,5 +1,5 @@
-/* Detects a Lua or C library that would make this node diverge. The probes are a sample of what the
- * sandbox leaves to these libraries; tests/conformance/ is the complete check. */
+/* Detects a Lua or C library that would make this node diverge. The probes sample the operations
+ * that the sandbox leaves to these libraries; tests/conformance/ is the complete check. */
 #include <inttypes.h>
 
 #include "machine/internal.h"
@@ -82,14 +82,22 @@ static enum err check_probe(struct machines *m, size_t i, struct errmsg *errmsg)
     return e;
 }
 
+static enum err check_probes(struct machines *m, struct errmsg *errmsg)
+{
+    for (size_t i = 0; i < sizeof probes / sizeof *probes; i++) {
+        enum err e = check_probe(m, i, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return ERR_OK;
+}
+
 enum err machines_self_test(struct errmsg *errmsg)
 {
     struct state *state = state_new();
     struct machines *m = machines_new(&(struct machines_options){.state = state}, errmsg);
-    enum err e = m != NULL ? ERR_OK : ERR_VERSION;
-    for (size_t i = 0; e == ERR_OK && i < sizeof probes / sizeof *probes; i++) {
-        e = check_probe(m, i, errmsg);
-    }
+    enum err e = m != NULL ? check_probes(m, errmsg) : ERR_VERSION;
     machines_free(m);
     state_free(state);
     return e;
