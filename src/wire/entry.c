@@ -8,6 +8,9 @@
 
 enum { ENTRY_FIELDS = 8, ENTRY_HEAD_CODE = 0x90 | ENTRY_FIELDS };
 
+/* Lengths of the array that wraps a command, named after the last part that it includes. */
+enum { FIELDS_WITH_FENCE = 2, FIELDS_WITH_USER = 4, FIELDS_WITH_FENCE_KEY = 5 };
+
 void entry_encode(const struct entry *e, struct buffer *out)
 {
     static const uint8_t no_session[ENTRY_SESSION_BYTES];
@@ -94,12 +97,12 @@ const char *entry_kind_name(enum entry_kind kind)
 static uint32_t count_origin_fields(const struct entry_origin *origin)
 {
     if (origin->fence_key.size > 0) {
-        return 5;
+        return FIELDS_WITH_FENCE_KEY;
     }
     if (origin->user.size > 0) {
-        return 4;
+        return FIELDS_WITH_USER;
     }
-    return origin->fence != 0 ? 2 : 0;
+    return origin->fence != 0 ? FIELDS_WITH_FENCE : 0;
 }
 
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out)
@@ -114,11 +117,11 @@ void entry_begin_command(const struct entry_origin *origin, struct buffer *out)
 void entry_end_command(const struct entry_origin *origin, struct buffer *out)
 {
     uint32_t count = count_origin_fields(origin);
-    if (count >= 4) {
+    if (count >= FIELDS_WITH_USER) {
         write_str(out, origin->user);
         write_bool(out, origin->is_admin);
     }
-    if (count == 5) {
+    if (count == FIELDS_WITH_FENCE_KEY) {
         write_str(out, origin->fence_key);
     }
 }
@@ -126,7 +129,7 @@ void entry_end_command(const struct entry_origin *origin, struct buffer *out)
 bool entry_has_fence_key(struct bytes payload)
 {
     struct reader r = reader_of(payload);
-    return read_array(&r) == 5;
+    return read_array(&r) == FIELDS_WITH_FENCE_KEY;
 }
 
 struct bytes entry_command(struct bytes payload, struct entry_origin *out)
@@ -134,16 +137,18 @@ struct bytes entry_command(struct bytes payload, struct entry_origin *out)
     *out = (struct entry_origin){0};
     struct reader r = reader_of(payload);
     uint32_t count = read_array(&r);
-    if ((count != 2 && count != 4 && count != 5) || reader_peek(&r) != WIRE_UINT) {
+    const bool may_have_origin =
+        count == FIELDS_WITH_FENCE || count == FIELDS_WITH_USER || count == FIELDS_WITH_FENCE_KEY;
+    if (!may_have_origin || reader_peek(&r) != WIRE_UINT) {
         return payload;
     }
     out->fence = read_u64(&r);
     struct bytes command = read_raw(&r);
-    if (count >= 4) {
+    if (count >= FIELDS_WITH_USER) {
         out->user = read_str_or_bin(&r, SIZE_MAX);
         out->is_admin = read_bool(&r);
     }
-    if (count == 5) {
+    if (count == FIELDS_WITH_FENCE_KEY) {
         out->fence_key = read_str_or_bin(&r, SIZE_MAX);
     }
     return command;

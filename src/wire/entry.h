@@ -50,8 +50,8 @@ enum err entry_decode(struct bytes body, struct entry *out);
 /* Context in which a command was proposed. */
 struct entry_origin {
     uint64_t fence; /* a fencing token; 0: none */
-    struct bytes
-        fence_key;     /* key that was created at index `fence`; empty for a leadership token */
+    /* Key that was created at index `fence`; empty for a leadership token. */
+    struct bytes fence_key;
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
     bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };

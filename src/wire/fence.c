@@ -8,18 +8,27 @@
 
 #include "wire/writer.h"
 
+/* Parses a positive decimal number. Unlike strtoull(), rejects a sign or leading white space. */
+static bool parse_token(const char *digits, uint64_t *out)
+{
+    if (digits[0] < '0' || digits[0] > '9') {
+        return false;
+    }
+    char *end;
+    errno = 0;
+    *out = strtoull(digits, &end, 10);
+    return *end == 0 && errno == 0 && *out != 0;
+}
+
 enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg)
 {
     *out = (struct fence){0};
     if (text == NULL) {
         return ERR_OK;
     }
-    const char *colon = strrchr(text, ':'), *digits = colon != NULL ? colon + 1 : text;
-    char *end;
-    errno = 0;
-    uint64_t token = strtoull(digits, &end, 10);
-    if (colon == text || digits[0] < '0' || digits[0] > '9' || *end != 0 || errno != 0 ||
-        token == 0) {
+    const char *colon = strrchr(text, ':');
+    uint64_t token;
+    if (colon == text || !parse_token(colon != NULL ? colon + 1 : text, &token)) {
         return err_format(
             errmsg, ERR_INVALID,
             "fence must be LOCK:TOKEN or TOKEN, as in backup:$MOONKEEPER_FENCE, not \"%s\"", text);

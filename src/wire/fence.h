@@ -36,7 +36,7 @@ enum { FENCE_TENURE_KEY_BYTES = 32 };
 
 /* Writes the tenure's fence key to out, and returns out. */
 const char *fence_tenure_format(uint64_t tenure, char out[FENCE_TENURE_KEY_BYTES]);
-/* Returns false if the fence key is not that of a tenure. */
+/* Returns false if the fence key does not name a tenure. */
 bool fence_tenure_parse(struct bytes key, uint64_t *out);
 
 #endif

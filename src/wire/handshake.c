@@ -117,12 +117,13 @@ enum err handshake_decode(struct bytes frame, struct handshake *out)
     return reader_end(&r);
 }
 
-void handshake_reply_encode(const struct handshake_reply *a, struct buffer *out)
+void handshake_reply_encode(const struct handshake_reply *reply, struct buffer *out)
 {
-    write_preamble(out, REPLY_FIELDS, a->older_version != 0 ? a->older_version : HANDSHAKE_VERSION);
-    write_text(out, err_name(a->verdict));
-    write_text(out, a->message);
-    write_self(out, &a->self);
+    write_preamble(out, REPLY_FIELDS,
+                   reply->older_version != 0 ? reply->older_version : HANDSHAKE_VERSION);
+    write_text(out, err_name(reply->verdict));
+    write_text(out, reply->message);
+    write_self(out, &reply->self);
 }
 
 enum err handshake_reply_decode(struct bytes frame, struct handshake_reply *out)

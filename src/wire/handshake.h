@@ -3,7 +3,7 @@
  *     proof   ["moonkeeper", version, "proof", HMAC]
  *     hello   ["moonkeeper", version, <self>]
  *     reply   ["moonkeeper", version, verdict, message, <self>]
- *     <self>   cluster_id, cluster, node_id, node, founders, incarnation, last term, last index
+ *     <self>   cluster_id, cluster, node_id, node, bootstrap_hash, incarnation, last term and index
  *
  * Proofs are exchanged only over TLS, when the dialer has a bootstrap secret. The dialer then sends
  * a hello. The verdict in the reply is "ok" or an error name; the message explains an error. In a
@@ -62,7 +62,7 @@ void handshake_encode(const struct handshake *h, struct buffer *out);
 /* Errors: VERSION, TRUNCATED, INVALID, TOO_LARGE. */
 enum err handshake_decode(struct bytes frame, struct handshake *out);
 
-void handshake_reply_encode(const struct handshake_reply *a, struct buffer *out);
+void handshake_reply_encode(const struct handshake_reply *reply, struct buffer *out);
 /* Decodes a reply. An unknown verdict becomes ERR_INVALID. Errors: see handshake_decode(). */
 enum err handshake_reply_decode(struct bytes frame, struct handshake_reply *out);
 

@@ -26,9 +26,9 @@ struct http2_preface http2_preface_detect(struct bytes first)
     while (end < first.size && first.data[end] >= ' ') {
         end++;
     }
-    if (end + 2 > HTTP2_PREFACE_BYTES_MAX ||
-        (end < first.size &&
-         !may_start_with(bytes_of(first.data + end, first.size - end), bytes_of_string("\r\n")))) {
+    const struct bytes rest =
+        end < first.size ? bytes_of(first.data + end, first.size - end) : (struct bytes){0};
+    if (end + 2 > HTTP2_PREFACE_BYTES_MAX || !may_start_with(rest, bytes_of_string("\r\n"))) {
         return http1;
     }
     if (end + 2 > first.size) {

@@ -14,18 +14,25 @@ static bool is_token(char c)
 
 /* ---- lines ---------------------------------------------------------------------------------- */
 
-static const char *end_request_line(struct http_framing *f)
+/* Returns true if the last word of the line is "HTTP/1." and a digit. */
+static bool ends_with_version(const struct http_framing *f)
 {
     static const uint64_t http_1_x = UINT64_C(0x485454502f312e00); /* "HTTP/1." */
     char minor = (char)f->last_word;
+    return f->last_word_bytes == 8 && (f->last_word & ~UINT64_C(0xff)) == http_1_x &&
+           minor >= '0' && minor <= '9';
+}
+
+/* Like the other end_ and parse_ functions, returns NULL or a description of the invalid input. */
+static const char *end_request_line(struct http_framing *f)
+{
     if (f->line_bytes == 0) {
         return "an empty line in place of a request line";
     }
-    if (f->spaces != 2 || f->last_word_bytes != 8 || (f->last_word & ~UINT64_C(0xff)) != http_1_x ||
-        minor < '0' || minor > '9') {
+    if (f->spaces != 2 || !ends_with_version(f)) {
         return "a malformed request line";
     }
-    f->is_1_0 = minor == '0';
+    f->is_1_0 = (char)f->last_word == '0';
     f->may_have_body = strncmp(f->line, "POST ", 5) == 0 || strncmp(f->line, "PUT ", 4) == 0 ||
                        strncmp(f->line, "PATCH ", 6) == 0 || strncmp(f->line, "GET ", 4) == 0;
     f->has_length = f->is_chunked = f->has_host = false;
@@ -83,9 +90,11 @@ static const char *parse_transfer_encoding(struct http_framing *f, const char *v
 
 static const char *end_headers(struct http_framing *f)
 {
-    if (f->is_chunked && (f->has_length || f->is_1_0)) {
-        return f->has_length ? "Content-Length and Transfer-Encoding"
-                             : "a Transfer-Encoding in HTTP/1.0";
+    if (f->is_chunked && f->has_length) {
+        return "Content-Length and Transfer-Encoding";
+    }
+    if (f->is_chunked && f->is_1_0) {
+        return "a Transfer-Encoding in HTTP/1.0";
     }
     if ((f->is_chunked || f->left > 0) && !f->may_have_body) {
         return "a body with a method that does not allow one";
@@ -93,34 +102,39 @@ static const char *end_headers(struct http_framing *f)
     if (!f->has_host && !f->is_1_0) {
         return "no Host";
     }
-    f->state = f->is_chunked ? FRAMING_CHUNK_SIZE
-               : f->left > 0 ? FRAMING_BODY
-                             : FRAMING_REQUEST_LINE;
+    if (f->is_chunked) {
+        f->state = FRAMING_CHUNK_SIZE;
+    } else {
+        f->state = f->left > 0 ? FRAMING_BODY : FRAMING_REQUEST_LINE;
+    }
     return NULL;
 }
 
 static const char *end_header(struct http_framing *f)
 {
-    const char *value;
     if (f->line_bytes == 0) {
         return end_headers(f);
     }
     if (!f->has_name) {
         return "a header without a colon";
     }
-    if (++f->headers_count > HEADERS_MAX) {
+    f->headers_count++;
+    if (f->headers_count > HEADERS_MAX) {
         return "too many headers";
     }
-    if ((value = header_value(f, "content-length")) != NULL) {
+    const char *value = header_value(f, "content-length");
+    if (value != NULL) {
         return parse_content_length(f, value);
     }
-    if ((value = header_value(f, "transfer-encoding")) != NULL) {
+    value = header_value(f, "transfer-encoding");
+    if (value != NULL) {
         return parse_transfer_encoding(f, value);
     }
     if (header_value(f, "host") != NULL) {
-        const char *error = f->has_host ? "more than one Host" : NULL;
+        if (f->has_host) {
+            return "more than one Host";
+        }
         f->has_host = true;
-        return error;
     }
     return NULL;
 }
@@ -149,19 +163,23 @@ static const char *end_line(struct http_framing *f)
     case FRAMING_CHUNK_SIZE:
         return end_chunk_size(f);
     case FRAMING_CHUNK_END:
+        if (f->line_bytes > 0) {
+            return "a chunk longer than its declared size";
+        }
+        f->state = FRAMING_CHUNK_SIZE;
+        return NULL;
     case FRAMING_TRAILER:
         if (f->line_bytes > 0) {
-            return f->state == FRAMING_TRAILER ? "a trailer"
-                                               : "a chunk longer than its declared size";
+            return "a trailer";
         }
-        f->state = f->state == FRAMING_TRAILER ? FRAMING_REQUEST_LINE : FRAMING_CHUNK_SIZE;
+        f->state = FRAMING_REQUEST_LINE;
         return NULL;
     default:
         return NULL;
     }
 }
 
-/* ---- forwarding ------------------------------------------------------------------------------ */
+/* ---- bytes ----------------------------------------------------------------------------------- */
 
 static const char *add_to_line(struct http_framing *f, char c)
 {
@@ -184,10 +202,16 @@ static const char *add_to_line(struct http_framing *f, char c)
     if (f->line_bytes < sizeof f->line - 1) {
         f->line[f->line_bytes] = c;
     }
-    f->line_bytes += f->line_bytes < UINT32_MAX;
-    f->spaces += c == ' ';
+    if (f->line_bytes < UINT32_MAX) {
+        f->line_bytes++;
+    }
     f->last_word = f->last_word << 8 | byte;
-    f->last_word_bytes = c == ' ' ? 0 : f->last_word_bytes + 1;
+    if (c == ' ') {
+        f->spaces++;
+        f->last_word_bytes = 0;
+    } else {
+        f->last_word_bytes++;
+    }
     return NULL;
 }
 

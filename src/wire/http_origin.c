@@ -4,11 +4,6 @@
 #include <string.h>
 #include <strings.h>
 
-static bool equals_text(struct bytes bytes, const char *text)
-{
-    return bytes.size == strlen(text) && memcmp(bytes.data, text, bytes.size) == 0;
-}
-
 /* Returns true if origin equals host after removing the scheme. */
 static bool origin_matches_host(struct bytes origin, struct bytes host)
 {
@@ -27,8 +22,8 @@ static bool origin_matches_host(struct bytes origin, struct bytes host)
 bool http_is_cross_origin(const struct http_origin_headers *headers)
 {
     if (headers->fetch_site.data != NULL) { /* "none" means user-initiated navigation. */
-        return !equals_text(headers->fetch_site, "same-origin") &&
-               !equals_text(headers->fetch_site, "none");
+        return !bytes_is(headers->fetch_site, "same-origin") &&
+               !bytes_is(headers->fetch_site, "none");
     }
     return headers->origin.data != NULL && !origin_matches_host(headers->origin, headers->host);
 }
@@ -36,11 +31,14 @@ bool http_is_cross_origin(const struct http_origin_headers *headers)
 static bool list_contains(const char *names, const char *name)
 {
     size_t size = strlen(name);
-    for (size_t length; *(names += strspn(names, " ")) != 0; names += length) {
-        length = strcspn(names, " ");
+    names += strspn(names, " ");
+    while (*names != 0) {
+        size_t length = strcspn(names, " ");
         if (length == size && strncasecmp(names, name, size) == 0) {
             return true;
         }
+        names += length;
+        names += strspn(names, " ");
     }
     return false;
 }
@@ -59,7 +57,9 @@ bool http_host_is_known(struct bytes host, const char *names)
         return inet_pton(AF_INET6, name + 1, address) == 1;
     }
     size_t size = strcspn(name, ":");
-    size -= size > 0 && name[size - 1] == '.'; /* Ignore a trailing dot. */
+    if (size > 0 && name[size - 1] == '.') {
+        size--; /* Ignore a trailing dot. */
+    }
     name[size] = 0;
     return size == 0 || inet_pton(AF_INET, name, address) == 1 ||
            list_contains("localhost", name) || list_contains(names, name);

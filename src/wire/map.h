@@ -4,7 +4,7 @@
  *     write_u64_field(out, "term", term);
  *     map_end(map);
  *
- * The result is identical to that of write_map() with the correct count. Maps may be nested.
+ * write_map() with the correct count would produce the same bytes. Maps may be nested.
  * map_end() scans the contents, so use write_map() for bulk data, such as a page of keys. */
 #ifndef MK_WIRE_MAP_H
 #define MK_WIRE_MAP_H

@@ -28,6 +28,14 @@ static void write_hash(struct buffer *out, const uint8_t hash[MEMBER_KEY_BYTES])
     write_bin(out, bytes_of(hash, memcmp(hash, none, sizeof none) == 0 ? 0 : MEMBER_KEY_BYTES));
 }
 
+static enum vote get_vote(const struct membership_member *member)
+{
+    if (member->voter) {
+        return VOTE_NOW;
+    }
+    return member->will_vote ? VOTE_LATER : VOTE_NONE;
+}
+
 static void write_member(struct buffer *out, const struct membership_member *member)
 {
     write_array(out, MEMBER_FIELDS);
@@ -35,7 +43,7 @@ static void write_member(struct buffer *out, const struct membership_member *mem
     write_text(out, member->name);
     write_text(out, member->address);
     write_u64(out, member->address_version);
-    write_u64(out, member->voter ? VOTE_NOW : member->will_vote ? VOTE_LATER : VOTE_NONE);
+    write_u64(out, get_vote(member));
     write_hash(out, member->key);
     write_hash(out, member->token);
 }
@@ -247,11 +255,12 @@ enum err membership_check_name(const char *name, struct errmsg *errmsg)
            (isalnum((unsigned char)name[good]) || strchr("_-.", name[good]) != NULL)) {
         good++;
     }
-    return size > 0 && size <= MEMBER_NAME_MAX && good == size
-               ? ERR_OK
-               : err_format(errmsg, ERR_INVALID,
-                            "a name must consist of 1 to %d letters, digits, '_', '-' or '.'",
-                            MEMBER_NAME_MAX);
+    if (size == 0 || size > MEMBER_NAME_MAX || good != size) {
+        return err_format(errmsg, ERR_INVALID,
+                          "a name must consist of 1 to %d letters, digits, '_', '-' or '.'",
+                          MEMBER_NAME_MAX);
+    }
+    return ERR_OK;
 }
 
 void membership_to_raft(const struct membership *m, struct raft_members *out)
@@ -345,7 +354,10 @@ static uint64_t key_fingerprint(const uint8_t key[MEMBER_KEY_BYTES])
 bool membership_key_was_removed(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
 {
     uint64_t fingerprint = key_fingerprint(key);
-    for (uint32_t i = 0; i < m->removed_count && fingerprint != 0; i++) {
+    if (fingerprint == 0) {
+        return false; /* There is no key. */
+    }
+    for (uint32_t i = 0; i < m->removed_count; i++) {
         if (m->removed[i].key == fingerprint) {
             return true;
         }

@@ -32,11 +32,12 @@ bool problem_is_successor(enum problem_code later, enum problem_code earlier)
 
 enum problem_code problem_find_code(const char *name)
 {
-    enum problem_code code = 0;
-    while (code < PROBLEM_COUNT && strcmp(problem_kinds[code].code, name) != 0) {
-        code++;
+    for (enum problem_code code = 0; code < PROBLEM_COUNT; code++) {
+        if (strcmp(problem_kinds[code].code, name) == 0) {
+            return code;
+        }
     }
-    return code;
+    return PROBLEM_COUNT;
 }
 
 const char *severity_name(enum severity severity)

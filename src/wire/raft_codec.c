@@ -1,8 +1,8 @@
 /* A Raft message is one MessagePack array, whose fields are identified by their position:
  *
- * 1. raft_message_encode() writes the common fields with write_common(), and then those of the
- *    message's type. write_vote() encodes a request for a vote. The reply, which grants or refuses
- *    the vote, is the case RAFT_MESSAGE_VOTE_REPLY of raft_message_encode().
+ * 1. raft_message_encode() writes the common fields with write_common(), and then the fields of
+ *    the message's type. write_vote() encodes a request for a vote. The reply, which grants or
+ *    refuses the vote, is the case RAFT_MESSAGE_VOTE_REPLY of raft_message_encode().
  * 2. raft_message_decode() reads them in the same order, with read_common() and read_fields(). A
  *    malformed message is an error, and never fails an assertion.
  *
@@ -84,14 +84,16 @@ static void write_append_reply(struct buffer *out, const struct raft_append_repl
 
 static void write_vote(struct buffer *out, const struct raft_vote *v)
 {
-    bool has_proof = v->exit_proof.node_id != 0;
+    const struct raft_exit_proof *proof = &v->exit_proof;
+    bool has_proof = proof->node_id != 0;
     write_pos(out, v->last);
     write_bool(out, v->prevote);
     write_bool(out, v->transfer);
     write_u64(out, v->transfer_from);
-    write_u64(out, v->exit_proof.node_id);
-    write_bin(out, bytes_of(v->exit_proof.secret, has_proof ? 16 : 0));
-    write_bin(out, bytes_of(v->exit_proof.incarnation.hash, has_proof ? 32 : 0));
+    write_u64(out, proof->node_id);
+    write_bin(out, bytes_of(proof->secret, has_proof ? sizeof proof->secret : 0));
+    write_bin(out,
+              bytes_of(proof->incarnation.hash, has_proof ? sizeof proof->incarnation.hash : 0));
 }
 
 static void write_install_snapshot(struct buffer *out, const struct raft_install_snapshot *s,
@@ -266,10 +268,11 @@ static void read_vote(struct reader *r, struct raft_vote *v)
     v->prevote = read_bool(r);
     v->transfer = read_bool(r);
     v->transfer_from = read_u64(r);
-    v->exit_proof.node_id = read_u64(r);
-    bool has_proof = v->exit_proof.node_id != 0;
-    read_fixed_bin(r, v->exit_proof.secret, has_proof ? 16 : 0);
-    read_fixed_bin(r, v->exit_proof.incarnation.hash, has_proof ? 32 : 0);
+    struct raft_exit_proof *proof = &v->exit_proof;
+    proof->node_id = read_u64(r);
+    bool has_proof = proof->node_id != 0;
+    read_fixed_bin(r, proof->secret, has_proof ? sizeof proof->secret : 0);
+    read_fixed_bin(r, proof->incarnation.hash, has_proof ? sizeof proof->incarnation.hash : 0);
 }
 
 static void read_install_snapshot(struct reader *r, struct raft_decoded *out)

@@ -34,10 +34,15 @@ static inline bool parse_short(uint8_t code, struct head *out)
     if (code >= 0xc0) {
         return false;
     }
-    *out = code < 0x80   ? (struct head){.type = WIRE_UINT, .argument = code}
-           : code < 0x90 ? (struct head){.type = WIRE_MAP, .argument = code & 0x0f}
-           : code < 0xa0 ? (struct head){.type = WIRE_ARRAY, .argument = code & 0x0f}
-                         : (struct head){.type = WIRE_STR, .argument = code & 0x1f};
+    if (code < 0x80) {
+        *out = (struct head){.type = WIRE_UINT, .argument = code};
+    } else if (code < 0x90) {
+        *out = (struct head){.type = WIRE_MAP, .argument = code & 0x0f};
+    } else if (code < 0xa0) {
+        *out = (struct head){.type = WIRE_ARRAY, .argument = code & 0x0f};
+    } else {
+        *out = (struct head){.type = WIRE_STR, .argument = code & 0x1f};
+    }
     out->head_bytes = 1;
     return true;
 }

@@ -47,7 +47,10 @@ const struct reason reasons[] = {
 
 const char *reason_of(enum err code, const char *message)
 {
-    for (const struct reason *r = reasons; message != NULL && r->name != NULL; r++) {
+    if (message == NULL) {
+        return NULL;
+    }
+    for (const struct reason *r = reasons; r->name != NULL; r++) {
         if (r->code == code && r->pattern != NULL && fnmatch(r->pattern, message, 0) == 0) {
             return r->name;
         }

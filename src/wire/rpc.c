@@ -37,7 +37,10 @@ static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_byt
     if (children > 0 && s->depth == max_depth) {
         return ERR_INVALID;
     }
-    s->values = (s->position == 0 ? 1 : s->values) + children;
+    if (s->position == 0) {
+        s->values = 1; /* The message itself. Until now, the count was the previous message's. */
+    }
+    s->values += children;
     if (h->type == WIRE_ARRAY || h->type == WIRE_MAP) {
         s->values += RPC_CONTAINER_WEIGHT - 1;
     }
@@ -63,12 +66,13 @@ enum err rpc_scan(struct rpc_scan *s, struct bytes input, size_t max_bytes, uint
         }
         struct head h;
         enum err e = head_parse(input.data + s->position, input.data + input.size, &h);
-        if (e == ERR_OK && s->position == 0 && !head_begins_message(&h)) {
-            e = ERR_INVALID;
+        if (e != ERR_OK) {
+            return e;
         }
-        if (e == ERR_OK) {
-            e = descend(s, &h, max_bytes, max_depth);
+        if (s->position == 0 && !head_begins_message(&h)) {
+            return ERR_INVALID;
         }
+        e = descend(s, &h, max_bytes, max_depth);
         if (e != ERR_OK) {
             return e;
         }
@@ -118,7 +122,7 @@ bool rpc_peek_request_id(struct bytes input, uint32_t *msgid)
 {
     struct reader r = reader_of(input);
     read_array_of(&r, REQUEST_FIELDS);
-    read_u32_max(&r, RPC_REQUEST);
+    read_u32_max(&r, RPC_REQUEST); /* Fails for any other type, because RPC_REQUEST is 0. */
     *msgid = read_u32_max(&r, UINT32_MAX);
     return r.err == ERR_OK;
 }

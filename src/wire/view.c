@@ -75,7 +75,10 @@ uint32_t view_count(struct bytes array)
 {
     struct reader r = reader_of(array);
     enum wire_type type = reader_peek(&r);
-    return type == WIRE_ARRAY ? read_array(&r) : type == WIRE_MAP ? read_map(&r) : 0;
+    if (type == WIRE_ARRAY) {
+        return read_array(&r);
+    }
+    return type == WIRE_MAP ? read_map(&r) : 0;
 }
 
 struct bytes view_at(struct bytes array, uint32_t i)

@@ -28,7 +28,11 @@ void write_nil(struct buffer *b)
 
 void write_bool(struct buffer *b, bool value)
 {
-    value ? msgpack_pack_true(PACKER(b)) : msgpack_pack_false(PACKER(b));
+    if (value) {
+        msgpack_pack_true(PACKER(b));
+    } else {
+        msgpack_pack_false(PACKER(b));
+    }
 }
 
 void write_u64(struct buffer *b, uint64_t value)
