@@ -7,6 +7,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "config/schema.h"
 #include "script/core/bundled.h"
 #include "script/script.h"
@@ -36,28 +37,46 @@ uint32_t config_changes(const struct config *a, const struct config *b,
 
 /* ---- overrides ------------------------------------------------------------------------------ */
 
-/* Finds a flag by name or, if name is NULL, by position *i. Writes its full name, such as
- * "log_level", to out. */
-static const struct setting *find_flag(const struct setting *settings, const char *group,
-                                       const char *name, unsigned *i, char out[CONFIG_FLAG_MAX])
+/* Returns the flag at position *i, or NULL. Subtracts the flags that it skips from *i. Writes the
+ * full name, such as "log_level", to out. */
+static const struct setting *get_flag(const struct setting *settings, const char *group,
+                                      unsigned *i, char out[CONFIG_FLAG_MAX])
 {
-    const struct setting *found = NULL;
-    for (const struct setting *s = settings; s->key != NULL && found == NULL; s++) {
+    for (const struct setting *s = settings; s->key != NULL; s++) {
         if (s->kind == SETTING_GROUP) {
             char prefix[CONFIG_FLAG_MAX];
             snprintf(prefix, sizeof prefix, "%s_", s->key);
-            found = find_flag(s->settings, prefix, name, i, out);
+            const struct setting *found = get_flag(s->settings, prefix, i, out);
+            if (found != NULL) {
+                return found;
+            }
         } else if (s->is_flag) {
             snprintf(out, CONFIG_FLAG_MAX, "%s%s", group, s->key);
-            found = (name != NULL ? strcmp(name, out) == 0 : (*i)-- == 0) ? s : NULL;
+            if (*i == 0) {
+                return s;
+            }
+            (*i)--;
         }
     }
-    return found;
+    return NULL;
+}
+
+/* Returns the flag with this full name, or NULL. */
+static const struct setting *find_flag(const char *name)
+{
+    for (unsigned i = 0;; i++) {
+        char candidate[CONFIG_FLAG_MAX];
+        unsigned position = i;
+        const struct setting *s = get_flag(config_schema, "", &position, candidate);
+        if (s == NULL || strcmp(name, candidate) == 0) {
+            return s;
+        }
+    }
 }
 
 bool config_flag(unsigned i, char out[CONFIG_FLAG_MAX])
 {
-    return find_flag(config_schema, "", NULL, &i, out) != NULL;
+    return get_flag(config_schema, "", &i, out) != NULL;
 }
 
 static enum err set_bool(bool *member, const char *key, const char *value, struct errmsg *errmsg)
@@ -72,9 +91,7 @@ static enum err set_bool(bool *member, const char *key, const char *value, struc
 
 enum err config_set(struct config *c, const char *key, const char *value, struct errmsg *errmsg)
 {
-    char name[CONFIG_FLAG_MAX];
-    unsigned any = 0;
-    const struct setting *s = find_flag(config_schema, "", key, &any, name);
+    const struct setting *s = find_flag(key);
     if (s == NULL) {
         return err_format(errmsg, ERR_NOT_FOUND, "unknown setting \"%s\"", key);
     }
@@ -93,10 +110,11 @@ static enum err check_name(const struct config *c, const char *setting, const ch
                            struct errmsg *errmsg)
 {
     struct errmsg rule;
-    return membership_check_name(name, &rule) == ERR_OK
-               ? ERR_OK
-               : err_format(errmsg, ERR_INVALID, "%s: %s is \"%s\"; %s", c->path, setting, name,
-                            rule.text);
+    if (membership_check_name(name, &rule) != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID, "%s: %s is \"%s\"; %s", c->path, setting, name,
+                          rule.text);
+    }
+    return ERR_OK;
 }
 
 static enum err check_member_pair(const struct config *c, uint32_t i, uint32_t j,
@@ -175,9 +193,11 @@ static enum err normalize_host(struct config *c, struct errmsg *errmsg)
                           "%s: host is \"%s\"; it must be a name or an address without a port",
                           c->path, c->host);
     }
-    return size <= HOST_MAX ? ERR_OK
-                            : err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes",
-                                         c->path, HOST_MAX);
+    if (size > HOST_MAX) {
+        return err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes", c->path,
+                          HOST_MAX);
+    }
+    return ERR_OK;
 }
 
 bool config_is_wildcard_address(const char *address)
@@ -190,17 +210,20 @@ static bool has_dns_name(const char *address)
     return address[0] != '[' && address[strspn(address, "0123456789.:")] != 0;
 }
 
-/* Derives the peer listen address and the advertised address. */
-static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
+/* Defaults the peer listen address to this node's entry in members. Errors: INVALID. */
+static enum err set_default_peer(struct config *c, struct errmsg *errmsg)
 {
+    if (c->peer != NULL) {
+        return ERR_OK;
+    }
     const struct config_member *self = find_self(c);
-    if (c->peer == NULL && c->members_count == 0) {
+    if (c->members_count == 0) {
         return err_format(
             errmsg, ERR_INVALID,
             "%s: peer is missing; set it to the peer listen address, such as \"HOST:7118\"",
             c->path);
     }
-    if (c->peer == NULL && self == NULL) {
+    if (self == NULL) {
         struct buffer known = {0};
         for (uint32_t i = 0; i < c->members_count; i++) {
             buffer_add_format(&known, "%s%s", i > 0 ? ", " : "", c->members[i].id);
@@ -212,8 +235,16 @@ static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
         buffer_close(&known);
         return ERR_INVALID;
     }
-    if (c->peer == NULL) {
-        c->peer = alloc_string(self->peer);
+    c->peer = alloc_string(self->peer);
+    return ERR_OK;
+}
+
+/* Derives the peer listen address and the advertised address. */
+static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
+{
+    enum err e = set_default_peer(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
     const char *port = strrchr(c->peer, ':');
     if (port == NULL || strlen(c->peer) > MEMBER_ADDRESS_MAX) {
@@ -228,6 +259,7 @@ static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
     if (c->advertise.peer != NULL) {
         buffer_add_format(&address, "%s", c->advertise.peer);
     } else if (c->host == NULL) {
+        const struct config_member *self = find_self(c);
         bool is_listed =
             self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
         buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);
@@ -243,15 +275,14 @@ static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
 
 static enum err check_identity(const struct config *c, struct errmsg *errmsg)
 {
-    const char *missing = c->cluster == NULL ? "cluster" : c->id == NULL ? "id" : NULL;
-    return missing == NULL
-               ? ERR_OK
-               : err_format(
-                     errmsg, ERR_INVALID,
-                     "%s: %s is missing and the data directory is not initialized; run moonkeeper "
-                     "init to create a cluster or moonkeeper join to join one. If this node has "
-                     "lost its data, first run moonkeeper members replace on another member",
-                     c->path, missing);
+    if (c->cluster != NULL && c->id != NULL) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID,
+                      "%s: %s is missing and the data directory is not initialized; run moonkeeper "
+                      "init to create a cluster or moonkeeper join to join one. If this node has "
+                      "lost its data, first run moonkeeper members replace on another member",
+                      c->path, c->cluster == NULL ? "cluster" : "id");
 }
 
 enum err config_check_times(const struct config *c, struct errmsg *errmsg)
@@ -300,6 +331,7 @@ bool config_lua_path_is_invalid(const char *lua_path, struct bytes *template)
 
 static enum err check_lua_path(const struct config *c, uint32_t i, struct errmsg *errmsg)
 {
+    enum { SHOWN_BYTES_MAX = 200 };
     struct bytes template;
     if (!config_lua_path_is_invalid(c->apps[i].lua_path, &template)) {
         return ERR_OK;
@@ -307,7 +339,7 @@ static enum err check_lua_path(const struct config *c, uint32_t i, struct errmsg
     return err_format(errmsg, ERR_INVALID,
                       "%s: apps[%u].lua_path: missing \"?\" in \"%.*s\"; expected a list like "
                       "\"/usr/share/lua/5.4/?.lua;/usr/share/lua/5.4/?/init.lua\"",
-                      c->path, i + 1, (int)(template.size < 200 ? template.size : 200),
+                      c->path, i + 1, (int)min_u64(template.size, SHOWN_BYTES_MAX),
                       (const char *)template.data);
 }
 

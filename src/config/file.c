@@ -32,21 +32,21 @@ struct config_parser {
 
 /* ---- reading values ------------------------------------------------------------------------- */
 
-static enum err wrong_type(const struct config_parser *r, const char *path, const char *expected)
+static enum err wrong_type(const struct config_parser *p, const char *path, const char *expected)
 {
-    return err_format(r->errmsg, ERR_INVALID, "%s: %s must be %s, not a %s", r->file, path,
-                      expected, luaL_typename(r->L, -1));
+    return err_format(p->errmsg, ERR_INVALID, "%s: %s must be %s, not a %s", p->file, path,
+                      expected, luaL_typename(p->L, -1));
 }
 
-static enum err parse_string(const struct config_parser *r, char **out, const char *path)
+static enum err parse_string(const struct config_parser *p, char **out, const char *path)
 {
     size_t size;
-    if (lua_type(r->L, -1) != LUA_TSTRING) {
-        return wrong_type(r, path, "a string");
+    if (lua_type(p->L, -1) != LUA_TSTRING) {
+        return wrong_type(p, path, "a string");
     }
-    const char *text = lua_tolstring(r->L, -1, &size);
+    const char *text = lua_tolstring(p->L, -1, &size);
     if (size == 0 || strlen(text) != size) {
-        return err_format(r->errmsg, ERR_INVALID, "%s: %s is empty or contains a NUL byte", r->file,
+        return err_format(p->errmsg, ERR_INVALID, "%s: %s is empty or contains a NUL byte", p->file,
                           path);
     }
     free(*out);
@@ -54,22 +54,22 @@ static enum err parse_string(const struct config_parser *r, char **out, const ch
     return ERR_OK;
 }
 
-static enum err parse_integer(const struct config_parser *r, uint64_t *out, int64_t min,
+static enum err parse_integer(const struct config_parser *p, uint64_t *out, int64_t min,
                               int64_t max, const char *path)
 {
-    if (lua_type(r->L, -1) != LUA_TNUMBER) {
-        return wrong_type(r, path, "an integer");
+    if (lua_type(p->L, -1) != LUA_TNUMBER) {
+        return wrong_type(p, path, "an integer");
     }
     int exact;
-    int64_t value = lua_tointegerx(r->L, -1, &exact);
+    int64_t value = lua_tointegerx(p->L, -1, &exact);
     if (!exact) {
-        return err_format(r->errmsg, ERR_INVALID, "%s: %s is %g, but must be an integer", r->file,
-                          path, lua_tonumber(r->L, -1));
+        return err_format(p->errmsg, ERR_INVALID, "%s: %s is %g, but must be an integer", p->file,
+                          path, lua_tonumber(p->L, -1));
     }
     if (value < min || value > max) {
-        return err_format(r->errmsg, ERR_INVALID,
+        return err_format(p->errmsg, ERR_INVALID,
                           "%s: %s is %" PRId64 ", but must be between %" PRId64 " and %" PRId64,
-                          r->file, path, value, min, max);
+                          p->file, path, value, min, max);
     }
     *out = (uint64_t)value;
     return ERR_OK;
@@ -80,7 +80,7 @@ static void join_path(char out[PATH_MAX_BYTES], const char *path, const char *ke
     snprintf(out, PATH_MAX_BYTES, "%s%s%s", path, *path != 0 ? "." : "", key);
 }
 
-static enum err unknown_key(const struct config_parser *r, const struct setting *settings,
+static enum err unknown_key(const struct config_parser *p, const struct setting *settings,
                             const char *path, const char *key)
 {
     const char *names[SETTINGS_MAX];
@@ -93,14 +93,14 @@ static enum err unknown_key(const struct config_parser *r, const struct setting 
     join_path(full, path, key);
     const char *nearest = nearest_name(key, names, count);
     if (nearest != NULL) {
-        return err_format(r->errmsg, ERR_INVALID, "%s: unknown key %s; did you mean \"%s\"?",
-                          r->file, full, nearest);
+        return err_format(p->errmsg, ERR_INVALID, "%s: unknown key %s; did you mean \"%s\"?",
+                          p->file, full, nearest);
     }
     struct buffer known = {0};
     for (size_t i = 0; i < count; i++) {
         buffer_add_format(&known, "%s%s", i > 0 ? ", " : "", names[i]);
     }
-    err_format(r->errmsg, ERR_INVALID, "%s: unknown key %s; valid keys: %s", r->file, full,
+    err_format(p->errmsg, ERR_INVALID, "%s: unknown key %s; valid keys: %s", p->file, full,
                buffer_text(&known));
     buffer_close(&known);
     return ERR_INVALID;
@@ -108,79 +108,81 @@ static enum err unknown_key(const struct config_parser *r, const struct setting 
 
 static bool is_key(const struct setting *settings, const char *key)
 {
-    while (settings->key != NULL && strcmp(settings->key, key) != 0) {
-        settings++;
+    for (const struct setting *s = settings; s->key != NULL; s++) {
+        if (strcmp(s->key, key) == 0) {
+            return true;
+        }
     }
-    return settings->key != NULL;
+    return false;
 }
 
 /* Rejects unknown keys. Reports the alphabetically first one so that the message is
  * deterministic. */
-static enum err check_keys(const struct config_parser *r, const struct setting *settings,
+static enum err check_keys(const struct config_parser *p, const struct setting *settings,
                            const char *path)
 {
     const char *unknown = NULL;
-    lua_pushnil(r->L);
-    while (lua_next(r->L, -2) != 0) {
-        lua_pop(r->L, 1);
-        if (lua_type(r->L, -1) != LUA_TSTRING) {
-            const char *type = luaL_typename(r->L, -1);
-            lua_pop(r->L, 1);
-            return err_format(r->errmsg, ERR_INVALID,
-                              "%s: %s has a key of type %s; keys must be strings", r->file,
+    lua_pushnil(p->L);
+    while (lua_next(p->L, -2) != 0) {
+        lua_pop(p->L, 1);
+        if (lua_type(p->L, -1) != LUA_TSTRING) {
+            const char *type = luaL_typename(p->L, -1);
+            lua_pop(p->L, 1);
+            return err_format(p->errmsg, ERR_INVALID,
+                              "%s: %s has a key of type %s; keys must be strings", p->file,
                               *path != 0 ? path : "the table", type);
         }
-        const char *key = lua_tostring(r->L, -1);
+        const char *key = lua_tostring(p->L, -1);
         if (!is_key(settings, key) && (unknown == NULL || strcmp(key, unknown) < 0)) {
             unknown = key; /* The table keeps the string alive. */
         }
     }
-    return unknown != NULL ? unknown_key(r, settings, path, unknown) : ERR_OK;
+    return unknown != NULL ? unknown_key(p, settings, path, unknown) : ERR_OK;
 }
 
-static enum err read_setting(const struct config_parser *r, const struct setting *s, void *object,
+static enum err read_setting(const struct config_parser *p, const struct setting *s, void *object,
                              const char *path);
 
-static enum err read_settings(const struct config_parser *r, const struct setting *settings,
+static enum err read_settings(const struct config_parser *p, const struct setting *settings,
                               void *object, const char *path)
 {
-    if (lua_type(r->L, -1) != LUA_TTABLE) {
-        return wrong_type(r, path, "a table");
+    if (lua_type(p->L, -1) != LUA_TTABLE) {
+        return wrong_type(p, path, "a table");
     }
-    enum err e = check_keys(r, settings, path);
+    enum err e = check_keys(p, settings, path);
     for (const struct setting *s = settings; s->key != NULL && e == ERR_OK; s++) {
         char full[PATH_MAX_BYTES];
         join_path(full, path, s->key);
-        if (lua_getfield(r->L, -1, s->key) != LUA_TNIL) {
-            e = read_setting(r, s, object, full);
-        } else if (s->required && (*path != 0 || !r->overlay)) {
-            e = err_format(r->errmsg, ERR_INVALID, "%s: %s is missing", r->file, full);
+        if (lua_getfield(p->L, -1, s->key) != LUA_TNIL) {
+            e = read_setting(p, s, object, full);
+        } else if (s->required && (*path != 0 || !p->overlay)) {
+            e = err_format(p->errmsg, ERR_INVALID, "%s: %s is missing", p->file, full);
         }
-        lua_pop(r->L, 1);
+        lua_pop(p->L, 1);
     }
     return e;
 }
 
 /* Checks that the value on top of the stack is a sequence and gets its length. */
-static enum err list_length(const struct config_parser *r, uint32_t min, uint32_t max,
+static enum err list_length(const struct config_parser *p, uint32_t min, uint32_t max,
                             uint32_t *out, const char *path)
 {
-    if (lua_type(r->L, -1) != LUA_TTABLE) {
-        return wrong_type(r, path, "a list");
+    if (lua_type(p->L, -1) != LUA_TTABLE) {
+        return wrong_type(p, path, "a list");
     }
-    lua_Unsigned length = lua_rawlen(r->L, -1), keys = 0;
-    lua_pushnil(r->L);
-    while (lua_next(r->L, -2) != 0) {
-        lua_pop(r->L, 1);
+    lua_Unsigned length = lua_rawlen(p->L, -1), keys = 0;
+    lua_pushnil(p->L);
+    while (lua_next(p->L, -2) != 0) {
+        lua_pop(p->L, 1);
         keys++;
     }
     if (keys != length) {
-        return err_format(r->errmsg, ERR_INVALID, "%s: %s must be a list, without names or holes",
-                          r->file, path);
+        return err_format(p->errmsg, ERR_INVALID, "%s: %s must be a list, without names or holes",
+                          p->file, path);
     }
     if (length < min || length > max) {
-        return err_format(r->errmsg, ERR_INVALID,
-                          "%s: %s has %llu elements; it must have between %u and %u", r->file, path,
+        return err_format(p->errmsg, ERR_INVALID,
+                          "%s: %s has %llu elements; it must have between %u and %u", p->file, path,
                           (unsigned long long)length, min, max);
     }
     *out = (uint32_t)length;
@@ -188,7 +190,7 @@ static enum err list_length(const struct config_parser *r, uint32_t min, uint32_
 }
 
 /* Pushes element i of the list on top of the stack and writes its path to full. */
-static void push_element(const struct config_parser *r, uint32_t i, const char *path,
+static void push_element(const struct config_parser *p, uint32_t i, const char *path,
                          char full[PATH_MAX_BYTES])
 {
     char index[16];
@@ -196,14 +198,14 @@ static void push_element(const struct config_parser *r, uint32_t i, const char *
     size_t size = strnlen(path, PATH_MAX_BYTES - sizeof index);
     memcpy(full, path, size);
     memcpy(full + size, index, sizeof index);
-    lua_rawgeti(r->L, -1, (lua_Integer)i + 1);
+    lua_rawgeti(p->L, -1, (lua_Integer)i + 1);
 }
 
-static enum err read_list(const struct config_parser *r, const struct setting *s, void *object,
+static enum err read_list(const struct config_parser *p, const struct setting *s, void *object,
                           const char *path)
 {
-    uint32_t count = 0, before;
-    enum err e = list_length(r, (uint32_t)s->min, (uint32_t)s->max, &count, path);
+    uint32_t count = 0;
+    enum err e = list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
     if (e != ERR_OK || (count == 0 && s->appends)) {
         return e;
     }
@@ -212,52 +214,52 @@ static enum err read_list(const struct config_parser *r, const struct setting *s
     }
     char **elements = setting_member(s, object);
     uint32_t *total = (uint32_t *)(void *)((char *)object + s->count_offset);
-    before = *total;
+    const uint32_t before = *total;
     *total += count;
     *elements = alloc_resize(*elements, *total, s->size);
     memset(*elements + before * s->size, 0, count * s->size);
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
-        push_element(r, i, path, full);
-        e = read_settings(r, s->settings, *elements + (before + i) * s->size, full);
-        lua_pop(r->L, 1);
+        push_element(p, i, path, full);
+        e = read_settings(p, s->settings, *elements + (before + i) * s->size, full);
+        lua_pop(p->L, 1);
     }
     return e;
 }
 
-static enum err read_range(const struct config_parser *r, const struct setting *s, uint64_t out[2],
+static enum err read_range(const struct config_parser *p, const struct setting *s, uint64_t out[2],
                            const char *path)
 {
     uint32_t count;
-    enum err e = list_length(r, 2, 2, &count, path);
+    enum err e = list_length(p, 2, 2, &count, path);
     for (uint32_t i = 0; i < 2 && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
-        push_element(r, i, path, full);
-        e = parse_integer(r, &out[i], s->min, s->max, full);
-        lua_pop(r->L, 1);
+        push_element(p, i, path, full);
+        e = parse_integer(p, &out[i], s->min, s->max, full);
+        lua_pop(p->L, 1);
     }
     return e;
 }
 
 /* Reads a list of names into a space-separated string. */
-static enum err read_names(const struct config_parser *r, const struct setting *s, char **out,
+static enum err read_names(const struct config_parser *p, const struct setting *s, char **out,
                            const char *path)
 {
     struct buffer names = {0};
     uint32_t count = 0;
-    enum err e = list_length(r, (uint32_t)s->min, (uint32_t)s->max, &count, path);
+    enum err e = list_length(p, (uint32_t)s->min, (uint32_t)s->max, &count, path);
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES], *name = NULL;
-        push_element(r, i, path, full);
-        e = parse_string(r, &name, full);
+        push_element(p, i, path, full);
+        e = parse_string(p, &name, full);
         if (name != NULL && strpbrk(name, " :/") != NULL) {
-            e = err_format(r->errmsg, ERR_INVALID,
-                           "%s: %s is \"%s\"; expected a host name like moon.example.com", r->file,
+            e = err_format(p->errmsg, ERR_INVALID,
+                           "%s: %s is \"%s\"; expected a host name like moon.example.com", p->file,
                            full, name);
         }
         buffer_add_format(&names, "%s%s", i > 0 ? " " : "", name != NULL ? name : "");
         free(name);
-        lua_pop(r->L, 1);
+        lua_pop(p->L, 1);
     }
     free(*out);
     *out = alloc_string(buffer_text(&names));
@@ -266,17 +268,17 @@ static enum err read_names(const struct config_parser *r, const struct setting *
 }
 
 /* Encodes an arbitrary table as MessagePack. */
-static enum err read_data(const struct config_parser *r, struct buffer *out, const char *path)
+static enum err read_data(const struct config_parser *p, struct buffer *out, const char *path)
 {
-    if (lua_type(r->L, -1) != LUA_TTABLE) {
-        return wrong_type(r, path, "a table");
+    if (lua_type(p->L, -1) != LUA_TTABLE) {
+        return wrong_type(p, path, "a table");
     }
     struct errmsg errmsg = {""};
     buffer_clear(out);
-    enum err e = value_encode(r->L, -1, FILE_MAX_BYTES, out, &errmsg);
-    return e == ERR_OK
-               ? e
-               : err_format(r->errmsg, ERR_INVALID, "%s: %s: %s", r->file, path, errmsg.text);
+    if (value_encode(p->L, -1, FILE_MAX_BYTES, out, &errmsg) != ERR_OK) {
+        return err_format(p->errmsg, ERR_INVALID, "%s: %s: %s", p->file, path, errmsg.text);
+    }
+    return ERR_OK;
 }
 
 /* Returns true if the value is "off" or false. */
@@ -286,40 +288,40 @@ static bool is_off(lua_State *L)
                                           : lua_isboolean(L, -1) && !lua_toboolean(L, -1);
 }
 
-static enum err read_setting(const struct config_parser *r, const struct setting *s, void *object,
+static enum err read_setting(const struct config_parser *p, const struct setting *s, void *object,
                              const char *path)
 {
     void *member = setting_member(s, object);
     switch (s->kind) {
     case SETTING_TEXT:
-        return parse_string(r, member, path);
+        return parse_string(p, member, path);
     case SETTING_ADDRESS:
-        if (is_off(r->L)) {
+        if (is_off(p->L)) {
             setting_close(s, object);
             return ERR_OK;
         }
-        return lua_type(r->L, -1) == LUA_TSTRING ? parse_string(r, member, path)
-                                                 : wrong_type(r, path, "an address, or \"off\"");
+        return lua_type(p->L, -1) == LUA_TSTRING ? parse_string(p, member, path)
+                                                 : wrong_type(p, path, "an address, or \"off\"");
     case SETTING_NAMES:
-        return read_names(r, s, member, path);
+        return read_names(p, s, member, path);
     case SETTING_BOOL:
-        if (lua_type(r->L, -1) != LUA_TBOOLEAN) {
-            return wrong_type(r, path, "true or false");
+        if (lua_type(p->L, -1) != LUA_TBOOLEAN) {
+            return wrong_type(p, path, "true or false");
         }
-        *(bool *)member = lua_toboolean(r->L, -1) != 0;
+        *(bool *)member = lua_toboolean(p->L, -1) != 0;
         return ERR_OK;
     case SETTING_INTEGER:
-        return parse_integer(r, member, s->min, s->max, path);
+        return parse_integer(p, member, s->min, s->max, path);
     case SETTING_RANGE:
-        return read_range(r, s, member, path);
+        return read_range(p, s, member, path);
     case SETTING_GROUP:
-        return read_settings(r, s->settings, object, path);
+        return read_settings(p, s->settings, object, path);
     case SETTING_LIST:
-        return read_list(r, s, object, path);
+        return read_list(p, s, object, path);
     case SETTING_DATA:
         break;
     }
-    return read_data(r, member, path);
+    return read_data(p, member, path);
 }
 
 /* ---- the sandbox ---------------------------------------------------------------------------- */
@@ -364,11 +366,11 @@ struct load_args {
 /* [-1, +0, e] Evaluates and parses the file. Must run in protected mode. */
 static int load_protected(lua_State *L)
 {
-    struct load_args *l = lua_touserdata(L, 1);
+    struct load_args *args = lua_touserdata(L, 1);
     value_open(L);
-    lua_pushfstring(L, "@%s", l->file);
-    if (luaL_loadbufferx(L, (const char *)l->text.data, l->text.size, lua_tostring(L, -1), "t") !=
-        LUA_OK) {
+    lua_pushfstring(L, "@%s", args->file);
+    if (luaL_loadbufferx(L, (const char *)args->text.data, args->text.size, lua_tostring(L, -1),
+                         "t") != LUA_OK) {
         return lua_error(L);
     }
     lua_newtable(L);
@@ -376,17 +378,17 @@ static int load_protected(lua_State *L)
     lua_sethook(L, on_instruction_limit, LUA_MASKCOUNT, INSTRUCTIONS_MAX);
     lua_call(L, 0, 1);
     lua_sethook(L, NULL, 0, 0);
-    const struct config_parser r = {
-        .L = L, .file = l->file, .overlay = l->overlay, .errmsg = l->errmsg};
+    const struct config_parser p = {
+        .L = L, .file = args->file, .overlay = args->overlay, .errmsg = args->errmsg};
     if (lua_type(L, -1) != LUA_TTABLE) {
-        l->err =
-            err_format(l->errmsg, ERR_INVALID,
+        args->err =
+            err_format(args->errmsg, ERR_INVALID,
                        "%s: the file must return a table (\"return { cluster = ... }\"), not a "
                        "%s",
-                       l->file, luaL_typename(L, -1));
+                       args->file, luaL_typename(L, -1));
         return 0;
     }
-    l->err = read_settings(&r, config_schema, l->config, "");
+    args->err = read_settings(&p, config_schema, args->config, "");
     return 0;
 }
 
@@ -396,9 +398,10 @@ static enum err format_lua_error(const char *path, const char *message, struct e
     if (message == NULL) {
         message = "the file raised a non-string error";
     }
-    bool names_file = strncmp(message, path, strlen(path)) == 0;
-    return err_format(errmsg, ERR_INVALID, "%s%s%s", names_file ? "" : path, names_file ? "" : ": ",
-                      message);
+    if (strncmp(message, path, strlen(path)) == 0) {
+        return err_format(errmsg, ERR_INVALID, "%s", message);
+    }
+    return err_format(errmsg, ERR_INVALID, "%s: %s", path, message);
 }
 
 static enum err load_text(struct load_args *load_args)
@@ -435,10 +438,10 @@ static void add_defaults(const struct setting *settings, struct buffer *out)
         if (s->kind == SETTING_GROUP) {
             buffer_add_format(out, "%s = ", s->key);
             add_defaults(s->settings, out);
+            buffer_add_format(out, ", ");
         } else if (s->def != NULL) {
-            buffer_add_format(out, "%s = %s", s->key, s->def);
+            buffer_add_format(out, "%s = %s, ", s->key, s->def);
         }
-        buffer_add_format(out, s->kind == SETTING_GROUP || s->def != NULL ? ", " : "");
     }
     buffer_add_format(out, "}");
 }
@@ -477,7 +480,8 @@ static enum err read_config(const char *path, struct buffer *text, struct errmsg
     struct errmsg reason;
     enum err e = read_file(path, FILE_MAX_BYTES, text, &reason);
     if (e == ERR_TOO_LARGE) {
-        return err_format(errmsg, ERR_INVALID, "the configuration %s is larger than 1 MiB", path);
+        return err_format(errmsg, ERR_INVALID, "the configuration %s is larger than %d MiB", path,
+                          FILE_MAX_BYTES >> 20);
     }
     if (e != ERR_OK) {
         return err_format(errmsg, e, "cannot read the configuration %s", reason.text);

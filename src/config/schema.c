@@ -303,11 +303,26 @@ void settings_close(const struct setting *settings, void *object)
 
 static bool settings_equal(const struct setting *settings, const void *a, const void *b)
 {
-    bool same = true;
-    for (const struct setting *s = settings; s->key != NULL && same; s++) {
-        same = setting_equal(s, a, b);
+    for (const struct setting *s = settings; s->key != NULL; s++) {
+        if (!setting_equal(s, a, b)) {
+            return false;
+        }
     }
-    return same;
+    return true;
+}
+
+static bool lists_equal(const struct setting *s, const void *a, const void *b)
+{
+    if (list_count(s, a) != list_count(s, b)) {
+        return false;
+    }
+    const char *x = *(char *const *)setting_value(s, a), *y = *(char *const *)setting_value(s, b);
+    for (uint32_t i = 0; i < list_count(s, a); i++) {
+        if (!settings_equal(s->settings, x + i * s->size, y + i * s->size)) {
+            return false;
+        }
+    }
+    return true;
 }
 
 static bool strings_equal(const char *a, const char *b)
@@ -336,10 +351,5 @@ bool setting_equal(const struct setting *s, const void *a, const void *b)
     case SETTING_LIST:
         break;
     }
-    bool same = list_count(s, a) == list_count(s, b);
-    for (uint32_t i = 0; same && i < list_count(s, a); i++) {
-        same = settings_equal(s->settings, *(char *const *)x + i * s->size,
-                              *(char *const *)y + i * s->size);
-    }
-    return same;
+    return lists_equal(s, a, b);
 }

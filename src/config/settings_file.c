@@ -178,15 +178,24 @@ enum err settings_file_check_is_script(const char *path, struct errmsg *errmsg)
     return e;
 }
 
+static bool has_node_setting(struct bytes values)
+{
+    for (const struct setting *s = config_schema; s->key != NULL; s++) {
+        if (has_key(values, s->key)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 const char *settings_file_suggest_commands(const char *path)
 {
     struct settings_file file;
-    bool is_for_app = settings_file_load(path, &file, NULL) == ERR_OK && !file.is_empty;
-    for (const struct setting *s = config_schema; s->key != NULL && is_for_app; s++) {
-        is_for_app = !has_key(file.values, s->key);
-    }
+    bool is_for_app = settings_file_load(path, &file, NULL) == ERR_OK && !file.is_empty &&
+                      !has_node_setting(file.values);
     settings_file_close(&file);
-    return is_for_app
-               ? "If these are the settings of an app, pass them with --config to " APP_COMMANDS
-               : NULL;
+    if (!is_for_app) {
+        return NULL;
+    }
+    return "If these are the settings of an app, pass them with --config to " APP_COMMANDS;
 }
