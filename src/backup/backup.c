@@ -40,7 +40,9 @@ static enum err count_pair(void *ctx, struct bytes key, struct bytes value)
 {
     (void)value;
     struct tally *t = ctx;
-    t->keys += is_kv_record(key, &t->kv_prefix);
+    if (is_kv_record(key, &t->kv_prefix)) {
+        t->keys++;
+    }
     return ERR_OK;
 }
 

@@ -44,8 +44,10 @@ static void examine_state(struct state *state, struct findings *out)
     /* A leader upgrades kv just after the cluster version, and a snapshot can fall in between. */
     struct machine_info info;
     for (size_t i = 0; machines_list(machines, i, &info); i++) {
-        out->is_obsolete |= out->version < MACHINES_CLUSTER_VERSION_MIN ||
-                            (strcmp(info.name, "kv") == 0 && info.version < KV_VERSION_MIN);
+        bool is_old_kv = strcmp(info.name, "kv") == 0 && info.version < KV_VERSION_MIN;
+        if (out->version < MACHINES_CLUSTER_VERSION_MIN || is_old_kv) {
+            out->is_obsolete = true;
+        }
     }
     machines_free(machines);
 }

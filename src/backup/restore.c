@@ -20,21 +20,24 @@
 
 static void remove_if_wrong_cluster(void *ctx, const struct inspected_snapshot *s)
 {
-    const struct restore_env *r = ctx;
+    const struct restore_env *env = ctx;
     if (s->corruption == ERR_WRONG_CLUSTER) {
-        r->fs->v->remove(r->fs->ctx, s->file); /* If this fails, the next step reports an error. */
+        /* If this fails, the next step reports an error. */
+        env->fs->v->remove(env->fs->ctx, s->file);
     }
 }
 
 /* Opens the directory for inspection. Sets *out to NULL if it is new. */
-static enum err open_inspection(const struct restore_env *r, struct inspection **out,
+static enum err open_inspection(const struct restore_env *env, struct inspection **out,
                                 struct errmsg *errmsg)
 {
     struct errmsg reason = {""};
     *out = NULL;
-    enum err err = inspect_open(r->fs, false, out, &reason);
-    return err == ERR_OK || err == ERR_NOT_FOUND ? ERR_OK
-                                                 : err_format(errmsg, err, "%s", reason.text);
+    enum err err = inspect_open(env->fs, false, out, &reason);
+    if (err != ERR_OK && err != ERR_NOT_FOUND) {
+        return err_format(errmsg, err, "%s", reason.text);
+    }
+    return ERR_OK;
 }
 
 /* On success, the caller must close *lock. */
@@ -56,19 +59,21 @@ static enum err lock_directory(const struct fs_port *fs, struct fs_file **lock,
 
 /* Removes snapshots that belong to other clusters. Takes the directory lock, because a running node
  * may have just joined one of those clusters. */
-static enum err remove_stale_snapshots(const struct restore_env *r, struct errmsg *errmsg)
+static enum err remove_stale_snapshots(const struct restore_env *env, struct errmsg *errmsg)
 {
-    struct inspection *i;
+    struct inspection *inspection;
     struct fs_file *lock;
-    enum err err = lock_directory(r->fs, &lock, errmsg);
+    enum err err = lock_directory(env->fs, &lock, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    if ((err = open_inspection(r, &i, errmsg)) == ERR_OK && i != NULL) {
-        err = inspect_snapshots(i, false, remove_if_wrong_cluster, (void *)(uintptr_t)r, errmsg);
-        inspect_close(i);
+    err = open_inspection(env, &inspection, errmsg);
+    if (err == ERR_OK && inspection != NULL) {
+        err = inspect_snapshots(inspection, false, remove_if_wrong_cluster, (void *)(uintptr_t)env,
+                                errmsg);
+        inspect_close(inspection);
     }
-    r->fs->v->close(lock);
+    env->fs->v->close(lock);
     return err;
 }
 
@@ -99,16 +104,17 @@ static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 
 /* Opens or creates the log and raises its term past both the current term and `above`. The caller
  * must close the store, even on failure. */
-static enum err raise_term(const struct restore_env *r, const struct restore_member *self,
+static enum err raise_term(const struct restore_env *env, const struct restore_member *self,
                            uint64_t above, struct term_update *out, struct errmsg *errmsg)
 {
+    /* On a full disk, the write stays queued and neither callback replaces this error. */
     *out = (struct term_update){.err = ERR_NO_SPACE, .errmsg = errmsg};
     inline_disk_init(&out->disk);
-    const struct store_options options = {.fs = r->fs,
+    const struct store_options options = {.fs = env->fs,
                                           .disk = &out->disk.port,
-                                          .entropy = r->entropy,
-                                          .segment_bytes = r->segment_bytes,
-                                          .node_id = entropy_u64(r->entropy) | 1,
+                                          .entropy = env->entropy,
+                                          .segment_bytes = env->segment_bytes,
+                                          .node_id = entropy_u64(env->entropy) | 1,
                                           .cluster_name = self != NULL ? self->cluster : NULL,
                                           .node_name = self != NULL ? self->name : NULL,
                                           .ctx = out,
@@ -118,25 +124,26 @@ static enum err raise_term(const struct restore_env *r, const struct restore_mem
     if (err != ERR_OK) {
         return err;
     }
-    out->term = (out->recovered.term > above ? out->recovered.term : above) + RESTORE_TERM_GAP;
+    out->term = max_u64(out->recovered.term, above) + RESTORE_TERM_GAP;
     store_write(out->store,
                 &(struct store_write){.write_seq = 1, .hard_state = true, .term = out->term});
     inline_disk_run(&out->disk);
-    return out->err == ERR_NO_SPACE
-               ? err_format(errmsg, out->err, "no space left in %s", r->fs->v->path(r->fs->ctx))
-               : out->err;
+    if (out->err == ERR_NO_SPACE) {
+        return err_format(errmsg, out->err, "no space left in %s", env->fs->v->path(env->fs->ctx));
+    }
+    return out->err;
 }
 
 /* ---- steps 2 and 3: the snapshot and the identity ------------------------------------------- */
 
 /* Returns the new cluster's start index, given the last entry's index and timestamp. */
-static uint64_t new_start_index(const struct restore_env *r, uint64_t last, int64_t wall_ms)
+static uint64_t new_start_index(const struct restore_env *env, uint64_t last, int64_t wall_ms)
 {
     enum { YEARS_MAX = 9 }; /* Keeps a wrong clock from exhausting the index range. */
-    const int64_t age_max_ms = INT64_C(1000) * 3600 * 24 * 365 * YEARS_MAX;
-    int64_t age_ms = clock_wall_ms(r->clock) - wall_ms;
-    age_ms = age_ms < 0 ? 0 : age_ms > age_max_ms ? age_max_ms : age_ms;
-    return last + RESTORE_INDEX_GAP + (uint64_t)age_ms * RESTORE_ENTRIES_PER_MS;
+    const uint64_t age_max_ms = UINT64_C(1000) * 3600 * 24 * 365 * YEARS_MAX;
+    const int64_t elapsed_ms = clock_wall_ms(env->clock) - wall_ms;
+    const uint64_t age_ms = elapsed_ms > 0 ? min_u64((uint64_t)elapsed_ms, age_max_ms) : 0;
+    return last + RESTORE_INDEX_GAP + age_ms * RESTORE_ENTRIES_PER_MS;
 }
 
 struct restore_plan {
@@ -148,15 +155,15 @@ struct restore_plan {
     bool keeps_invitations; /* Preserve the invitations created by `init`. */
 };
 
-static enum err write_snapshot(const struct restore_env *r, const struct restore_plan *v,
+static enum err write_snapshot(const struct restore_env *env, const struct restore_plan *plan,
                                uint64_t cluster_id, struct errmsg *errmsg)
 {
-    const struct fs_port *fs = r->fs;
+    const struct fs_port *fs = env->fs;
     struct snapshot_writer w;
     struct buffer meta = {0};
     bool done = false;
-    snapshot_meta_encode(&v->meta, &meta);
-    snapshot_writer_init(&w, fs, cluster_id, v->last, buffer_bytes(&meta), v->root);
+    snapshot_meta_encode(&plan->meta, &meta);
+    snapshot_writer_init(&w, fs, cluster_id, plan->last, buffer_bytes(&meta), plan->root);
     enum err err = fs->v->make_dir(fs->ctx, "snapshot");
     if (err == ERR_OK) {
         err = fs->v->sync_dir(fs->ctx, ".");
@@ -178,40 +185,40 @@ static enum err write_snapshot(const struct restore_env *r, const struct restore
 
 /* Preserves the invitations created by `init`, rebasing their expiration onto the restored cluster
  * time. */
-static void keep_invitations(const struct restore_plan *v, struct membership *members)
+static void keep_invitations(const struct restore_plan *plan, struct membership *members)
 {
     struct membership first;
-    if (!v->keeps_invitations ||
-        membership_decode(buffer_bytes(&v->before->bootstrap), &first) != ERR_OK) {
+    if (!plan->keeps_invitations ||
+        membership_decode(buffer_bytes(&plan->before->bootstrap), &first) != ERR_OK) {
         return;
     }
     members->invited_count = first.invited_count;
     for (uint32_t i = 0; i < first.invited_count; i++) {
         members->invited[i] = first.invited[i];
         memcpy(members->at[0].token, first.invited[i].token, MEMBER_KEY_BYTES);
-        members->invited[i].expires_ms += v->meta.cluster_time_ms;
+        members->invited[i].expires_ms += plan->meta.cluster_time_ms;
     }
 }
 
 /* Writes the snapshot and the identity. The caller must hold the directory lock. */
-static enum err create_cluster(const struct restore_env *r, struct restore_plan *v,
+static enum err create_cluster(const struct restore_env *env, struct restore_plan *plan,
                                struct errmsg *errmsg)
 {
-    struct store_identity now = {.node_id = entropy_u64(r->entropy) | 1,
-                                 .cluster_id = entropy_u64(r->entropy) | 1};
-    struct membership *members = &v->meta.members;
-    memcpy(now.uuid, v->before->uuid, sizeof now.uuid);
-    snprintf(now.cluster_name, sizeof now.cluster_name, "%s", v->self->cluster);
-    snprintf(now.node_name, sizeof now.node_name, "%s", v->self->name);
+    struct store_identity now = {.node_id = entropy_u64(env->entropy) | 1,
+                                 .cluster_id = entropy_u64(env->entropy) | 1};
+    struct membership *members = &plan->meta.members;
+    memcpy(now.uuid, plan->before->uuid, sizeof now.uuid);
+    snprintf(now.cluster_name, sizeof now.cluster_name, "%s", plan->self->cluster);
+    snprintf(now.node_name, sizeof now.node_name, "%s", plan->self->name);
     *members = (struct membership){.count = 1, .at = {{.id = now.node_id, .voter = true}}};
-    snprintf(members->at[0].name, sizeof members->at[0].name, "%s", v->self->name);
-    snprintf(members->at[0].address, sizeof members->at[0].address, "%s", v->self->address);
-    membership_set_key(&members->at[0], v->self->key);
-    keep_invitations(v, members);
+    snprintf(members->at[0].name, sizeof members->at[0].name, "%s", plan->self->name);
+    snprintf(members->at[0].address, sizeof members->at[0].address, "%s", plan->self->address);
+    membership_set_key(&members->at[0], plan->self->key);
+    keep_invitations(plan, members);
     membership_encode(members, &now.bootstrap);
-    enum err err = write_snapshot(r, v, now.cluster_id, errmsg);
+    enum err err = write_snapshot(env, plan, now.cluster_id, errmsg);
     if (err == ERR_OK) {
-        err = identity_write(r->fs, &now, errmsg);
+        err = identity_write(env->fs, &now, errmsg);
     }
     identity_close(&now);
     return err;
@@ -219,24 +226,27 @@ static enum err create_cluster(const struct restore_env *r, struct restore_plan 
 
 /* ---- Marker file ----------------------------------------------------------------------------- */
 
-static enum err create_marker(const struct restore_env *r, const char *name, struct errmsg *errmsg)
+static enum err create_marker(const struct restore_env *env, const char *name,
+                              struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err err = small_file_replace(r->fs, name, &text, errmsg);
+    enum err err = small_file_replace(env->fs, name, &text, errmsg);
     buffer_close(&text);
     return err;
 }
 
-static enum err remove_marker(const struct restore_env *r, const char *name, struct errmsg *errmsg)
+static enum err remove_marker(const struct restore_env *env, const char *name,
+                              struct errmsg *errmsg)
 {
-    enum err err = r->fs->v->remove(r->fs->ctx, name);
-    err = err == ERR_NOT_FOUND ? ERR_OK : err;
-    if (err == ERR_OK) {
-        err = r->fs->v->sync_dir(r->fs->ctx, ".");
+    enum err err = env->fs->v->remove(env->fs->ctx, name);
+    if (err == ERR_OK || err == ERR_NOT_FOUND) {
+        err = env->fs->v->sync_dir(env->fs->ctx, ".");
     }
-    return err == ERR_OK ? ERR_OK
-                         : err_format(errmsg, err, "cannot remove %s/%s: %s",
-                                      r->fs->v->path(r->fs->ctx), name, err_message(err));
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot remove %s/%s: %s", env->fs->v->path(env->fs->ctx),
+                          name, err_message(err));
+    }
+    return ERR_OK;
 }
 
 /* ---- from a backup --------------------------------------------------------------------------- */
@@ -256,28 +266,32 @@ static enum err load_state(struct snapshot_reader *reader, struct state *state,
         return err;
     }
     err = state_restore_end(state, &reader->header.hash);
-    return err == ERR_OK ? ERR_OK
-                         : err_format(errmsg, err, "%s/%s does not match its state hash",
-                                      reader->path, reader->name);
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "%s/%s does not match its state hash", reader->path,
+                          reader->name);
+    }
+    return ERR_OK;
 }
 
 struct snapshot_scan {
     const struct snapshot_header *backup;
     uint64_t log_index; /* Last index in the directory's log. */
-    bool any;
-    bool is_done;
+    bool any;           /* The directory has a snapshot. */
+    bool is_done;       /* It has the snapshot that restoring the backup creates. */
 };
 
-/* A snapshot describes the directory's state only if no log entry follows it. */
 static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
 {
-    struct snapshot_scan *snapshot_scan = ctx;
-    snapshot_scan->any = true;
-    snapshot_scan->is_done =
-        snapshot_scan->is_done ||
-        (s->corruption == ERR_OK && s->info.last.index >= snapshot_scan->log_index &&
-         s->info.last.index >= snapshot_scan->backup->last.index + RESTORE_INDEX_GAP &&
-         state_hash_equal(s->info.hash, snapshot_scan->backup->hash));
+    struct snapshot_scan *scan = ctx;
+    scan->any = true;
+    /* A snapshot describes the directory's state only if no log entry follows it. */
+    if (s->corruption != ERR_OK || s->info.last.index < scan->log_index) {
+        return;
+    }
+    if (s->info.last.index >= scan->backup->last.index + RESTORE_INDEX_GAP &&
+        state_hash_equal(s->info.hash, scan->backup->hash)) {
+        scan->is_done = true;
+    }
 }
 
 /* Returns true if the directory has no cluster, or was created by `init` and never started. */
@@ -292,57 +306,58 @@ static bool is_unused(const struct inspected *found)
 }
 
 /* Checks that the directory is unused. Sets *is_done if it already contains this backup. */
-static enum err check_new(const struct restore_env *r, const struct snapshot_header *backup,
+static enum err check_new(const struct restore_env *env, const struct snapshot_header *backup,
                           bool *is_done, struct errmsg *errmsg)
 {
-    struct inspection *i;
+    struct inspection *inspection;
     struct snapshot_scan snapshot_scan = {.backup = backup};
-    enum err err = open_inspection(r, &i, errmsg);
-    if (err != ERR_OK || i == NULL) {
+    enum err err = open_inspection(env, &inspection, errmsg);
+    if (err != ERR_OK || inspection == NULL) {
         return err;
     }
-    snapshot_scan.log_index = inspect_summary(i)->last.index;
-    err = inspect_snapshots(i, false, match_snapshot, &snapshot_scan, errmsg);
-    bool is_new = !snapshot_scan.any && is_unused(inspect_summary(i));
-    inspect_close(i);
+    snapshot_scan.log_index = inspect_summary(inspection)->last.index;
+    err = inspect_snapshots(inspection, false, match_snapshot, &snapshot_scan, errmsg);
+    bool is_new = !snapshot_scan.any && is_unused(inspect_summary(inspection));
+    inspect_close(inspection);
     *is_done = snapshot_scan.is_done;
     if (err == ERR_OK && !is_new && !snapshot_scan.is_done) {
         err = err_format(errmsg, ERR_EXISTS,
                          "%s already contains cluster data; restore requires a new directory: move "
                          "it away or pass a different --data-dir",
-                         r->fs->v->path(r->fs->ctx));
+                         env->fs->v->path(env->fs->ctx));
     }
     return err;
 }
 
-static enum err install_state(const struct restore_env *r, const struct restore_member *self,
+static enum err install_state(const struct restore_env *env, const struct restore_member *self,
                               const struct snapshot_reader *reader, struct state *state,
                               struct errmsg *errmsg)
 {
     struct store_snapshot known;
     struct term_update term_update;
-    struct restore_plan v = {.self = self, .last = reader->header.last, .keeps_invitations = true};
+    struct restore_plan plan = {
+        .self = self, .last = reader->header.last, .keeps_invitations = true};
     snapshot_reader_describe(reader, &known);
-    enum err err = snapshot_meta_decode(known.meta, &v.meta);
+    enum err err = snapshot_meta_decode(known.meta, &plan.meta);
     if (err != ERR_OK) {
         return err_format(errmsg, err, "%s/%s: %s", reader->path, reader->name, err_message(err));
     }
-    v.meta.last_changes = (struct bytes){0}; /* These changes refer to the old last index. */
-    err = raise_term(r, self, v.last.term, &term_update, errmsg);
+    plan.meta.last_changes = (struct bytes){0}; /* These changes refer to the old last index. */
+    err = raise_term(env, self, plan.last.term, &term_update, errmsg);
     if (err == ERR_OK) {
         struct state_snapshot *root = state_snapshot_take(state);
-        v.before = store_identity(term_update.store);
-        v.last.index = new_start_index(r, v.last.index, v.meta.wall_ms);
-        v.last.term = term_update.term;
-        v.root = root;
-        err = create_cluster(r, &v, errmsg);
+        plan.before = store_identity(term_update.store);
+        plan.last.index = new_start_index(env, plan.last.index, plan.meta.wall_ms);
+        plan.last.term = term_update.term;
+        plan.root = root;
+        err = create_cluster(env, &plan, errmsg);
         state_snapshot_release(state, root);
     }
     store_close(term_update.store);
     return err;
 }
 
-enum err restore_from_backup(const struct restore_env *r, const struct restore_member *self,
+enum err restore_from_backup(const struct restore_env *env, const struct restore_member *self,
                              struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg)
 {
@@ -352,16 +367,16 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
     if (err != ERR_OK) {
         goto done;
     }
-    err = remove_stale_snapshots(r, errmsg);
+    err = remove_stale_snapshots(env, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
-    err = check_new(r, &backup->header, &is_done, errmsg);
+    err = check_new(env, &backup->header, &is_done, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
     if (!is_done) {
-        err = create_marker(r, RESTORE_MARKER_FILE, errmsg);
+        err = create_marker(env, RESTORE_MARKER_FILE, errmsg);
         if (err != ERR_OK) {
             goto done;
         }
@@ -375,12 +390,12 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
         goto done;
     }
     if (!is_done) {
-        err = install_state(r, self, backup, state, errmsg);
+        err = install_state(env, self, backup, state, errmsg);
         if (err != ERR_OK) {
             goto done;
         }
     }
-    err = remove_marker(r, RESTORE_MARKER_FILE, errmsg);
+    err = remove_marker(env, RESTORE_MARKER_FILE, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
@@ -405,7 +420,9 @@ static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
         out->members = meta.members;
         out->wall_ms = meta.wall_ms;
         out->snapshot = s->info.last;
-        out->last = s->info.last.index > out->last.index ? s->info.last : out->last;
+        if (s->info.last.index > out->last.index) {
+            out->last = s->info.last;
+        }
     } else if (is_damage(s->corruption)) {
         out->damage = s->errmsg;
         out->reached_index = s->info.last.index;
@@ -426,11 +443,11 @@ static void on_inspected_entry(void *ctx, const struct inspected_entry *given)
 }
 
 /* Describes what salvage_log() would keep. */
-static enum err inspect_salvage(const struct restore_env *r, struct survivor *out,
+static enum err inspect_salvage(const struct restore_env *env, struct survivor *out,
                                 struct errmsg *errmsg)
 {
     struct salvage s;
-    enum err err = salvage_read(r->fs, out->uuid, out->snapshot, &s, errmsg);
+    enum err err = salvage_read(env->fs, out->uuid, out->snapshot, &s, errmsg);
     for (size_t i = 0; i < s.count; i++) {
         on_inspected_entry(out, &(struct inspected_entry){.body = slice_bytes(s.entries[i].body)});
     }
@@ -449,14 +466,14 @@ static enum err inspect_salvage(const struct restore_env *r, struct survivor *ou
     return err;
 }
 
-static enum err inspect_data(const struct restore_env *r, const struct inspection *i,
+static enum err inspect_data(const struct restore_env *env, const struct inspection *inspection,
                              struct survivor *out, struct errmsg *errmsg)
 {
-    const struct inspected *found = inspect_summary(i);
+    const struct inspected *found = inspect_summary(inspection);
     if (found->corruption != ERR_OK && !is_damage(found->corruption)) {
         return err_format(errmsg, found->corruption, "%s", found->errmsg.text);
     }
-    enum err err = inspect_snapshots(i, true, on_inspected_snapshot, out, errmsg);
+    enum err err = inspect_snapshots(inspection, true, on_inspected_snapshot, out, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -464,24 +481,25 @@ static enum err inspect_data(const struct restore_env *r, const struct inspectio
         out->damage = found->errmsg;
     } else if (!survivor_is_damaged(out) && out->snapshot.index < found->base.index) {
         err_format(&out->damage, ERR_CORRUPT, "no snapshot in %s/snapshot covers entry %" PRIu64,
-                   r->fs->v->path(r->fs->ctx), found->base.index);
+                   env->fs->v->path(env->fs->ctx), found->base.index);
     }
     if (survivor_is_damaged(out)) {
-        return inspect_salvage(r, out, errmsg);
+        return inspect_salvage(env, out, errmsg);
     }
     /* A restored directory keeps the old log until its first start. */
-    return inspect_entries(i, out->snapshot.index + 1, UINT64_MAX, on_inspected_entry, out, errmsg);
+    return inspect_entries(inspection, out->snapshot.index + 1, UINT64_MAX, on_inspected_entry, out,
+                           errmsg);
 }
 
-enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg)
+enum err restore_inspect(const struct restore_env *env, struct survivor *out, struct errmsg *errmsg)
 {
-    struct inspection *i;
+    struct inspection *inspection;
     *out = (struct survivor){0};
-    enum err err = inspect_open(r->fs, false, &i, errmsg);
+    enum err err = inspect_open(env->fs, false, &inspection, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    const struct inspected *found = inspect_summary(i);
+    const struct inspected *found = inspect_summary(inspection);
     const struct store_identity *id = &found->identity;
     out->last = found->last;
     out->cluster_id = id->cluster_id;
@@ -495,55 +513,55 @@ enum err restore_inspect(const struct restore_env *r, struct survivor *out, stru
     if (err != ERR_OK) {
         goto done;
     }
-    err = inspect_data(r, i, out, errmsg);
+    err = inspect_data(env, inspection, out, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
     struct address_book book;
-    err = address_book_load(r->fs, NULL, &book, errmsg);
+    err = address_book_load(env->fs, NULL, &book, errmsg);
     if (err == ERR_OK) {
         address_book_apply(&book, &out->members);
     }
 done:
-    inspect_close(i);
+    inspect_close(inspection);
     return err;
 }
 
 /* Replaces a damaged log with its intact part. */
-static enum err salvage_log(const struct restore_env *r, const struct survivor *source,
+static enum err salvage_log(const struct restore_env *env, const struct survivor *source,
                             struct errmsg *errmsg)
 {
     struct fs_file *lock;
-    enum err err = lock_directory(r->fs, &lock, errmsg);
+    enum err err = lock_directory(env->fs, &lock, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     struct salvage s = {0};
     /* The node may have run, and replaced its snapshot, while the operator was confirming. */
     struct survivor now;
-    err = restore_inspect(r, &now, errmsg);
+    err = restore_inspect(env, &now, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
     if (now.snapshot.index != source->snapshot.index || now.last.index != source->last.index) {
         err = err_format(errmsg, ERR_CONFLICT, "%s has changed; run moonkeeper recover again",
-                         r->fs->v->path(r->fs->ctx));
+                         env->fs->v->path(env->fs->ctx));
         goto done;
     }
     const struct store_options options = {
-        .fs = r->fs, .entropy = r->entropy, .segment_bytes = r->segment_bytes};
-    err = salvage_read(r->fs, source->uuid, source->snapshot, &s, errmsg);
+        .fs = env->fs, .entropy = env->entropy, .segment_bytes = env->segment_bytes};
+    err = salvage_read(env->fs, source->uuid, source->snapshot, &s, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
-    err = create_marker(r, SALVAGE_MARKER_FILE, errmsg);
+    err = create_marker(env, SALVAGE_MARKER_FILE, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
     err = salvage_write(&s, &options, source->uuid, errmsg);
 done:
     salvage_close(&s);
-    r->fs->v->close(lock);
+    env->fs->v->close(lock);
     return err;
 }
 
@@ -559,12 +577,12 @@ static const struct raft_options offline_raft_options = {.election_min_us = 1,
 /* Applies the entire log, treating every entry as committed. */
 static enum err apply_all(struct node *n, struct inline_disk *disk, struct errmsg *errmsg)
 {
-    raft_index last = raft_last_index(n->raft), before = 0;
+    const raft_index last = raft_last_index(n->raft);
     raft_restore_committed(n->raft, last);
     n->commit_index = last;
     bool progressed = true;
     while (n->apply.last_applied < last && progressed) {
-        before = n->apply.last_applied;
+        const raft_index before = n->apply.last_applied;
         apply_slice(n);
         progressed = inline_disk_run(disk) || n->apply.last_applied > before;
     }
@@ -576,7 +594,7 @@ static enum err apply_all(struct node *n, struct inline_disk *disk, struct errms
                       reason != NULL ? reason : "the log cannot be applied");
 }
 
-static enum err restore_node(const struct restore_env *r, const struct restore_member *self,
+static enum err restore_node(const struct restore_env *env, const struct restore_member *self,
                              struct node *n, struct inline_disk *disk, struct errmsg *errmsg)
 {
     enum err err = apply_all(n, disk, errmsg);
@@ -584,60 +602,44 @@ static enum err restore_node(const struct restore_env *r, const struct restore_m
         return err;
     }
     struct state_snapshot *root = state_snapshot_take(n->state);
-    struct restore_plan v = {
+    struct restore_plan plan = {
         .before = store_identity(n->store),
         .self = self,
         .meta = {.cluster_time_ms = n->apply.cluster_time_ms, .wall_ms = n->apply.wall_ms},
-        .last = {.index = new_start_index(r, n->apply.last_applied, n->apply.wall_ms),
+        .last = {.index = new_start_index(env, n->apply.last_applied, n->apply.wall_ms),
                  .term = raft_current_term(n->raft)},
         .root = root};
-    err = create_cluster(r, &v, errmsg);
+    err = create_cluster(env, &plan, errmsg);
     state_snapshot_release(n->state, root);
     return err;
 }
 
-enum err restore_from_survivor(const struct restore_env *r, const struct survivor *source,
-                               struct restore_review *review, struct errmsg *errmsg)
+/* Opens the directory as a node that is never started, and creates the cluster from its state. */
+static enum err restore_offline(const struct restore_env *env, const struct survivor *source,
+                                struct restore_review *review, struct errmsg *errmsg)
 {
     const struct membership_member *member = membership_find(&source->members, source->node_id);
     const struct restore_member self = {.cluster = source->cluster,
                                         .name = source->name,
                                         .address = member != NULL ? member->address : "",
                                         .key = member != NULL ? member->key : NULL};
-    struct term_update term_update = {0};
-    enum err err = machines_self_test(errmsg);
-    if (err != ERR_OK) {
-        return err;
-    }
-    err = remove_stale_snapshots(r, errmsg);
-    if (err != ERR_OK) {
-        return err;
-    }
-    if (survivor_is_damaged(source)) {
-        err = salvage_log(r, source, errmsg);
-        if (err != ERR_OK) {
-            return err;
-        }
-    }
-    err = raise_term(r, NULL, 0, &term_update, errmsg);
-    store_close(term_update.store);
-    if (err != ERR_OK) {
-        return err;
-    }
     struct inline_disk disk;
     struct guardian_page *page = NEW(struct guardian_page);
     struct node *n;
-    const struct node_ports ports = {
-        .clock = r->clock, .entropy = r->entropy, .fs = r->fs, .disk = &disk.port, .page = page};
+    const struct node_ports ports = {.clock = env->clock,
+                                     .entropy = env->entropy,
+                                     .fs = env->fs,
+                                     .disk = &disk.port,
+                                     .page = page};
     const struct node_options options = {.name = source->name,
                                          .cluster = source->cluster,
                                          .raft = offline_raft_options,
                                          .is_offline = true,
-                                         .segment_bytes = r->segment_bytes};
+                                         .segment_bytes = env->segment_bytes};
     inline_disk_init(&disk);
-    err = node_open(&options, &ports, &n, errmsg);
+    enum err err = node_open(&options, &ports, &n, errmsg);
     if (err == ERR_OK) {
-        err = restore_node(r, &self, n, &disk, errmsg);
+        err = restore_node(env, &self, n, &disk, errmsg);
         inline_disk_run(&disk);
         if (err == ERR_OK) { /* The new cluster exists even if the review fails. */
             (void)restore_review_build(n->state, review, errmsg);
@@ -645,8 +647,35 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
         node_free(n);
     }
     free(page);
+    return err;
+}
+
+enum err restore_from_survivor(const struct restore_env *env, const struct survivor *source,
+                               struct restore_review *review, struct errmsg *errmsg)
+{
+    enum err err = machines_self_test(errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    return remove_marker(r, SALVAGE_MARKER_FILE, errmsg);
+    err = remove_stale_snapshots(env, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (survivor_is_damaged(source)) {
+        err = salvage_log(env, source, errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
+    }
+    struct term_update term_update = {0};
+    err = raise_term(env, NULL, 0, &term_update, errmsg);
+    store_close(term_update.store);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = restore_offline(env, source, review, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    return remove_marker(env, SALVAGE_MARKER_FILE, errmsg);
 }

@@ -47,7 +47,7 @@ struct restore_member {
 
 /* Restores a newly opened backup into a new directory and fills in review, which the caller must
  * close. Errors: EXISTS (directory in use), LOCKED, CORRUPT, VERSION, IO, NO_SPACE. */
-enum err restore_from_backup(const struct restore_env *r, const struct restore_member *self,
+enum err restore_from_backup(const struct restore_env *env, const struct restore_member *self,
                              struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg);
 
@@ -73,11 +73,12 @@ static inline bool survivor_is_damaged(const struct survivor *s)
 }
 
 /* Inspects a data directory without modifying it. Errors: NOT_FOUND, CORRUPT, VERSION, IO. */
-enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg);
+enum err restore_inspect(const struct restore_env *env, struct survivor *out,
+                         struct errmsg *errmsg);
 /* Creates the cluster in place from the surviving node's entire log, and fills in review, which the
  * caller must close. Errors: LOCKED (node is running), STUCK (an entry cannot be applied); see also
  * restore_inspect(). */
-enum err restore_from_survivor(const struct restore_env *r, const struct survivor *source,
+enum err restore_from_survivor(const struct restore_env *env, const struct survivor *source,
                                struct restore_review *review, struct errmsg *errmsg);
 
 #endif

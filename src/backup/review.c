@@ -63,8 +63,10 @@ static enum err visit_all(struct machines *machines, const struct listing *listi
         err = visit_page(machines, listing, &after, out, &reason);
     } while (err == ERR_OK && after.size > 0);
     buffer_close(&after);
-    return err == ERR_OK || err == ERR_NOT_FOUND ? ERR_OK
-                                                 : err_format(errmsg, err, "%s", reason.text);
+    if (err != ERR_OK && err != ERR_NOT_FOUND) {
+        return err_format(errmsg, err, "%s", reason.text);
+    }
+    return ERR_OK;
 }
 
 static void add_name(struct buffer *list, struct bytes name)
