@@ -1,5 +1,5 @@
-/* Script host inbox. Other threads enqueue events, replies and requests, and the host drains them
- * at the start of each run. A single mutex protects all fields. */
+/* Script host inbox. Other threads enqueue events, replies and requests (script/inbox_post.c), and
+ * the host drains them at the start of each run. A single mutex protects all fields. */
 #ifndef MK_SCRIPT_CORE_INBOX_H
 #define MK_SCRIPT_CORE_INBOX_H
 

@@ -1,4 +1,6 @@
-/* The functions of script.h through which any thread adds to the inbox (core/inbox.h). */
+/* The producers' side of the inbox: the functions of script.h through which any thread posts to it.
+ * core/inbox.h defines the inbox and the host's side. These functions are in the last layer because
+ * they build the items of the other layers. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -22,7 +24,7 @@ static void unlock_and_wake(struct inbox *box)
 }
 
 /* Evicts the queued state event that this event supersedes. Returns false if the event cannot be
- * coalesced. */
+ * coalesced. The inbox must be locked. */
 static bool evict_superseded(struct script_host *host, const struct script_event *event)
 {
     struct inbox *box = &host->inbox;
@@ -42,7 +44,7 @@ static bool evict_superseded(struct script_host *host, const struct script_event
     return true;
 }
 
-/* Reserves space for the payload of a call. */
+/* Reserves space for the payload of a call. The inbox must be locked. */
 static bool reserve_message(struct inbox *box, size_t size_bytes)
 {
     if (box->messages_count >= box->events_max / 2 ||
@@ -210,7 +212,8 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
     struct inbox *box = &host->inbox;
     struct served *copy = serve_request_new(host, request);
     pthread_mutex_lock(&box->lock);
-    const uint64_t id = copy->id = ++box->served_ids;
+    const uint64_t id = ++box->served_ids; /* The host may free the copy after the unlock. */
+copy->id = id;
     STAILQ_INSERT_TAIL(&box->served, copy, waiting);
     unlock_and_wake(box);
     return id;
@@ -251,11 +254,12 @@ void script_host_http_disconnect(struct script_host *host, uint64_t request)
     post_stream_event(host, &event, NULL);
 }
 
-static void raise_flag(struct script_host *host, unsigned flag, unsigned clear)
+/* Sets one enum inbox_flag, and withdraws the pending flags that it supersedes. */
+static void post_flag(struct inbox *box, enum inbox_flag flag, unsigned superseded)
 {
-    struct inbox *box = &host->inbox;
-    box->flags = (box->flags & ~clear) | flag;
-    unlock_and_wake(box);
+pthread_mutex_lock(&box->lock);
+box->flags = (box->flags & ~superseded) | flag;
+unlock_and_wake(box);
 }
 
 void script_host_users_changed(struct script_host *host)
@@ -265,31 +269,29 @@ void script_host_users_changed(struct script_host *host)
 
 void script_host_deployments_changed(struct script_host *host)
 {
-    pthread_mutex_lock(&host->inbox.lock);
-    raise_flag(host, INBOX_DEPLOYMENTS, 0);
+    post_flag(&host->inbox, INBOX_DEPLOYMENTS, 0);
 }
 
 void script_host_end_leader_work(struct script_host *host)
 {
-    pthread_mutex_lock(&host->inbox.lock);
-    raise_flag(host, INBOX_END_LEADER_WORK, INBOX_RESUME_LEADER_WORK);
+    post_flag(&host->inbox, INBOX_END_LEADER_WORK, INBOX_RESUME_LEADER_WORK);
 }
 
 void script_host_resume_leader_work(struct script_host *host)
 {
-    pthread_mutex_lock(&host->inbox.lock);
-    raise_flag(host, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
+    post_flag(&host->inbox, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
 }
 
 void script_host_hurry_leader_work(struct script_host *host)
 {
-    pthread_mutex_lock(&host->inbox.lock);
-    raise_flag(host, INBOX_HURRY_LEADER_WORK, 0);
+    post_flag(&host->inbox, INBOX_HURRY_LEADER_WORK, 0);
 }
 
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us)
 {
-    pthread_mutex_lock(&host->inbox.lock);
-    host->inbox.shutdown_deadline_us = deadline_us;
-    raise_flag(host, INBOX_SHUTDOWN, 0);
+    struct inbox *box = &host->inbox;
+pthread_mutex_lock(&box->lock);
+box->shutdown_deadline_us = deadline_us;
+box->flags |= INBOX_SHUTDOWN;
+unlock_and_wake(box);
 }
