@@ -213,7 +213,7 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
     struct served *copy = serve_request_new(host, request);
     pthread_mutex_lock(&box->lock);
     const uint64_t id = ++box->served_ids; /* The host may free the copy after the unlock. */
-copy->id = id;
+    copy->id = id;
     STAILQ_INSERT_TAIL(&box->served, copy, waiting);
     unlock_and_wake(box);
     return id;
@@ -257,9 +257,9 @@ void script_host_http_disconnect(struct script_host *host, uint64_t request)
 /* Sets one enum inbox_flag, and withdraws the pending flags that it supersedes. */
 static void post_flag(struct inbox *box, enum inbox_flag flag, unsigned superseded)
 {
-pthread_mutex_lock(&box->lock);
-box->flags = (box->flags & ~superseded) | flag;
-unlock_and_wake(box);
+    pthread_mutex_lock(&box->lock);
+    box->flags = (box->flags & ~superseded) | flag;
+    unlock_and_wake(box);
 }
 
 void script_host_users_changed(struct script_host *host)
@@ -279,7 +279,8 @@ void script_host_end_leader_work(struct script_host *host)
 
 void script_host_resume_leader_work(struct script_host *host)
 {
-    post_flag(&host->inbox, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
+    post_flag(&host->inbox, INBOX_RESUME_LEADER_WORK,
+              INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
 }
 
 void script_host_hurry_leader_work(struct script_host *host)
@@ -290,8 +291,8 @@ void script_host_hurry_leader_work(struct script_host *host)
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us)
 {
     struct inbox *box = &host->inbox;
-pthread_mutex_lock(&box->lock);
-box->shutdown_deadline_us = deadline_us;
-box->flags |= INBOX_SHUTDOWN;
-unlock_and_wake(box);
+    pthread_mutex_lock(&box->lock);
+    box->shutdown_deadline_us = deadline_us;
+    box->flags |= INBOX_SHUTDOWN;
+    unlock_and_wake(box);
 }

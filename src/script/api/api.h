@@ -1,6 +1,6 @@
 /* The "moonkeeper.core" module: the C functions underlying the Lua API in lua/moonkeeper/. Each
- * api_*.c file registers its own functions. The public API is defined in lua/moonkeeper/init.lua
- * and documented in lua/moonkeeper/meta/. */
+ * file in this directory registers its own functions. The public API is defined in
+ * lua/moonkeeper/init.lua and documented in lua/moonkeeper/meta/. */
 #ifndef MK_SCRIPT_API_API_H
 #define MK_SCRIPT_API_API_H
 

@@ -65,7 +65,8 @@ static int batch_match(lua_State *L)
     struct reader r = reader_of(view_get(b->current, "key"));
     struct bytes key = read_str_or_bin(&r, SIZE_MAX);
     lua_settop(L, LENGTHS);
-    lua_pushnil(L);
+    lua_pushnil(L); /* FOUND */
+    /* Each iteration leaves only the key for lua_next() above FOUND. */
     for (lua_pushnil(L); lua_next(L, LENGTHS) != 0; lua_settop(L, FOUND + 1)) {
         size_t length = (size_t)lua_tointeger(L, -2);
         if (length <= key.size) {
@@ -110,12 +111,13 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
     task->reply = (struct slice){0};
     struct bytes reply = slice_bytes(b->reply);
     uint64_t next = view_u64(reply, "next");
-    if (next != 0) {
+    const bool is_compacted = next == 0;
+    if (!is_compacted) {
         b->unread = reader_of(view_get(reply, "changes"));
         b->unread_count = read_array(&b->unread);
     }
-    lua_pushinteger(L, (lua_Integer)(next != 0 ? next : view_u64(reply, "compacted")));
-    lua_pushboolean(L, next == 0);
+    lua_pushinteger(L, (lua_Integer)(is_compacted ? view_u64(reply, "compacted") : next));
+    lua_pushboolean(L, is_compacted);
     return 3;
 }
 

@@ -75,23 +75,43 @@ static bool start_mac(struct digester *d, const char *algorithm, struct bytes ke
     return d->mac != NULL && EVP_MAC_init(d->mac, key.data, key.size, parameters);
 }
 
+static bool add_input(struct digester *d, struct bytes input)
+{
+    if (d->mac != NULL) {
+        return EVP_MAC_update(d->mac, input.data, input.size);
+    }
+    return EVP_DigestUpdate(d->hash, input.data, input.size);
+}
+
+/* Returns the size of the digest, or 0 on failure. */
+static size_t finish_digest(struct digester *d, uint8_t out[EVP_MAX_MD_SIZE])
+{
+    if (d->mac != NULL) {
+        size_t size;
+        return EVP_MAC_final(d->mac, out, &size, EVP_MAX_MD_SIZE) ? size : 0;
+    }
+    unsigned size;
+    return EVP_DigestFinal_ex(d->hash, out, &size) ? size : 0;
+}
+
 /* Adds the digest to the sum, and makes it the input of the next round, if any (RFC 8018 §5.2).
  * Returns its size, or 0 on failure. */
 static size_t finish_round(struct digester *d)
 {
     uint8_t digest[EVP_MAX_MD_SIZE];
-    size_t mac_size = 0;
-    unsigned hash_size = 0;
-    if (!(d->mac != NULL ? EVP_MAC_final(d->mac, digest, &mac_size, sizeof digest)
-                         : EVP_DigestFinal_ex(d->hash, digest, &hash_size))) {
+    const size_t size = finish_digest(d, digest);
+    if (size == 0) {
         return 0;
     }
-    size_t size = mac_size + hash_size;
     for (size_t i = 0; i < size; i++) {
         d->sum[i] ^= digest[i];
     }
-    if (--d->rounds > 0 &&
-        !(EVP_MAC_init(d->mac, NULL, 0, NULL) && EVP_MAC_update(d->mac, digest, size))) {
+    d->rounds--;
+    if (d->rounds == 0) {
+        return size;
+    }
+    /* Without a key, EVP_MAC_init() uses the previous one. */
+    if (!EVP_MAC_init(d->mac, NULL, 0, NULL) || !add_input(d, bytes_of(digest, size))) {
         return 0;
     }
     return size;
@@ -125,8 +145,7 @@ static int digester_step(lua_State *L)
     }
     size_t size = (size_t)min_u64(d->rest.size, STEP_BYTES);
     charge(L, size);
-    if (!(d->mac != NULL ? EVP_MAC_update(d->mac, d->rest.data, size)
-                         : EVP_DigestUpdate(d->hash, d->rest.data, size))) {
+    if (!add_input(d, bytes_of(d->rest.data, size))) {
         return raise_openssl_error(L);
     }
     d->rest = bytes_of(d->rest.data + size, d->rest.size - size);
@@ -153,14 +172,15 @@ static int crypto_digester(lua_State *L)
     lua_Integer rounds = has_key ? luaL_optinteger(L, 4, 1) : 1;
     luaL_argcheck(L, rounds >= 1, 4, "must be positive");
     if (key.size > KEY_BYTES_MAX) {
-        return luaL_error(L, "an HMAC key must not exceed 64 KiB");
+        return luaL_error(L, "an HMAC key must not exceed %d KiB", KEY_BYTES_MAX >> 10);
     }
     charge(L, key.size);
     lua_pushvalue(L, 2);
     struct digester *d = lua_newuserdatauv(L, sizeof *d, 0);
     *d = (struct digester){.rest = data, .rounds = rounds};
     luaL_setmetatable(L, DIGESTER);
-    if (!(has_key ? start_mac(d, algorithm, key) : start_hash(d, algorithm))) {
+    const bool is_started = has_key ? start_mac(d, algorithm, key) : start_hash(d, algorithm);
+    if (!is_started) {
         return raise_openssl_error(L);
     }
     lua_pushcclosure(L, digester_step, 2);
@@ -172,7 +192,7 @@ static int crypto_random_bytes(lua_State *L)
 {
     lua_Integer count = luaL_checkinteger(L, 1);
     luaL_argcheck(L, count >= 0 && count <= RANDOM_BYTES_MAX, 1,
-                  "count must be between 0 and 65536");
+                  lua_pushfstring(L, "count must be between 0 and %d", RANDOM_BYTES_MAX));
     charge(L, (size_t)count);
     luaL_Buffer bytes;
     entropy_fill(thread_app(L)->host->options.entropy, luaL_buffinitsize(L, &bytes, (size_t)count),

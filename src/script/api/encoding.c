@@ -1,5 +1,5 @@
-/* mk.base64, mk.hex and the percent-encoding of mk.url. Each function takes linear time, which is
- * comparable to that of string.upper. */
+/* mk.base64, mk.hex and the percent-encoding of mk.url. Each function takes linear time, and is
+ * about as fast as string.upper. */
 #include <lauxlib.h>
 
 #include "base/base64.h"

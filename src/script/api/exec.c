@@ -2,6 +2,7 @@
  * userdata that holds an ID. See script/tasks/process.h for ownership rules. */
 #include <lauxlib.h>
 #include <signal.h>
+#include <stdarg.h>
 #include <string.h>
 
 #include "base/assert.h"
@@ -58,12 +59,18 @@ static void strings_add(lua_State *L, struct strings *s)
     lua_rawseti(L, s->anchor, s->count);
 }
 
-/* Raises a usage error at the calling script line if condition is false. Stack: [-0, +0]. */
-static void check_usage(lua_State *L, bool condition, const char *message)
+/* Raises a usage error at the calling script line if condition is false. The format is as for
+ * lua_pushfstring(). Stack: [-0, +0]. */
+static void check_usage(lua_State *L, bool condition, const char *format, ...)
 {
-    if (!condition) {
-        report_usage_error(L, message);
+    if (condition) {
+        return;
     }
+    va_list arguments;
+    va_start(arguments, format);
+    const char *message = lua_pushvfstring(L, format, arguments);
+    va_end(arguments);
+    report_usage_error(L, message);
 }
 
 /* Checks that the value is a string with no embedded NUL bytes. Stack: [-0, +0]. */
@@ -74,9 +81,8 @@ static void check_text(lua_State *L, int index, const char *what)
     }
     size_t size;
     const char *text = lua_tolstring(L, index, &size);
-    if (text == NULL || strlen(text) != size) {
-        report_usage_error(L, lua_pushfstring(L, "%s must be a string without NUL bytes", what));
-    }
+    check_usage(L, text != NULL && strlen(text) == size, "%s must be a string without NUL bytes",
+                what);
 }
 
 /* Builds argv from the table at index 1. Stack: [-0, +2]. */
@@ -138,8 +144,8 @@ static void add_builtin_variables(lua_State *L, const struct task *task, struct 
     }
 }
 
-/* Builds the environment of a program that the task owns. Entries in the table at index override the built-in variables. Stack:
- * [-0, +2]. */
+/* Builds the environment of a program that the task owns. Entries in the table at index override
+ * the built-in variables. Stack: [-0, +2]. */
 static struct strings push_env(lua_State *L, const struct task *task, int index)
 {
     bool given = !lua_isnil(L, index);
@@ -287,16 +293,17 @@ static int get_nice_option(lua_State *L)
     }
     lua_pop(L, 1);
     check_usage(L, is_integer && value >= 0 && value <= PROCESS_NICE_MAX,
-                "nice must be an integer from 0 to 19");
+                "nice must be an integer from 0 to %d", PROCESS_NICE_MAX);
     return (int)value;
 }
 
-/* Reads the optional list `scopes`, and adds that of leader-only work. Stack: [-0, +0]. */
+/* Reads the optional list `scopes`, and adds the scope of leader-only work.
+ * Stack: [-0, +0]. */
 static void read_scopes(lua_State *L, const struct hook *lead, struct process_scopes *out)
 {
     size_t count = lua_getfield(L, 2, "scopes") == LUA_TTABLE ? lua_rawlen(L, -1) : 0;
     check_usage(L, count + (lead != NULL ? 1 : 0) <= PROCESS_SCOPES_MAX,
-                "cannot start a process under more than 16 nested leases");
+                "cannot start a process under more than %d nested leases", PROCESS_SCOPES_MAX);
     for (; out->count < count; out->count++) {
         lua_rawgeti(L, -1, out->count + 1);
         out->ids[out->count] = (uint64_t)luaL_checkinteger(L, -1);
@@ -330,12 +337,13 @@ static void read_cleanup(lua_State *L, struct process_spec *spec)
         lua_getfield(L, -3, "secret");
         size_t size;
         const char *secret = luaL_checklstring(L, -1, &size);
-        check_usage(L, size == sizeof out->secret, "secret must have 16 bytes");
+        check_usage(L, size == sizeof out->secret, "secret must have %d bytes",
+                    (int)sizeof out->secret);
         memcpy(out->secret, secret, size);
         out->timeout_us = (uint64_t)luaL_checkinteger(L, -3) * 1000;
         out->position = (uint32_t)luaL_checkinteger(L, -2);
         check_usage(L, out->position < PROCESS_CLEANUPS_MAX,
-                    "cannot defer more than 63 commands under one lease");
+                    "cannot defer more than %d commands under one lease", PROCESS_CLEANUPS_MAX);
         if (lua_getfield(L, -4, "token") != LUA_TNIL) {
             spec->token = (uint64_t)luaL_checkinteger(L, -1);
             out->group = lead_cleanup_group(thread_app(L));
@@ -429,6 +437,47 @@ static struct task *get_keeper_option(lua_State *L)
     return keeper;
 }
 
+/* Reads the arguments of process_start() for a program of the task. The result borrows strings that
+ * remain on the stack. Stack: [-0, +8]. */
+static struct process_spec push_spec(lua_State *L, const struct task *task)
+{
+    lua_getfield(L, 2, "env");
+    const int env_index = lua_gettop(L);
+    lua_getfield(L, 2, "cwd");
+    const int cwd_index = lua_gettop(L);
+    if (!lua_isnil(L, cwd_index)) {
+        check_text(L, cwd_index, "cwd");
+    }
+    struct strings argv = push_argv(L);
+    struct strings env = push_env(L, task, env_index);
+    struct process_spec spec = {
+        .argv = argv.items,
+        .env = env.items,
+        .cwd = lua_tostring(L, cwd_index),
+        .input = get_bool_option(L, "input"),
+        .signals_main_only = get_bool_option(L, "signals_main_only"),
+        .drops_net_admin = get_bool_option(L, "drops_net_admin"),
+        .nice = get_nice_option(L),
+        .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
+                 [PROCESS_STDERR] = get_bool_option(L, "stderr")},
+    };
+    if (lua_getfield(L, 2, "user") != LUA_TNIL) {
+        spec.user = check_user(L, -1);
+    }
+    if (lua_getfield(L, 2, "input_path") != LUA_TNIL) {
+        check_text(L, lua_gettop(L), "stdin_file");
+        spec.input_path = lua_tostring(L, -1);
+    }
+    spec.token = task->lead != NULL ? task->lead->lead.token : 0;
+    spec.hold_until_us = get_deadline_option(L);
+    read_stop_options(L, &spec);
+    read_scopes(L, task->lead, &spec.scopes);
+    read_cleanup(L, &spec); /* This can set the token, on which the lease depends. */
+    set_lease(thread_app(L)->host, &spec);
+    set_label(task->app, &spec);
+    return spec;
+}
+
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
  *                      cleanup, signals_main_only, drops_net_admin, nice, user, id, input_path,
  *                      start_ms, keeper})
@@ -453,36 +502,7 @@ static int core_process_start(lua_State *L)
     uint64_t *id = lua_newuserdatauv(L, sizeof *id, 0);
     *id = 0;
     luaL_setmetatable(L, PROCESS_TYPE);
-    lua_getfield(L, 2, "env");
-    lua_getfield(L, 2, "cwd");
-    if (!lua_isnil(L, 5)) {
-        check_text(L, 5, "cwd");
-    }
-    struct strings argv = push_argv(L);
-    struct strings env = push_env(L, task, 4);
-    struct process_spec spec = {
-        .argv = argv.items,
-        .env = env.items,
-        .cwd = lua_tostring(L, 5),
-        .input = get_bool_option(L, "input"),
-        .signals_main_only = get_bool_option(L, "signals_main_only"),
-        .drops_net_admin = get_bool_option(L, "drops_net_admin"),
-        .nice = get_nice_option(L),
-        .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
-                 [PROCESS_STDERR] = get_bool_option(L, "stderr")},
-    };
-    spec.user = lua_getfield(L, 2, "user") != LUA_TNIL ? check_user(L, -1) : NULL;
-    if (lua_getfield(L, 2, "input_path") != LUA_TNIL) {
-        check_text(L, lua_gettop(L), "stdin_file");
-        spec.input_path = lua_tostring(L, -1);
-    }
-    spec.token = task->lead != NULL ? task->lead->lead.token : 0;
-    spec.hold_until_us = get_deadline_option(L);
-    read_stop_options(L, &spec);
-    read_scopes(L, task->lead, &spec.scopes);
-    read_cleanup(L, &spec);
-    set_lease(host, &spec);
-    set_label(task->app, &spec);
+    struct process_spec spec = push_spec(L, task);
     lua_getfield(L, 2, "start_ms");
     const uint64_t start_until_us = api_opt_deadline_us(L, lua_gettop(L));
     const bool has_id = lua_getfield(L, 2, "id") != LUA_TNIL;
@@ -491,7 +511,7 @@ static int core_process_start(lua_State *L)
         overuse_on_limit(task->app, PROCESS_PER_APP_MAX, "processes");
         return report_fail(L, ERR_BUSY,
                            lua_pushfstring(L, "cannot run %s: this app already has %d processes",
-                                           argv.items[0], (int)PROCESS_PER_APP_MAX));
+                                           spec.argv[0], (int)PROCESS_PER_APP_MAX));
     }
     uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
@@ -538,7 +558,8 @@ static int core_process_write(lua_State *L)
     size_t size;
     const char *data = lua_tolstring(L, 2, &size);
     check_usage(L, data != NULL, "write(data): data must be a string");
-    check_usage(L, size <= DATA_BYTES_MAX, "write(data): data exceeds 8 MiB");
+    check_usage(L, size <= DATA_BYTES_MAX, "write(data): data exceeds %d MiB",
+                DATA_BYTES_MAX >> 20);
     task_require_waitable(L);
     uint64_t call = request_begin(L, (struct request_cost){.size_bytes = size});
     if (call == 0) {
@@ -651,7 +672,6 @@ static int core_signal_number(lua_State *L)
     return 1;
 }
 
-/* Releases an unreachable handle. exec.lua keeps a reference to every running process. */
 /* process_release(process), which is also the finalizer of a process */
 static int core_process_release(lua_State *L)
 {
@@ -662,6 +682,7 @@ static int core_process_release(lua_State *L)
 void api_exec_prepare(lua_State *L)
 {
     luaL_newmetatable(L, PROCESS_TYPE);
+    /* exec.lua keeps a reference to every running process, so none of those is collected. */
     lua_pushcfunction(L, core_process_release);
     lua_setfield(L, -2, "__gc");
     lua_pushliteral(L, "process");

@@ -34,7 +34,8 @@ static const char *check_path(lua_State *L, int index)
     size_t size;
     const char *path = luaL_checklstring(L, index, &size);
     luaL_argcheck(L, size <= FILES_PATH_MAX && strlen(path) == size, index,
-                  "path must be 1 to 1024 bytes long and contain no NUL bytes");
+                  lua_pushfstring(L, "path must be 1 to %d bytes long and contain no NUL bytes",
+                                  FILES_PATH_MAX));
     for (const char *part = path[0] == '/' ? path + 1 : path;;) {
         size_t part_size = strcspn(part, "/");
         luaL_argcheck(L, is_valid_component(part, part_size), index,
@@ -78,7 +79,8 @@ static int submit_for(lua_State *L, const char *owner, struct files_request *req
     const struct files_port *port = get_files_port(L);
     struct task *task = task_require_waitable(L);
     if (request->data.size > FILES_BYTES_MAX) {
-        return report_fail(L, ERR_TOO_LARGE, "data exceeds 4 MiB");
+        return report_fail(L, ERR_TOO_LARGE,
+                           lua_pushfstring(L, "data exceeds %d MiB", FILES_BYTES_MAX >> 20));
     }
     uint64_t call = request_begin(L, (struct request_cost){REQUEST_FILE, request->data.size});
     if (call == 0) {
@@ -211,7 +213,8 @@ static int core_read_for_connection(lua_State *L)
         return 0;
     }
     if (strlen(request.path) > FILES_PATH_MAX) {
-        return report_fail(L, ERR_INVALID, "with a path of more than 1024 bytes");
+        return report_fail(L, ERR_INVALID,
+                           lua_pushfstring(L, "with a path of more than %d bytes", FILES_PATH_MAX));
     }
     request.app = lua_pushfstring(L, "(connections of %s)", app->name);
     return submit_for(L, app->name, &request, until_us, on_result);

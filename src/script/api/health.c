@@ -27,7 +27,7 @@ static const char *push_subject(lua_State *L)
     size_t size;
     const char *key = luaL_checklstring(L, 1, &size);
     luaL_argcheck(L, size > 0 && size <= KEY_BYTES_MAX && strlen(key) == size, 1,
-                  "key must be 1 to 255 bytes of text");
+                  lua_pushfstring(L, "key must be 1 to %d bytes of text", KEY_BYTES_MAX));
     return lua_pushfstring(L, "%s/%s", thread_app(L)->name, key);
 }
 
@@ -69,7 +69,9 @@ static bool has_room(const struct app *app, enum problem_code code)
 {
     uint32_t count = 0;
     for (uint32_t i = 0; i < app->reports.count; i++) {
-        count += app->reports.at[i].code == code;
+        if (app->reports.at[i].code == code) {
+            count++;
+        }
     }
     return count < REPORTS_MAX;
 }
@@ -96,8 +98,10 @@ static int health_report(lua_State *L)
     struct app *app = thread_app(L);
     remove_report(app, subject);
     if (!has_room(app, code)) {
-        return report_fail(L, ERR_TOO_LARGE,
-                           "cannot report the problem: the app already has 256 problems");
+        return report_fail(
+            L, ERR_TOO_LARGE,
+            lua_pushfstring(L, "cannot report the problem: the app already has %d problems",
+                            REPORTS_MAX));
     }
     struct problem *problem =
         problems_add(&app->reports, code, subject, "app \"%s\": %s", app->name, cause);
@@ -169,7 +173,10 @@ static int health_successors(lua_State *L)
 {
     const enum problem_code earlier = problem_find_code(luaL_checkstring(L, 1));
     lua_newtable(L);
-    for (enum problem_code later = 0; later < PROBLEM_COUNT && earlier != PROBLEM_COUNT; later++) {
+    if (earlier == PROBLEM_COUNT) {
+        return 1;
+    }
+    for (enum problem_code later = 0; later < PROBLEM_COUNT; later++) {
         if (problem_is_successor(later, earlier)) {
             lua_pushstring(L, problem_kinds[later].code);
             lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);

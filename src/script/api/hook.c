@@ -15,6 +15,8 @@
 #include "script/hooks/hook.h"
 #include "wire/writer.h"
 
+enum { DEFAULT_TIMEOUT_MS = 30000, DEFAULT_GRACE_MS = 2000 };
+
 static struct hook *check_hook(lua_State *L)
 {
     return luaL_checkudata(L, 1, HOOK_TYPE);
@@ -78,6 +80,16 @@ static size_t count_names(const char *const *names)
     return count;
 }
 
+static bool is_listed(const char *name, const char *const *names)
+{
+    for (size_t i = 0; names[i] != NULL; i++) {
+        if (strcmp(names[i], name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Rejects unknown options so that typos are not silently ignored. */
 void api_check_options(lua_State *L, int index, const char *const *known)
 {
@@ -88,11 +100,7 @@ void api_check_options(lua_State *L, int index, const char *const *known)
     lua_pushnil(L);
     while (lua_next(L, index) != 0) {
         const char *key = lua_type(L, -2) == LUA_TSTRING ? lua_tostring(L, -2) : "?";
-        size_t i = 0;
-        while (known[i] != NULL && strcmp(known[i], key) != 0) {
-            i++;
-        }
-        if (known[i] == NULL) {
+        if (!is_listed(key, known)) {
             const char *suggestion = nearest_name(key, known, count_names(known));
             luaL_error(L,
                        suggestion != NULL ? "unknown option '%s'; did you mean '%s'?"
@@ -108,15 +116,15 @@ void api_check_options(lua_State *L, int index, const char *const *known)
 /* Pushes an error message if the event name is invalid, otherwise nil. */
 static void push_event_name_error(lua_State *L, const char *event)
 {
-    const char *names[EVENT_KINDS_MAX];
+    const char *names[EVENT_KINDS_MAX + 1];
     size_t count = 0;
-    bool known = strchr(event, '.') != NULL; /* custom event */
     for (; event_kinds[count].name != NULL; count++) {
         ASSERT(count < EVENT_KINDS_MAX);
         names[count] = event_kinds[count].name;
-        known = known || strcmp(names[count], event) == 0;
     }
-    if (known) {
+    names[count] = NULL;
+    const bool is_custom = strchr(event, '.') != NULL;
+    if (is_custom || is_listed(event, names)) {
         lua_pushnil(L);
         return;
     }
@@ -205,25 +213,23 @@ static void check_room_for_hook(lua_State *L)
     }
 }
 
-static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
+/* Reads the options at index 3, except for include_rejected and on_gap. The result borrows strings
+ * from the arguments. May leave values on the stack. */
+static struct hook_spec read_hook_spec(lua_State *L, const char *event)
 {
     static const char *const options[] = {"name",       "priority",         "once",    "replay",
                                           "timeout_ms", "from_index",       "machine", "cmd",
                                           "fields",     "include_rejected", "on_gap",  "batch",
                                           NULL};
-    const char *event = check_event(L, 1);
-    luaL_checktype(L, 2, LUA_TFUNCTION);
     api_check_options(L, 3, options);
     struct hook_spec spec = {
         .event = event,
         .name = get_string_option(L, 3, "name", SCRIPT_NAME_MAX),
         .once = get_bool_option(L, 3, "once"),
         .replay = get_bool_option(L, 3, "replay"),
-        .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
+        .timeout_us = get_duration_option(L, 3, "timeout_ms", DEFAULT_TIMEOUT_MS),
         .fields = get_fields_option(L, event),
         .batch_max = get_batch_option(L, event),
-        .group = is_ordered ? event_group_of(event) : GROUP_NONE,
-        .owner = owner,
     };
     if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
         spec.priority = luaL_checkinteger(L, -1);
@@ -238,6 +244,18 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     get_filter_option(L, event, "cmd", spec.filter.command, sizeof spec.filter.command);
     luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
                   "only state events can be replayed");
+    return spec;
+}
+
+/* Registers a hook for the arguments (event, fn, opts?). A hook that is_ordered takes turns with the
+ * app's other hooks for the same group of events. */
+static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
+{
+    const char *event = check_event(L, 1);
+    luaL_checktype(L, 2, LUA_TFUNCTION);
+    struct hook_spec spec = read_hook_spec(L, event);
+    spec.group = is_ordered ? event_group_of(event) : GROUP_NONE;
+    spec.owner = owner;
     if (strcmp(event, "shutdown") == 0) {
         struct app *app = thread_app(L);
         app->shutdown_hook_us =
@@ -259,7 +277,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);
     if (handles_gaps) {
         hook->commits.handles_gaps = true;
-        lua_pushvalue(L, -2);
+        lua_pushvalue(L, -2); /* The function on_gap is still below the hook. */
         lua_setiuservalue(L, -2, HOOK_UV_ON_GAP);
     }
     return 1;
@@ -269,11 +287,10 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
  * hook is removed when that work ends. */
 static int core_on(lua_State *L)
 {
+    static const char *const after_leader_work[] = {"step_down", "leader_lost", "shutdown", NULL};
     struct task *work = task_find_enclosing(thread_app(L)->host->current, TRAIT_OWNS_HOOKS);
     const char *event = luaL_checkstring(L, 1);
-    if (work != NULL && work->role == TASK_LEAD &&
-        (strcmp(event, "step_down") == 0 || strcmp(event, "leader_lost") == 0 ||
-         strcmp(event, "shutdown") == 0)) {
+    if (work != NULL && work->role == TASK_LEAD && is_listed(event, after_leader_work)) {
         return luaL_error(L,
                           "cannot register a hook for %s inside leader-only work, which ends "
                           "before that event; use mk.exec.defer or mk.task.defer",
@@ -308,7 +325,7 @@ static int core_while_leader(lua_State *L)
     luaL_checktype(L, 2, LUA_TFUNCTION);
     api_check_options(L, 3, options);
     struct hook_spec spec = {.event = "while_leader", .name = name};
-    uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);
+    uint64_t grace_us = get_duration_option(L, 3, "grace_ms", DEFAULT_GRACE_MS);
     uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
     bool is_interruptible = get_bool_option(L, 3, "interruptible");
     const char *reaction = get_string_option(L, 3, "on_error", 32);

@@ -17,7 +17,7 @@
 #include "script/tasks/task.h"
 #include "wire/grpc_message.h"
 
-enum { US_PER_MS = 1000 };
+enum { US_PER_MS = 1000, BODY_MIB_MAX = HTTP_BODY_BYTES_MAX >> 20 };
 
 /* Cancels the request of a task that was canceled or killed. */
 static void cancel_request(struct script_host *host, uint64_t call)
@@ -41,6 +41,37 @@ static const struct http_port *get_http_port(lua_State *L)
     return port;
 }
 
+/* Reads the optional paths and PEM texts of http_request(), and returns the total size of the texts.
+ * Stack: [-0, +0]. */
+static size_t read_connection_arguments(lua_State *L, struct http_spec *spec)
+{
+    enum { FIRST_PATH = 7, FIRST_PEM = FIRST_PATH + HTTP_PATHS };
+    for (int i = 0; i < HTTP_PATHS; i++) {
+        spec->paths[i] = luaL_optstring(L, FIRST_PATH + i, NULL);
+    }
+    const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
+    luaL_argcheck(L, socket_path == NULL || socket_path[0] == '/', FIRST_PATH + HTTP_UNIX_SOCKET,
+                  "must be an absolute path");
+    size_t pems_size = 0;
+    for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
+        size_t size;
+        const char *pem = luaL_optlstring(L, FIRST_PEM + i - HTTP_CA_FILE, "", &size);
+        spec->pems[i] = bytes_of(pem, size);
+        pems_size += size;
+    }
+    return pems_size;
+}
+
+static void set_lookup_label(const struct app *app, struct http_spec *spec)
+{
+    const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
+    if (socket_path != NULL) {
+        request_add_to_label(app, "the connection to ", socket_path, &spec->lookup_label);
+    } else {
+        request_add_to_label(app, "the DNS lookup of ", spec->url->host, &spec->lookup_label);
+    }
+}
+
 /* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
  *              ca_file?, cert_file?, key_file?, ca_pem?, cert_pem?, key_pem?)
  *   -> {status, {name, value, ...}, body} | nil, err */
@@ -52,27 +83,17 @@ static int core_http_request(lua_State *L)
     struct http_spec spec = {.method = luaL_checklstring(L, 1, &method_size)};
     luaL_argcheck(L, fields_is_token(spec.method, method_size), 1, "must be an ASCII token");
     const char *text = luaL_checkstring(L, 2);
-    for (int i = 0; i < HTTP_PATHS;
-         i++) { /* Before a pushed value can occupy an absent argument. */
-        spec.paths[i] = luaL_optstring(L, 7 + i, NULL);
-    }
-    const char *socket_path = spec.paths[HTTP_UNIX_SOCKET];
-    luaL_argcheck(L, socket_path == NULL || socket_path[0] == '/', 7, "must be an absolute path");
-    size_t pems_size = 0;
-    for (int i = HTTP_CA_FILE; i < HTTP_PATHS; i++) {
-        size_t size;
-        const char *pem = luaL_optlstring(L, 7 + HTTP_PATHS + i - HTTP_CA_FILE, "", &size);
-        spec.pems[i] = bytes_of(pem, size);
-        pems_size += size;
-    }
+    /* This comes first, because a pushed value would take the place of an absent argument. */
+    const size_t pems_size = read_connection_arguments(L, &spec);
     spec.fields = fields_push(L, 3, &spec.fields_count);
     const char *body = luaL_checklstring(L, 4, &body_size);
-    luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4, "body exceeds 16 MiB");
+    luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4,
+                  lua_pushfstring(L, "body exceeds %d MiB", BODY_MIB_MAX));
     lua_Integer timeout_ms = luaL_checkinteger(L, 5), reply_max = luaL_checkinteger(L, 6);
     luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 5,
                   "timeout_ms must be at least 1");
     luaL_argcheck(L, reply_max >= 0 && reply_max <= HTTP_BODY_BYTES_MAX, 6,
-                  "max_bytes must be between 0 and 16 MiB");
+                  lua_pushfstring(L, "max_bytes must be between 0 and %d MiB", BODY_MIB_MAX));
     const struct http_port *port = get_http_port(L);
     struct task *task = task_require_waitable(L);
     api_lead_require(L, task);
@@ -84,11 +105,7 @@ static int core_http_request(lua_State *L)
     }
     spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;
-    if (socket_path != NULL) {
-        request_add_to_label(task->app, "the connection to ", socket_path, &spec.lookup_label);
-    } else {
-        request_add_to_label(task->app, "the DNS lookup of ", url.host, &spec.lookup_label);
-    }
+    set_lookup_label(task->app, &spec);
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;
@@ -105,7 +122,7 @@ static int core_http_request(lua_State *L)
 
 /* ---- routes ---------------------------------------------------------------------------------- */
 
-/* Stack: [-1, +0]. */
+/* Stores the value on top of the stack as the handler of a route. Stack: [-1, +0]. */
 static void set_handler(lua_State *L, uint64_t id)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &route_handlers_key);
@@ -239,7 +256,8 @@ static int core_http_send(lua_State *L)
     size_t size;
     luaL_checkinteger(L, 1);
     luaL_checklstring(L, 2, &size);
-    luaL_argcheck(L, size <= HTTP_BODY_BYTES_MAX, 2, "chunk exceeds 16 MiB");
+    luaL_argcheck(L, size <= HTTP_BODY_BYTES_MAX, 2,
+                  lua_pushfstring(L, "chunk exceeds %d MiB", BODY_MIB_MAX));
     lua_settop(L, 2);
     return send_chunk(L, LUA_OK, 0);
 }

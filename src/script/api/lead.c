@@ -41,7 +41,7 @@ void api_lead_require(lua_State *L, const struct task *task)
 }
 
 /* Returns the hook of the handle's tenure, or NULL if that tenure or its leadership has ended. */
-static struct hook *find_run(lua_State *L)
+static struct hook *find_open_tenure(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
     const struct lead_handle *handle = check_handle(L);
@@ -51,14 +51,14 @@ static struct hook *find_run(lua_State *L)
 /* lead:is_valid() -> boolean */
 static int lead_valid(lua_State *L)
 {
-    lua_pushboolean(L, find_run(L) != NULL);
+    lua_pushboolean(L, find_open_tenure(L) != NULL);
     return 1;
 }
 
 /* lead:release() -> true */
 static int lead_release_method(lua_State *L)
 {
-    struct hook *hook = find_run(L);
+    struct hook *hook = find_open_tenure(L);
     if (hook != NULL) {
         lead_release(hook);
     }
@@ -70,7 +70,7 @@ static int lead_release_method(lua_State *L)
 static int lead_remaining(lua_State *L)
 {
     uint64_t us = lead_remaining_us(thread_app(L)->host, check_handle(L)->token);
-    lua_pushinteger(L, find_run(L) != NULL ? (lua_Integer)(us / 1000) : 0);
+    lua_pushinteger(L, find_open_tenure(L) != NULL ? (lua_Integer)(us / 1000) : 0);
     return 1;
 }
 

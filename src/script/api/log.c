@@ -1,4 +1,4 @@
-/* moonkeeper.core: the log, and what may be published about an app's errors. */
+/* moonkeeper.core: logging, secrets, and the public text of an app's errors. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -36,6 +36,23 @@ static struct log_field to_log_field(lua_State *L, const char *key, int index)
     }
 }
 
+/* Inserts a key into a sorted list, and returns the new count. A full list loses its last key. */
+static size_t insert_sorted(const char *key, const char **keys, size_t count)
+{
+    if (count == LOG_FIELDS_MAX) {
+        if (strcmp(keys[count - 1], key) < 0) {
+            return count;
+        }
+        count--;
+    }
+    size_t at = count;
+    for (; at > 0 && strcmp(keys[at - 1], key) > 0; at--) {
+        keys[at] = keys[at - 1];
+    }
+    keys[at] = key;
+    return count + 1;
+}
+
 /* Collects the first LOG_FIELDS_MAX string keys in sorted order. The keys are borrowed from the
  * table. */
 static size_t collect_sorted_keys(lua_State *L, int index, const char **keys)
@@ -44,16 +61,9 @@ static size_t collect_sorted_keys(lua_State *L, int index, const char **keys)
     lua_pushnil(L);
     while (lua_next(L, index) != 0) {
         lua_pop(L, 1);
-        const char *key = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : NULL;
-        size_t at = count;
-        if (key == NULL || (at == LOG_FIELDS_MAX && strcmp(keys[at - 1], key) < 0)) {
-            continue;
+        if (lua_type(L, -1) == LUA_TSTRING) {
+            count = insert_sorted(lua_tostring(L, -1), keys, count);
         }
-        at = at == LOG_FIELDS_MAX ? at - 1 : count++;
-        for (; at > 0 && strcmp(keys[at - 1], key) > 0; at--) {
-            keys[at] = keys[at - 1];
-        }
-        keys[at] = key;
     }
     return count;
 }
@@ -68,11 +78,12 @@ static const char *push_field_name(lua_State *L, const char *key)
     while (size > 0 && key[size - 1] == '_') {
         size--;
     }
-    bool taken = false;
     for (size_t i = 0; i < sizeof reserved / sizeof *reserved; i++) {
-        taken = taken || (strlen(reserved[i]) == size && memcmp(reserved[i], key, size) == 0);
+        if (bytes_is(bytes_of(key, size), reserved[i])) {
+            return lua_pushfstring(L, "%s_", key);
+        }
     }
-    return lua_pushfstring(L, "%s%s", key, taken ? "_" : "");
+    return lua_pushfstring(L, "%s", key);
 }
 
 struct builtin_fields {

@@ -50,7 +50,8 @@ static uint32_t push_labels(lua_State *L, int index, struct metrics_label *out)
                       "labels must be a table { name = value }");
         luaL_argcheck(L, type == LUA_TSTRING || type == LUA_TNUMBER || type == LUA_TBOOLEAN, index,
                       "label value must be a string, number or boolean");
-        luaL_argcheck(L, count < METRIC_LABELS_MAX, index, "too many labels (limit is 8)");
+        luaL_argcheck(L, count < METRIC_LABELS_MAX, index,
+                      lua_pushfstring(L, "too many labels (limit is %d)", METRIC_LABELS_MAX));
         luaL_tolstring(L, -1, NULL);
         out[count++] =
             (struct metrics_label){.name = label_text(L, -3), .value = label_text(L, -1)};
@@ -71,8 +72,9 @@ static uint32_t read_bounds(lua_State *L, int index, double *out)
     }
     luaL_argcheck(L, lua_istable(L, -1), index, "option buckets must be a list of numbers");
     lua_Integer count = luaL_len(L, -1);
-    luaL_argcheck(L, count >= 1 && count <= METRIC_BOUNDS_MAX, index,
-                  "option buckets must contain 1 to 32 numbers");
+    luaL_argcheck(
+        L, count >= 1 && count <= METRIC_BOUNDS_MAX, index,
+        lua_pushfstring(L, "option buckets must contain 1 to %d numbers", METRIC_BOUNDS_MAX));
     for (lua_Integer i = 0; i < count; i++) {
         lua_rawgeti(L, -1, i + 1);
         int is_number;
@@ -87,11 +89,8 @@ static uint32_t read_bounds(lua_State *L, int index, double *out)
 static const char *read_help(lua_State *L, int index)
 {
     static const char *const known[] = {"help", "buckets", NULL};
-    if (lua_isnoneornil(L, index)) {
-        return "Script-defined metric.";
-    }
     api_check_options(L, index, known);
-    if (lua_getfield(L, index, "help") == LUA_TNIL) {
+    if (lua_isnoneornil(L, index) || lua_getfield(L, index, "help") == LUA_TNIL) {
         return "Script-defined metric.";
     }
     luaL_argcheck(L, lua_type(L, -1) == LUA_TSTRING, index, "option help must be a string");

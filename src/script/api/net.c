@@ -52,7 +52,8 @@ static uint64_t check_deadline_us(lua_State *L, int index)
     return ms > 0 ? (uint64_t)ms * US_PER_MS : 0;
 }
 
-/* Lowers *until_us to the end of the task's leadership. Returns the reason if that has ended. */
+/* Lowers *until_us to the end of the task's leadership. Returns the reason if the leadership is
+ * already lost, or else NULL. */
 static const char *limit_by_leadership(const struct task *task, uint64_t *until_us)
 {
     if (task == NULL || task->lead == NULL) {
@@ -72,7 +73,9 @@ static enum err check_leases(struct script_host *host, const struct task *owner,
                              struct errmsg *errmsg)
 {
     const char *reason = limit_by_leadership(host->current, until_us);
-    reason = reason != NULL ? reason : limit_by_leadership(owner, until_us);
+    if (reason == NULL) {
+        reason = limit_by_leadership(owner, until_us);
+    }
     if (reason != NULL) {
         return err_format(errmsg, ERR_NOT_LEADER, "%s", reason);
     }

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
@@ -31,12 +32,14 @@ static const char on_end_key;
 static enum err write_params(lua_State *L, struct buffer *params, struct errmsg *errmsg)
 {
     int count = lua_gettop(L);
-    enum err err = ERR_OK;
     write_array(params, (uint32_t)count - 1);
-    for (int i = 2; i <= count && err == ERR_OK; i++) {
-        err = value_encode(L, i, VALUE_BYTES_MAX, params, errmsg);
+    for (int i = 2; i <= count; i++) {
+        enum err err = value_encode(L, i, VALUE_BYTES_MAX, params, errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
     }
-    return err;
+    return ERR_OK;
 }
 
 static int call_method(lua_State *L, bool keeps_values_encoded)
@@ -80,9 +83,10 @@ static int core_runs_for_operator(lua_State *L)
 {
     const struct app *app = thread_app(L);
     const struct task *task = app->host->current;
-    bool is_ordered = task != NULL && (task->client == CLIENT_CONSOLE ||
-                                       task->client == CLIENT_COMMAND || task->principal.size > 0);
-    lua_pushboolean(L, is_ordered || app->kind == SCRIPT_APP_EVAL);
+    bool is_for_operator =
+        task != NULL && (task->client == CLIENT_CONSOLE || task->client == CLIENT_COMMAND ||
+                         task->principal.size > 0);
+    lua_pushboolean(L, is_for_operator || app->kind == SCRIPT_APP_EVAL);
     return 1;
 }
 
@@ -331,8 +335,8 @@ static int core_cluster_time_ms(lua_State *L)
     struct script_host *host = thread_app(L)->host;
     struct script_view view;
     inbox_view(&host->inbox, &view);
-    uint64_t now_us = host_now_us(host);
-    uint64_t to_us = now_us < view.lease_until_us ? now_us : view.lease_until_us;
+    /* The last sample is extrapolated only while the lease lasts. */
+    uint64_t to_us = min_u64(host_now_us(host), view.lease_until_us);
     uint64_t since_us = to_us > view.cluster_time_at_us ? to_us - view.cluster_time_at_us : 0;
     lua_pushinteger(L, (lua_Integer)((view.cluster_time_us + since_us) / 1000));
     return 1;
@@ -383,15 +387,25 @@ static int core_add_lint_warning(lua_State *L)
     return 0;
 }
 
+/* Returns the app's status field with this name, or else the first unused one, or NULL. */
+static struct app_status_field *find_status_field(struct app *app, const char *name)
+{
+    for (size_t i = 0; i < APP_STATUS_FIELDS_MAX; i++) {
+        struct app_status_field *field = &app->status_fields[i];
+        if (field->name[0] == 0 || strcmp(field->name, name) == 0) {
+            return field;
+        }
+    }
+    return NULL;
+}
+
 /* publish_status(name, table): sets that field of the app in the node status */
 static int core_publish_status(lua_State *L)
 {
     const char *name = luaL_checkstring(L, 1);
-    struct app_status_field *field = thread_app(L)->status_fields;
+    struct app_status_field *field = find_status_field(thread_app(L), name);
     luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof field->name, 1, "invalid name");
-    for (int i = 1; field->name[0] != 0 && strcmp(field->name, name) != 0; i++, field++) {
-        luaL_argcheck(L, i < APP_STATUS_FIELDS_MAX, 1, "too many fields");
-    }
+    luaL_argcheck(L, field != NULL, 1, "too many fields");
     struct buffer encoded = {0};
     struct errmsg errmsg = {0};
     luaL_checktype(L, 2, LUA_TTABLE);

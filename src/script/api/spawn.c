@@ -91,7 +91,7 @@ static int push_ended_call(lua_State *L)
 static void on_map_call_end(struct task *call)
 {
     struct task *map = call->parent;
-    /* A map that was killed can end before its calls, and one that has failed starts no more. */
+    /* A map that was killed can end before its calls, and a failed map starts no more calls. */
     if (map == call->owner && map->ending.phase == TASK_IN_FUNCTION) {
         app_protect(call->app, push_ended_call, call);
         task_wake(map, WAKE_CALL);
@@ -228,7 +228,7 @@ static int core_spawn_timer(lua_State *L)
     return spawn_in_scope(L, repeats ? TASK_REPEATING_TIMER : TASK_TIMER);
 }
 
-/* Pushes the new task and returns it. */
+/* Like spawn(), for a daemon, which has no parent. */
 static struct task *spawn_lasting(lua_State *L, enum task_role role, const struct task *creator)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);

@@ -14,6 +14,10 @@
 #include "script/tasks/preempt.h"
 #include "script/tasks/task.h"
 
+/* A time beyond FINITE_MS_MAX becomes FAR_FUTURE_US. UINT64_MAX would mean that there is none. */
+#define FINITE_MS_MAX 1e15
+#define FAR_FUTURE_US (UINT64_MAX - 1)
+
 uint64_t api_opt_deadline_us(lua_State *L, int index)
 {
     if (lua_isnoneornil(L, index)) {
@@ -28,7 +32,7 @@ uint64_t api_opt_deadline_us(lua_State *L, int index)
         report_usage_error(L, "duration must not be negative");
     }
     uint64_t now_us = host_now_us(thread_app(L)->host);
-    return ms < 1e15 ? now_us + (uint64_t)(ms * 1000) : UINT64_MAX - 1;
+    return ms < FINITE_MS_MAX ? now_us + (uint64_t)(ms * 1000) : FAR_FUTURE_US;
 }
 
 static struct task *check_task(lua_State *L, int index)
@@ -89,7 +93,10 @@ static int core_sleep_until(lua_State *L)
 {
     lua_Number at_ms = luaL_checknumber(L, 1);
     task_require_waitable(L);
-    uint64_t at_us = at_ms <= 0 ? 0 : at_ms < 1e15 ? (uint64_t)(at_ms * 1000) : UINT64_MAX - 1;
+    uint64_t at_us = FAR_FUTURE_US;
+    if (at_ms < FINITE_MS_MAX) {
+        at_us = at_ms > 0 ? (uint64_t)(at_ms * 1000) : 0;
+    }
     return task_wait(L, at_us, on_woken, 0);
 }
 
@@ -116,7 +123,7 @@ static int core_checkpoint(lua_State *L)
     return task_wait(L, host_now_us(host) + used_us, on_woken, 0);
 }
 
-/* park and wake (primitives for events, channels and joins) */
+/* ---- park and wake, the primitives of events, channels and joins ----------------------------- */
 
 /* ticket() -> ID of the current task's next wait */
 static int core_ticket(lua_State *L)
@@ -223,7 +230,7 @@ static int core_call_atomic(lua_State *L)
     return status == LUA_OK ? lua_gettop(L) : lua_error(L);
 }
 
-/* task exit notifications */
+/* ---- exit notifications ---------------------------------------------------------------------- */
 
 /* watch_exit() -> current task. Registers the task to be reported by next_exit(). Returns nil in a
  * main chunk or eval, whose resources live as long as the app. */
@@ -396,7 +403,7 @@ static int core_call_failed(lua_State *L)
     return 1;
 }
 
-/* The task must also be at index 1. */
+/* Returns the result of outcome() for the task, which must also be at index 1. */
 static const char *name_outcome(lua_State *L, const struct task *task)
 {
     if (task->role == TASK_RUN && task->ending.is_interrupted) {

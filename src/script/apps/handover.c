@@ -22,6 +22,7 @@
  * reload advances to the next phase. A main chunk still running after MAIN_US is considered
  * successful. */
 enum { DRAIN_US = 2000000, SAVE_US = 2000000, MAIN_US = 5000000 };
+_Static_assert(SAVE_US == 2000000, "the message in start_save() states this limit");
 /* Time for stopping the processes of the main chunk and releasing leases, in addition to the grace
  * periods of those leases. */
 enum { STOP_US = 10000000 };
@@ -49,7 +50,8 @@ static void enter_phase(struct handover *h, enum handover_phase phase)
     deadline_clear(&h->host->deadlines, &h->timeout);
 }
 
-static bool has_call(const struct app *app)
+/* Returns true if the app has a running call that the drain phase waits for. */
+static bool has_call_to_drain(const struct app *app)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
@@ -271,7 +273,7 @@ static void replace_app(struct handover *h)
         TAILQ_INSERT_BEFORE(h->old, h->staged, link);
     }
     TAILQ_REMOVE(apps, h->old, link);
-    /* The new generation may open a series later, so those of its predecessor stay. */
+    /* The new generation may open a series later, so its predecessor's series stay. */
     uint64_t oldest_serial = h->staged != NULL ? h->old->serial : UINT64_MAX;
     app_free(h->old);
     metrics_drop_app(h->host, h->name, oldest_serial);
@@ -313,11 +315,19 @@ static void emit_config_change(const struct handover *h, uint32_t count, struct 
     buffer_close(&fields);
 }
 
+static const char *name_activation(const struct handover *h)
+{
+    if (h->staged == NULL) {
+        return "stopped";
+    }
+    return h->old == NULL ? "started" : "reloaded";
+}
+
 static void activate_generation(struct handover *h)
 {
     struct buffer keys = {0};
     uint32_t keys_count = changed_keys(h, &keys);
-    h->outcome = h->staged == NULL ? "stopped" : h->old == NULL ? "started" : "reloaded";
+    h->outcome = name_activation(h);
     enter_phase(h, PHASE_DONE);
     if (h->staged != NULL) {
         h->generation = h->staged->generation;
@@ -362,7 +372,7 @@ static void resume_old_generation(struct handover *h, const char *traceback)
     buffer_close(&text);
 }
 
-static void fail(struct handover *h)
+static void fail_handover(struct handover *h)
 {
     enter_phase(h, PHASE_DONE);
     h->failed = true;
@@ -432,6 +442,18 @@ static void reconfigure_step(struct handover *h)
     }
 }
 
+static void drain_step(struct handover *h)
+{
+    if (!h->timed_out && has_call_to_drain(h->old)) {
+        return;
+    }
+    if (h->staged != NULL) {
+        begin_save(h);
+    } else {
+        stop_old_generation(h);
+    }
+}
+
 static void main_step(struct handover *h)
 {
     ASSERT(h->staged != NULL);
@@ -459,10 +481,12 @@ static bool kill_remaining_processes(struct handover *h)
 
 static void stop_step(struct handover *h)
 {
-    if (h->old == NULL || (h->old->tasks_count == 0 && kill_remaining_processes(h))) {
+    if (h->old == NULL) {
         activate_generation(h);
     } else if (h->old->tasks_count == 0) {
-        return;
+        if (kill_remaining_processes(h)) {
+            activate_generation(h);
+        }
     } else if (!h->old->daemons_canceled && !has_regular_tasks(h->old)) {
         h->old->daemons_canceled = true;
         cancel_root_tasks(h->old, true);
@@ -479,9 +503,7 @@ void handover_step(struct handover *h)
             reconfigure_step(h);
             break;
         case PHASE_DRAIN:
-            if (h->timed_out || !has_call(h->old)) {
-                h->staged != NULL ? begin_save(h) : stop_old_generation(h);
-            }
+            drain_step(h);
             break;
         case PHASE_SAVE:
             break; /* continued by on_save_finished() */
@@ -492,7 +514,7 @@ void handover_step(struct handover *h)
             stop_step(h);
             break;
         case PHASE_FAILED:
-            fail(h);
+            fail_handover(h);
             break;
         case PHASE_DONE:
             break;

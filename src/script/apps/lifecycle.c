@@ -30,7 +30,6 @@ enum { MANAGER_MEMORY_BYTES = 256 << 20 };
 struct open_args {
     const struct script_app *spec;
     struct bytes text; /* script source */
-    enum err err;
 };
 
 /* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
@@ -47,9 +46,8 @@ static int wrap_with_lint(lua_State *L, bool is_strict)
     return 3;
 }
 
-/* Compiles the script and spawns the main task. On a load error, sets err and raises the
- * message. */
-static int compile(lua_State *L, struct open_args *open_args)
+/* Compiles the script and spawns the main task. Raises: the message of a load error. */
+static int compile(lua_State *L, const struct open_args *open_args)
 {
     const struct script_app *spec = open_args->spec;
     bool should_lint = spec->lint && !is_bundled_path(spec->path);
@@ -57,9 +55,6 @@ static int compile(lua_State *L, struct open_args *open_args)
     if (status == LUA_OK && should_lint) {
         /* Compiling a large file in the main task would exceed its CPU budget. */
         status = sources_check_syntax(L, &thread_app(L)->sources);
-    }
-    if (status == LUA_ERRSYNTAX) {
-        open_args->err = ERR_INVALID;
     }
     if (status != LUA_OK) {
         return lua_error(L);
@@ -109,7 +104,7 @@ static int open_state(lua_State *L)
 
 static enum err open_app(struct app *app, const struct script_app *spec, struct errmsg *errmsg)
 {
-    struct open_args open_args = {.spec = spec, .err = ERR_TOO_LARGE};
+    struct open_args open_args = {.spec = spec};
     if (spec->source != NULL) {
         open_args.text = bytes_of_string(spec->source);
     } else {
@@ -134,10 +129,7 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     enum err err = ERR_OK;
     if (status != LUA_OK) {
         const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : "error";
-        if (status != LUA_ERRMEM && open_args.err == ERR_TOO_LARGE) {
-            open_args.err = ERR_INVALID; /* invalid configuration */
-        }
-        err = err_format(errmsg, open_args.err, "%s", message);
+        err = err_format(errmsg, status == LUA_ERRMEM ? ERR_TOO_LARGE : ERR_INVALID, "%s", message);
     }
     lua_settop(L, 0);
     return err;

@@ -1,9 +1,9 @@
 /* moonkeeper.apps.host: primitives that only the app manager can load (script/apps/manager.h).
  *
- * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart,
- * fresh, is_requested}. is_requested lets it replace a local app that is running. The other
- * fields correspond to struct script_app and struct script_reload;
- * files and config are MessagePack strings. */
+ * A spec is a table {kind, path, source, files, config, secrets, secret_values, lua_path, lint,
+ * version, hash, index, restart, fresh, is_requested}. is_requested lets it replace a local app that
+ * is running. The other fields correspond to struct script_app and struct script_reload; files,
+ * config and secret_values are MessagePack strings. */
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>
@@ -75,7 +75,9 @@ static int host_state(lua_State *L)
     uint64_t failed_apps = 0;
     const struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
-        failed_apps += app->state == APP_FAILED;
+        if (app->state == APP_FAILED) {
+            failed_apps++;
+        }
     }
     lua_createtable(L, 0, 9);
     set_u64(L, "revision", m->revision);
@@ -103,10 +105,9 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
 }
 
 /* app(name) -> {kind, state, serial, generation, version, content, has_unsaved_hooks,
- * has_untried_hooks, main_ended, reload_failed,
- * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
- * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
- * last called for the app. */
+ * has_untried_hooks, main_ended, reload_failed, policy, failure, last_error} | nil.
+ * content identifies the source and configuration. policy is the argument of core.on_reconfigure(),
+ * or "". last_error is the latest uncaught error since load() was last called for the app. */
 static int host_app(lua_State *L)
 {
     const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
@@ -538,12 +539,14 @@ static int host_start_index(lua_State *L)
 /* is_calling_commit_hooks() -> true if a running call may yet move a position */
 static int host_is_calling_commit_hooks(lua_State *L)
 {
-    bool is_calling = false;
     const struct position *p;
     TAILQ_FOREACH (p, &get_host(L)->positions.list, link) {
-        is_calling |= p->hook != NULL && p->hook->call != NULL;
+        if (p->hook != NULL && p->hook->call != NULL) {
+            lua_pushboolean(L, true);
+            return 1;
+        }
     }
-    lua_pushboolean(L, is_calling);
+    lua_pushboolean(L, false);
     return 1;
 }
 

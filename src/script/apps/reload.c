@@ -37,27 +37,34 @@ static void reload_free(struct reload *r)
     free(r);
 }
 
+/* Writes the results that struct script_reload describes. */
+static void write_results(const struct reload *r, struct buffer *out)
+{
+    write_array(out, r->handovers_count);
+    for (uint32_t i = 0; i < r->handovers_count; i++) {
+        const struct handover *h = &r->handovers[i];
+        write_map(out, 4);
+        write_text(out, "app");
+        write_text(out, h->name);
+        write_text(out, "generation");
+        write_u64(out, h->generation);
+        write_text(out, "outcome");
+        write_text(out, h->outcome);
+        write_text(out, "error");
+        if (h->failed) {
+            write_text(out, h->errmsg.text);
+        } else {
+            write_nil(out);
+        }
+    }
+}
+
+/* Invokes the completion callback and frees the reload. */
 static void complete_reload(struct reload *r, enum err err)
 {
     struct buffer results = {0};
     if (err == ERR_OK) {
-        write_array(&results, r->handovers_count);
-    }
-    for (uint32_t i = 0; err == ERR_OK && i < r->handovers_count; i++) {
-        const struct handover *h = &r->handovers[i];
-        write_map(&results, 4);
-        write_text(&results, "app");
-        write_text(&results, h->name);
-        write_text(&results, "generation");
-        write_u64(&results, h->generation);
-        write_text(&results, "outcome");
-        write_text(&results, h->outcome);
-        write_text(&results, "error");
-        if (h->failed) {
-            write_text(&results, h->errmsg.text);
-        } else {
-            write_nil(&results);
-        }
+        write_results(r, &results);
     }
     const char *message = err == ERR_BUSY ? "another reload is in progress" : NULL;
     r->done(r->ctx, err, message, buffer_bytes(&results));
@@ -72,8 +79,10 @@ static bool should_stop_app(const struct reload *r, const struct app *app)
     if (app->kind == SCRIPT_APP_EVAL || app_specs_has_name(&r->apps, app->name)) {
         return false;
     }
-    return r->only != NULL ? strcmp(r->only, app->name) == 0
-                           : r->suspend || app->kind != SCRIPT_APP_DEPLOYED;
+    if (r->only != NULL) {
+        return strcmp(r->only, app->name) == 0;
+    }
+    return r->suspend || app->kind != SCRIPT_APP_DEPLOYED;
 }
 
 static struct handover *add_handover(struct reload *r, struct script_host *host, const char *name)
@@ -117,16 +126,26 @@ static bool can_affect(const struct script_host *host, const struct reload *r, c
            (app != NULL && should_stop_app(r, app));
 }
 
+static bool has_started(const struct reload *r)
+{
+    return r->handovers != NULL;
+}
+
+/* Returns true if two reloads can affect the same app. At most one is a configuration reload. */
+static bool can_conflict(const struct script_host *host, const struct reload *a,
+                         const struct reload *b)
+{
+    return a->only != NULL ? can_affect(host, b, a->only) : can_affect(host, a, b->only);
+}
+
 static bool can_start(const struct script_host *host, const struct reload *r)
 {
-    if (r->handovers != NULL) {
+    if (has_started(r)) {
         return false;
     }
     for (const struct reload *earlier = STAILQ_FIRST(&host->reloads); earlier != r;
          earlier = STAILQ_NEXT(earlier, link)) {
-        /* At most one of the two is a configuration reload. */
-        if (r->only != NULL ? can_affect(host, earlier, r->only)
-                            : can_affect(host, r, earlier->only)) {
+        if (can_conflict(host, r, earlier)) {
             return false;
         }
     }
@@ -195,6 +214,19 @@ static void remove_reload(struct script_host *host, struct reload *r, enum err e
     complete_reload(r, err);
 }
 
+/* Advances every handover of a reload that has started. Returns true if all of them are done. */
+static bool step_handovers(struct reload *r)
+{
+    bool is_done = true;
+    for (uint32_t i = 0; i < r->handovers_count; i++) {
+        handover_step(&r->handovers[i]);
+        if (r->handovers[i].phase != PHASE_DONE) {
+            is_done = false;
+        }
+    }
+    return is_done;
+}
+
 void reload_step(struct script_host *host)
 {
     for (struct reload *r = STAILQ_FIRST(&host->reloads), *next; r != NULL; r = next) {
@@ -202,12 +234,10 @@ void reload_step(struct script_host *host)
         if (can_start(host, r)) {
             start_reload(host, r);
         }
-        bool done = r->handovers != NULL;
-        for (uint32_t i = 0; r->handovers != NULL && i < r->handovers_count; i++) {
-            handover_step(&r->handovers[i]);
-            done &= r->handovers[i].phase == PHASE_DONE;
+        if (!has_started(r)) {
+            continue;
         }
-        if (done) {
+        if (step_handovers(r)) {
             status_publish(host); /* the caller may query the status next */
             remove_reload(host, r, ERR_OK);
             manager_notify(host);
@@ -221,7 +251,7 @@ void reload_shutdown(struct script_host *host)
 {
     for (struct reload *r = STAILQ_FIRST(&host->reloads), *next; r != NULL; r = next) {
         next = STAILQ_NEXT(r, link);
-        if (r->handovers == NULL) {
+        if (!has_started(r)) {
             remove_reload(host, r, ERR_SHUTDOWN);
             continue;
         }
