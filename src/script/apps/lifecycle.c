@@ -244,7 +244,7 @@ void app_free(struct app *app)
     if (app->main != NULL) {
         serve_abort_requests(app);
         task_drop_all(app); /* The <close> handlers can create any of the following. */
-        serve_drop_routes(app);
+        route_remove_all(app);
         script_socket_close_by_app(app);
         process_detach_app(app);
         handlers_drop_all(app);

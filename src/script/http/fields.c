@@ -10,8 +10,9 @@ bool fields_is_token(const char *text, size_t size)
     static const char marks[] = "!#$%&'*+-.^_`|~";
     for (size_t i = 0; i < size; i++) {
         char c = text[i];
-        bool letter = (c >= '0' && c <= '9') || (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z');
-        if (c == 0 || (!letter && strchr(marks, c) == NULL)) {
+        bool is_alphanumeric =
+            (c >= '0' && c <= '9') || (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z');
+        if (c == 0 || (!is_alphanumeric && strchr(marks, c) == NULL)) {
             return false;
         }
     }
@@ -51,7 +52,8 @@ struct http_field *fields_push(lua_State *L, int index, size_t *count)
         fields[i] = (struct http_field){.name = name, .value = value};
         lua_pop(L, 2);
     }
-    luaL_argcheck(L, total <= HTTP_FIELD_BYTES_MAX, index, "headers exceed 16 KiB");
+    luaL_argcheck(L, total <= HTTP_FIELD_BYTES_MAX, index,
+                  lua_pushfstring(L, "headers exceed %d KiB", HTTP_FIELD_BYTES_MAX >> 10));
     return fields;
 }
 

@@ -64,13 +64,15 @@ static void stop_waiting(struct request_lanes *all, struct served *s)
 
 bool request_lanes_enter(struct request_lanes *all, struct served *s, uint64_t route_id)
 {
-    struct request_lane *lane = s->slot.lane = find_or_add_lane(all, s->user_id, route_id);
-    s->slot.is_waiting = !TAILQ_EMPTY(&lane->waiting) || !try_start(all, &s->slot);
-    if (s->slot.is_waiting) {
-        TAILQ_INSERT_TAIL(&lane->waiting, s, slot.link);
-        HASH_ADD(hh, all->waiting, id, sizeof s->id, s);
+    struct request_lane *lane = find_or_add_lane(all, s->user_id, route_id);
+    s->slot.lane = lane;
+    if (TAILQ_EMPTY(&lane->waiting) && try_start(all, &s->slot)) {
+        return true;
     }
-    return !s->slot.is_waiting;
+    s->slot.is_waiting = true;
+    TAILQ_INSERT_TAIL(&lane->waiting, s, slot.link);
+    HASH_ADD(hh, all->waiting, id, sizeof s->id, s);
+    return false;
 }
 
 void request_lanes_leave(struct request_lanes *all, struct served *s)

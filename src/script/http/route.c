@@ -37,17 +37,19 @@ static bool is_word(struct bytes text)
     return text.size > 0;
 }
 
-static enum err check_reserved(const char *pattern, struct errmsg *errmsg)
+static bool is_reserved(const char *pattern)
 {
-    bool reserved = false;
     for (size_t i = 0; i < sizeof reserved_prefixes / sizeof reserved_prefixes[0]; i++) {
-        reserved |= strncmp(pattern, reserved_prefixes[i], strlen(reserved_prefixes[i])) == 0;
+        if (strncmp(pattern, reserved_prefixes[i], strlen(reserved_prefixes[i])) == 0) {
+            return true;
+        }
     }
     for (size_t i = 0; i < RESERVED_PATHS; i++) {
-        reserved |= strcmp(pattern, reserved_paths[i]) == 0;
+        if (strcmp(pattern, reserved_paths[i]) == 0) {
+            return true;
+        }
     }
-    return reserved ? err_format(errmsg, ERR_EXISTS, "path %s is reserved by the node", pattern)
-                    : ERR_OK;
+    return false;
 }
 
 enum err route_check(const char *pattern, struct errmsg *errmsg)
@@ -64,7 +66,8 @@ enum err route_check(const char *pattern, struct errmsg *errmsg)
         if (!is_parameter(segment)) {
             continue;
         }
-        if (!is_word(bytes_of(segment.data + 1, segment.size - 1)) || ++names > ROUTE_NAMES_MAX) {
+        names++;
+        if (!is_word(bytes_of(segment.data + 1, segment.size - 1)) || names > ROUTE_NAMES_MAX) {
             return err_format(
                 errmsg, ERR_INVALID,
                 "%.100s: \":\" and \"*\" must be followed by a name (at most %d parameters)",
@@ -75,7 +78,10 @@ enum err route_check(const char *pattern, struct errmsg *errmsg)
                               pattern, (int)segment.size - 1, (const char *)segment.data + 1);
         }
     }
-    return check_reserved(pattern, errmsg);
+    if (is_reserved(pattern)) {
+        return err_format(errmsg, ERR_EXISTS, "path %s is reserved by the node", pattern);
+    }
+    return ERR_OK;
 }
 
 static struct route_param make_param(struct bytes segment, struct bytes value)
@@ -106,7 +112,10 @@ int route_match(const char *pattern, const char *path, struct route_param *parts
 
 static int wildcard_rank(struct bytes segment)
 {
-    return is_catch_all(segment) ? 2 : is_parameter(segment) ? 1 : 0;
+    if (is_catch_all(segment)) {
+        return 2;
+    }
+    return is_parameter(segment) ? 1 : 0;
 }
 
 int route_compare(const char *a, const char *b)

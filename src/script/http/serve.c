@@ -27,95 +27,11 @@ enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 /* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
 enum { DISCONNECT_GRACE_US = 10000000 };
 
-/* ---- routes ---------------------------------------------------------------------------------- */
+/* ---- access control -------------------------------------------------------------------------- */
 
-static void route_free(struct route *r)
+static bool is_grpc(const struct served *s)
 {
-    LIST_REMOVE(r, link);
-    free(r->method);
-    free(r->pattern);
-    free(r->permission);
-    free(r);
-}
-
-static bool is_same_route(const struct route *a, const struct route *b)
-{
-    return strcmp(a->method, b->method) == 0 && route_compare(a->pattern, b->pattern) == 0;
-}
-
-enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint64_t *replaced,
-                   struct errmsg *errmsg)
-{
-    struct script_host *host = app->host;
-    enum err e = route_check(spec->pattern, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    *replaced = 0;
-    for (struct route *r = LIST_FIRST(&host->routes), *next; r != NULL; r = next) {
-        next = LIST_NEXT(r, link);
-        if (!is_same_route(r, spec)) {
-            continue;
-        }
-        if (r->app != app && strcmp(r->app->name, app->name) == 0) {
-            continue; /* keep the old generation's route in case the reload fails */
-        }
-        if (r->app != app) {
-            return err_format(errmsg, ERR_EXISTS, "app '%s' already handles %s %s", r->app->name,
-                              r->method, r->pattern);
-        }
-        *replaced = r->id;
-        route_free(r);
-    }
-    struct route *r = NEW(struct route);
-    *r = *spec;
-    r->id = *id = ++host->route_ids;
-    r->app = app;
-    r->method = alloc_string(spec->method);
-    r->pattern = alloc_string(spec->pattern);
-    r->permission = spec->permission != NULL ? alloc_string(spec->permission) : NULL;
-    LIST_INSERT_HEAD(&host->routes, r, link);
-    return ERR_OK;
-}
-
-void route_remove(struct app *app, uint64_t id)
-{
-    struct route *r;
-    LIST_FOREACH (r, &app->host->routes, link) {
-        if (r->id == id && r->app == app) {
-            route_free(r);
-            return;
-        }
-    }
-}
-
-static bool accepts_method(const struct route *r, const char *method)
-{
-    return (strcmp(r->method, "*") == 0 && strcmp(method, "GRPC") != 0) ||
-           strcmp(r->method, method) == 0 ||
-           (strcmp(r->method, "GET") == 0 && strcmp(method, "HEAD") == 0);
-}
-
-/* Returns the most specific matching route, preferring an explicit method over "*". Sets
- * *path_known if any route of the same protocol matches the path. */
-static const struct route *find_route(const struct script_host *host, const struct served *s,
-                                      bool *path_known)
-{
-    const struct route *best = NULL, *r;
-    struct route_param parts[ROUTE_NAMES_MAX];
-    *path_known = false;
-    LIST_FOREACH (r, &host->routes, link) {
-        if (r->app->phase == APP_STAGED || route_match(r->pattern, s->path, parts) < 0) {
-            continue;
-        }
-        *path_known |= (strcmp(r->method, "GRPC") == 0) == (s->receive != NULL);
-        int order = best != NULL ? route_compare(r->pattern, best->pattern) : -1;
-        if (accepts_method(r, s->method) &&
-            (order < 0 || (order == 0 && strcmp(best->method, "*") == 0))) {
-            best = r;
-        }
-    }
-    return best;
+    return s->receive != NULL;
 }
 
 static bool header_name_equals(struct bytes text, const char *name)
@@ -242,8 +158,8 @@ static void send_error(struct served *s, int status, const char *code, const cha
     buffer_add_format(&body, "}}\n");
     bool unauthenticated = status == 401;
     write_array(&fields, unauthenticated ? 4 : 2);
-    write_text(&fields, s->receive != NULL ? "grpc-message" : "content-type");
-    write_text(&fields, s->receive != NULL ? message : "application/json");
+    write_text(&fields, is_grpc(s) ? "grpc-message" : "content-type");
+    write_text(&fields, is_grpc(s) ? message : "application/json");
     if (unauthenticated) {
         write_text(&fields, "www-authenticate");
         write_text(&fields, HTTP_CHALLENGE);
@@ -339,12 +255,14 @@ static void on_handler_finished(struct task *task)
 {
     struct served *s = task->owner;
     struct completion completion = {.served = s, .task = task};
-    if (task->outcome == TASK_RETURNED && s->mode == SERVED_STREAMING && s->receive == NULL &&
-        s->done != NULL) {
-        s->done(s->ctx, (struct bytes){0});
-        s->done = NULL;
-    } else if (task->outcome == TASK_RETURNED && s->done != NULL) {
-        app_protect(task->app, send_handler_result, &completion);
+    if (task->outcome == TASK_RETURNED && s->done != NULL) {
+        /* A gRPC stream ends with trailers, which the handler returns as a response. */
+        if (s->mode == SERVED_STREAMING && !is_grpc(s)) {
+            s->done(s->ctx, (struct bytes){0});
+            s->done = NULL;
+        } else {
+            app_protect(task->app, send_handler_result, &completion);
+        }
     }
     if (s->mode == SERVED_DEFERRED && task->canceled != ERR_OK) {
         send_error(s, 503, err_name(ERR_CANCELED), "the wait was interrupted; retry the request");
@@ -434,35 +352,49 @@ static void drop_waiting(struct served *s, enum err err, const char *message)
     finish_request(s);
 }
 
+static void process_event_take(struct script_host *host, struct stream_event *event)
+{
+    struct served *s = serve_find_stream(host, event->request);
+    if (s == NULL) {
+        struct served *waiting = request_lanes_find_waiting(&host->lanes, event->request);
+        if (waiting != NULL) {
+            /* Under overload, work for clients that have given up would crowd out the rest. */
+            drop_waiting(waiting, ERR_CANCELED, "client disconnected");
+        }
+        free(event);
+        return;
+    }
+    switch (event->kind) {
+    case STREAM_SENT:
+    case STREAM_HALF_CLOSED:
+        ASSERT(s->received == NULL);
+        s->received = event;
+        s->unread = bytes_of(event->message, event->bytes);
+        budget_add(s->account, event->bytes);
+        wake_all(&s->receivers);
+        return; /* serve_free_received() frees the event. */
+    case STREAM_DISCONNECTED:
+        close_stream(s);
+        task_cancel(s->task, ERR_CANCELED, "client disconnected",
+                    task_unwind_deadline(s->task) + DISCONNECT_GRACE_US);
+        break;
+    case STREAM_READ:
+        ASSERT(event->bytes <= s->unread_bytes);
+        s->unread_bytes -= event->bytes;
+        if (s->unread_bytes < STREAM_WINDOW_BYTES) {
+            wake_all(&s->senders);
+        }
+        break;
+    }
+    free(event);
+}
+
 void serve_process_events(struct script_host *host, struct stream_events *items)
 {
-    struct stream_event *item;
-    while ((item = STAILQ_FIRST(items)) != NULL) {
-        struct served *s = serve_find_stream(host, item->request);
+    struct stream_event *event;
+    while ((event = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, link);
-        if (s != NULL && (item->kind == STREAM_SENT || item->kind == STREAM_HALF_CLOSED)) {
-            ASSERT(s->received == NULL);
-            s->received = item;
-            s->unread = bytes_of(item->message, item->bytes);
-            budget_add(s->account, item->bytes);
-            wake_all(&s->receivers);
-            continue;
-        }
-        if (s != NULL && item->kind == STREAM_DISCONNECTED) {
-            close_stream(s);
-            task_cancel(s->task, ERR_CANCELED, "client disconnected",
-                        task_unwind_deadline(s->task) + DISCONNECT_GRACE_US);
-        } else if (s != NULL) {
-            ASSERT(item->bytes <= s->unread_bytes);
-            s->unread_bytes -= item->bytes;
-            if (s->unread_bytes < STREAM_WINDOW_BYTES) {
-                wake_all(&s->senders);
-            }
-        } else if ((s = request_lanes_find_waiting(&host->lanes, item->request)) != NULL) {
-            /* Under overload, work for clients that have given up would crowd out the rest. */
-            drop_waiting(s, ERR_CANCELED, "client disconnected");
-        }
-        free(item);
+        process_event_take(host, event);
     }
 }
 
@@ -624,12 +556,16 @@ static bool claim_heap(struct script_host *host, struct served *s)
     const uint64_t bytes_max = host->options.limits.memory_bytes /
                                (is_exempt ? EXEMPT_BODIES_MEMORY_DIVISOR : BODIES_MEMORY_DIVISOR);
     const size_t bytes = s->body.size + s->fields.size + strlen(s->path) + strlen(s->query);
-    if (bytes <= BUDGET_SMALL_BYTES ||
-        (share_held(&host->bodies, user) < bytes_max &&
-         share_acquire(&host->bodies, user, bytes, &s->heap_claim))) {
+    if (bytes <= BUDGET_SMALL_BYTES) {
         return true;
     }
-    s->deferred_us = s->deferred_us != 0 ? s->deferred_us : host_now_us(host);
+    if (share_held(&host->bodies, user) < bytes_max &&
+        share_acquire(&host->bodies, user, bytes, &s->heap_claim)) {
+        return true;
+    }
+    if (s->deferred_us == 0) {
+        s->deferred_us = host_now_us(host);
+    }
     return false;
 }
 
@@ -637,8 +573,7 @@ static bool claim_heap(struct script_host *host, struct served *s)
  * that this happens. */
 static bool has_waited_too_long(const struct served *s)
 {
-    return s->route != NULL && s->deferred_us != 0 &&
-           host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
+    return s->deferred_us != 0 && host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
 }
 
 /* Passes a denial to the node's audit trail. */
@@ -652,56 +587,93 @@ static void record_denial(const struct served *s, const char *reason)
     request_send(s->host, "route_denied", &params);
 }
 
+/* Returns true if the caller has the permission. Otherwise, sends the error response. */
+static bool authorize(struct served *s)
+{
+    struct errmsg errmsg;
+    if (check_permission(s, &errmsg) == ERR_OK) {
+        return true;
+    }
+    record_denial(s, errmsg.text);
+    send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
+    return false;
+}
+
+/* Sends the error response for a request that no route accepts. */
+static void reject_unrouted(struct served *s, bool path_known)
+{
+    const struct script_host *host = s->host;
+    /* The method may be public once its script has started, and gRPC clients do not retry after a
+     * 401. */
+    const bool is_early_grpc = is_grpc(s) && is_starting(host);
+    if (!is_early_grpc && !authorize(s)) {
+        return;
+    }
+    if (path_known) {
+        send_error(s, 405, "invalid", "method not allowed");
+    } else if (is_starting(host)) {
+        send_error(s, 503, err_name(ERR_BUSY), "path not found; an app is still starting");
+    } else if (is_grpc(s) && has_app_in_state(host, APP_FAILED)) {
+        /* gRPC clients try another node after a 503, but not after a 404. */
+        send_error(s, 503, err_name(ERR_BUSY), "method not found; an app has failed");
+    } else {
+        const char *message = host->options.no_route_message;
+        send_error(s, 404, "not_found", message != NULL ? message : "no such path");
+    }
+}
+
+/* Returns true if the handler of s->route has started. Otherwise, sends the error response. */
+static bool start_handler(struct served *s, bool is_overdue)
+{
+    if (!authorize(s)) {
+        return false;
+    }
+    if (is_overdue) {
+        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to apps"));
+        return false;
+    }
+    if (violates_origin_policy(s->route, s)) {
+        send_error(s, 403, "invalid", "cross-origin requests are not allowed");
+        return false;
+    }
+    budget_charge_set(&s->overhead, NULL, 0);
+    s->app = s->route->app;
+    s->timeout.fire = on_timeout;
+    app_protect_start(s->app, spawn_handler, s);
+    if (s->task == NULL) {
+        send_error(s, 503, "busy", "app has reached its task or memory limit");
+        return false;
+    }
+    deadline_set(&s->host->deadlines, &s->timeout, host_now_us(s->host) + s->route->timeout_us);
+    s->route = NULL; /* The handler may remove the route. */
+    return true;
+}
+
+/* Starts, rejects or defers a request. A deferred request comes here again. */
 static void dispatch_request(struct script_host *host, struct served *s)
 {
+    const struct route_query query = {.method = s->method, .path = s->path, .is_grpc = is_grpc(s)};
     bool path_known;
-    s->route = find_route(host, s, &path_known);
-    if (s->route != NULL && s->slot.lane == NULL &&
-        !request_lanes_enter(&host->lanes, s, s->route->id)) {
+    s->route = route_find(host, &query, &path_known);
+    if (s->route == NULL) {
+        LIST_INSERT_HEAD(&host->served, s, link);
+        reject_unrouted(s, path_known);
+        finish_request(s);
+        return;
+    }
+    if (s->slot.lane == NULL && !request_lanes_enter(&host->lanes, s, s->route->id)) {
         s->deferred_us = host_now_us(host);
         return;
     }
     const bool is_overdue = has_waited_too_long(s);
-    if (s->route != NULL && !is_overdue &&
-        (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
+    if (!is_overdue && (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
         STAILQ_INSERT_TAIL(&host->deferred_http, s, waiting);
         return;
     }
     LIST_INSERT_HEAD(&host->served, s, link);
-    struct errmsg errmsg;
-    /* The method may be public once its script has started, and gRPC clients do not retry after a
-     * 401. */
-    bool is_early_grpc = s->route == NULL && s->receive != NULL && is_starting(host);
-    if (!is_early_grpc && check_permission(s, &errmsg) != ERR_OK) {
-        record_denial(s, errmsg.text);
-        send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
-    } else if (s->route == NULL && path_known) {
-        send_error(s, 405, "invalid", "method not allowed");
-    } else if (s->route == NULL && is_starting(host)) {
-        send_error(s, 503, err_name(ERR_BUSY), "path not found; an app is still starting");
-    } else if (s->route == NULL && s->receive != NULL && has_app_in_state(host, APP_FAILED)) {
-        /* gRPC clients try another node after a 503, but not after a 404. */
-        send_error(s, 503, err_name(ERR_BUSY), "method not found; an app has failed");
-    } else if (s->route == NULL) {
-        const char *message = host->options.no_route_message;
-        send_error(s, 404, "not_found", message != NULL ? message : "no such path");
-    } else if (is_overdue) {
-        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to apps"));
-    } else if (violates_origin_policy(s->route, s)) {
-        send_error(s, 403, "invalid", "cross-origin requests are not allowed");
-    } else {
-        budget_charge_set(&s->overhead, NULL, 0);
-        s->app = s->route->app;
-        s->timeout.fire = on_timeout;
-        app_protect_start(s->app, spawn_handler, s);
-        if (s->task != NULL) {
-            deadline_set(&host->deadlines, &s->timeout, host_now_us(host) + s->route->timeout_us);
-            s->route = NULL;
-            return;
-        }
-        send_error(s, 503, "busy", "app has reached its task or memory limit");
+    if (!start_handler(s, is_overdue)) {
+        finish_request(s);
     }
-    finish_request(s);
 }
 
 void serve_dispatch_queued(struct script_host *host, struct served_items *items)
@@ -756,16 +728,6 @@ void serve_abort_requests(struct app *app)
         next = LIST_NEXT(s, link);
         if (s->app == app) {
             abort_request(s);
-        }
-    }
-}
-
-void serve_drop_routes(struct app *app)
-{
-    for (struct route *r = LIST_FIRST(&app->host->routes), *next; r != NULL; r = next) {
-        next = LIST_NEXT(r, link);
-        if (r->app == app) {
-            route_free(r);
         }
     }
 }

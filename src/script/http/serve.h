@@ -1,31 +1,10 @@
-/* Script HTTP routes (mk.http.route) and request dispatch (script_host_http). */
+/* Dispatch of HTTP requests (script_host_http) to the routes of scripts, and their responses. */
 #ifndef MK_SCRIPT_HTTP_SERVE_H
 #define MK_SCRIPT_HTTP_SERVE_H
 
 #include "base/hash_table.h"
 #include "script/core/host.h"
-#include "script/core/location.h"
-#include "script/http/route.h"
-
-/* Policy for cross-origin requests. */
-enum route_origin_policy {
-    ROUTE_ORIGIN_READ_ONLY, /* allow GET and HEAD only */
-    ROUTE_ORIGIN_SAME,      /* reject all */
-    ROUTE_ORIGIN_ANY,       /* allow all */
-};
-
-struct route {
-    struct task_location origin; /* the line that registered the route */
-    uint64_t id;
-    struct app *app;
-    char *method; /* "*": any */
-    char *pattern;
-    uint64_t timeout_us;
-    enum route_origin_policy origin_policy;
-    char *permission; /* required permission, "public", or NULL to require "route" on the path */
-    bool as_user;     /* run the handler with the caller's permissions */
-    LIST_ENTRY(route) link;
-};
+#include "script/http/route_table.h"
 
 /* A streaming handler blocks while at least this many bytes are unacknowledged. */
 enum { STREAM_WINDOW_BYTES = 32 << 10 };
@@ -50,9 +29,8 @@ struct served {
     struct budget_charge overhead; /* until the handler starts */
     struct lane_slot slot;
     struct share_claim heap_claim; /* in host->bodies */
-    uint64_t
-        deferred_us; /* time at which the request began to wait for its slot or that claim, or 0 */
-    bool is_anonymous; /* the request has no valid token */
+    uint64_t deferred_us;          /* start of the wait for the slot or that claim, or 0 */
+    bool is_anonymous;             /* the request has no valid token */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*defer)(void *ctx);
@@ -88,7 +66,6 @@ void serve_dispatch_deferred(struct script_host *host);
 bool serve_is_ready_for_grpc(const struct script_host *host);
 /* Fails an app's requests with status 503. */
 void serve_abort_requests(struct app *app);
-void serve_drop_routes(struct app *app);
 /* Fails all pending requests with status 503. */
 void serve_close(struct script_host *host);
 
@@ -110,11 +87,4 @@ void serve_free_received(struct served *s);
 
 /* Registry key of the table of handler functions, indexed by route ID. */
 extern const char route_handlers_key;
-/* Adds a route; the caller stores the handler under *id. If this replaces a route of the same app,
- * *replaced is the old ID, otherwise 0. Errors: EXISTS (owned by another app), INVALID. */
-enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint64_t *replaced,
-                   struct errmsg *errmsg);
-/* Removes a route. Ignores unknown IDs. */
-void route_remove(struct app *app, uint64_t id);
-
 #endif
