@@ -235,18 +235,26 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     }
 }
 
+/* A leader's hooks must be able to demote its host. The app manager saves the events and leases that
+ * other apps submit while they stop. */
+static bool is_awaited_by_shutdown(const struct hook *hook)
+{
+    if (strcmp(hook->event, "shutdown") == 0 || hook->events.group == GROUP_ELECTION) {
+        return true;
+    }
+    return hook->app->kind == SCRIPT_APP_MANAGER &&
+           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0;
+}
+
 static bool shutdown_hooks_done(const struct script_host *host)
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        /* A leader's hooks must be able to demote its host. The app manager saves the events and
-         * leases that other apps submit while they stop. */
-        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
-                          hook->events.group == GROUP_ELECTION ||
-                          (hook->app->kind == SCRIPT_APP_MANAGER &&
-                           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
-        if (is_awaited && (hook->call != NULL || hook->events.queue.count > 0 ||
-                           states_will_repeat_demotion(hook, host->planned_end_us))) {
+        if (!is_awaited_by_shutdown(hook)) {
+            continue;
+        }
+        if (hook->call != NULL || hook->events.queue.count > 0 ||
+            states_will_repeat_demotion(hook, host->planned_end_us)) {
             return false;
         }
     }
@@ -386,12 +394,12 @@ static void publish(struct script_host *host)
     pthread_mutex_lock(&host->publish_lock);
     host->published = stats;
     pthread_mutex_unlock(&host->publish_lock);
-    bool loaded = !host->loaded && !starting;
-    if (loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
+    bool has_just_loaded = !host->loaded && !starting;
+    if (has_just_loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
         status_publish(host);
     }
     host->unpublished |= has_pressure; /* This schedules the next update. */
-    if (loaded) {
+    if (has_just_loaded) {
         host->loaded = true;
         if (host->options.loaded != NULL) {
             host->options.loaded(host->options.ctx);
@@ -412,7 +420,7 @@ static uint64_t next_run(struct script_host *host)
         if (host->unpublished && next_us > host->published_us + PUBLISH_US) {
             next_us = host->published_us + PUBLISH_US;
         }
-        return next_us > host->busy_until_us ? next_us : host->busy_until_us;
+        return max_u64(next_us, host->busy_until_us);
     }
     if (host->busy_until_us > now_us) {
         return host->busy_until_us;

@@ -324,8 +324,8 @@ struct script_check_result {
     struct buffer paths;    /* NUL-terminated paths of the files that the app tried to read */
     struct buffer policy;   /* argument of core.on_reconfigure(), if the app has called it */
     struct script_declarations work;
-    struct script_declarations
-        filters; /* {machine, cmd, file, line} of each filtered commit hook */
+    /* {machine, cmd, file, line} of each filtered commit hook. */
+    struct script_declarations filters;
 };
 /* Must be called after every script_check_app(). */
 void script_check_result_close(struct script_check_result *result);
@@ -350,8 +350,8 @@ struct script_call_site {
     char app[SCRIPT_NAME_MAX];
     char line[80];     /* innermost line of the script */
     char callers[400]; /* further lines on the stack, a few for each file, separated by tabs */
-    /* The library makes the call on its own. If the stack has no line of the script, for that reason
-     * or after a tail call, `line` started the task or, failing that, is in the library. */
+    /* The library makes the call on its own. In that case, and after a tail call, the stack may have
+     * no line of the script. `line` is then the line that started the task, or else in the library. */
     bool is_library;
     char entry[32]; /* Library file that the script has called, such as "api/lock.lua", or "". */
 };

@@ -205,7 +205,7 @@ struct completion {
 };
 
 /* Records the error at index. For an error object, uses the message field. */
-static void record_error(lua_State *L, int index, struct completion *e)
+static void record_error(lua_State *L, int index, struct completion *completion)
 {
     enum err code = report_code(L, index);
     const char *text = NULL;
@@ -213,50 +213,55 @@ static void record_error(lua_State *L, int index, struct completion *e)
         text = lua_tostring(L, -1);
     }
     /* The runtime's own handlers implement RPC methods, whose callers need the code. */
-    const struct handler_call *call = e->task->owner;
-    bool keeps_code = text != NULL && code != ERR_OK && e->task->outcome == TASK_RETURNED &&
+    const struct handler_call *call = completion->task->owner;
+    bool keeps_code = text != NULL && code != ERR_OK &&
+                      completion->task->outcome == TASK_RETURNED &&
                       inspect_owns_topic(call->request.topic);
-    e->err = err_format(&e->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
-                        text != NULL ? text : report_text(L, index));
+    completion->err = err_format(&completion->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
+                                 text != NULL ? text : report_text(L, index));
 }
 
 /* Returns true if the result table at index holds nil, err. Stack: [-0, +1 (the second result)]. */
 static bool has_failed(lua_State *L, int index)
 {
-    bool is_nil = lua_rawgeti(L, index, 1) == LUA_TNIL;
+    const bool has_value = lua_rawgeti(L, index, 1) != LUA_TNIL;
     lua_pop(L, 1);
-    return lua_rawgeti(L, index, 2) != LUA_TNIL && is_nil;
+    const bool has_error = lua_rawgeti(L, index, 2) != LUA_TNIL;
+    return !has_value && has_error;
 }
 
 /* Saves the task's first result or its error. Runs under app_protect(). */
 static int save_outcome(lua_State *L)
 {
-    struct completion *e = lua_touserdata(L, 1);
+    struct completion *completion = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
     lua_settop(L, 0);
-    task_push(L, e->task);
+    task_push(L, completion->task);
     lua_getiuservalue(L, 1, TASK_UV_RESULT);
-    switch (e->task->outcome) {
+    switch (completion->task->outcome) {
     case TASK_RETURNED:
-        e->err = ERR_OK;
+        completion->err = ERR_OK;
         if (lua_istable(L, 2) && has_failed(L, 2)) {
-            record_error(L, 3, e);
+            record_error(L, 3, completion);
         } else if (lua_istable(L, 2)) {
             lua_settop(L, 2);
             lua_rawgeti(L, 2, 1);
-            e->err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, &e->result, &e->errmsg);
+            completion->err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, &completion->result,
+                                           &completion->errmsg);
         }
         break;
     case TASK_FAILED:
-        record_error(L, 2, e);
+        record_error(L, 2, completion);
         break;
     case TASK_WAS_CANCELED:
-        e->err =
-            err_format(&e->errmsg, e->task->canceled == ERR_TIMEOUT ? ERR_TIMEOUT : ERR_REJECTED,
-                       "handler was canceled: %s", e->task->cancel_reason);
+        completion->err =
+            err_format(&completion->errmsg,
+                       completion->task->canceled == ERR_TIMEOUT ? ERR_TIMEOUT : ERR_REJECTED,
+                       "handler was canceled: %s", completion->task->cancel_reason);
         break;
     case TASK_WAS_KILLED:
-        e->err = err_format(&e->errmsg, ERR_REJECTED, "handler was %s", e->task->kill_reason);
+        completion->err = err_format(&completion->errmsg, ERR_REJECTED, "handler was %s",
+                                     completion->task->kill_reason);
         break;
     }
     return 0;
@@ -265,15 +270,15 @@ static int save_outcome(lua_State *L)
 static void on_call_finished(struct task *task)
 {
     struct handler_call *call = task->owner;
-    struct completion e = {.task = task, .err = ERR_TOO_LARGE};
-    if (!app_protect(task->app, save_outcome, &e)) {
-        err_format(&e.errmsg, ERR_TOO_LARGE, "not enough memory for the result");
+    struct completion completion = {.task = task, .err = ERR_TOO_LARGE};
+    if (!app_protect(task->app, save_outcome, &completion)) {
+        err_format(&completion.errmsg, ERR_TOO_LARGE, "not enough memory for the result");
     }
     LIST_REMOVE(call, link);
     task->app->calls_count--;
     deadline_clear(&call->host->deadlines, &call->deadline);
-    send_reply(call, e.err, e.errmsg.text, buffer_bytes(&e.result));
-    buffer_close(&e.result);
+    send_reply(call, completion.err, completion.errmsg.text, buffer_bytes(&completion.result));
+    buffer_close(&completion.result);
 }
 
 /* ---- dispatch -------------------------------------------------------------------------------- */
@@ -350,7 +355,7 @@ static void run_inspection(struct handler_call *call)
 }
 
 /* An app gets half of the calls that its node accepts (node/events/script_messages.c). The operator's
- * commands have a limit of their own. */
+ * commands have a separate limit. */
 static bool admit_call(const struct handler *handler)
 {
     enum { CALLS_MAX = 512 };
@@ -363,28 +368,9 @@ static bool admit_call(const struct handler *handler)
     return false;
 }
 
-static void start_call(struct script_host *host, struct handler_call *call)
+/* Records a call whose task has been spawned, or fails the call if the spawn has failed. */
+static void track_call(struct script_host *host, struct handler_call *call)
 {
-    struct handler *handler = find_active_handler(host, call->request.topic);
-    call->host = host;
-    struct app *inspected = console_find_app(host, call->request.topic);
-    if (inspected != NULL) {
-        app_protect(inspected, spawn_console_task, call);
-    } else if (handler != NULL && !admit_call(handler)) {
-        send_reply(call, ERR_BUSY, "the target app has too many running handlers",
-                   (struct bytes){0});
-        return;
-    } else if (handler != NULL) {
-        struct spawn_args s = {.handler = handler, .call = call};
-        app_protect_start(handler->app, spawn_handler_task, &s);
-    } else if (inspect_owns_topic(call->request.topic)) {
-        run_inspection(call);
-        return;
-    } else {
-        send_reply(call, ERR_NOT_FOUND, "target node has no handler for this topic",
-                   (struct bytes){0});
-        return;
-    }
     if (call->task == NULL) {
         send_reply(call, ERR_BUSY, "cannot start handler", (struct bytes){0});
         return;
@@ -394,6 +380,29 @@ static void start_call(struct script_host *host, struct handler_call *call)
     call->task->app->calls_count++;
     call->deadline.fire = on_deadline;
     deadline_set(&host->deadlines, &call->deadline, call->request.until_us);
+}
+
+static void start_call(struct script_host *host, struct handler_call *call)
+{
+    struct handler *handler = find_active_handler(host, call->request.topic);
+    call->host = host;
+    struct app *inspected = console_find_app(host, call->request.topic);
+    if (inspected != NULL) {
+        app_protect(inspected, spawn_console_task, call);
+        track_call(host, call);
+    } else if (handler == NULL && inspect_owns_topic(call->request.topic)) {
+        run_inspection(call);
+    } else if (handler == NULL) {
+        send_reply(call, ERR_NOT_FOUND, "target node has no handler for this topic",
+                   (struct bytes){0});
+    } else if (!admit_call(handler)) {
+        send_reply(call, ERR_BUSY, "the target app has too many running handlers",
+                   (struct bytes){0});
+    } else {
+        struct spawn_args s = {.handler = handler, .call = call};
+        app_protect_start(handler->app, spawn_handler_task, &s);
+        track_call(host, call);
+    }
 }
 
 void calls_start_queued(struct script_host *host, struct call_items *items)

@@ -32,7 +32,7 @@ struct handler {
     struct app *app; /* NULL after removal */
     char topic[SCRIPT_TOPIC_MAX];
     struct task_location origin;
-    uint64_t work_id; /* of its calls; see tasks/exclusive.h */
+    uint64_t work_id; /* exclusive work of its calls; see tasks/exclusive.h */
     LIST_ENTRY(handler) link;
 };
 LIST_HEAD(handler_list, handler);

@@ -41,6 +41,17 @@ static void log_failure(struct app *app, const char *message)
     }
 }
 
+/* Describes the error on top of the stack. Unlike report_text(), builds no new string, because the
+ * heap may be full. Stack: [-0, +0]. */
+static const char *describe_error(lua_State *L)
+{
+    if (lua_type(L, -1) == LUA_TSTRING) {
+        return lua_tostring(L, -1);
+    }
+    const enum err code = report_code(L, -1);
+    return code != ERR_COUNT ? err_message(code) : "unknown error";
+}
+
 bool app_protect(struct app *app, lua_CFunction fn, void *arg)
 {
     lua_State *L = app->main;
@@ -48,10 +59,7 @@ bool app_protect(struct app *app, lua_CFunction fn, void *arg)
     lua_pushlightuserdata(L, arg);
     int status = lua_pcall(L, 1, 0, 0);
     if (status != LUA_OK) {
-        enum err code = report_code(L, -1); /* must not allocate here */
-        log_failure(app, lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
-                         : code != ERR_COUNT            ? err_message(code)
-                                                        : "unknown error");
+        log_failure(app, describe_error(L));
     }
     lua_settop(L, 0);
     return status == LUA_OK;

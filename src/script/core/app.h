@@ -25,7 +25,7 @@ int app_list_files(lua_State *L);
 /* Returns true if the app is deployed, and exclusive work that it registers now is part of its
  * version; see is_declaring in struct task. */
 bool app_is_declaring(const struct app *app);
-/* Returns the version whose settings the app is applying, or else the one that it runs. New hooks
+/* Returns the version whose settings the app is applying, or else the running version. New hooks
  * and work belong to that version, and must be able to fail its trial. */
 const struct script_version *app_newest_version(const struct app *app);
 /* Returns a hash of all source that the app has loaded so far. */

@@ -159,7 +159,9 @@ static struct source *ensure_source(struct log_buffer *lb, const char *app)
         if (strcmp(s->app, app) == 0) {
             return s;
         }
-        quietest = s->last_seq < quietest->last_seq ? s : quietest;
+        if (s->last_seq < quietest->last_seq) {
+            quietest = s;
+        }
         count++;
     }
     if (count == LOG_BUFFER_APPS_MAX) {
@@ -176,7 +178,9 @@ static struct source *find_largest_source(const struct log_buffer *lb)
 {
     struct source *largest = SLIST_FIRST(&lb->sources), *s;
     SLIST_FOREACH (s, &lb->sources, link) {
-        largest = s->size_bytes > largest->size_bytes ? s : largest;
+        if (s->size_bytes > largest->size_bytes) {
+            largest = s;
+        }
     }
     return largest;
 }
@@ -217,7 +221,9 @@ static const struct line *find_first_line(const struct log_buffer *lb,
         if (line->seq <= query->after || count == query->tail) {
             break;
         }
-        count += is_selected(line->source, query);
+        if (is_selected(line->source, query)) {
+            count++;
+        }
         first = line;
     }
     return first;
@@ -243,7 +249,9 @@ struct log_page log_buffer_read(const struct log_buffer *lb, const struct log_qu
                             .has_more = line != NULL};
     const struct source *s;
     SLIST_FOREACH (s, &lb->sources, link) {
-        page.has_gap |= is_selected(s, query) && s->discarded_seq > query->after;
+        if (is_selected(s, query) && s->discarded_seq > query->after) {
+            page.has_gap = true;
+        }
     }
     return page;
 }

@@ -21,14 +21,27 @@ void memory_close(struct memory *m)
     heap_close(&m->heap);
 }
 
-static int should_inject_failure(struct memory *m)
+static bool should_inject_failure(struct memory *m)
 {
     /* A countdown of 2 fails the allocation, and 1 fails the retry. */
     if (m->fail_after == 0) {
-        return 0;
+        return false;
     }
     m->fail_after--;
     return m->fail_after <= 1;
+}
+
+static void record_refusal(struct memory *m, size_t held_bytes, size_t growth_bytes)
+{
+    if (m->on_refusal != NULL) {
+        m->on_refusal(m, held_bytes);
+    }
+    if (m->was_refused) { /* This was Lua's retry after the emergency collection. */
+        m->has_run_out = true;
+        m->lacking_bytes = growth_bytes;
+    }
+    m->was_refused = true;
+    m->has_refusals = true;
 }
 
 void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
@@ -45,15 +58,12 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
         growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
     void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
     if (block == NULL && new_size > 0) {
-        if (m->on_refusal != NULL) {
-            m->on_refusal(m, held);
-        }
-        m->has_run_out |= m->was_refused;
-        m->lacking_bytes = m->was_refused ? growth : m->lacking_bytes;
-        m->was_refused = m->has_refusals = true;
+        record_refusal(m, held, growth);
         return NULL;
     }
-    m->was_refused &= growth == 0;
+    if (growth > 0) {
+        m->was_refused = false;
+    }
     m->allocated_bytes += growth;
     m->used_bytes = m->used_bytes - held + new_size;
     return block;

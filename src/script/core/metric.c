@@ -26,7 +26,7 @@ struct metric {
     uint64_t app_serial; /* serial of the app that last opened the series */
     uint64_t holder;
     uint64_t holder_serial;          /* serial of the newest app that has opened the series */
-    char *lapsed_name, *lapsed_help; /* those of its former family if it has lapsed, or NULL */
+    char *lapsed_name, *lapsed_help; /* copied from its family when it lapses, or NULL */
     struct metrics_label *labels;
     uint32_t labels_count; /* includes the leading app label */
     enum metrics_kind kind;
@@ -41,7 +41,7 @@ struct metric_family {
     char *name, *help;
     enum metrics_kind kind;
     struct metric *series; /* by ID; never empty, and all have the same buckets */
-    bool is_sorted;        /* whether the iteration order of `series` is that of their IDs */
+    bool is_sorted;        /* `series` iterates in the order of the IDs */
     TAILQ_ENTRY(metric_family) link;
 };
 
@@ -78,9 +78,9 @@ static enum err validate_spec(const struct metric_spec *spec, struct errmsg *err
 {
     if (!is_valid_name(spec->name)) {
         return err_format(errmsg, ERR_INVALID,
-                          "invalid metric name '%.140s': use up to 128 letters, digits or _, not "
+                          "invalid metric name '%.140s': use up to %d letters, digits or _, not "
                           "starting with a digit",
-                          spec->name);
+                          spec->name, METRIC_TEXT_MAX);
     }
     if (has_suffix(spec->name, "_bucket") || has_suffix(spec->name, "_sum") ||
         has_suffix(spec->name, "_count")) {
@@ -98,8 +98,8 @@ static enum err validate_spec(const struct metric_spec *spec, struct errmsg *err
                               name);
         }
         if (strlen(spec->labels[i].value) > METRIC_TEXT_MAX) {
-            return err_format(errmsg, ERR_INVALID, "the value of label %s is longer than 128 bytes",
-                              name);
+            return err_format(errmsg, ERR_INVALID, "the value of label %s is longer than %d bytes",
+                              name, METRIC_TEXT_MAX);
         }
     }
     return ERR_OK;
@@ -467,7 +467,11 @@ void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial
         after = TAILQ_NEXT(family, link);
         for (struct metric *m = family->series, *next; m != NULL; m = next) {
             next = m->hh.next;
-            if (m->app_serial < serial && strcmp(m->usage->app, app) == 0 && unregister_series(m)) {
+            if (m->app_serial >= serial || strcmp(m->usage->app, app) != 0) {
+                continue;
+            }
+            const bool is_family_freed = unregister_series(m);
+            if (is_family_freed) {
                 break;
             }
         }
@@ -489,7 +493,11 @@ void metrics_end_holder(struct script_host *host, uint64_t holder)
         after = TAILQ_NEXT(family, link);
         for (struct metric *m = family->series, *next; m != NULL; m = next) {
             next = m->hh.next;
-            if (m->holder == holder && lapse(m)) {
+            if (m->holder != holder) {
+                continue;
+            }
+            const bool is_family_freed = lapse(m);
+            if (is_family_freed) {
                 break;
             }
         }

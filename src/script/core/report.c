@@ -90,18 +90,28 @@ int report_raise(lua_State *L, enum err code, const char *message)
     return lua_error(L);
 }
 
-int report_usage_error(lua_State *L, const char *message)
+/* Returns the first level of the stack that is neither a C function nor in a built-in module. If
+ * there is none, the result is beyond the stack. */
+static int find_script_level(lua_State *L)
 {
     static const char builtin_prefix[] = "@moonkeeper/";
-    lua_Debug at;
+    lua_Debug frame;
     int level = 1;
-    luaL_checkstack(L, 3, NULL);
-    while (
-        lua_getstack(L, level, &at) && lua_getinfo(L, "S", &at) &&
-        (at.what[0] == 'C' || strncmp(at.source, builtin_prefix, sizeof builtin_prefix - 1) == 0)) {
-        level++;
+    for (; lua_getstack(L, level, &frame); level++) {
+        lua_getinfo(L, "S", &frame);
+        const bool is_builtin =
+            strncmp(frame.source, builtin_prefix, sizeof builtin_prefix - 1) == 0;
+        if (frame.what[0] != 'C' && !is_builtin) {
+            break;
+        }
     }
-    luaL_where(L, level);
+    return level;
+}
+
+int report_usage_error(lua_State *L, const char *message)
+{
+    luaL_checkstack(L, 3, NULL);
+    luaL_where(L, find_script_level(L));
     lua_pushstring(L, message);
     lua_concat(L, 2);
     return lua_error(L);
@@ -245,7 +255,6 @@ void report_log_uncaught(const struct app *app, const struct task *task, const s
     report_log(app, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
 }
 
-/* A user can make a faulty handler fail with every request. */
 void report_write_uncaught(struct buffer *out, const struct app *app, const struct uncaught *e)
 {
     write_map(out, 5);
@@ -271,6 +280,7 @@ void report_observe_failure(const struct app *app, const char *where, const char
     buffer_close(&fields);
 }
 
+/* The limit is needed because a user can make a faulty handler fail with every request. */
 void report_log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e)
 {
     if (log_limit_allows_burst(&app->error_lines, host_now_us(app->host), ERROR_LINES_MAX)) {

@@ -42,6 +42,24 @@ static uint64_t hash_spec(const struct script_app *spec)
     return hash;
 }
 
+/* Appends the rest of an open file. path is used only in messages. */
+static enum err read_to_end(int fd, const char *path, struct buffer *out, struct errmsg *errmsg)
+{
+    while (out->size <= FILE_BYTES_MAX) {
+        const ssize_t size = read(fd, buffer_reserve(out, BLOCK_BYTES), BLOCK_BYTES);
+        if (size == 0) {
+            return ERR_OK;
+        }
+        if (size > 0) {
+            out->size += (size_t)size;
+        } else if (errno != EINTR) {
+            return err_format(errmsg, ERR_IO, "cannot read %s: %s", path, strerror(errno));
+        }
+    }
+    return err_format(errmsg, ERR_TOO_LARGE, "cannot read %s: it exceeds %d MiB", path,
+                      FILE_BYTES_MAX >> 20);
+}
+
 /* O_NONBLOCK prevents a FIFO from blocking the thread. */
 static enum err read_file(const char *path, struct buffer *out, struct errmsg *errmsg)
 {
@@ -50,16 +68,7 @@ static enum err read_file(const char *path, struct buffer *out, struct errmsg *e
         return err_format(errmsg, errno == ENOENT || errno == ENOTDIR ? ERR_NOT_FOUND : ERR_IO,
                           "cannot open %s: %s", path, strerror(errno));
     }
-    enum err e = ERR_OK;
-    ssize_t size;
-    while (e == ERR_OK && (size = read(fd, buffer_reserve(out, BLOCK_BYTES), BLOCK_BYTES)) != 0) {
-        out->size += size > 0 ? (size_t)size : 0;
-        if (size < 0 && errno != EINTR) {
-            e = err_format(errmsg, ERR_IO, "cannot read %s: %s", path, strerror(errno));
-        } else if (out->size > FILE_BYTES_MAX) {
-            e = err_format(errmsg, ERR_TOO_LARGE, "cannot read %s: it exceeds 16 MiB", path);
-        }
-    }
+    const enum err e = read_to_end(fd, path, out, errmsg);
     close(fd);
     if (e != ERR_OK) {
         buffer_clear(out);
@@ -75,7 +84,7 @@ static enum err read_source(const struct sources *sources, const char *path, str
     if (port == NULL || port->read_now == NULL) {
         return read_file(path, out, errmsg);
     }
-    /* Each specification has a name of its own, so that an app can be moved off a hung mount. */
+    /* Each specification has a distinct name, so that an app can be moved off a hung mount. */
     char name[SCRIPT_NAME_MAX + 32];
     snprintf(name, sizeof name, "(code %" PRIx64 " of %s)", sources->spec_hash, app->name);
     struct files_request request = {.app = name, .path = path, .label.text = "the read of "};
@@ -247,7 +256,9 @@ uint64_t sources_hash(const struct sources *sources)
     uint64_t sum = 0;
     const struct source_file *file;
     SLIST_FOREACH (file, &sources->files, link) {
-        sum += file->err == ERR_OK ? XXH3_64bits(file->text.data, file->text.size) : 0;
+        if (file->err == ERR_OK) {
+            sum += XXH3_64bits(file->text.data, file->text.size);
+        }
     }
     return sum;
 }

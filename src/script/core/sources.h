@@ -42,9 +42,9 @@ bool sources_find(const struct sources *sources, const char *path, struct bytes 
 /* Compiles the contents of a file and returns the status of lua_load(). Like luaL_loadfile(),
  * ignores a byte order mark and a "#!" line. Stack: [-0, +1]. Raises: out of memory. */
 int sources_compile(lua_State *L, const char *path, struct bytes text);
-/* Compiles every file that has been read or specified, except in a LuaRocks tree, and discards the result. Returns the first
- * lua_load() status other than LUA_OK. Stack: [-0, +1] with the message on failure, otherwise
- * [-0, +0]. Raises: out of memory. */
+/* Compiles every file that has been read or specified, except in a LuaRocks tree, and discards the
+ * result. Returns the first lua_load() status other than LUA_OK. Stack: [-0, +1] with the message on
+ * failure, otherwise [-0, +0]. Raises: out of memory. */
 int sources_check_syntax(lua_State *L, const struct sources *sources);
 
 /* Returns true if spec refers to the same code and none of the files read so far has changed. */

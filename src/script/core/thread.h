@@ -16,13 +16,16 @@ enum thread_flag {
     THREAD_CLOSING = 4, /* running <close> handlers; cannot yield */
 };
 
+/* The flags occupy the low bits of the app pointer, which its alignment leaves zero. */
+enum { THREAD_FLAGS = THREAD_TASK | THREAD_WAITING | THREAD_CLOSING };
+
 static inline uintptr_t *thread_word(lua_State *L)
 {
     return (uintptr_t *)lua_getextraspace(L);
 }
 static inline struct app *thread_app(lua_State *L)
 {
-    return (struct app *)(*thread_word(L) & ~(uintptr_t)7);
+    return (struct app *)(*thread_word(L) & ~(uintptr_t)THREAD_FLAGS);
 }
 static inline void thread_init(lua_State *L, struct app *app)
 {

@@ -105,7 +105,7 @@ bool action_describe_request(const struct script_request *request, struct action
         describe_params(&r, a, out);
     } else if (bytes_is(method, "cluster_call")) {
         a->kind = ACTION_MESSAGE;
-        action_add_call(a, bytes_of_string(bytes_is(method, "cluster_call") ? "call" : "send"));
+        action_add_call(a, bytes_of_string("call"));
         read_skip(&r); /* member ID */
         action_add_subject(a, text_of(read_raw(&r)));
     } else {

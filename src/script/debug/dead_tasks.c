@@ -35,7 +35,9 @@ static uint32_t count_records(const struct app *app, uint32_t end,
 {
     uint32_t count = 0;
     for (uint32_t i = 0; i < end; i++) {
-        count += has_origin(&app->dead_tasks[i], origin);
+        if (has_origin(&app->dead_tasks[i], origin)) {
+            count++;
+        }
     }
     return count;
 }
@@ -53,7 +55,9 @@ static bool has_room(const struct app *app, const struct task_location *origin)
     }
     uint32_t origins = 0;
     for (uint32_t i = 0; i < app->dead_tasks_count; i++) {
-        origins += is_first_of_origin(app, i);
+        if (is_first_of_origin(app, i)) {
+            origins++;
+        }
     }
     return origins < ORIGINS_MAX;
 }

@@ -156,13 +156,15 @@ static void add_caller(const char *file, const char *line, struct script_call_si
     }
 }
 
+/* Adds the next outer frame. out->is_library is true until a frame of the script has been added, and
+ * the innermost frame of the library stands in for the script's line until then. */
 static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
 {
-    if (out->is_library &&
-        is_library_frame(frame)) { /* No frame of the script has been seen yet. */
+    if (out->is_library && is_library_frame(frame)) {
         text_copy(out->entry, sizeof out->entry, frame->source + sizeof library_prefix - 1);
     }
-    if (!is_script_frame(frame) && (out->line[0] != 0 || !is_library_frame(frame))) {
+    const bool stands_in = out->line[0] == 0 && is_library_frame(frame);
+    if (!is_script_frame(frame) && !stands_in) {
         return;
     }
     char line[sizeof out->line];
@@ -182,7 +184,7 @@ void script_host_call_site(const struct script_host *host, struct script_call_si
     if (task == NULL) {
         return;
     }
-    bool has_lost_entry = false; /* the task's own function has ended with a tail call */
+    bool has_lost_entry = false; /* a tail call has replaced the task's own function */
     text_copy(out->app, sizeof out->app, task->app->name);
     for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
         lua_State *L = get_thread(task, depth);
@@ -198,7 +200,9 @@ void script_host_call_site(const struct script_host *host, struct script_call_si
     if (out->is_library && task->origin.line != 0) {
         snprintf(out->line, sizeof out->line, "%s:%d", task->origin.file, task->origin.line);
     }
-    out->is_library &= !has_lost_entry;
+    if (has_lost_entry) {
+        out->is_library = false;
+    }
 }
 
 /* Formats a library function as "MODULE.NAME". */

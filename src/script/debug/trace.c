@@ -13,12 +13,14 @@
 #include "wire/writer.h"
 
 enum {
+    /* Rule 1 of trace.h: the number of a group's actions per window that get separate records. */
     WINDOW_US = 1000000,
     SEPARATE_PER_WINDOW = 10,
-    SUBJECT_CLASSES = 251,
-    TEXT_BYTES_MAX = 1024,
-    EMPTY_APPS_MAX = 128,
-    IDLE_DIVISOR = 8
+    SUBJECT_CLASSES = 251, /* see classify_subject() */
+    TEXT_BYTES_MAX = 1024, /* limit on each text of a restored record */
+    EMPTY_APPS_MAX = 128,  /* see limit_empty_apps() */
+    IDLE_DIVISOR = 8,      /* see is_idle() */
+    ENTRY_FIELDS = 8,      /* see struct trace_entry */
 };
 
 struct trace_record {
@@ -71,7 +73,7 @@ struct trace *trace_new(size_t bytes_max)
 
 static void write_head(const struct trace_entry *entry, struct buffer *out)
 {
-    write_array(out, 8);
+    write_array(out, ENTRY_FIELDS);
     write_str(out, entry->app);
     write_raw(out, entry->site);
     write_str(out, entry->outcome);
@@ -94,7 +96,7 @@ void trace_entry_write(const struct trace_entry *entry, struct buffer *out)
 
 static void read_entry(struct reader *r, struct trace_entry *out)
 {
-    read_array_of(r, 8);
+    read_array_of(r, ENTRY_FIELDS);
     out->app = read_str_or_bin(r, TEXT_BYTES_MAX);
     out->site = read_raw(r);
     out->outcome = read_str_or_bin(r, TEXT_BYTES_MAX);
@@ -174,8 +176,9 @@ static void make_room(struct trace *t)
             }
         }
         const bool only_idle = idle_bytes > t->bytes_max / 2;
-        trim_groups(t, only_idle, (only_idle ? largest_idle_bytes : largest_bytes) / 16 * 15,
-                    target_bytes);
+        /* Each pass lowers the level by a sixteenth of the largest group. */
+        const size_t top_bytes = only_idle ? largest_idle_bytes : largest_bytes;
+        trim_groups(t, only_idle, top_bytes / 16 * 15, target_bytes);
     }
 }
 
@@ -219,9 +222,13 @@ static void limit_empty_apps(struct trace *t)
     struct traced_app *oldest = NULL;
     size_t count = 0;
     for (struct traced_app *app = t->apps; app != NULL; app = app->hh.next) {
-        if (app->groups_count == 0 && count++ == 0) {
+        if (app->groups_count > 0) {
+            continue;
+        }
+        if (oldest == NULL) {
             oldest = app;
         }
+        count++;
     }
     if (count >= EMPTY_APPS_MAX) {
         HASH_DEL(t->apps, oldest);
@@ -281,9 +288,13 @@ bool trace_repeat(const struct trace *t, struct trace_run run, uint64_t duration
                   uint64_t now_us)
 {
     struct trace_record *r = run.record;
-    if (run.generation != t->generation || r->seq <= t->read_seq ||
-        r->seq <= r->group->window_seq || now_us >= r->group->window_end_us ||
-        r->group->window_count < SEPARATE_PER_WINDOW) {
+    if (run.generation != t->generation) { /* The record may have been freed. */
+        return false;
+    }
+    const struct group *g = r->group;
+    const bool has_been_read = r->seq <= t->read_seq;
+    const bool is_in_window = r->seq > g->window_seq && now_us < g->window_end_us;
+    if (has_been_read || !is_in_window || g->window_count < SEPARATE_PER_WINDOW) {
         return false;
     }
     r->count++;
@@ -394,12 +405,19 @@ static void write_discarded(const struct trace *t, const char *name, uint64_t af
     write_array_field_take(out, "discarded", count, &items);
 }
 
+/* Returns the oldest record after a position, or NULL. */
+static const struct trace_record *find_first_after(const struct trace *t, uint64_t after)
+{
+    const struct trace_record *first = NULL, *r = TAILQ_LAST(&t->records, record_list);
+    for (; r != NULL && r->seq > after; r = TAILQ_PREV(r, record_list, link)) {
+        first = r;
+    }
+    return first;
+}
+
 bool trace_read(struct trace *t, const char *app, uint64_t after, struct buffer *out)
 {
-    const struct trace_record *r = NULL, *earlier = TAILQ_LAST(&t->records, record_list);
-    for (; earlier != NULL && earlier->seq > after; earlier = TAILQ_PREV(r, record_list, link)) {
-        r = earlier;
-    }
+    const struct trace_record *r = find_first_after(t, after);
     struct buffer items = {0};
     uint32_t count = 0;
     for (; r != NULL && items.size < TRACE_PAGE_BYTES; r = TAILQ_NEXT(r, link)) {

@@ -25,13 +25,19 @@ static bool take_varint(struct bytes *in, size_t bytes_max, uint64_t *out)
 static bool take_field(struct bytes *in, unsigned *number, struct bytes *payload)
 {
     uint64_t tag, ignored, size = 0;
-    bool is_valid = take_varint(in, TAG_BYTES_MAX, &tag) && tag <= UINT32_MAX;
+    if (!take_varint(in, TAG_BYTES_MAX, &tag) || tag > UINT32_MAX) {
+        return false;
+    }
     switch (tag & 7) {
     case PROTOBUF_C_WIRE_TYPE_VARINT:
-        is_valid = is_valid && take_varint(in, VARINT_BYTES_MAX, &ignored);
+        if (!take_varint(in, VARINT_BYTES_MAX, &ignored)) {
+            return false;
+        }
         break;
     case PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED:
-        is_valid = is_valid && take_varint(in, TAG_BYTES_MAX, &size);
+        if (!take_varint(in, TAG_BYTES_MAX, &size)) {
+            return false;
+        }
         break;
     case PROTOBUF_C_WIRE_TYPE_64BIT:
         size = 8;
@@ -42,7 +48,7 @@ static bool take_field(struct bytes *in, unsigned *number, struct bytes *payload
     default:
         return false;
     }
-    if (!is_valid || size > in->size) {
+    if (size > in->size) {
         return false;
     }
     *number = (unsigned)(tag >> 3);
@@ -51,15 +57,17 @@ static bool take_field(struct bytes *in, unsigned *number, struct bytes *payload
     return true;
 }
 
-/* Bounds the stack, memory and time that protobuf-c needs, because it has no limits of its own. A
+/* Bounds the stack, memory and time that protobuf-c needs, because it enforces no limits. A
  * singular message field may occur only once, since merging occurrences takes quadratic time. */
 static enum err check_limits(const ProtobufCMessageDescriptor *type, struct bytes in,
                              unsigned depth, size_t *values)
 {
     uint64_t seen = 0;
     ASSERT(type->n_fields <= 64);
-    enum err e = depth > PROTOBUF_DEPTH_MAX ? ERR_TOO_LARGE : ERR_OK;
-    while (e == ERR_OK && in.size > 0) {
+    if (depth > PROTOBUF_DEPTH_MAX) {
+        return ERR_TOO_LARGE;
+    }
+    while (in.size > 0) {
         unsigned number;
         struct bytes payload;
         if (!take_field(&in, &number, &payload)) {
@@ -78,10 +86,13 @@ static enum err check_limits(const ProtobufCMessageDescriptor *type, struct byte
                 return ERR_INVALID;
             }
             seen |= bit;
-            e = check_limits(field->descriptor, payload, depth + 1, values);
+            enum err e = check_limits(field->descriptor, payload, depth + 1, values);
+            if (e != ERR_OK) {
+                return e;
+            }
         }
     }
-    return e;
+    return ERR_OK;
 }
 
 /* ---- conversion ------------------------------------------------------------------------------ */

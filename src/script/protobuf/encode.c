@@ -364,19 +364,27 @@ enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCField
 
 /* ---- output ---------------------------------------------------------------------------------- */
 
+/* Returns the range [lo, hi) of the output. */
+static struct bytes output_range(const struct protobuf_encoder *e, size_t lo, size_t hi)
+{
+    return bytes_of(hi > lo ? e->out.data + lo : NULL, hi - lo);
+}
+
 enum err protobuf_encoder_finish(struct protobuf_encoder *e, struct spool *out)
 {
-    enum err err = ERR_OK;
-    size_t start = 0, count = splice_count(e);
-    for (size_t i = 0; i <= count && err == ERR_OK; i++) {
-        size_t end = i < count ? splice_at(e, i)->offset : e->out.size;
-        err = spool_add(out, bytes_of(end > start ? e->out.data + start : NULL, end - start));
-        if (i < count && splice_at(e, i)->spool != out) {
-            spool_move(out, splice_at(e, i)->spool);
+    size_t start = 0;
+    for (size_t i = 0; i < splice_count(e); i++) {
+        const struct splice *splice = splice_at(e, i);
+        const enum err err = spool_add(out, output_range(e, start, splice->offset));
+        if (splice->spool != out) {
+            spool_move(out, splice->spool);
         }
-        start = end;
+        if (err != ERR_OK) {
+            return err;
+        }
+        start = splice->offset;
     }
-    return err;
+    return spool_add(out, output_range(e, start, e->out.size));
 }
 
 void protobuf_encoder_close(struct protobuf_encoder *e)

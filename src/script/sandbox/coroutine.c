@@ -96,37 +96,44 @@ static int on_resumed(lua_State *L, int status, lua_KContext is_wrap)
     return run_coroutine(L, co, 0, is_wrap != 0);
 }
 
-static const char *get_status(lua_State *L, lua_State *co)
+enum co_state { CO_RUNNING, CO_SUSPENDED, CO_NORMAL, CO_DEAD };
+
+static const char *const state_names[] = {[CO_RUNNING] = "running",
+                                          [CO_SUSPENDED] = "suspended",
+                                          [CO_NORMAL] = "normal",
+                                          [CO_DEAD] = "dead"};
+
+static enum co_state get_state(lua_State *L, lua_State *co)
 {
     if (co == L) {
-        return "running";
+        return CO_RUNNING;
     }
     if (thread_is(co, THREAD_TASK) || thread_is(co, THREAD_WAITING) ||
         thread_is(co, THREAD_CLOSING)) {
-        return "normal";
+        return CO_NORMAL;
     }
     lua_Debug frame;
     switch (lua_status(co)) {
     case LUA_YIELD:
-        return "suspended";
+        return CO_SUSPENDED;
     case LUA_OK:
         if (lua_getstack(co, 0, &frame)) {
-            return "normal";
+            return CO_NORMAL;
         }
-        return lua_gettop(co) == 0 ? "dead" : "suspended";
+        return lua_gettop(co) == 0 ? CO_DEAD : CO_SUSPENDED;
     default:
-        return "dead";
+        return CO_DEAD;
     }
 }
 
 /* Validates and resumes co. Failures are reported as if co had raised them. */
 static int checked_resume(lua_State *L, lua_State *co, int arguments, bool is_wrap)
 {
-    const char *state = get_status(L, co);
+    const enum co_state state = get_state(L, co);
     const char *problem = NULL;
-    if (state[0] != 's') {
+    if (state != CO_SUSPENDED) {
         problem = lua_pushfstring(L, "cannot resume %s coroutine",
-                                  state[0] == 'd' ? "dead" : "non-suspended");
+                                  state == CO_DEAD ? "dead" : "non-suspended");
     } else if (!lua_checkstack(co, arguments)) {
         problem = lua_pushliteral(L, "too many arguments to resume");
     }
@@ -193,7 +200,7 @@ static int co_yield (lua_State *L)
 
 static int co_status(lua_State *L)
 {
-    lua_pushstring(L, get_status(L, check_thread(L)));
+    lua_pushstring(L, state_names[get_state(L, check_thread(L))]);
     return 1;
 }
 
@@ -216,9 +223,9 @@ static int co_isyieldable(lua_State *L)
 static int co_close(lua_State *L)
 {
     lua_State *co = check_thread(L);
-    const char *state = get_status(L, co);
-    if (state[0] != 's' && state[0] != 'd') {
-        return luaL_error(L, "cannot close a %s coroutine", state);
+    const enum co_state state = get_state(L, co);
+    if (state != CO_SUSPENDED && state != CO_DEAD) {
+        return luaL_error(L, "cannot close a %s coroutine", state_names[state]);
     }
     struct task *task = running_task(L);
     if (task->blocked >= NESTED_CLOSES_MAX) { /* Lua counts only the C calls of each thread. */

@@ -19,7 +19,8 @@ static bool has_ngx(struct bytes source, const char *suffix)
     const size_t size = strlen(suffix);
     while (at < end && (at = memmem(at, (size_t)(end - at), "ngx", 3)) != NULL) {
         const bool is_name = at == source.data || !is_name_char(at[-1]);
-        for (at += 3; at < end && isspace(*at);) {
+        at += 3;
+        while (at < end && isspace(*at)) {
             at++;
         }
         if (is_name && (size_t)(end - at) >= size && memcmp(at, suffix, size) == 0) {
@@ -35,7 +36,7 @@ static bool needs_ngx(struct bytes source)
     if (!has_ngx(source, ".")) {
         return false;
     }
-    /* Such a file, as in pgmoon, chooses its sockets by phase. It takes those of LuaSocket unless its
+    /* Such a file, as in pgmoon, chooses its sockets by phase. It uses LuaSocket unless its
      * user asks for OpenResty's; see get_phase() in lua/moonkeeper/runtime/compat/openresty.lua. */
     if (has_ngx(source, ".socket") && has_ngx(source, ".get_phase")) {
         return true;

@@ -93,17 +93,21 @@ static lua_Integer push_keys(lua_State *L)
     return count;
 }
 
-/* Upvalues: table, keys, position. Skips keys removed during iteration. */
+/* The iterator of pairs. Upvalues: table, keys, position. Skips keys removed during iteration. */
 static int iterate(lua_State *L)
 {
     lua_Integer i = lua_tointeger(L, lua_upvalueindex(3));
-    do {
-        if (lua_rawgeti(L, lua_upvalueindex(2), ++i) == LUA_TNIL) {
+    for (;;) {
+        i++;
+        if (lua_rawgeti(L, lua_upvalueindex(2), i) == LUA_TNIL) {
             return 1;
         }
         lua_pushvalue(L, -1);
-        lua_rawget(L, lua_upvalueindex(1));
-    } while (lua_isnil(L, -1) && (lua_settop(L, 0), true));
+        if (lua_rawget(L, lua_upvalueindex(1)) != LUA_TNIL) {
+            break;
+        }
+        lua_settop(L, 0);
+    }
     lua_pushinteger(L, i);
     lua_replace(L, lua_upvalueindex(3));
     return 2;

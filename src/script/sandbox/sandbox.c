@@ -111,16 +111,17 @@ static int print_to_log(lua_State *L)
  * omitted. */
 static int collect_garbage(lua_State *L)
 {
+    enum { COLLECT, COUNT, STEP };
     static const char *const options[] = {"collect", "count", "step", NULL};
     const bool may_collect = lua_gc(L, LUA_GCISRUNNING) == 1; /* See concat.c. */
     switch (luaL_checkoption(L, 1, "collect", options)) {
-    case 1:
+    case COUNT:
         lua_pushnumber(L, (lua_Number)thread_app(L)->memory.used_bytes / 1024.0);
         break;
-    case 2:
+    case STEP:
         lua_pushboolean(L, may_collect && lua_gc(L, LUA_GCSTEP, 0));
         break;
-    default:
+    case COLLECT:
         lua_pushinteger(L, may_collect ? lua_gc(L, LUA_GCCOLLECT) : 0);
         break;
     }

@@ -133,8 +133,15 @@ static uint64_t count_quoted_control_bytes(lua_State *L)
     int argument = 1;
     /* Every conversion except %% takes one argument, and %q has no modifiers. */
     for (; at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL; at += 2) {
-        if (at + 1 == end || (at[1] != '%' && ++argument > lua_gettop(L))) {
+        if (at + 1 == end) {
             break; /* The standard function reports the error. */
+        }
+        if (at[1] == '%') {
+            continue;
+        }
+        argument++;
+        if (argument > lua_gettop(L)) {
+            break; /* Likewise. */
         }
         if (at[1] == 'q') {
             count += count_control_bytes(L, argument);
