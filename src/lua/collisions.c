@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "lua/value.h"
 
 enum { EXPECTED_COMPARISONS_PER_KEY = 16 }; /* summed over all sizes of a growing table */
@@ -32,11 +33,11 @@ static uint64_t estimate_at_size(const uint64_t *hashes, uint32_t count, uint64_
     for (uint32_t i = 0; i < count; i++) {
         uint64_t length = chain_lengths[hashes[i] % (size - 1)]++;
         for_all_keys += length;
-        longest = length > longest ? length : longest;
+        longest = max_u64(longest, length);
     }
     free(chain_lengths);
-    uint64_t until_full = size * (longest < size ? longest : size) / 2;
-    return for_all_keys < until_full ? for_all_keys : until_full;
+    uint64_t until_full = size * min_u64(longest, size) / 2;
+    return min_u64(for_all_keys, until_full);
 }
 
 uint64_t collisions_estimate(struct reader pairs, uint32_t count)

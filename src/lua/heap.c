@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/poison.h"
 
 enum {
@@ -44,41 +45,47 @@ static bool is_full(const struct heap_page *page)
     return page->free == NULL && page->fresh_offset + page->step > PAGE_BYTES;
 }
 
-static bool fits_limit(const struct heap *m, size_t more_bytes)
+static bool fits_limit(const struct heap *heap, size_t more_bytes)
 {
-    return more_bytes <= m->limit_bytes && m->used_bytes <= m->limit_bytes - more_bytes;
+    return more_bytes <= heap->limit_bytes && heap->used_bytes <= heap->limit_bytes - more_bytes;
 }
 
-/* over_cap allows a shrinking reallocation to exceed the limit temporarily. */
-static struct heap_page *open_page(struct heap *m, size_t class, bool over_cap)
+/* Adds an empty page to a size class. may_exceed_limit is set for a shrinking reallocation, which
+ * must not fail. */
+static struct heap_page *open_page(struct heap *heap, size_t class, bool may_exceed_limit)
 {
-    struct heap_page *page = LIST_FIRST(&m->empty);
+    struct heap_page *page = LIST_FIRST(&heap->empty);
     if (page != NULL) {
         LIST_REMOVE(page, entry);
-        m->empty_count--;
+        heap->empty_count--;
     } else {
+        if (!may_exceed_limit && !fits_limit(heap, PAGE_BYTES)) {
+            return NULL;
+        }
         void *fresh;
-        if ((!fits_limit(m, PAGE_BYTES) && !over_cap) ||
-            posix_memalign(&fresh, PAGE_ALIGNMENT, PAGE_BYTES) != 0) {
+        if (posix_memalign(&fresh, PAGE_ALIGNMENT, PAGE_BYTES) != 0) {
             return NULL;
         }
         page = fresh;
-        m->used_bytes += PAGE_BYTES;
+        heap->used_bytes += PAGE_BYTES;
     }
     page->free = NULL;
     page->used_count = 0;
     page->step = (uint32_t)(class + 1) * HEAP_POOL_STEP;
     page->fresh_offset = sizeof *page;
-    LIST_INSERT_HEAD(&m->open[class], page, entry);
+    LIST_INSERT_HEAD(&heap->open[class], page, entry);
     return page;
 }
 
-static void *pool_alloc(struct heap *m, size_t bytes, bool over_cap)
+static void *pool_alloc(struct heap *heap, size_t bytes, bool may_exceed_limit)
 {
     size_t class = size_class(bytes);
-    struct heap_page *page = LIST_FIRST(&m->open[class]);
-    if (page == NULL && (page = open_page(m, class, over_cap)) == NULL) {
-        return NULL;
+    struct heap_page *page = LIST_FIRST(&heap->open[class]);
+    if (page == NULL) {
+        page = open_page(heap, class, may_exceed_limit);
+        if (page == NULL) {
+            return NULL;
+        }
     }
     void *block = page->free != NULL ? page->free : (unsigned char *)page + page->fresh_offset;
     ASAN_UNPOISON_MEMORY_REGION(block, page->step);
@@ -94,22 +101,22 @@ static void *pool_alloc(struct heap *m, size_t bytes, bool over_cap)
     return block;
 }
 
-static void close_page(struct heap *m, struct heap_page *page)
+static void close_page(struct heap *heap, struct heap_page *page)
 {
     LIST_REMOVE(page, entry);
-    if (m->empty_count < EMPTY_KEPT_MAX) {
-        LIST_INSERT_HEAD(&m->empty, page, entry);
-        m->empty_count++;
+    if (heap->empty_count < EMPTY_KEPT_MAX) {
+        LIST_INSERT_HEAD(&heap->empty, page, entry);
+        heap->empty_count++;
     } else {
-        m->used_bytes -= PAGE_BYTES;
+        heap->used_bytes -= PAGE_BYTES;
         free(page);
     }
 }
 
-static void pool_free(struct heap *m, void *block)
+static void pool_free(struct heap *heap, void *block)
 {
     struct heap_page *page = page_of(block);
-    struct heap_page_list *open = &m->open[page->step / HEAP_POOL_STEP - 1];
+    struct heap_page_list *open = &heap->open[page->step / HEAP_POOL_STEP - 1];
     if (is_full(page)) {
         LIST_INSERT_HEAD(open, page, entry);
     }
@@ -119,81 +126,83 @@ static void pool_free(struct heap *m, void *block)
     page->used_count--;
     /* Keep the last page of each size class to avoid thrashing. */
     if (page->used_count == 0 && (LIST_FIRST(open) != page || LIST_NEXT(page, entry) != NULL)) {
-        close_page(m, page);
+        close_page(heap, page);
     }
 }
 
-static void *allocate_block(struct heap *m, size_t bytes, bool over_cap)
+static void *allocate_block(struct heap *heap, size_t bytes, bool may_exceed_limit)
 {
     if (is_pooled(bytes)) {
-        return pool_alloc(m, bytes, over_cap);
+        return pool_alloc(heap, bytes, may_exceed_limit);
     }
-    void *block = fits_limit(m, bytes) ? malloc(bytes) : NULL;
-    m->used_bytes += block != NULL ? bytes : 0;
+    void *block = fits_limit(heap, bytes) ? malloc(bytes) : NULL;
+    if (block != NULL) {
+        heap->used_bytes += bytes;
+    }
     return block;
 }
 
-static void free_block(struct heap *m, void *block, size_t bytes)
+static void free_block(struct heap *heap, void *block, size_t bytes)
 {
     if (is_pooled(bytes)) {
-        pool_free(m, block);
+        pool_free(heap, block);
     } else {
-        m->used_bytes -= bytes;
+        heap->used_bytes -= bytes;
         free(block);
     }
 }
 
-static void *resize_large(struct heap *m, void *old, size_t old_bytes, size_t new_bytes)
+static void *resize_large(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes)
 {
-    if (new_bytes > old_bytes && !fits_limit(m, new_bytes - old_bytes)) {
+    if (new_bytes > old_bytes && !fits_limit(heap, new_bytes - old_bytes)) {
         return NULL;
     }
     void *block = realloc(old, new_bytes);
     if (block == NULL) {
         return new_bytes <= old_bytes ? old : NULL;
     }
-    m->used_bytes += new_bytes - old_bytes;
+    heap->used_bytes += new_bytes - old_bytes;
     return block;
 }
 
-void *heap_resize(struct heap *m, void *old, size_t old_bytes, size_t new_bytes)
+void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes)
 {
-    m->peak_bytes = m->used_bytes > m->peak_bytes ? m->used_bytes : m->peak_bytes;
+    heap->peak_bytes = max_u64(heap->peak_bytes, heap->used_bytes);
     if (old == NULL || old_bytes == 0) {
-        return new_bytes > 0 ? allocate_block(m, new_bytes, false) : NULL;
+        return new_bytes > 0 ? allocate_block(heap, new_bytes, false) : NULL;
     }
     if (new_bytes == 0) {
-        free_block(m, old, old_bytes);
+        free_block(heap, old, old_bytes);
         return NULL;
     }
     if (!is_pooled(old_bytes) && !is_pooled(new_bytes)) {
-        return resize_large(m, old, old_bytes, new_bytes);
+        return resize_large(heap, old, old_bytes, new_bytes);
     }
     if (is_pooled(old_bytes) && is_pooled(new_bytes) &&
         size_class(old_bytes) == size_class(new_bytes)) {
         return old;
     }
-    void *block = allocate_block(m, new_bytes, new_bytes < old_bytes);
+    void *block = allocate_block(heap, new_bytes, new_bytes < old_bytes);
     if (block == NULL) {
         return NULL;
     }
     memcpy(block, old, old_bytes < new_bytes ? old_bytes : new_bytes);
-    free_block(m, old, old_bytes);
+    free_block(heap, old, old_bytes);
     return block;
 }
 
-void heap_close(struct heap *m)
+void heap_close(struct heap *heap)
 {
-    for (size_t i = 0; i < sizeof m->open / sizeof *m->open; i++) {
-        struct heap_page *page = LIST_FIRST(&m->open[i]);
+    for (size_t i = 0; i < sizeof heap->open / sizeof *heap->open; i++) {
+        struct heap_page *page = LIST_FIRST(&heap->open[i]);
         if (page != NULL) {
             ASSERT(page->used_count == 0);
             LIST_REMOVE(page, entry);
             free(page);
         }
     }
-    while (!LIST_EMPTY(&m->empty)) {
-        struct heap_page *page = LIST_FIRST(&m->empty);
+    while (!LIST_EMPTY(&heap->empty)) {
+        struct heap_page *page = LIST_FIRST(&heap->empty);
         LIST_REMOVE(page, entry);
         free(page);
     }

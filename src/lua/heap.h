@@ -27,8 +27,8 @@ struct heap {
 
 /* Like realloc(); a size of 0 frees the block. Returns NULL if the limit would be exceeded or the
  * system is out of memory. Shrinking never fails. */
-void *heap_resize(struct heap *m, void *old, size_t old_bytes, size_t new_bytes);
+void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_bytes);
 /* Frees cached pages. All blocks must already be freed. */
-void heap_close(struct heap *m);
+void heap_close(struct heap *heap);
 
 #endif

@@ -18,8 +18,12 @@ static bool fail_with(struct json_parser *p, enum err err, const char *reason)
 {
     size_t line = 1, column = 1;
     for (const uint8_t *c = p->start; c < p->at; c++) {
-        line += *c == '\n';
-        column = *c == '\n' ? 1 : column + ((*c & 0xc0) != 0x80);
+        if (*c == '\n') {
+            line++;
+            column = 1;
+        } else if ((*c & 0xc0) != 0x80) { /* not a UTF-8 continuation byte */
+            column++;
+        }
     }
     p->err = err_format(p->errmsg, err, "JSON, line %zu, column %zu: %s", line, column, reason);
     return false;
@@ -43,19 +47,24 @@ static uint8_t peek(const struct json_parser *p)
     return p->at < p->end ? *p->at : 0;
 }
 
+/* Consumes the next byte if it is c. */
 static bool take(struct json_parser *p, char c)
 {
-    bool found = peek(p) == (uint8_t)c;
-    p->at += found;
-    return found;
+    if (peek(p) != (uint8_t)c) {
+        return false;
+    }
+    p->at++;
+    return true;
 }
 
 static bool take_word(struct json_parser *p, const char *word)
 {
     size_t size = strlen(word);
-    bool found = (size_t)(p->end - p->at) >= size && memcmp(p->at, word, size) == 0;
-    p->at += found ? size : 0;
-    return found;
+    if ((size_t)(p->end - p->at) < size || memcmp(p->at, word, size) != 0) {
+        return false;
+    }
+    p->at += size;
+    return true;
 }
 
 static void skip_space(struct json_parser *p)
@@ -105,7 +114,9 @@ static bool parse_number(struct json_parser *p)
         return fail(p, "digit expected");
     }
     if (take(p, 'e') || take(p, 'E')) {
-        (void)(take(p, '+') || take(p, '-'));
+        if (!take(p, '+')) {
+            take(p, '-');
+        }
         if (!take_digits(p)) {
             return fail(p, "digit expected");
         }
@@ -125,17 +136,33 @@ static bool parse_number(struct json_parser *p)
 
 /* ---- strings --------------------------------------------------------------------------------- */
 
-enum { SURROGATE_HIGH = 0xd800, SURROGATE_LOW = 0xdc00, SURROGATE_MASK = 0xfc00 };
+enum {
+    SURROGATE_HIGH = 0xd800,
+    SURROGATE_LOW = 0xdc00,
+    SURROGATE_LAST = 0xdfff,
+    SURROGATE_MASK = 0xfc00,
+    REPLACEMENT_CHARACTER = 0xfffd,
+};
+
+/* Returns the value of a hexadecimal digit, or -1. */
+static int hex_value(uint8_t c)
+{
+    if (c >= '0' && c <= '9') {
+        return c - '0';
+    }
+    const int lower = c | 0x20;
+    return lower >= 'a' && lower <= 'f' ? lower - 'a' + 10 : -1;
+}
 
 static bool take_hex4(struct json_parser *p, uint32_t *out)
 {
     *out = 0;
     for (int i = 0; i < 4; i++, p->at++) {
-        uint32_t c = peek(p), letter = (c | 0x20) - 'a';
-        if (c - '0' > 9 && letter > 5) {
+        const int digit = hex_value(peek(p));
+        if (digit < 0) {
             return false;
         }
-        *out = *out << 4 | (c - '0' <= 9 ? c - '0' : letter + 10);
+        *out = *out << 4 | (uint32_t)digit;
     }
     return true;
 }
@@ -164,7 +191,8 @@ static bool parse_code_point(struct json_parser *p)
         return true;
     }
     p->at = after;
-    add_utf8(&p->scratch, code >= SURROGATE_HIGH && code <= 0xdfff ? 0xfffd : code);
+    const bool is_unpaired = code >= SURROGATE_HIGH && code <= SURROGATE_LAST;
+    add_utf8(&p->scratch, is_unpaired ? REPLACEMENT_CHARACTER : code);
     return true;
 }
 
@@ -288,7 +316,11 @@ static bool end_container(struct json_parser *p)
         return false;
     }
     buffer_clear(&p->scratch);
-    (c->is_object ? write_map : write_array)(&p->scratch, c->count);
+    if (c->is_object) {
+        write_map(&p->scratch, c->count);
+    } else {
+        write_array(&p->scratch, c->count);
+    }
     size_t extra = p->scratch.size - 1, size = p->out->size - c->offset;
     if (extra > 0) {
         buffer_reserve(p->out, extra);

@@ -74,9 +74,9 @@ bool value_is_array(lua_State *L, int index)
         return false;
     }
     lua_rawgetp(L, LUA_REGISTRYINDEX, &array_mark);
-    bool is = lua_rawequal(L, -1, -2);
+    bool is_marked = lua_rawequal(L, -1, -2);
     lua_pop(L, 2);
-    return is;
+    return is_marked;
 }
 
 int value_array(lua_State *L)
@@ -258,14 +258,13 @@ static bool read_value(struct decoder *d, uint32_t depth);
 /* Reads elements into the table on top of the stack. */
 static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth)
 {
-    bool ok = true;
-    for (uint32_t i = 1; ok && i <= count; i++) {
-        ok = read_value(d, depth);
-        if (ok) {
-            lua_rawseti(d->L, -2, i);
+    for (uint32_t i = 1; i <= count; i++) {
+        if (!read_value(d, depth)) {
+            return false;
         }
+        lua_rawseti(d->L, -2, i);
     }
-    return ok;
+    return true;
 }
 
 static bool read_elements(struct decoder *d, uint32_t depth)
@@ -319,12 +318,15 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
         if (!value_key_read(d->r, &key)) {
             return false;
         }
-        if (key.kind != VALUE_KEY_STRING && ++numeric_keys == COLLISIONS_KEYS_MIN &&
-            !charge_collisions(d, pairs, count)) {
-            return false;
+        if (key.kind != VALUE_KEY_STRING) {
+            numeric_keys++;
+            if (numeric_keys == COLLISIONS_KEYS_MIN && !charge_collisions(d, pairs, count)) {
+                return false;
+            }
         }
         value_key_push(d->L, &key);
-        if (!(stays_encoded(d, &key) ? read_encoded(d) : read_value(d, depth))) {
+        const bool has_value = stays_encoded(d, &key) ? read_encoded(d) : read_value(d, depth);
+        if (!has_value) {
             return false;
         }
         lua_rawset(d->L, -3);
@@ -387,7 +389,8 @@ static bool read_table(struct decoder *d, uint32_t depth)
         }
         d->packed_bytes_min = 0; /* Nested tables are even smaller. */
     }
-    bool ok = (reader_peek(d->r) == WIRE_ARRAY ? read_elements : read_pairs)(d, depth - 1);
+    bool ok =
+        reader_peek(d->r) == WIRE_ARRAY ? read_elements(d, depth - 1) : read_pairs(d, depth - 1);
     d->packed_bytes_min = packed_bytes_min;
     return ok;
 }
@@ -454,6 +457,25 @@ static struct decoder make_decoder(lua_State *L, struct reader *r,
     };
 }
 
+/* Reads an array into the table on top of the stack. Errors are stored in the reader. */
+static void unpack_elements(struct decoder *d)
+{
+    const uint32_t count = read_array(d->r);
+    value_mark_array(d->L, -1);
+    if (spend(d, (uint64_t)count * UNITS_PER_ELEMENT) && charge(d, count, COST_ELEMENT)) {
+        read_elements_into(d, count, d->depth_max - 1);
+    }
+}
+
+/* Like unpack_elements(), for a map. */
+static void unpack_pairs(struct decoder *d)
+{
+    const uint32_t count = read_map(d->r);
+    if (spend(d, (uint64_t)count * UNITS_PER_PAIR) && charge(d, count, COST_PAIR)) {
+        read_pairs_into(d, count, d->depth_max - 1);
+    }
+}
+
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
                       size_t *memory_bytes)
 {
@@ -463,14 +485,10 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
     d.is_canonical = true;
     int top = lua_gettop(L);
     lua_pushvalue(L, index);
-    bool array = reader_peek(&r) == WIRE_ARRAY;
-    uint32_t count = array ? read_array(&r) : read_map(&r);
-    if (array) {
-        value_mark_array(L, -1);
-    }
-    if (spend(&d, (uint64_t)count * (array ? UNITS_PER_ELEMENT : UNITS_PER_PAIR)) &&
-        charge(&d, count, array ? COST_ELEMENT : COST_PAIR)) {
-        (array ? read_elements_into : read_pairs_into)(&d, count, d.depth_max - 1);
+    if (reader_peek(&r) == WIRE_ARRAY) {
+        unpack_elements(&d);
+    } else {
+        unpack_pairs(&d);
     }
     lua_settop(L, top);
     *memory_bytes = d.memory_bytes;
@@ -536,9 +554,12 @@ static bool build_key(struct decoder *d, struct value_builder *b, struct value_l
     if (!value_key_read(d->r, &key)) {
         return false;
     }
-    if (key.kind != VALUE_KEY_STRING && ++map->numeric_keys == COLLISIONS_KEYS_MIN &&
-        !charge_collisions(d, (struct reader){.at = map->first, .end = d->r->end}, map->count)) {
-        return false;
+    if (key.kind != VALUE_KEY_STRING) {
+        const struct reader pairs = {.at = map->first, .end = d->r->end};
+        map->numeric_keys++;
+        if (map->numeric_keys == COLLISIONS_KEYS_MIN && !charge_collisions(d, pairs, map->count)) {
+            return false;
+        }
     }
     value_key_push(d->L, &key);
     if (b->rejects_duplicate_keys) {
@@ -574,9 +595,12 @@ static bool build_value(struct decoder *d, struct value_builder *b)
     if (!is_map) {
         value_mark_array(d->L, -1);
     }
-    b->levels[b->depth] = (struct value_level){.first = d->r->at, .count = count, .is_map = is_map};
-    b->depth += count > 0;
-    return count == 0;
+    if (count == 0) {
+        return true;
+    }
+    b->levels[b->depth++] =
+        (struct value_level){.first = d->r->at, .count = count, .is_map = is_map};
+    return false;
 }
 
 /* Moves a complete value into its table, and likewise each table that this completes. */
@@ -609,8 +633,10 @@ enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_
             break;
         }
         if (has_key && table->numeric_keys == COLLISIONS_KEYS_MIN) {
+            /* Estimating the collisions has scanned the whole map, so the step ends here. The
+             * increment keeps the following string keys from ending further steps. */
             table->numeric_keys++;
-            input_bytes = 0; /* Estimating the collisions has scanned the whole map. */
+            input_bytes = 0;
         }
         if (build_value(&d, b)) {
             store_value(L, b);

@@ -75,7 +75,7 @@ int value_key_compare(const struct value_key *a, const struct value_key *b);
 bool value_key_read(struct reader *r, struct value_key *out);
 void value_key_write(struct buffer *out, const struct value_key *key);
 
-/* --- Encoding --- */
+/* ---- encoding -------------------------------------------------------------------------------- */
 
 struct value_writer {
     lua_State *L;
@@ -110,7 +110,7 @@ enum err value_encode_large(lua_State *L, int index, size_t memory_bytes, struct
  * meter is exhausted. */
 enum err value_write(struct value_writer *w, int index);
 
-/* --- Decoding --- */
+/* ---- decoding -------------------------------------------------------------------------------- */
 
 struct value_limits {
     size_t memory_bytes_max; /* deterministic estimate of Lua memory; 0: no limit */
@@ -163,8 +163,8 @@ enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
                       size_t *memory_bytes);
 /* Appends the next value in canonical form and stores its nesting depth. On failure, sets r->err,
- * leaves out unchanged and returns false. 
- * Sorting is charged to meter, which may be NULL; r fails with TOO_LARGE if it is exhausted. */
+ * leaves out unchanged and returns false. Sorting is charged to meter, which may be NULL; r fails
+ * with TOO_LARGE if it is exhausted. */
 bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struct buffer *out,
                 uint32_t *depth);
 

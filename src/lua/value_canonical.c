@@ -23,11 +23,15 @@ static bool copy_elements(struct canonical *c, uint32_t depth)
 {
     uint32_t count = read_array(c->r);
     write_array(c->out, count);
-    bool ok = c->r->err == ERR_OK;
-    for (uint32_t i = 0; ok && i < count; i++) {
-        ok = copy_value(c, depth);
+    if (c->r->err != ERR_OK) {
+        return false;
     }
-    return ok;
+    for (uint32_t i = 0; i < count; i++) {
+        if (!copy_value(c, depth)) {
+            return false;
+        }
+    }
+    return true;
 }
 
 struct canonical_pair {
@@ -58,11 +62,15 @@ static uint32_t sort_pairs(struct canonical_pair *pairs, uint32_t count)
     return kept;
 }
 
+static bool is_integer(const struct value_key *key, int64_t value)
+{
+    return key->kind == VALUE_KEY_INTEGER && key->integer == value;
+}
+
+/* Returns true if the keys, which must be sorted and distinct, are exactly 1..count. */
 static bool is_sequence(const struct canonical_pair *pairs, uint32_t count)
 {
-    const struct value_key *last = count > 0 ? &pairs[count - 1].key : NULL;
-    return last != NULL && pairs[0].key.kind == VALUE_KEY_INTEGER && pairs[0].key.integer == 1 &&
-           last->kind == VALUE_KEY_INTEGER && last->integer == (int64_t)count;
+    return count > 0 && is_integer(&pairs[0].key, 1) && is_integer(&pairs[count - 1].key, count);
 }
 
 /* The largest value in a map, identified by the index of its key-value pair. */
@@ -146,7 +154,7 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
             largest = (struct largest_value){.pair = i, .size = c->out->size - value_start};
         }
         in_order = in_order && (i == 0 || value_key_compare(&last, &key) < 0);
-        sequence = sequence && key.kind == VALUE_KEY_INTEGER && key.integer == (int64_t)i + 1;
+        sequence = sequence && is_integer(&key, (int64_t)i + 1);
         last = key;
     }
     if (c->r->err == ERR_OK && (!in_order || sequence) && charge_sort(c, count)) {
@@ -187,8 +195,11 @@ static bool copy_value(struct canonical *c, uint32_t depth)
             reader_fail(r, ERR_INVALID);
             return false;
         }
-        c->deepest = depth + 1 > c->deepest ? depth + 1 : c->deepest;
-        return (reader_peek(r) == WIRE_ARRAY ? copy_elements : copy_pairs)(c, depth + 1);
+        if (depth + 1 > c->deepest) {
+            c->deepest = depth + 1;
+        }
+        return reader_peek(r) == WIRE_ARRAY ? copy_elements(c, depth + 1)
+                                            : copy_pairs(c, depth + 1);
     default:
         reader_fail(r, reader_left(r) == 0 ? ERR_TRUNCATED : ERR_INVALID);
         return false;
@@ -202,7 +213,9 @@ bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struc
     struct canonical c = {.meter = meter, .r = r, .out = out, .depth_max = depth_max};
     size_t start = out->size;
     bool ok = copy_value(&c, 0);
-    out->size = ok ? out->size : start;
+    if (!ok) {
+        out->size = start;
+    }
     *depth = c.deepest;
     return ok;
 }

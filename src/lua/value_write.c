@@ -134,10 +134,11 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
     lua_pushnil(L);
     while (lua_next(L, table)) {
         int key_type = lua_type(L, -2);
-        if (key_type != LUA_TSTRING && key_type != LUA_TNUMBER) {
-            rejected_type = key_type > rejected_type ? key_type : rejected_type;
+        if (key_type != LUA_TSTRING && key_type != LUA_TNUMBER && key_type > rejected_type) {
+            rejected_type = key_type;
         }
-        if (++count > count_max || rejected_type != LUA_TNONE) {
+        count++;
+        if (count > count_max || rejected_type != LUA_TNONE) {
             lua_pop(L, 1);
             continue;
         }
@@ -251,7 +252,7 @@ static enum err write_table(struct value_writer *w, int table)
     }
     if (w->meter != NULL && !meter_spend_table(w->meter)) {
         lua_settop(L, top);
-        return spend(w, 0);
+        return spend(w, 0); /* The meter is exhausted, so this reports the error. */
     }
     w->depth++;
     uint32_t length = array_length(L, table);
