@@ -11,51 +11,53 @@
 
 static void on_started(void *ctx, const struct node_reply *reply)
 {
-    struct test_request *a = ctx;
-    if (reply->err != ERR_OK && a->err == ERR_OK) {
-        a->err = err_format(&a->errmsg, reply->err, "%s",
-                            reply->message != NULL ? reply->message : err_message(reply->err));
+    struct test_request *request = ctx;
+    if (reply->err != ERR_OK && request->err == ERR_OK) {
+        request->err =
+            err_format(&request->errmsg, reply->err, "%s",
+                       reply->message != NULL ? reply->message : err_message(reply->err));
     }
-    if (--a->waiting > 0) {
+    if (--request->waiting > 0) {
         return;
     }
-    if (a->err != ERR_OK) {
-        test_request_fail(a, a->err, "%s", a->errmsg.text);
+    if (request->err != ERR_OK) {
+        test_request_fail(request, request->err, "%s", request->errmsg.text);
         return;
     }
     struct buffer out = {0};
     write_bool(&out, true);
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* cluster_start [cluster, node or nil] -> true */
-void action_start(struct test_request *a)
+void action_start(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    if (!test_request_next_is_nil(a)) {
-        a->node = test_request_next_node(a);
-        if (a->node == 0) {
-            test_request_fail(a, ERR_INVALID, "no such node");
+    struct target *t = request->cluster->target;
+    if (!test_request_next_is_nil(request)) {
+        request->node = test_request_next_node(request);
+        if (request->node == 0) {
+            test_request_fail(request, ERR_INVALID, "no such node");
             return;
         }
-        a->waiting = 1;
-        t->vtable->start(t, a->node, on_started, a);
+        request->waiting = 1;
+        t->vtable->start(t, request->node, on_started, request);
         return;
     }
-    a->waiting = 1; /* prevents completion until all starts are issued */
-    for (uint32_t node = 1; node <= a->cluster->options.nodes; node++) {
+    request->waiting = 1; /* prevents completion until all starts are issued */
+    for (uint32_t node = 1; node <= request->cluster->options.nodes; node++) {
         if (!t->vtable->alive(t, node)) {
-            a->waiting++;
-            t->vtable->start(t, node, on_started, a);
+            request->waiting++;
+            t->vtable->start(t, node, on_started, request);
         }
     }
-    on_started(a, &(struct node_reply){.err = ERR_OK});
+    on_started(request, &(struct node_reply){.err = ERR_OK});
 }
 
 /* cluster_stop [cluster, node] */
-void action_stop(struct test_request *a)
+void action_stop(struct test_request *request)
 {
-    a->cluster->target->vtable->stop(a->cluster->target, a->node, test_request_forward_reply, a);
+    request->cluster->target->vtable->stop(request->cluster->target, request->node,
+                                           test_request_forward_reply, request);
 }
 
 static bool parse_crash_option(struct reader *r, struct bytes key, void *ctx)
@@ -72,77 +74,78 @@ static bool parse_crash_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_crash [cluster, node, {host, auto_restart}] */
-void action_crash(struct test_request *a)
+void action_crash(struct test_request *request)
 {
     struct target_crash how = {0};
-    if (test_request_next_fields(a, parse_crash_option, &how, "host, auto_restart")) {
-        a->cluster->target->vtable->crash(a->cluster->target, a->node, &how,
-                                          test_request_forward_reply, a);
+    if (test_request_next_fields(request, parse_crash_option, &how, "host, auto_restart")) {
+        request->cluster->target->vtable->crash(request->cluster->target, request->node, &how,
+                                                test_request_forward_reply, request);
     }
 }
 
 /* cluster_pause [cluster, node, paused] */
-void action_pause(struct test_request *a)
+void action_pause(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    uint32_t node = a->node;
-    bool paused = read_bool(&a->params);
+    struct target *t = request->cluster->target;
+    uint32_t node = request->node;
+    bool paused = read_bool(&request->params);
     if (!t->vtable->alive(t, node)) {
-        test_request_fail_node(a, node, ERR_NOT_FOUND, "node is not running");
+        test_request_fail_node(request, node, ERR_NOT_FOUND, "node is not running");
         return;
     }
     t->vtable->pause(t, node, paused);
-    test_request_reply_nil(a);
+    test_request_reply_nil(request);
 }
 
 /* cluster_wipe [cluster, node] */
-void action_wipe(struct test_request *a)
+void action_wipe(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct errmsg errmsg = {""};
-    enum err e = t->vtable->wipe(t, a->node, &errmsg);
+    enum err e = t->vtable->wipe(t, request->node, &errmsg);
     if (e != ERR_OK) {
-        test_request_fail_node(a, a->node, e, errmsg.text);
+        test_request_fail_node(request, request->node, e, errmsg.text);
         return;
     }
-    test_request_reply_nil(a);
+    test_request_reply_nil(request);
 }
 
 /* cluster_reload [cluster, node, force, {scripts, config} or nil] -> {apps, restart} */
-void action_reload(struct test_request *a)
+void action_reload(struct test_request *request)
 {
-    bool force = read_bool(&a->params);
-    struct target *t = a->cluster->target;
-    if (test_request_next_is_nil(a)) {
-        t->vtable->reload(t, a->node, NULL, force, test_request_forward_reply, a);
+    bool force = read_bool(&request->params);
+    struct target *t = request->cluster->target;
+    if (test_request_next_is_nil(request)) {
+        t->vtable->reload(t, request->node, NULL, force, test_request_forward_reply, request);
         return;
     }
     struct target_options *options = NEW(struct target_options);
     struct errmsg errmsg = {""};
-    enum err e = options_read_scripts(read_raw(&a->params), options, &errmsg);
+    enum err e = options_read_scripts(read_raw(&request->params), options, &errmsg);
     if (e != ERR_OK) {
         target_options_free(options);
-        test_request_fail(a, e, "%s", errmsg.text);
+        test_request_fail(request, e, "%s", errmsg.text);
         return;
     }
-    struct target_options **kept = &a->cluster->reloaded[a->node - 1], *before = *kept;
+    struct target_options **kept = &request->cluster->reloaded[request->node - 1], *before = *kept;
     *kept = options;
-    a->cluster->has_other_writers |= options->scripts_count > 0;
-    t->vtable->reload(t, a->node, options, force, test_request_forward_reply, a); /* may free a */
+    request->cluster->has_other_writers |= options->scripts_count > 0;
+    /* This may free the request. */
+    t->vtable->reload(t, request->node, options, force, test_request_forward_reply, request);
     target_options_free(before);
 }
 
 /* node_process [cluster, node] -> "down", "paused" or "running" */
-void action_process(struct test_request *a)
+void action_process(struct test_request *request)
 {
     struct buffer out = {0};
-    const struct target *t = a->cluster->target;
-    if (!t->vtable->alive(t, a->node)) {
+    const struct target *t = request->cluster->target;
+    if (!t->vtable->alive(t, request->node)) {
         write_text(&out, "down");
     } else {
-        write_text(&out, t->vtable->paused(t, a->node) ? "paused" : "running");
+        write_text(&out, t->vtable->paused(t, request->node) ? "paused" : "running");
     }
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* ---- links ----------------------------------------------------------------------------------- */
@@ -178,7 +181,7 @@ static unsigned read_types(struct reader *r)
 }
 
 /* message_types [] -> array of names, used by check.lua to validate arguments */
-void action_message_types(struct test_request *a)
+void action_message_types(struct test_request *request)
 {
     const size_t count = sizeof message_types / sizeof message_types[0];
     struct buffer out = {0};
@@ -186,27 +189,28 @@ void action_message_types(struct test_request *a)
     for (size_t i = 0; i < count; i++) {
         write_text(&out, message_types[i].name);
     }
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
-static struct target_link request_link(const struct test_request *a)
+static struct target_link request_link(const struct test_request *request)
 {
-    return (struct target_link){.from = a->node, .to = a->to};
+    return (struct target_link){.from = request->node, .to = request->to};
 }
 
 /* cluster_cut [cluster, from, to, cut] */
-void action_cut(struct test_request *a)
+void action_cut(struct test_request *request)
 {
-    struct target_link link = request_link(a);
-    a->cluster->target->vtable->cut(a->cluster->target, link, read_bool(&a->params));
-    test_request_reply_nil(a);
+    struct target_link link = request_link(request);
+    request->cluster->target->vtable->cut(request->cluster->target, link,
+                                          read_bool(&request->params));
+    test_request_reply_nil(request);
 }
 
 /* cluster_heal [cluster] */
-void action_heal(struct test_request *a)
+void action_heal(struct test_request *request)
 {
-    a->cluster->target->vtable->heal(a->cluster->target);
-    test_request_reply_nil(a);
+    request->cluster->target->vtable->heal(request->cluster->target);
+    test_request_reply_nil(request);
 }
 
 static double read_probability(struct reader *r)
@@ -236,20 +240,20 @@ static bool parse_delay_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_delay [cluster, from, to, {min_ms, max_ms, type, probability}] */
-void action_delay(struct test_request *a)
+void action_delay(struct test_request *request)
 {
-    struct target_link link = request_link(a);
+    struct target_link link = request_link(request);
     struct target_delay rule = {.types = TARGET_MESSAGES, .probability = 1};
-    if (!test_request_next_fields(a, parse_delay_option, &rule,
+    if (!test_request_next_fields(request, parse_delay_option, &rule,
                                   "min_ms, max_ms, probability (0 to 1), type")) {
         return;
     }
     if (rule.min_us > rule.max_us) {
-        test_request_fail(a, ERR_INVALID, "delay: the minimum exceeds the maximum");
+        test_request_fail(request, ERR_INVALID, "delay: the minimum exceeds the maximum");
         return;
     }
-    a->cluster->target->vtable->delay(a->cluster->target, link, &rule);
-    test_request_reply_nil(a);
+    request->cluster->target->vtable->delay(request->cluster->target, link, &rule);
+    test_request_reply_nil(request);
 }
 
 static bool parse_drop_option(struct reader *r, struct bytes key, void *ctx)
@@ -268,13 +272,13 @@ static bool parse_drop_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_drop [cluster, from, to, {p, type, count}] */
-void action_drop(struct test_request *a)
+void action_drop(struct test_request *request)
 {
-    struct target_link link = request_link(a);
+    struct target_link link = request_link(request);
     struct target_drop rule = {.types = TARGET_MESSAGES, .probability = 1};
-    if (test_request_next_fields(a, parse_drop_option, &rule, "p (0 to 1), count, type")) {
-        a->cluster->target->vtable->drop(a->cluster->target, link, &rule);
-        test_request_reply_nil(a);
+    if (test_request_next_fields(request, parse_drop_option, &rule, "p (0 to 1), count, type")) {
+        request->cluster->target->vtable->drop(request->cluster->target, link, &rule);
+        test_request_reply_nil(request);
     }
 }
 
@@ -297,13 +301,13 @@ static bool parse_rpcs_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_rpcs [cluster, {node, type}] -> {count, bytes} */
-void action_rpcs(struct test_request *a)
+void action_rpcs(struct test_request *request)
 {
     struct rpcs_filter filter = {.types = TARGET_REQUESTS};
-    if (!test_request_next_fields(a, parse_rpcs_option, &filter, "node, type")) {
+    if (!test_request_next_fields(request, parse_rpcs_option, &filter, "node, type")) {
         return;
     }
-    const struct target *t = a->cluster->target;
+    const struct target *t = request->cluster->target;
     struct target_rpcs sum = t->vtable->rpcs(t, (uint32_t)filter.node, filter.types);
     struct buffer out = {0};
     write_map(&out, 2);
@@ -311,68 +315,69 @@ void action_rpcs(struct test_request *a)
     write_u64(&out, sum.count);
     write_text(&out, "bytes");
     write_u64(&out, sum.bytes);
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* ---- clocks and disks ------------------------------------------------------------------------ */
 
-static void reply_status(struct test_request *a, enum err err, const struct errmsg *errmsg)
+static void reply_status(struct test_request *request, enum err err, const struct errmsg *errmsg)
 {
     if (err == ERR_OK) {
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
     } else {
-        test_request_fail(a, err, "%s", errmsg->text);
+        test_request_fail(request, err, "%s", errmsg->text);
     }
 }
 
 /* cluster_skew [cluster, node, offset_ms, ppm] */
-void action_skew(struct test_request *a)
+void action_skew(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    uint32_t node = a->node;
-    int64_t offset_ms = read_i64(&a->params);
-    int64_t ppm = read_i64(&a->params);
+    struct target *t = request->cluster->target;
+    uint32_t node = request->node;
+    int64_t offset_ms = read_i64(&request->params);
+    int64_t ppm = read_i64(&request->params);
     struct errmsg errmsg = {""};
     if (t->vtable->skew == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "clock skew requires simulation: use t.requires(\"sim\")");
-    } else if (a->params.err != ERR_OK || ppm < INT32_MIN || ppm > INT32_MAX) {
-        test_request_fail(a, ERR_INVALID, "skew(id, offset_ms, ppm): arguments must be integers");
+    } else if (request->params.err != ERR_OK || ppm < INT32_MIN || ppm > INT32_MAX) {
+        test_request_fail(request, ERR_INVALID,
+                          "skew(id, offset_ms, ppm): arguments must be integers");
     } else {
         enum err err = t->vtable->skew(t, node, offset_ms, (int32_t)ppm, &errmsg);
-        reply_status(a, err, &errmsg);
+        reply_status(request, err, &errmsg);
     }
 }
 
 #define WALL_MS_MAX INT64_C(253402300799999) /* the end of the year 9999 */
 
 /* cluster_set_wall [cluster, node, wall_ms] */
-void action_set_wall(struct test_request *a)
+void action_set_wall(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    int64_t wall_ms = read_i64(&a->params);
+    struct target *t = request->cluster->target;
+    int64_t wall_ms = read_i64(&request->params);
     if (t->vtable->step_wall == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "setting clocks requires simulation: use t.requires(\"sim\")");
-    } else if (a->params.err != ERR_OK || wall_ms < 0 || wall_ms > WALL_MS_MAX) {
-        test_request_fail(a, ERR_INVALID,
+    } else if (request->params.err != ERR_OK || wall_ms < 0 || wall_ms > WALL_MS_MAX) {
+        test_request_fail(request, ERR_INVALID,
                           "set_wall(id, wall_ms): wall_ms must be an integer Unix time in ms");
     } else {
-        t->vtable->step_wall(t, a->node, wall_ms - t->vtable->wall_ms(t, a->node));
-        test_request_reply_nil(a);
+        t->vtable->step_wall(t, request->node, wall_ms - t->vtable->wall_ms(t, request->node));
+        test_request_reply_nil(request);
     }
 }
 
 /* cluster_step_wall [cluster, node, by_ms] */
-void action_step_wall(struct test_request *a)
+void action_step_wall(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    int64_t by_ms = read_i64(&a->params);
+    struct target *t = request->cluster->target;
+    int64_t by_ms = read_i64(&request->params);
     if (t->vtable->step_wall == NULL || by_ms < -WALL_MS_MAX || by_ms > WALL_MS_MAX) {
-        test_request_fail(a, ERR_INVALID, "cannot step the wall clock");
+        test_request_fail(request, ERR_INVALID, "cannot step the wall clock");
     } else {
-        t->vtable->step_wall(t, a->node, by_ms);
-        test_request_reply_nil(a);
+        t->vtable->step_wall(t, request->node, by_ms);
+        test_request_reply_nil(request);
     }
 }
 
@@ -406,23 +411,23 @@ static bool parse_disk_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_disk [cluster, node, kind, {ms, bytes, file, offset, of}] */
-void action_disk(struct test_request *a)
+void action_disk(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct disk_options o = {0};
     char kind[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, kind, sizeof kind);
+    test_request_next_text(request, kind, sizeof kind);
     o.fault.kind = kind;
-    if (!test_request_next_fields(a, parse_disk_option, &o,
+    if (!test_request_next_fields(request, parse_disk_option, &o,
                                   "ms, bytes, file, offset, of (\"log\", \"scripts\")")) {
         return;
     }
     if (t->vtable->disk == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "disk faults require simulation: use t.requires(\"sim\")");
         return;
     }
     struct errmsg errmsg = {""};
-    enum err err = t->vtable->disk(t, a->node, &o.fault, &errmsg);
-    reply_status(a, err, &errmsg);
+    enum err err = t->vtable->disk(t, request->node, &o.fault, &errmsg);
+    reply_status(request, err, &errmsg);
 }

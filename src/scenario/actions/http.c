@@ -83,46 +83,46 @@ static bool parse_server_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_http_server [cluster, url, options, handler?] -> the normalized URL */
-void action_http_server(struct test_request *a)
+void action_http_server(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct server_options o = {
         .rule.latency = {.min_us = LATENCY_MS * US_PER_MS, .max_us = LATENCY_MS * US_PER_MS + 1}};
     char text[URL_TEXT_MAX];
     struct url url;
     struct errmsg errmsg = {""};
-    test_request_next_text(a, text, sizeof text);
+    test_request_next_text(request, text, sizeof text);
     if (test_request_next_fields(
-            a, parse_server_option, &o,
+            request, parse_server_option, &o,
             "status, body, headers, latency_ms, failure_rate, down, blocked_nodes")) {
         if (url_parse(text, &url, &errmsg) != ERR_OK) {
-            test_request_fail(a, ERR_INVALID, "http_server(url, { ... }): %s", errmsg.text);
+            test_request_fail(request, ERR_INVALID, "http_server(url, { ... }): %s", errmsg.text);
         } else {
             o.rule.url = url_text(&url, text);
             o.rule.fields = buffer_bytes(&o.fields);
-            o.rule.handler = action_next_handler(a);
+            o.rule.handler = action_next_handler(request);
             http_servers_define(t->vtable->http_servers(t), &o.rule);
             struct buffer out = {0};
             write_text(&out, o.rule.url);
-            test_request_reply_buffer(a, &out);
+            test_request_reply_buffer(request, &out);
         }
     }
     buffer_close(&o.fields);
 }
 
 /* cluster_http_response [cluster, request number, {status, body, headers}] */
-void action_http_response(struct test_request *a)
+void action_http_response(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct server_options o = {.rule.statuses = {200}};
-    uint64_t number = read_u64(&a->params);
-    if (test_request_next_fields(a, parse_server_option, &o, "status, body, headers")) {
+    uint64_t number = read_u64(&request->params);
+    if (test_request_next_fields(request, parse_server_option, &o, "status, body, headers")) {
         const struct http_reply response = {
             .status = o.rule.statuses[0], .fields = buffer_bytes(&o.fields), .body = o.rule.body};
         if (http_servers_resolve(t->vtable->http_servers(t), number, &response)) {
-            test_request_reply_nil(a);
+            test_request_reply_nil(request);
         } else {
-            test_request_fail(a, ERR_INVALID, "the request is not waiting for a response");
+            test_request_fail(request, ERR_INVALID, "the request is not waiting for a response");
         }
     }
     buffer_close(&o.fields);
@@ -153,9 +153,9 @@ static void write_received(struct buffer *out, const struct http_received *r)
 }
 
 /* cluster_http_requests [cluster] -> array */
-void action_http_requests(struct test_request *a)
+void action_http_requests(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     const struct http_servers *all = t->vtable->http_servers(t);
     struct buffer out = {0};
     uint64_t count = http_servers_count(all);
@@ -163,7 +163,7 @@ void action_http_requests(struct test_request *a)
     for (uint64_t i = 0; i < count; i++) {
         write_received(&out, http_servers_received(all, i));
     }
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* ---- requests to nodes ----------------------------------------------------------------------- */
@@ -204,30 +204,30 @@ static void free_fields(struct http_field *fields, uint32_t count)
 
 /* node_http [cluster, node, method, target, body, [name, value, ...], timeout_ms, token]
  *   -> [status, [name, value, ...], body] */
-void action_http(struct test_request *a)
+void action_http(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     char method[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, method, sizeof method);
-    char *target = next_string(&a->params);
-    struct target_http request = {.method = lookup_method(method), .target = target};
-    request.body = read_str_or_bin(&a->params, NODE_BODY_BYTES_MAX);
-    uint32_t count = read_array(&a->params) / 2;
+    test_request_next_text(request, method, sizeof method);
+    char *target = next_string(&request->params);
+    struct target_http outgoing = {.method = lookup_method(method), .target = target};
+    outgoing.body = read_str_or_bin(&request->params, NODE_BODY_BYTES_MAX);
+    uint32_t count = read_array(&request->params) / 2;
     struct http_field *fields = alloc_zeroed(count + 1, sizeof *fields);
     for (uint32_t i = 0; i < count; i++) {
-        fields[i].name = next_string(&a->params);
-        fields[i].value = next_string(&a->params);
+        fields[i].name = next_string(&request->params);
+        fields[i].value = next_string(&request->params);
     }
-    request.fields = fields;
-    request.fields_count = count;
-    request.timeout_us = read_ms_as_us(&a->params);
-    request.token = read_str_or_bin(&a->params, VALUE_BYTES_MAX);
-    if (request.method == NULL || a->params.err != ERR_OK || target[0] != '/') {
-        test_request_fail(a, ERR_INVALID,
+    outgoing.fields = fields;
+    outgoing.fields_count = count;
+    outgoing.timeout_us = read_ms_as_us(&request->params);
+    outgoing.token = read_str_or_bin(&request->params, VALUE_BYTES_MAX);
+    if (outgoing.method == NULL || request->params.err != ERR_OK || target[0] != '/') {
+        test_request_fail(request, ERR_INVALID,
                           "node:http(method, \"/path\", body, { headers, timeout_ms, user })");
     } else {
-        a->cluster->has_other_writers = true;
-        t->vtable->http(t, a->node, &request, test_request_forward_reply, a);
+        request->cluster->has_other_writers = true;
+        t->vtable->http(t, request->node, &outgoing, test_request_forward_reply, request);
     }
     free_fields(fields, count);
     free(target);

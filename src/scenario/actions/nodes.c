@@ -36,18 +36,18 @@ static struct node_state read_state(struct bytes map)
     return s;
 }
 
-static void finish_leader_query(struct test_request *a)
+static void finish_leader_query(struct test_request *request)
 {
-    if (--a->waiting > 0) {
+    if (--request->waiting > 0) {
         return;
     }
     struct buffer out = {0};
-    if (a->best_node == 0) {
+    if (request->best_node == 0) {
         write_nil(&out);
     } else {
-        write_u64(&out, a->best_node);
+        write_u64(&out, request->best_node);
     }
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 struct state_query {
@@ -58,90 +58,92 @@ struct state_query {
 static void on_state(void *ctx, const struct node_reply *reply)
 {
     struct state_query *query = ctx;
-    struct test_request *a = query->request;
+    struct test_request *request = query->request;
     if (reply->err == ERR_OK) {
         struct node_state s = read_state(reply->result);
-        if (s.is_leader && s.term > a->best_term) {
-            a->best_term = s.term;
-            a->best_node = s.ready || !a->ready_only ? query->node : 0;
+        if (s.is_leader && s.term > request->best_term) {
+            request->best_term = s.term;
+            request->best_node = s.ready || !request->ready_only ? query->node : 0;
         }
     }
     free(query);
-    finish_leader_query(a);
+    finish_leader_query(request);
 }
 
 /* Returns a set in which node i is bit i - 1. */
-static uint32_t read_node_set(struct test_request *a)
+static uint32_t read_node_set(struct test_request *request)
 {
-    if (test_request_next_is_nil(a)) {
-        read_skip(&a->params);
+    if (test_request_next_is_nil(request)) {
+        read_skip(&request->params);
         return UINT32_MAX;
     }
     uint32_t set = 0;
-    uint32_t count =
-        reader_peek(&a->params) == WIRE_MAP ? read_map(&a->params) : read_array(&a->params);
-    for (uint32_t i = 0; i < count && a->params.err == ERR_OK; i++) {
-        uint32_t node = test_request_next_node(a);
+    uint32_t count = reader_peek(&request->params) == WIRE_MAP ? read_map(&request->params)
+                                                               : read_array(&request->params);
+    for (uint32_t i = 0; i < count && request->params.err == ERR_OK; i++) {
+        uint32_t node = test_request_next_node(request);
         set |= node > 0 ? UINT32_C(1) << (node - 1) : 0;
     }
     return set;
 }
 
 /* cluster_leader [cluster, among or nil, ready] -> leader with the highest term, or nil */
-void action_leader(struct test_request *a)
+void action_leader(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    uint32_t among = read_node_set(a);
-    a->ready_only = read_bool(&a->params);
-    a->waiting = 1;
+    struct target *t = request->cluster->target;
+    uint32_t among = read_node_set(request);
+    request->ready_only = read_bool(&request->params);
+    request->waiting = 1;
     struct buffer params = {0};
     write_array(&params, 0);
-    for (uint32_t node = 1; node <= a->cluster->options.nodes + a->cluster->options.spares;
-         node++) {
+    for (uint32_t node = 1;
+         node <= request->cluster->options.nodes + request->cluster->options.spares; node++) {
         if ((among & UINT32_C(1) << (node - 1)) == 0 || !t->vtable->alive(t, node) ||
             t->vtable->paused(t, node)) {
             continue;
         }
         struct state_query *query = NEW(struct state_query);
-        *query = (struct state_query){.request = a, .node = node};
-        a->waiting++;
+        *query = (struct state_query){.request = request, .node = node};
+        request->waiting++;
         t->vtable->control(t, node, "state", buffer_bytes(&params), on_state, query);
     }
     buffer_close(&params);
-    finish_leader_query(a);
+    finish_leader_query(request);
 }
 
 /* node_control [cluster, node, method, params] */
-void action_control(struct test_request *a)
+void action_control(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     char method[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, method, sizeof method);
-    a->cluster->has_other_writers |= strcmp(method, "eval") == 0;
-    t->vtable->control(t, a->node, method, read_raw(&a->params), test_request_forward_reply, a);
+    test_request_next_text(request, method, sizeof method);
+    request->cluster->has_other_writers |= strcmp(method, "eval") == 0;
+    t->vtable->control(t, request->node, method, read_raw(&request->params),
+                       test_request_forward_reply, request);
 }
 
 static void on_call_reply(void *ctx, const struct node_reply *reply)
 {
-    struct test_request *a = ctx;
-    struct stage *stage = a->driver->stage;
-    if (a->cluster->history != NULL) {
-        test_history_end(a->cluster->history, a->history, reply, stage->vtable->now_us(stage));
+    struct test_request *request = ctx;
+    struct stage *stage = request->driver->stage;
+    if (request->cluster->history != NULL) {
+        test_history_end(request->cluster->history, request->history, reply,
+                         stage->vtable->now_us(stage));
     }
-    test_request_forward_reply(a, reply);
+    test_request_forward_reply(request, reply);
 }
 
 /* node_call [cluster, node, method, params] */
-void action_call(struct test_request *a)
+void action_call(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
-    struct stage *stage = a->driver->stage;
+    struct target *t = request->cluster->target;
+    struct stage *stage = request->driver->stage;
     char method[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, method, sizeof method);
-    struct bytes params = read_raw(&a->params);
-    a->history =
-        test_history_begin(a->cluster->history, method, params, stage->vtable->now_us(stage));
-    t->vtable->call(t, a->node, method, params, on_call_reply, a);
+    test_request_next_text(request, method, sizeof method);
+    struct bytes params = read_raw(&request->params);
+    request->history =
+        test_history_begin(request->cluster->history, method, params, stage->vtable->now_us(stage));
+    t->vtable->call(t, request->node, method, params, on_call_reply, request);
 }
 
 /* ---- inspection ------------------------------------------------------------------------------ */
@@ -168,26 +170,26 @@ static bool parse_events_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_events [cluster, {name, node, since_ms}] -> array */
-void action_events(struct test_request *a)
+void action_events(struct test_request *request)
 {
     struct events_options o = {0};
-    if (test_request_next_fields(a, parse_events_option, &o, "name, node, since_ms")) {
-        a->cluster->target->vtable->events(a->cluster->target, &o.filter,
-                                           test_request_forward_reply, a);
+    if (test_request_next_fields(request, parse_events_option, &o, "name, node, since_ms")) {
+        request->cluster->target->vtable->events(request->cluster->target, &o.filter,
+                                                 test_request_forward_reply, request);
     }
 }
 
 static void on_checked(void *ctx, const struct node_reply *reply)
 {
-    struct test_request *a = ctx;
+    struct test_request *request = ctx;
     struct buffer errmsg = {0};
     if (reply->err != ERR_OK) {
-        test_request_fail(a, reply->err, "%s", reply->message != NULL ? reply->message : "");
-    } else if (a->history != TEST_HISTORY_NONE &&
-               !test_history_check(a->cluster->history, &errmsg)) {
-        test_request_fail(a, ERR_REJECTED, "%s", buffer_text(&errmsg));
+        test_request_fail(request, reply->err, "%s", reply->message != NULL ? reply->message : "");
+    } else if (request->history != TEST_HISTORY_NONE &&
+               !test_history_check(request->cluster->history, &errmsg)) {
+        test_request_fail(request, ERR_REJECTED, "%s", buffer_text(&errmsg));
     } else {
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
     }
     buffer_close(&errmsg);
 }
@@ -202,23 +204,23 @@ static bool is_rule(const char *rule)
 }
 
 /* cluster_check [cluster, rule or nil] */
-void action_check(struct test_request *a)
+void action_check(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     char rule[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, rule, sizeof rule);
+    test_request_next_text(request, rule, sizeof rule);
     bool linearizable = strcmp(rule, "linearizable") == 0;
-    bool all = rule[0] == 0 && !a->cluster->has_other_writers;
-    a->history = all || linearizable ? 0 : TEST_HISTORY_NONE;
+    bool all = rule[0] == 0 && !request->cluster->has_other_writers;
+    request->history = all || linearizable ? 0 : TEST_HISTORY_NONE;
     if (linearizable) {
-        on_checked(a, &(struct node_reply){.err = ERR_OK});
+        on_checked(request, &(struct node_reply){.err = ERR_OK});
     } else if (rule[0] != 0 && !is_rule(rule)) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "unknown rule \"%s\"; valid rules: election_safety, log_matching, "
                           "leader_completeness, state_machine_safety, durability, linearizable",
                           rule);
     } else {
-        t->vtable->check(t, rule[0] != 0 ? rule : NULL, false, on_checked, a);
+        t->vtable->check(t, rule[0] != 0 ? rule : NULL, false, on_checked, request);
     }
 }
 
@@ -228,14 +230,14 @@ static void write_line(void *ctx, const char *line)
 }
 
 /* cluster_trace [cluster, path] */
-void action_trace(struct test_request *a)
+void action_trace(struct test_request *request)
 {
-    struct driver_cluster *c = a->cluster;
+    struct driver_cluster *c = request->cluster;
     char path[1024];
-    test_request_next_text(a, path, sizeof path);
+    test_request_next_text(request, path, sizeof path);
     FILE *file = fopen(path, "w");
     if (file == NULL) {
-        test_request_fail(a, err_from_errno(errno), "%s: %s", path, strerror(errno));
+        test_request_fail(request, err_from_errno(errno), "%s: %s", path, strerror(errno));
         return;
     }
     c->target->vtable->set_live(c->target, write_line, file);
@@ -243,36 +245,37 @@ void action_trace(struct test_request *a)
         fclose(c->trace);
     }
     c->trace = file;
-    test_request_reply_nil(a);
+    test_request_reply_nil(request);
 }
 
 /* node_file [cluster, node, path, data?] -> contents or nil. Without data, reads the file. If data is
  * false, removes it. */
-void action_file(struct test_request *a)
+void action_file(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     char path[FILES_PATH_MAX + 1];
-    struct files_request request = {.path = path, .mode = FILES_MODE_DEFAULT};
-    test_request_next_text(a, path, sizeof path);
-    if (test_request_next_is_nil(a)) {
-        request.operation = FILES_READ;
-    } else if (reader_peek(&a->params) == WIRE_BOOL) {
-        request.operation = FILES_REMOVE;
+    struct files_request file = {.path = path, .mode = FILES_MODE_DEFAULT};
+    test_request_next_text(request, path, sizeof path);
+    if (test_request_next_is_nil(request)) {
+        file.operation = FILES_READ;
+    } else if (reader_peek(&request->params) == WIRE_BOOL) {
+        file.operation = FILES_REMOVE;
     } else {
-        request.operation = FILES_WRITE;
-        request.data = read_str_or_bin(&a->params, FILES_BYTES_MAX);
+        file.operation = FILES_WRITE;
+        file.data = read_str_or_bin(&request->params, FILES_BYTES_MAX);
     }
-    if (a->params.err != ERR_OK) {
-        test_request_fail(a, ERR_INVALID, "a path is limited to 1024 bytes, and a file to 4 MiB");
+    if (request->params.err != ERR_OK) {
+        test_request_fail(request, ERR_INVALID,
+                          "a path is limited to 1024 bytes, and a file to 4 MiB");
         return;
     }
     struct errmsg errmsg;
     struct buffer result = {0};
-    enum err e = t->vtable->file(t, a->node, &request, &result, &errmsg);
+    enum err e = t->vtable->file(t, request->node, &file, &result, &errmsg);
     if (e != ERR_OK) {
-        test_request_fail(a, e, "n%u: %s: %s", a->node, path, errmsg.text);
+        test_request_fail(request, e, "n%u: %s: %s", request->node, path, errmsg.text);
     } else {
-        test_request_reply(a, ERR_OK, NULL, buffer_bytes(&result));
+        test_request_reply(request, ERR_OK, NULL, buffer_bytes(&result));
     }
     buffer_close(&result);
 }

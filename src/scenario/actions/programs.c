@@ -46,86 +46,88 @@ static bool parse_program_option(struct reader *r, struct bytes key, void *ctx)
 
 /* cluster_program [cluster, name, {run_ms, code, stdout, stderr, stop_ms, ignores_stop,
  * node}, handler?] */
-void action_program(struct test_request *a)
+void action_program(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct target_program p = {.forever = true};
     char name[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, name, sizeof name);
+    test_request_next_text(request, name, sizeof name);
     p.name = name;
-    if (!test_request_next_fields(a, parse_program_option, &p,
+    if (!test_request_next_fields(request, parse_program_option, &p,
                                   "run_ms, code, stdout, stderr, stop_ms, ignores_stop, node")) {
         return;
     }
     if (t->vtable->program == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "mock programs require simulation: use t.requires(\"sim\")");
     } else if (name[0] == 0 || p.run_min_us > p.run_max_us) {
-        test_request_fail(a, ERR_INVALID, "usage: program(name, { run_ms = { min, max }, ... })");
+        test_request_fail(request, ERR_INVALID,
+                          "usage: program(name, { run_ms = { min, max }, ... })");
     } else {
-        p.handler = action_next_handler(a);
+        p.handler = action_next_handler(request);
         t->vtable->program(t, &p);
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
     }
 }
 
 /* cluster_allow_user [cluster, name, is_allowed, {node}] */
-void action_allow_user(struct test_request *a)
+void action_allow_user(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct target_program p = {0};
     char name[TEST_REQUEST_NAME_MAX];
-    test_request_next_text(a, name, sizeof name);
-    bool is_allowed = read_bool(&a->params);
-    if (!test_request_next_fields(a, parse_program_option, &p, "node")) {
+    test_request_next_text(request, name, sizeof name);
+    bool is_allowed = read_bool(&request->params);
+    if (!test_request_next_fields(request, parse_program_option, &p, "node")) {
         return;
     }
     if (t->vtable->allow_user == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "mock accounts require simulation: use t.requires(\"sim\")");
     } else {
         t->vtable->allow_user(t, p.node, name, is_allowed);
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
     }
 }
 
 /* cluster_program_result [cluster, run, {run_ms, code, stdout, stderr}] */
-void action_program_result(struct test_request *a)
+void action_program_result(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     struct target_program p = {.forever = true};
-    uint64_t run = read_u64(&a->params);
-    if (!test_request_next_fields(a, parse_program_option, &p, "run_ms, code, stdout, stderr")) {
+    uint64_t run = read_u64(&request->params);
+    if (!test_request_next_fields(request, parse_program_option, &p,
+                                  "run_ms, code, stdout, stderr")) {
         return;
     }
     if (p.run_min_us > p.run_max_us) {
-        test_request_fail(a, ERR_INVALID, "program result: run_ms must be { min, max }");
+        test_request_fail(request, ERR_INVALID, "program result: run_ms must be { min, max }");
     } else if (t->vtable->program_result == NULL || !t->vtable->program_result(t, run, &p)) {
-        test_request_fail(a, ERR_INVALID, "the program is not waiting for a result");
+        test_request_fail(request, ERR_INVALID, "the program is not waiting for a result");
     } else {
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
     }
 }
 
 /* cluster_programs [cluster, index or name?] -> array of the selected runs, or of all */
-void action_programs(struct test_request *a)
+void action_programs(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     if (t->vtable->programs == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "listing program runs requires simulation: use t.requires(\"sim\")");
         return;
     }
     struct run_filter filter = {.end = UINT64_MAX};
     struct bytes name;
-    if (reader_peek(&a->params) == WIRE_STR) {
-        name = read_str(&a->params, SIZE_MAX);
+    if (reader_peek(&request->params) == WIRE_STR) {
+        name = read_str(&request->params, SIZE_MAX);
         filter.name = &name;
-    } else if (!test_request_next_is_nil(a)) {
-        filter.first = read_u64(&a->params);
+    } else if (!test_request_next_is_nil(request)) {
+        filter.first = read_u64(&request->params);
         filter.end = filter.first + 1;
     }
     struct buffer out = {0};
     t->vtable->programs(t, &filter, &out);
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
