@@ -8,9 +8,9 @@
 
 static const struct {
     const char *method;
-    void (*handler)(struct test_request *a);
+    void (*handler)(struct test_request *request);
     enum { FREE, CLUSTER, NODE, LINK } scope; /* object identified by the leading parameters */
-} table[] = {
+} actions[] = {
     {"scenario_loaded", action_loaded, FREE},
     {"scenario_unloadable", action_ended, FREE},
     {"scenario_ended", action_ended, FREE},
@@ -70,72 +70,72 @@ static const struct {
 };
 
 /* Resolves the cluster. On error, fails the request and returns false. */
-static bool find_cluster(struct test_request *a)
+static bool find_cluster(struct test_request *request)
 {
-    struct driver *d = a->driver;
-    uint64_t number = read_u64(&a->params);
-    if (a->params.err != ERR_OK || number < 1 || number > d->clusters_count) {
-        test_request_fail(a, ERR_INVALID, "no such cluster");
+    struct driver *d = request->driver;
+    uint64_t number = read_u64(&request->params);
+    if (request->params.err != ERR_OK || number < 1 || number > d->clusters_count) {
+        test_request_fail(request, ERR_INVALID, "no such cluster");
         return false;
     }
-    a->cluster = d->clusters[number - 1];
-    if (a->cluster->target == NULL || a->cluster->ended) {
-        test_request_fail(a, ERR_INVALID, "the cluster is closed");
+    request->cluster = d->clusters[number - 1];
+    if (request->cluster->target == NULL || request->cluster->ended) {
+        test_request_fail(request, ERR_INVALID, "the cluster is closed");
         return false;
     }
     return true;
 }
 
-static void record_request(const struct test_request *a, const struct script_request *request)
+static void record_request(const struct test_request *request, const struct script_request *call)
 {
-    const struct stage *stage = a->driver->stage;
-    if (a->cluster != NULL && a->driver->run->records) {
-        recording_add_request(&a->cluster->recording, stage->vtable->now_us(stage), request->method,
-                              slice_bytes(request->params));
+    const struct stage *stage = request->driver->stage;
+    if (request->cluster != NULL && request->driver->run->records) {
+        recording_add_request(&request->cluster->recording, stage->vtable->now_us(stage),
+                              call->method, slice_bytes(call->params));
     }
 }
 
-static bool resolve_scope(struct test_request *a, int scope)
+static bool resolve_scope(struct test_request *request, int scope)
 {
-    if (scope >= CLUSTER && !find_cluster(a)) {
+    if (scope >= CLUSTER && !find_cluster(request)) {
         return false;
     }
     if (scope >= NODE) {
-        a->node = test_request_next_node(a);
+        request->node = test_request_next_node(request);
     }
     if (scope >= LINK) {
-        a->to = test_request_next_node(a);
+        request->to = test_request_next_node(request);
     }
-    if (a->params.err != ERR_OK) {
-        test_request_fail(a, ERR_INVALID, "no such node");
+    if (request->params.err != ERR_OK) {
+        test_request_fail(request, ERR_INVALID, "no such node");
         return false;
     }
     return true;
 }
 
-static void dispatch_action(struct test_request *a, const struct script_request *request)
+static void dispatch_action(struct test_request *request, const struct script_request *call)
 {
-    const char *method = request->method;
-    for (size_t i = 0; i < sizeof table / sizeof table[0]; i++) {
-        if (strcmp(method, table[i].method) == 0) {
-            if (resolve_scope(a, (int)table[i].scope)) {
-                record_request(a, request);
-                table[i].handler(a);
+    const char *method = call->method;
+    for (size_t i = 0; i < sizeof actions / sizeof actions[0]; i++) {
+        if (strcmp(method, actions[i].method) == 0) {
+            if (resolve_scope(request, (int)actions[i].scope)) {
+                record_request(request, call);
+                actions[i].handler(request);
             }
             return;
         }
     }
-    test_request_fail(a, ERR_NOT_FOUND,
+    test_request_fail(request, ERR_NOT_FOUND,
                       "cannot call \"%s\" directly from a test; call it on a cluster node", method);
 }
 
-void driver_request(void *ctx, struct script_request *request)
+void driver_request(void *ctx, struct script_request *call)
 {
-    struct test_request *a = NEW(struct test_request);
-    a->driver = ctx;
-    a->id = request->id;
-    a->params = reader_of(slice_bytes(request->params));
-    read_array(&a->params);
-    dispatch_action(a, request);
-    script_request_free(request);
+    struct test_request *request = NEW(struct test_request);
+    request->driver = ctx;
+    request->id = call->id;
+    request->params = reader_of(slice_bytes(call->params));
+    read_array(&request->params);
+    dispatch_action(request, call);
+    script_request_free(call);
 }

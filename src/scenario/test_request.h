@@ -26,31 +26,31 @@ struct test_request {
 
 /* ---- replies --------------------------------------------------------------------------------- */
 
-void test_request_reply(struct test_request *a, enum err err, const char *message,
+void test_request_reply(struct test_request *request, enum err err, const char *message,
                         struct bytes result);
-void test_request_reply_nil(struct test_request *a);
+void test_request_reply_nil(struct test_request *request);
 /* Replies with the contents of out and closes it. */
-void test_request_reply_buffer(struct test_request *a, struct buffer *out);
-void test_request_fail(struct test_request *a, enum err err, const char *format, ...)
+void test_request_reply_buffer(struct test_request *request, struct buffer *out);
+void test_request_fail(struct test_request *request, enum err err, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 /* Fails the request, prefixing the message with the node name. A NULL or empty message selects the
  * default for err. */
-void test_request_fail_node(struct test_request *a, uint32_t node, enum err err,
+void test_request_fail_node(struct test_request *request, uint32_t node, enum err err,
                             const char *message);
 /* Forwards a node's reply to the test. ctx is the request. */
 void test_request_forward_reply(void *ctx, const struct node_reply *reply);
 
 /* ---- parameters ---- */
 
-bool test_request_next_is_nil(struct test_request *a);
+bool test_request_next_is_nil(struct test_request *request);
 /* Reads the next parameter as a NUL-terminated string; nil becomes "". */
-void test_request_next_text(struct test_request *a, char *out, size_t capacity);
-/* Reads a node number. If it is invalid, returns 0 and sets an error in a->params. */
-uint32_t test_request_next_node(struct test_request *a);
+void test_request_next_text(struct test_request *request, char *out, size_t capacity);
+/* Reads a node number. If it is invalid, returns 0 and sets an error in request->params. */
+uint32_t test_request_next_node(struct test_request *request);
 /* Reads an option map. The callback parses each value and returns false for an unknown key. On
  * error, fails the request with a message that lists the `known` options, and returns false. */
 typedef bool test_option_fn(struct reader *r, struct bytes key, void *ctx);
-bool test_request_next_fields(struct test_request *a, test_option_fn *parse, void *ctx,
+bool test_request_next_fields(struct test_request *request, test_option_fn *parse, void *ctx,
                               const char *known);
 /* Reads a duration in milliseconds, which may be fractional, and returns it in microseconds. */
 uint64_t read_ms_as_us(struct reader *r);

@@ -29,10 +29,10 @@ static bool prefers_nearby(const char *path, const char *nearby)
 }
 
 /* Reads a path argument, which may be relative to the directory of the test file. */
-static void read_path(struct test_request *a, char path[PATH_MAX])
+static void read_path(struct test_request *request, char path[PATH_MAX])
 {
-    test_request_next_text(a, path, PATH_MAX);
-    const char *file = a->driver->run->file->path, *slash = strrchr(file, '/');
+    test_request_next_text(request, path, PATH_MAX);
+    const char *file = request->driver->run->file->path, *slash = strrchr(file, '/');
     struct buffer nearby = {0};
     buffer_add_format(&nearby, "%.*s%s", slash != NULL ? (int)(slash + 1 - file) : 0, file, path);
     bool is_relative = path[0] != 0 && path[0] != '/';
@@ -57,10 +57,10 @@ static bool contains_settings(const char *path)
 }
 
 /* locate_source [path] -> the path of the script, as found by read_path() */
-void action_locate_source(struct test_request *a)
+void action_locate_source(struct test_request *request)
 {
     char path[PATH_MAX];
-    read_path(a, path);
+    read_path(request, path);
     struct errmsg errmsg = {""};
     enum err e = ERR_OK;
     if (contains_settings(path)) {
@@ -69,87 +69,87 @@ void action_locate_source(struct test_request *a)
     }
     struct buffer out = {0};
     write_text(&out, path);
-    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    test_request_reply(request, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
 }
 
 /* real_path [path] -> the absolute path without symbolic links, or nil if it does not exist */
-void action_real_path(struct test_request *a)
+void action_real_path(struct test_request *request)
 {
     char path[PATH_MAX], resolved[PATH_MAX];
-    test_request_next_text(a, path, sizeof path);
+    test_request_next_text(request, path, sizeof path);
     if (realpath(path, resolved) == NULL) {
-        test_request_reply_nil(a);
+        test_request_reply_nil(request);
         return;
     }
     struct buffer out = {0};
     write_text(&out, resolved);
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* list_lua_files [directory] -> relative paths */
-void action_list_lua_files(struct test_request *a)
+void action_list_lua_files(struct test_request *request)
 {
     char path[PATH_MAX];
     struct buffer out = {0};
     struct errmsg errmsg = {""};
-    test_request_next_text(a, path, sizeof path);
+    test_request_next_text(request, path, sizeof path);
     enum err e = lua_files_list(path, false, &out, &errmsg);
-    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    test_request_reply(request, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
 }
 
 /* read_settings [path] -> the table that an app's settings file returns */
-void action_read_settings(struct test_request *a)
+void action_read_settings(struct test_request *request)
 {
     char path[PATH_MAX];
     struct settings_file file;
     struct errmsg errmsg = {""};
-    read_path(a, path);
+    read_path(request, path);
     enum err e = settings_file_load(path, &file, &errmsg);
     if (e == ERR_OK) {
         e = settings_file_check_kind(path, &file, &errmsg);
     }
-    test_request_reply(a, e, errmsg.text, file.values);
+    test_request_reply(request, e, errmsg.text, file.values);
     settings_file_close(&file);
 }
 
 /* read_source [path] -> contents */
-void action_read_source(struct test_request *a)
+void action_read_source(struct test_request *request)
 {
     char path[PATH_MAX];
     struct sources sources = {0};
     struct bytes text = {0};
     struct buffer out = {0};
     struct errmsg errmsg = {""};
-    test_request_next_text(a, path, sizeof path);
+    test_request_next_text(request, path, sizeof path);
     enum err e = sources_read(&sources, path, &text, &errmsg);
-    if (e == ERR_OK && a->driver->coverage != NULL) {
-        coverage_add(a->driver->coverage, path, false, text);
+    if (e == ERR_OK && request->driver->coverage != NULL) {
+        coverage_add(request->driver->coverage, path, false, text);
     }
     write_bin(&out, text);
-    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    test_request_reply(request, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
     sources_close(&sources);
 }
 
 /* read_users_machine [] -> source of the mk.users state machine */
-void action_read_users_machine(struct test_request *a)
+void action_read_users_machine(struct test_request *request)
 {
     struct buffer out = {0};
     write_str(&out, embed_find("moonkeeper/machines/users.sm.lua"));
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }
 
 /* cluster_prepare_deploy [cluster] -> source of the mk.apps state machine. Also tells the history
  * check and the timeline that scripts run from now on. */
-void action_prepare_deploy(struct test_request *a)
+void action_prepare_deploy(struct test_request *request)
 {
     struct buffer out = {0};
-    a->cluster->has_other_writers = true;
-    if (a->cluster->target->vtable->show_scripts != NULL) {
-        a->cluster->target->vtable->show_scripts(a->cluster->target);
+    request->cluster->has_other_writers = true;
+    if (request->cluster->target->vtable->show_scripts != NULL) {
+        request->cluster->target->vtable->show_scripts(request->cluster->target);
     }
     write_str(&out, embed_find("moonkeeper/machines/apps.sm.lua"));
-    test_request_reply_buffer(a, &out);
+    test_request_reply_buffer(request, &out);
 }

@@ -32,24 +32,24 @@ static void submit_call(void *ctx, const struct mock_call *call)
     deliver_calls(d);
 }
 
-struct mock_handler action_next_handler(struct test_request *a)
+struct mock_handler action_next_handler(struct test_request *request)
 {
-    if (test_request_next_is_nil(a)) {
+    if (test_request_next_is_nil(request)) {
         return (struct mock_handler){0};
     }
     return (struct mock_handler){
-        .submit = submit_call, .ctx = a->driver, .id = read_u64(&a->params)};
+        .submit = submit_call, .ctx = request->driver, .id = read_u64(&request->params)};
 }
 
 /* mock_calls [] -> [[handler, number, node, input], ...]. Waits for at least one call. */
-void action_mock_calls(struct test_request *a)
+void action_mock_calls(struct test_request *request)
 {
-    struct driver *d = a->driver;
+    struct driver *d = request->driver;
     if (d->mocks.waiter != NULL) {
-        test_request_fail(a, ERR_BUSY, "another task is already waiting for mock calls");
+        test_request_fail(request, ERR_BUSY, "another task is already waiting for mock calls");
         return;
     }
-    d->mocks.waiter = a;
+    d->mocks.waiter = request;
     deliver_calls(d);
 }
 

@@ -3,36 +3,37 @@
 #include "wire/reader.h"
 
 /* node_serve_sockets [cluster, node, handler] */
-void action_serve_sockets(struct test_request *a)
+void action_serve_sockets(struct test_request *request)
 {
-    struct target *t = a->cluster->target;
+    struct target *t = request->cluster->target;
     if (t->vtable->serve_sockets == NULL) {
-        test_request_fail(a, ERR_INVALID,
+        test_request_fail(request, ERR_INVALID,
                           "mock TCP and UDP servers require simulation: use t.requires(\"sim\")");
         return;
     }
-    const struct mock_handler handler = action_next_handler(a);
-    t->vtable->serve_sockets(t, a->node, &handler);
-    test_request_reply_nil(a);
+    const struct mock_handler handler = action_next_handler(request);
+    t->vtable->serve_sockets(t, request->node, &handler);
+    test_request_reply_nil(request);
 }
 
 /* node_socket_input [cluster, node, connection, "accept" | "data" | "end" | "fail", data] */
-void action_socket_input(struct test_request *a)
+void action_socket_input(struct test_request *request)
 {
     static const char *const names[] = {[SIM_SOCKET_ACCEPT] = "accept",
                                         [SIM_SOCKET_DATA] = "data",
                                         [SIM_SOCKET_END] = "end",
                                         [SIM_SOCKET_FAIL] = "fail"};
-    struct target *t = a->cluster->target;
-    uint64_t connection = read_u64(&a->params);
-    struct bytes name = read_str_or_bin(&a->params, TEST_REQUEST_NAME_MAX);
-    struct bytes data = read_str_or_bin(&a->params, SOCKET_CHUNK_BYTES);
+    struct target *t = request->cluster->target;
+    uint64_t connection = read_u64(&request->params);
+    struct bytes name = read_str_or_bin(&request->params, TEST_REQUEST_NAME_MAX);
+    struct bytes data = read_str_or_bin(&request->params, SOCKET_CHUNK_BYTES);
     enum err e = ERR_INVALID;
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
-        if (a->params.err == ERR_OK && t->vtable->socket_input != NULL &&
+        if (request->params.err == ERR_OK && t->vtable->socket_input != NULL &&
             bytes_is(name, names[i])) {
-            e = t->vtable->socket_input(t, a->node, connection, (enum sim_socket_input)i, data);
+            e = t->vtable->socket_input(t, request->node, connection, (enum sim_socket_input)i,
+                                        data);
         }
     }
-    test_request_reply(a, e, NULL, (struct bytes){0});
+    test_request_reply(request, e, NULL, (struct bytes){0});
 }
