@@ -14,7 +14,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX_BYTES = 4096 };
+enum { US_PER_MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX_BYTES = 4096 };
 
 /* Parser state. */
 struct parser {
@@ -29,107 +29,107 @@ struct parser {
     enum err err;
 };
 
-static void fail(struct parser *g, const char *expected)
+static void fail(struct parser *p, const char *expected)
 {
-    if (g->err == ERR_OK) {
-        g->err =
-            err_format(g->errmsg, ERR_INVALID, "%s: %s must be %s", g->action, g->key, expected);
+    if (p->err == ERR_OK) {
+        p->err =
+            err_format(p->errmsg, ERR_INVALID, "%s: %s must be %s", p->action, p->key, expected);
     }
 }
 
-static bool check_read(struct parser *g, const char *expected)
+static bool check_read(struct parser *p, const char *expected)
 {
-    if (g->err == ERR_OK && g->r.err != ERR_OK) {
-        fail(g, expected);
+    if (p->err == ERR_OK && p->r.err != ERR_OK) {
+        fail(p, expected);
     }
-    return g->err == ERR_OK;
+    return p->err == ERR_OK;
 }
 
 /* ---- scalar values --------------------------------------------------------------------------- */
 
-static void parse_count(struct parser *g, void *out)
+static void parse_count(struct parser *p, void *out)
 {
-    uint64_t value = read_u64(&g->r);
-    if (check_read(g, "a non-negative integer")) {
+    uint64_t value = read_u64(&p->r);
+    if (check_read(p, "a non-negative integer")) {
         *(uint64_t *)out = value;
     }
 }
 
-static void parse_node_count(struct parser *g, void *out)
+static void parse_node_count(struct parser *p, void *out)
 {
-    uint32_t value = read_u32_max(&g->r, TARGET_NODES_MAX);
-    if (check_read(g, "a node count between 0 and 32")) {
+    uint32_t value = read_u32_max(&p->r, TARGET_NODES_MAX);
+    if (check_read(p, "a node count between 0 and 32")) {
         *(uint32_t *)out = value;
     }
 }
 
-static void parse_probability(struct parser *g, void *out)
+static void parse_probability(struct parser *p, void *out)
 {
-    double value = read_f64(&g->r);
+    double value = read_f64(&p->r);
     static const char expected[] = "a probability between 0 and 1";
-    if (check_read(g, expected) && !(value >= 0 && value <= 1)) {
-        fail(g, expected);
+    if (check_read(p, expected) && !(value >= 0 && value <= 1)) {
+        fail(p, expected);
     }
     *(double *)out = value;
 }
 
 /* Parses {min, max} or a single number, given in milliseconds, and stores the range as two uint64_t
  * values in microseconds. */
-static void parse_duration_range(struct parser *g, void *out)
+static void parse_duration_range(struct parser *p, void *out)
 {
     static const char expected[] = "{ min, max } in ms";
     double min, max;
-    if (reader_peek(&g->r) == WIRE_ARRAY) {
-        read_array_of(&g->r, 2);
-        min = read_f64(&g->r);
-        max = read_f64(&g->r);
+    if (reader_peek(&p->r) == WIRE_ARRAY) {
+        read_array_of(&p->r, 2);
+        min = read_f64(&p->r);
+        max = read_f64(&p->r);
     } else {
-        min = max = read_f64(&g->r);
+        min = max = read_f64(&p->r);
     }
-    if (check_read(g, expected) && !(min >= 0 && min <= max && max <= 1e9)) {
-        fail(g, expected);
+    if (check_read(p, expected) && !(min >= 0 && min <= max && max <= 1e9)) {
+        fail(p, expected);
     }
-    if (g->err == ERR_OK) {
-        ((uint64_t *)out)[0] = (uint64_t)(min * MS);
-        ((uint64_t *)out)[1] = (uint64_t)(max * MS);
+    if (p->err == ERR_OK) {
+        ((uint64_t *)out)[0] = (uint64_t)(min * US_PER_MS);
+        ((uint64_t *)out)[1] = (uint64_t)(max * US_PER_MS);
     }
 }
 
 /* ---- network --------------------------------------------------------------------------------- */
 
-static void parse_latency(struct parser *g, void *out)
+static void parse_latency(struct parser *p, void *out)
 {
-    g->has_latency = true;
-    parse_duration_range(g, out);
+    p->has_latency = true;
+    parse_duration_range(p, out);
 }
 
-static void parse_network(struct parser *g, void *out)
+static void parse_network(struct parser *p, void *out)
 {
     static const struct {
         const char *name;
         uint64_t min_us, max_us; /* one-way latency */
-    } presets[] = {{"lan", 50, 250}, {"cloud", 500, 1500}, {"wan", 10 * MS, 20 * MS}};
+    } presets[] = {{"lan", 50, 250}, {"cloud", 500, 1500}, {"wan", 10 * US_PER_MS, 20 * US_PER_MS}};
     (void)out;
-    struct bytes name = read_str_or_bin(&g->r, NAME_MAX_BYTES);
+    struct bytes name = read_str_or_bin(&p->r, NAME_MAX_BYTES);
     for (size_t i = 0; i < sizeof presets / sizeof presets[0]; i++) {
         if (bytes_is(name, presets[i].name)) {
-            if (!g->has_latency) {
-                g->o->latency_min_us = presets[i].min_us;
-                g->o->latency_max_us = presets[i].max_us;
+            if (!p->has_latency) {
+                p->o->latency_min_us = presets[i].min_us;
+                p->o->latency_max_us = presets[i].max_us;
             }
             return;
         }
     }
-    fail(g, "\"lan\", \"cloud\" or \"wan\"");
+    fail(p, "\"lan\", \"cloud\" or \"wan\"");
 }
 
 /* ---- scripts --------------------------------------------------------------------------------- */
 
-static char *parse_text(struct parser *g, size_t bytes_max, const char *expected)
+static char *parse_text(struct parser *p, size_t bytes_max, const char *expected)
 {
-    struct bytes text = read_str_or_bin(&g->r, bytes_max);
-    if (!check_read(g, expected) || text.size == 0 || memchr(text.data, 0, text.size) != NULL) {
-        fail(g, expected);
+    struct bytes text = read_str_or_bin(&p->r, bytes_max);
+    if (!check_read(p, expected) || text.size == 0 || memchr(text.data, 0, text.size) != NULL) {
+        fail(p, expected);
         return NULL;
     }
     char *copy = alloc_zeroed(text.size + 1, 1);
@@ -138,42 +138,42 @@ static char *parse_text(struct parser *g, size_t bytes_max, const char *expected
 }
 
 /* Validates lua_path up front, because simulated targets would not detect the error. */
-static void check_lua_path(struct parser *g, const char *lua_path)
+static void check_lua_path(struct parser *p, const char *lua_path)
 {
     struct bytes template;
     if (lua_path != NULL && config_lua_path_is_invalid(lua_path, &template)) {
-        fail(g, "a list whose lua_path templates each contain \"?\", such as "
+        fail(p, "a list whose lua_path templates each contain \"?\", such as "
                 "\"lib/?.lua;lib/?/init.lua\"");
     }
 }
 
-static void parse_script(struct parser *g)
+static void parse_script(struct parser *p)
 {
     static const char expected[] =
         "a list of files, or of { script = file, name = text, config = table, lua_path = text }";
-    struct target_script *s = &g->o->scripts[g->o->scripts_count++];
-    if (reader_peek(&g->r) != WIRE_MAP) {
-        s->path = parse_text(g, PATH_MAX_BYTES, expected);
+    struct target_script *s = &p->o->scripts[p->o->scripts_count++];
+    if (reader_peek(&p->r) != WIRE_MAP) {
+        s->path = parse_text(p, PATH_MAX_BYTES, expected);
     } else {
-        uint32_t count = read_map(&g->r);
-        for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
-            struct bytes key = read_str_or_bin(&g->r, NAME_MAX_BYTES);
+        uint32_t count = read_map(&p->r);
+        for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
+            struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
             if (bytes_is(key, "script") && s->path == NULL) {
-                s->path = parse_text(g, PATH_MAX_BYTES, expected);
+                s->path = parse_text(p, PATH_MAX_BYTES, expected);
             } else if (bytes_is(key, "name") && s->name == NULL) {
-                s->name = parse_text(g, NAME_MAX_BYTES, expected);
+                s->name = parse_text(p, NAME_MAX_BYTES, expected);
             } else if (bytes_is(key, "lua_path") && s->lua_path == NULL) {
-                s->lua_path = parse_text(g, PATH_MAX_BYTES, expected);
-                check_lua_path(g, s->lua_path);
+                s->lua_path = parse_text(p, PATH_MAX_BYTES, expected);
+                check_lua_path(p, s->lua_path);
             } else if (bytes_is(key, "config")) {
-                buffer_add_bytes(&s->config, read_raw(&g->r));
+                buffer_add_bytes(&s->config, read_raw(&p->r));
             } else {
-                fail(g, expected);
+                fail(p, expected);
             }
         }
     }
     if (s->path == NULL) {
-        fail(g, expected);
+        fail(p, expected);
     } else if (s->name == NULL) {
         char name[SCRIPT_NAME_MAX];
         script_default_name(s->path, name);
@@ -181,64 +181,64 @@ static void parse_script(struct parser *g)
     }
 }
 
-static void parse_scripts(struct parser *g, void *out)
+static void parse_scripts(struct parser *p, void *out)
 {
     (void)out;
-    uint32_t count = read_array(&g->r);
-    if (check_read(g, "a list of files") && count > TARGET_SCRIPTS_MAX) {
-        fail(g, "a list of at most 16 files");
+    uint32_t count = read_array(&p->r);
+    if (check_read(p, "a list of files") && count > TARGET_SCRIPTS_MAX) {
+        fail(p, "a list of at most 16 files");
     }
-    for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
-        parse_script(g);
+    for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
+        parse_script(p);
     }
 }
 
-static void parse_config(struct parser *g, void *out)
+static void parse_config(struct parser *p, void *out)
 {
     (void)out;
-    if (reader_peek(&g->r) != WIRE_MAP) {
-        fail(g, "a table (passed to scripts as mk.config)");
+    if (reader_peek(&p->r) != WIRE_MAP) {
+        fail(p, "a table (passed to scripts as mk.config)");
         return;
     }
-    g->config = read_raw(&g->r);
+    p->config = read_raw(&p->r);
 }
 
 /* ---- logs ------------------------------------------------------------------------------------ */
 
-static void parse_terms(struct parser *g, struct target_log *log)
+static void parse_terms(struct parser *p, struct target_log *log)
 {
     static const char expected[] = "a list of positive, non-decreasing terms for each node";
-    uint32_t count = read_array(&g->r);
-    if (!check_read(g, expected) || count > LOG_ENTRIES_MAX || log->terms != NULL) {
-        fail(g, expected);
+    uint32_t count = read_array(&p->r);
+    if (!check_read(p, expected) || count > LOG_ENTRIES_MAX || log->terms != NULL) {
+        fail(p, expected);
         return;
     }
     log->terms = alloc_zeroed(count > 0 ? count : 1, sizeof *log->terms);
     log->count = count;
     uint64_t last = 1;
     for (uint32_t i = 0; i < count; i++) {
-        log->terms[i] = read_u64(&g->r);
-        if (!check_read(g, expected) || log->terms[i] < last || log->terms[i] > UINT32_MAX) {
-            fail(g, expected);
+        log->terms[i] = read_u64(&p->r);
+        if (!check_read(p, expected) || log->terms[i] < last || log->terms[i] > UINT32_MAX) {
+            fail(p, expected);
             return;
         }
         last = log->terms[i];
     }
 }
 
-static void parse_logs(struct parser *g, void *out)
+static void parse_logs(struct parser *p, void *out)
 {
     (void)out;
-    bool is_list = reader_peek(&g->r) == WIRE_ARRAY;
-    uint32_t count = is_list ? read_array(&g->r) : read_map(&g->r);
-    for (uint32_t i = 0; i < count && check_read(g, "a table of logs indexed by node number");
+    bool is_list = reader_peek(&p->r) == WIRE_ARRAY;
+    uint32_t count = is_list ? read_array(&p->r) : read_map(&p->r);
+    for (uint32_t i = 0; i < count && check_read(p, "a table of logs indexed by node number");
          i++) {
-        uint64_t node = is_list ? i + 1 : read_u64(&g->r);
-        if (g->r.err != ERR_OK || node < 1 || node > TARGET_NODES_MAX) {
-            fail(g, "a table of logs indexed by node number");
+        uint64_t node = is_list ? i + 1 : read_u64(&p->r);
+        if (p->r.err != ERR_OK || node < 1 || node > TARGET_NODES_MAX) {
+            fail(p, "a table of logs indexed by node number");
             return;
         }
-        parse_terms(g, &g->o->logs[node - 1]);
+        parse_terms(p, &p->o->logs[node - 1]);
     }
 }
 
@@ -253,23 +253,23 @@ static const struct setting *find_setting(const struct setting *settings, struct
 }
 
 /* Appends a setting as Lua source. It is validated later, like a configuration file. */
-static void parse_setting(struct parser *g, const struct setting *s)
+static void parse_setting(struct parser *p, const struct setting *s)
 {
-    struct buffer *out = &g->o->settings;
+    struct buffer *out = &p->o->settings;
     buffer_add_format(out, "%s = ", s->key);
-    if (s->kind != SETTING_GROUP || reader_peek(&g->r) != WIRE_MAP) {
-        lua_text_value(out, &g->r);
+    if (s->kind != SETTING_GROUP || reader_peek(&p->r) != WIRE_MAP) {
+        lua_text_value(out, &p->r);
     } else {
         buffer_add_u8(out, '{');
-        uint32_t count = read_map(&g->r);
-        for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
-            struct bytes key = read_str_or_bin(&g->r, NAME_MAX_BYTES);
+        uint32_t count = read_map(&p->r);
+        for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
+            struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
             const struct setting *member = find_setting(s->settings, key);
             if (member == NULL) {
-                g->err = err_format(g->errmsg, ERR_INVALID, "%s: unknown option \"%s.%.*s\"",
-                                    g->action, s->key, (int)key.size, (const char *)key.data);
+                p->err = err_format(p->errmsg, ERR_INVALID, "%s: unknown option \"%s.%.*s\"",
+                                    p->action, s->key, (int)key.size, (const char *)key.data);
             } else {
-                parse_setting(g, member);
+                parse_setting(p, member);
             }
         }
         buffer_add_u8(out, '}');
@@ -302,11 +302,11 @@ static enum err read_config(struct target_options *o, struct errmsg *errmsg)
 
 struct option {
     const char *name;
-    void (*parse)(struct parser *g, void *out);
+    void (*parse)(struct parser *p, void *out);
     void *out;
 };
 
-static enum err unknown_option_error(struct parser *g, struct bytes key, const struct option *table,
+static enum err unknown_option_error(struct parser *p, struct bytes key, const struct option *table,
                                      size_t count)
 {
     const char *names[64];
@@ -314,7 +314,7 @@ static enum err unknown_option_error(struct parser *g, struct bytes key, const s
     for (size_t i = 0; i < count; i++) {
         names[i] = table[i].name;
     }
-    for (const struct setting *s = config_schema; s->key != NULL && g->settings; s++) {
+    for (const struct setting *s = config_schema; s->key != NULL && p->settings; s++) {
         ASSERT(count < sizeof names / sizeof names[0]);
         if (find_setting(s, bytes_of_string(s->key)) != NULL) {
             names[count++] = s->key;
@@ -322,32 +322,32 @@ static enum err unknown_option_error(struct parser *g, struct bytes key, const s
     }
     snprintf(word, sizeof word, "%.*s", (int)key.size, (const char *)key.data);
     const char *nearest = nearest_name(word, names, count);
-    return err_format(g->errmsg, ERR_INVALID, "%s: unknown option \"%s\"%s%s%s", g->action, word,
+    return err_format(p->errmsg, ERR_INVALID, "%s: unknown option \"%s\"%s%s%s", p->action, word,
                       nearest != NULL ? "; did you mean \"" : "", nearest != NULL ? nearest : "",
                       nearest != NULL ? "\"?" : "");
 }
 
-static enum err validate_options(struct parser *g)
+static enum err validate_options(struct parser *p)
 {
-    struct target_options *o = g->o;
+    struct target_options *o = p->o;
     if (o->nodes < 1 || o->nodes + o->spares > TARGET_NODES_MAX) {
-        return err_format(g->errmsg, ERR_INVALID,
+        return err_format(p->errmsg, ERR_INVALID,
                           "t.cluster: n plus spares must be between 1 and %d", TARGET_NODES_MAX);
     }
     for (uint32_t i = o->nodes + o->spares; i < TARGET_NODES_MAX; i++) {
         if (o->logs[i].terms != NULL) {
-            return err_format(g->errmsg, ERR_INVALID, "t.cluster: logs: node %u does not exist",
+            return err_format(p->errmsg, ERR_INVALID, "t.cluster: logs: node %u does not exist",
                               i + 1);
         }
     }
     return ERR_OK;
 }
 
-static enum err apply_default_config(struct parser *g)
+static enum err apply_default_config(struct parser *p)
 {
-    for (uint32_t i = 0; i < g->o->scripts_count; i++) {
-        if (g->o->scripts[i].config.size == 0) {
-            buffer_add_bytes(&g->o->scripts[i].config, g->config);
+    for (uint32_t i = 0; i < p->o->scripts_count; i++) {
+        if (p->o->scripts[i].config.size == 0) {
+            buffer_add_bytes(&p->o->scripts[i].config, p->config);
         }
     }
     return ERR_OK;
@@ -358,44 +358,44 @@ static struct target_options defaults(uint64_t seed)
     return (struct target_options){
         .nodes = 3,
         .seed = seed,
-        .latency_min_us = 1 * MS,
-        .latency_max_us = 3 * MS,
-        .reorder_min_us = 5 * MS,
-        .reorder_max_us = 50 * MS,
+        .latency_min_us = 1 * US_PER_MS,
+        .latency_max_us = 3 * US_PER_MS,
+        .reorder_min_us = 5 * US_PER_MS,
+        .reorder_max_us = 50 * US_PER_MS,
     };
 }
 
 /* The mode option is accepted but ignored, because the runner selects the mode. */
-static void skip_mode(struct parser *g, void *out)
+static void skip_mode(struct parser *p, void *out)
 {
     (void)out;
-    read_skip(&g->r);
+    read_skip(&p->r);
 }
 
-static enum err parse_options(struct parser *g, const struct option *table, size_t table_count)
+static enum err parse_options(struct parser *p, const struct option *table, size_t table_count)
 {
-    uint32_t count = reader_peek(&g->r) == WIRE_ARRAY ? read_array(&g->r) * 0 : read_map(&g->r);
-    for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
-        struct bytes key = read_str_or_bin(&g->r, NAME_MAX_BYTES);
+    uint32_t count = reader_peek(&p->r) == WIRE_ARRAY ? read_array(&p->r) * 0 : read_map(&p->r);
+    for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
+        struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
         size_t at = 0;
         while (at < table_count && !bytes_is(key, table[at].name)) {
             at++;
         }
-        const struct setting *setting = g->settings ? find_setting(config_schema, key) : NULL;
+        const struct setting *setting = p->settings ? find_setting(config_schema, key) : NULL;
         if (at < table_count) {
-            g->key = table[at].name;
-            table[at].parse(g, table[at].out);
+            p->key = table[at].name;
+            table[at].parse(p, table[at].out);
         } else if (setting != NULL) {
-            parse_setting(g, setting);
+            parse_setting(p, setting);
         } else {
-            return unknown_option_error(g, key, table, table_count);
+            return unknown_option_error(p, key, table, table_count);
         }
     }
-    if (g->err == ERR_OK && g->r.err != ERR_OK) {
-        g->err =
-            err_format(g->errmsg, ERR_INVALID, "%s expects a table of named options", g->action);
+    if (p->err == ERR_OK && p->r.err != ERR_OK) {
+        p->err =
+            err_format(p->errmsg, ERR_INVALID, "%s expects a table of named options", p->action);
     }
-    return g->err;
+    return p->err;
 }
 
 enum err options_read(struct bytes map, uint64_t seed, struct target_options *out,
@@ -417,9 +417,9 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
         {"config", parse_config, NULL},
         {"logs", parse_logs, NULL},
     };
-    struct parser g = {
+    struct parser p = {
         .r = reader_of(map), .action = "t.cluster", .o = out, .settings = true, .errmsg = errmsg};
-    enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
+    enum err e = parse_options(&p, table, sizeof table / sizeof table[0]);
     if (e != ERR_OK) {
         return e;
     }
@@ -427,11 +427,11 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
     if (e != ERR_OK) {
         return e;
     }
-    e = validate_options(&g);
+    e = validate_options(&p);
     if (e != ERR_OK) {
         return e;
     }
-    return apply_default_config(&g);
+    return apply_default_config(&p);
 }
 
 enum err options_read_scripts(struct bytes map, struct target_options *out, struct errmsg *errmsg)
@@ -441,10 +441,10 @@ enum err options_read_scripts(struct bytes map, struct target_options *out, stru
         {"scripts", parse_scripts, NULL},
         {"config", parse_config, NULL},
     };
-    struct parser g = {.r = reader_of(map), .action = "reload", .o = out, .errmsg = errmsg};
-    enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
+    struct parser p = {.r = reader_of(map), .action = "reload", .o = out, .errmsg = errmsg};
+    enum err e = parse_options(&p, table, sizeof table / sizeof table[0]);
     if (e != ERR_OK) {
         return e;
     }
-    return apply_default_config(&g);
+    return apply_default_config(&p);
 }

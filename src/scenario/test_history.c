@@ -82,10 +82,10 @@ void test_history_free(struct test_history *h)
     free(h);
 }
 
-static void add_event(struct test_history *h, struct call_event m)
+static void add_event(struct test_history *h, struct call_event event)
 {
     ARRAY_MAKE_ROOM(h->events, h->events_count, h->events_capacity, 256);
-    h->events[h->events_count++] = m;
+    h->events[h->events_count++] = event;
 }
 
 static void exclude(struct test_history *h, struct bytes key)
@@ -306,24 +306,24 @@ static struct bytes optional_bytes(struct slice value, bool has_value)
 }
 
 static enum err replay_event(struct history *history, const struct test_history *h,
-                             const struct call_event *m, uint32_t *numbers)
+                             const struct call_event *event, uint32_t *numbers)
 {
-    const struct call *call = &h->calls[m->call];
+    const struct call *call = &h->calls[event->call];
     if (is_excluded(h, call)) {
         return ERR_OK;
     }
-    if (m->is_end) {
-        return history_return(history, numbers[m->call], call->outcome,
-                              optional_bytes(call->result, call->has_result), m->time_us);
+    if (event->is_end) {
+        return history_return(history, numbers[event->call], call->outcome,
+                              optional_bytes(call->result, call->has_result), event->time_us);
     }
     return history_invoke(
         history,
-        &(struct history_call){.client = m->call,
+        &(struct history_call){.client = event->call,
                                .function = call->function,
                                .key = slice_bytes(call->key),
                                .value = optional_bytes(call->value, call->has_value),
-                               .position = m->time_us},
-        &numbers[m->call]);
+                               .position = event->time_us},
+        &numbers[event->call]);
 }
 
 static bool run_checker(const struct history *history, struct buffer *explanation)

@@ -17,16 +17,16 @@ struct write_state {
 
 static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 {
-    struct write_state *w = ctx;
+    struct write_state *state = ctx;
     (void)write_seq;
     (void)last;
-    w->durable = true;
+    state->durable = true;
 }
 
 static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
-    struct write_state *w = ctx;
-    w->err = err_format(w->errmsg, err, "%s", errmsg->text);
+    struct write_state *state = ctx;
+    state->err = err_format(state->errmsg, err, "%s", errmsg->text);
 }
 
 static struct store_entry *make_entries(const struct write_log *w)

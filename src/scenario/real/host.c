@@ -110,9 +110,9 @@ static void on_notify(void *ctx, struct bytes method, struct bytes params)
     }
 }
 
-static void on_events_closed(void *ctx, const struct rpc_reply *a)
+static void on_events_closed(void *ctx, const struct rpc_reply *reply)
 {
-    (void)ctx, (void)a; /* the subscription ends when the connection closes */
+    (void)ctx, (void)reply; /* the subscription ends when the connection closes */
 }
 
 static void on_control_connected(void *ctx)

@@ -23,17 +23,17 @@ struct real_http {
     LIST_ENTRY(real_http) link;
 };
 
-static void free_call(struct real_http *x)
+static void free_call(struct real_http *pending)
 {
-    LIST_REMOVE(x, link);
-    loop_timer_free(x->timer);
-    free(x);
+    LIST_REMOVE(pending, link);
+    loop_timer_free(pending->timer);
+    free(pending);
 }
 
-static void set_headers(struct http_call *call, const struct http_reply *send_response, char *type)
+static void set_headers(struct http_call *call, const struct http_reply *reply, char *type)
 {
     struct reader r;
-    uint32_t count = http_reply_fields(send_response, &r);
+    uint32_t count = http_reply_fields(reply, &r);
     for (uint32_t i = 0; i < count; i++) {
         char name[NAME_MAX_BYTES], value[VALUE_MAX_BYTES];
         read_text(&r, name, sizeof name);
@@ -46,21 +46,21 @@ static void set_headers(struct http_call *call, const struct http_reply *send_re
     }
 }
 
-static void send_response(struct real_http *x)
+static void send_response(struct real_http *pending)
 {
-    struct target_real *t = x->host->target;
+    struct target_real *t = pending->host->target;
     struct buffer out = {0};
-    struct http_reply a;
+    struct http_reply reply;
     char type[NAME_MAX_BYTES] = "text/plain";
-    http_servers_write_response(t->http_servers, x->number, &out);
-    if (http_is_open(x->call)) {
-        http_servers_mark_delivered(t->http_servers, x->number);
+    http_servers_write_response(t->http_servers, pending->number, &out);
+    if (http_is_open(pending->call)) {
+        http_servers_mark_delivered(t->http_servers, pending->number);
     }
-    if (read_http_reply(buffer_bytes(&out), &a) == ERR_OK) {
-        set_headers(x->call, &a, type);
-        http_reply(x->call, a.status, type, a.body);
+    if (read_http_reply(buffer_bytes(&out), &reply) == ERR_OK) {
+        set_headers(pending->call, &reply, type);
+        http_reply(pending->call, reply.status, type, reply.body);
     } else {
-        http_abort(x->call);
+        http_abort(pending->call);
     }
     buffer_close(&out);
 }
@@ -68,28 +68,29 @@ static void send_response(struct real_http *x)
 static void on_handler_returned(void *ctx, uint64_t number)
 {
     struct target_real *t = ctx;
-    struct real_http *x;
-    LIST_FOREACH (x, &t->http_calls, link) {
-        if (x->number == number) {
-            loop_timer_set(x->timer, 0);
+    struct real_http *pending;
+    LIST_FOREACH (pending, &t->http_calls, link) {
+        if (pending->number == number) {
+            loop_timer_set(pending->timer, 0);
         }
     }
 }
 
 static void on_timer(void *ctx)
 {
-    struct real_http *x = ctx;
-    struct target_real *t = x->host->target;
-    const struct http_waiter waiter = {.resume = on_handler_returned, .ctx = t, .key = x->number};
-    if (http_servers_await(t->http_servers, x->number, waiter)) {
+    struct real_http *pending = ctx;
+    struct target_real *t = pending->host->target;
+    const struct http_waiter waiter = {
+        .resume = on_handler_returned, .ctx = t, .key = pending->number};
+    if (http_servers_await(t->http_servers, pending->number, waiter)) {
         return;
     }
-    if (x->outcome == HTTP_REPLY_LOST) {
-        http_abort(x->call);
+    if (pending->outcome == HTTP_REPLY_LOST) {
+        http_abort(pending->call);
     } else {
-        send_response(x);
+        send_response(pending);
     }
-    free_call(x);
+    free_call(pending);
 }
 
 /* Reconstructs the request URL, which is always plain HTTP. Returns false if it is invalid. */
@@ -141,15 +142,15 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
         http_abort(call);
         return;
     }
-    struct real_http *x = NEW(struct real_http);
-    x->host = h;
-    x->call = call;
-    x->outcome = outcome;
-    x->number = record_request(h, call, request, url, outcome);
-    x->timer = loop_timer_new(t->stage->loop, on_timer, x);
-    LIST_INSERT_HEAD(&t->http_calls, x, link);
+    struct real_http *pending = NEW(struct real_http);
+    pending->host = h;
+    pending->call = call;
+    pending->outcome = outcome;
+    pending->number = record_request(h, call, request, url, outcome);
+    pending->timer = loop_timer_new(t->stage->loop, on_timer, pending);
+    LIST_INSERT_HEAD(&t->http_calls, pending, link);
     if (outcome != HTTP_NO_RESPONSE) {
-        loop_timer_set(x->timer, sim_span_sample(rule->latency, &t->rng));
+        loop_timer_set(pending->timer, sim_span_sample(rule->latency, &t->rng));
     }
 }
 
@@ -164,14 +165,14 @@ enum err target_real_http_open(struct host *h, struct errmsg *errmsg)
 
 void target_real_http_close(struct host *h)
 {
-    struct real_http *x = LIST_FIRST(&h->target->http_calls);
-    while (x != NULL) {
-        struct real_http *next = LIST_NEXT(x, link);
-        if (x->host == h) {
-            http_abort(x->call);
-            free_call(x);
+    struct real_http *pending = LIST_FIRST(&h->target->http_calls);
+    while (pending != NULL) {
+        struct real_http *next = LIST_NEXT(pending, link);
+        if (pending->host == h) {
+            http_abort(pending->call);
+            free_call(pending);
         }
-        x = next;
+        pending = next;
     }
     http_server_close(h->mock_server);
     h->mock_server = NULL;
@@ -194,12 +195,12 @@ struct real_http_request {
     LIST_ENTRY(real_http_request) link;
 };
 
-static void complete_request(struct real_http_request *a, const struct node_reply *reply)
+static void complete_request(struct real_http_request *pending, const struct node_reply *reply)
 {
-    LIST_REMOVE(a, link);
-    a->target->stage->wake_driver = true;
-    a->reply(a->ctx, reply);
-    free(a);
+    LIST_REMOVE(pending, link);
+    pending->target->stage->wake_driver = true;
+    pending->reply(pending->ctx, reply);
+    free(pending);
 }
 
 static void on_response(void *ctx, enum err err, const char *message, struct bytes result)
@@ -223,25 +224,26 @@ void target_real_http(struct target *target, uint32_t node, const struct target_
         reply(ctx, &(struct node_reply){.err = err, .message = errmsg.text});
         return;
     }
-    struct real_http_request *a = NEW(struct real_http_request);
-    *a = (struct real_http_request){.target = t, .reply = reply, .ctx = ctx};
-    LIST_INSERT_HEAD(&t->http_requests, a, link);
-    a->exchange = http_client_send(t->http_client,
-                                   &(struct http_spec){.method = request->method,
-                                                       .url = &url,
-                                                       .fields = request->fields,
-                                                       .fields_count = request->fields_count,
-                                                       .body = request->body,
-                                                       .timeout_us = request->timeout_us,
-                                                       .reply_bytes_max = REPLY_BYTES_MAX},
-                                   on_response, a);
+    struct real_http_request *pending = NEW(struct real_http_request);
+    *pending = (struct real_http_request){.target = t, .reply = reply, .ctx = ctx};
+    LIST_INSERT_HEAD(&t->http_requests, pending, link);
+    pending->exchange = http_client_send(t->http_client,
+                                         &(struct http_spec){.method = request->method,
+                                                             .url = &url,
+                                                             .fields = request->fields,
+                                                             .fields_count = request->fields_count,
+                                                             .body = request->body,
+                                                             .timeout_us = request->timeout_us,
+                                                             .reply_bytes_max = REPLY_BYTES_MAX},
+                                         on_response, pending);
 }
 
 void target_real_http_abort(struct target_real *t)
 {
-    for (struct real_http_request *a = LIST_FIRST(&t->http_requests), *next; a != NULL; a = next) {
-        next = LIST_NEXT(a, link);
-        http_client_cancel(a->exchange);
-        complete_request(a, &(struct node_reply){.err = ERR_SHUTDOWN});
+    for (struct real_http_request *pending = LIST_FIRST(&t->http_requests), *next; pending != NULL;
+         pending = next) {
+        next = LIST_NEXT(pending, link);
+        http_client_cancel(pending->exchange);
+        complete_request(pending, &(struct node_reply){.err = ERR_SHUTDOWN});
     }
 }

@@ -14,17 +14,17 @@ enum { EVENT_FIELDS_MAX = 1 << 20 };
 
 /* ---- calls ---------------------------------------------------------------------------------- */
 
-static void on_reply(void *ctx, const struct rpc_reply *a)
+static void on_reply(void *ctx, const struct rpc_reply *response)
 {
     struct real_call *call = ctx;
     struct target_real *t = call->target;
     LIST_REMOVE(call, link);
     t->stage->wake_driver = true;
     const struct node_reply reply = {
-        .err = a->err != ERR_OK && t->closing ? ERR_SHUTDOWN : a->err,
-        .message = a->message,
-        .leader = a->leader,
-        .result = a->result,
+        .err = response->err != ERR_OK && t->closing ? ERR_SHUTDOWN : response->err,
+        .message = response->message,
+        .leader = response->leader,
+        .result = response->result,
     };
     call->reply(call->ctx, &reply);
     free(call);

@@ -4,7 +4,7 @@
 #include "scenario/sim/internal.h"
 #include "sim/fs/disk.h"
 
-enum { MS = 1000 };
+enum { US_PER_MS = 1000 };
 
 /* ---- links ----------------------------------------------------------------------------------- */
 
@@ -48,7 +48,8 @@ void target_sim_delay(struct target *target, struct target_link link,
 {
     struct target_sim *t = target_sim_of(target);
     cluster_note(t->cluster, link.from - 1, "latency %.1f-%.1f ms to n%u",
-                 (double)rule->min_us / (double)MS, (double)rule->max_us / (double)MS, link.to);
+                 (double)rule->min_us / (double)US_PER_MS, (double)rule->max_us / (double)US_PER_MS,
+                 link.to);
     struct sim_net *net = cluster_net(t->cluster);
     const struct sim_net_late late = {
         .types = to_frame_mask(rule->types),
@@ -119,7 +120,7 @@ enum err target_sim_skew(struct target *target, uint32_t node, int64_t offset_ms
     cluster_note(t->cluster, node - 1, "clocks stepped by %lld ms, drift set to %+d ppm",
                  (long long)offset_ms, ppm);
     if (offset_ms > 0) { /* the boot clock is monotonic */
-        sim_clock_jump(clock, (uint64_t)offset_ms * MS);
+        sim_clock_jump(clock, (uint64_t)offset_ms * US_PER_MS);
     }
     sim_clock_jump_wall(clock, offset_ms);
     sim_clock_set_rate(clock, ppm);
@@ -153,7 +154,7 @@ enum err target_sim_disk(struct target *target, uint32_t node, const struct targ
     struct sim_disk_fault f = {
         .kind = sim_disk_kind_by_name(fault->kind),
         .script_disk = fault->script_disk,
-        .slower_us = (uint64_t)(fault->ms * (double)MS),
+        .slower_us = (uint64_t)(fault->ms * (double)US_PER_MS),
         .free_bytes = fault->bytes,
         .file = fault->file,
         .offset_bytes = fault->offset,

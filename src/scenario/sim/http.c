@@ -28,90 +28,92 @@ struct sim_http_request {
     LIST_ENTRY(sim_http_request) link;
 };
 
-static void send_reply(struct sim_http_request *a, const struct node_reply *reply)
+static void send_reply(struct sim_http_request *pending, const struct node_reply *reply)
 {
-    if (a->reply != NULL) {
-        a->target->stage->wake_driver = true;
-        a->reply(a->ctx, reply);
-        a->reply = NULL;
+    if (pending->reply != NULL) {
+        pending->target->stage->wake_driver = true;
+        pending->reply(pending->ctx, reply);
+        pending->reply = NULL;
     }
 }
 
-static void free_request(struct sim_http_request *a)
+static void free_request(struct sim_http_request *pending)
 {
-    LIST_REMOVE(a, link);
-    buffer_close(&a->head);
-    buffer_close(&a->body);
-    free(a);
+    LIST_REMOVE(pending, link);
+    buffer_close(&pending->head);
+    buffer_close(&pending->body);
+    free(pending);
 }
 
-static void free_if_done(struct sim_http_request *a)
+static void free_if_done(struct sim_http_request *pending)
 {
-    if (a->completed && a->timer_fired) {
-        free_request(a);
+    if (pending->completed && pending->timer_fired) {
+        free_request(pending);
     }
 }
 
 /* Returns true if the process that accepted the request is still running. */
-static bool is_process_alive(const struct sim_http_request *a)
+static bool is_process_alive(const struct sim_http_request *pending)
 {
-    const struct sim_process *p = target_sim_process(a->target, a->node);
-    return sim_process_running(p) && sim_process_incarnations(p) == a->incarnation;
+    const struct sim_process *p = target_sim_process(pending->target, pending->node);
+    return sim_process_running(p) && sim_process_incarnations(p) == pending->incarnation;
 }
 
 /* Buffers a chunk and acknowledges it immediately. */
 static void on_chunk(void *ctx, struct bytes chunk)
 {
-    struct sim_http_request *a = ctx;
-    if (a->head.size == 0) {
-        buffer_add_bytes(&a->head, chunk);
-    } else if (!a->target->closing && is_process_alive(a)) {
-        buffer_add_bytes(&a->body, chunk);
-        sim_process_http_ack(target_sim_process(a->target, a->node), a->number, chunk.size);
+    struct sim_http_request *pending = ctx;
+    if (pending->head.size == 0) {
+        buffer_add_bytes(&pending->head, chunk);
+    } else if (!pending->target->closing && is_process_alive(pending)) {
+        buffer_add_bytes(&pending->body, chunk);
+        sim_process_http_ack(target_sim_process(pending->target, pending->node), pending->number,
+                             chunk.size);
     }
 }
 
 /* Combines the chunks into one response. A non-empty result means that the stream was truncated. */
-static void complete_stream(struct sim_http_request *a, struct bytes result)
+static void complete_stream(struct sim_http_request *pending, struct bytes result)
 {
     struct http_reply whole;
     struct buffer out = {0};
-    enum err e = read_http_reply(buffer_bytes(&a->head), &whole);
+    enum err e = read_http_reply(buffer_bytes(&pending->head), &whole);
     ASSERT(e == ERR_OK);
-    whole.body = buffer_bytes(&a->body);
+    whole.body = buffer_bytes(&pending->body);
     write_http_reply(&out, &whole);
-    send_reply(
-        a, result.size == 0
-               ? &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)}
-               : &(struct node_reply){.err = ERR_UNREACHABLE, .message = "response was truncated"});
+    send_reply(pending, result.size == 0
+                            ? &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)}
+                            : &(struct node_reply){.err = ERR_UNREACHABLE,
+                                                   .message = "response was truncated"});
     buffer_close(&out);
 }
 
 static void on_done(void *ctx, struct bytes result)
 {
-    struct sim_http_request *a = ctx;
-    if (a->target->closing || !is_process_alive(a)) {
-        send_reply(a, &(struct node_reply){.err = ERR_UNREACHABLE});
-    } else if (a->head.size > 0) {
-        complete_stream(a, result);
+    struct sim_http_request *pending = ctx;
+    if (pending->target->closing || !is_process_alive(pending)) {
+        send_reply(pending, &(struct node_reply){.err = ERR_UNREACHABLE});
+    } else if (pending->head.size > 0) {
+        complete_stream(pending, result);
     } else {
-        send_reply(a, &(struct node_reply){.err = ERR_OK, .result = result});
+        send_reply(pending, &(struct node_reply){.err = ERR_OK, .result = result});
     }
-    a->completed = true;
-    free_if_done(a);
+    pending->completed = true;
+    free_if_done(pending);
 }
 
 static void on_timeout(void *ctx, uint64_t arg)
 {
-    struct sim_http_request *a = ctx;
+    struct sim_http_request *pending = ctx;
     (void)arg;
-    if (!a->completed && is_process_alive(a)) {
-        sim_process_http_disconnect(target_sim_process(a->target, a->node), a->number);
+    if (!pending->completed && is_process_alive(pending)) {
+        sim_process_http_disconnect(target_sim_process(pending->target, pending->node),
+                                    pending->number);
     }
-    send_reply(a,
+    send_reply(pending,
                &(struct node_reply){.err = ERR_TIMEOUT, .message = "node did not respond in time"});
-    a->timer_fired = true;
-    free_if_done(a);
+    pending->timer_fired = true;
+    free_if_done(pending);
 }
 
 static void write_fields(const struct target_http *request, struct buffer *out)
@@ -149,7 +151,7 @@ static void reply_unavailable(node_reply_fn reply, void *ctx)
     buffer_close(&out);
 }
 
-static bool submit_request(struct sim_http_request *a, const struct target_http *request,
+static bool submit_request(struct sim_http_request *pending, const struct target_http *request,
                            const struct user *user)
 {
     struct buffer fields = {0}, path = {0};
@@ -157,23 +159,23 @@ static bool submit_request(struct sim_http_request *a, const struct target_http 
     const char *query = request->target + path_size;
     write_fields(request, &fields);
     if (url_decode_path(bytes_of(request->target, path_size), &path)) {
-        a->number = sim_process_http(target_sim_process(a->target, a->node),
-                                     &(struct script_http_request){
-                                         .method = request->method,
-                                         .path = buffer_text(&path),
-                                         .query = *query == '?' ? query + 1 : query,
-                                         .remote = "192.0.2.1:50000",
-                                         .fields = buffer_bytes(&fields),
-                                         .body = request->body,
-                                         .user = user,
-                                         .chunk = on_chunk,
-                                         .done = on_done,
-                                         .ctx = a,
-                                     });
+        pending->number = sim_process_http(target_sim_process(pending->target, pending->node),
+                                           &(struct script_http_request){
+                                               .method = request->method,
+                                               .path = buffer_text(&path),
+                                               .query = *query == '?' ? query + 1 : query,
+                                               .remote = "192.0.2.1:50000",
+                                               .fields = buffer_bytes(&fields),
+                                               .body = request->body,
+                                               .user = user,
+                                               .chunk = on_chunk,
+                                               .done = on_done,
+                                               .ctx = pending,
+                                           });
     }
     buffer_close(&fields);
     buffer_close(&path);
-    return a->number != 0;
+    return pending->number != 0;
 }
 
 void target_sim_http(struct target *target, uint32_t node, const struct target_http *request,
@@ -185,28 +187,30 @@ void target_sim_http(struct target *target, uint32_t node, const struct target_h
         reply_unavailable(reply, ctx);
         return;
     }
-    struct sim_http_request *a = NEW(struct sim_http_request);
-    *a = (struct sim_http_request){.target = t,
-                                   .node = node,
-                                   .incarnation =
-                                       sim_process_incarnations(target_sim_process(t, node)),
-                                   .reply = reply,
-                                   .ctx = ctx};
-    LIST_INSERT_HEAD(&t->http_requests, a, link);
-    if (submit_request(a, request, &user)) {
-        world_after(cluster_world(t->cluster), request->timeout_us, on_timeout, a, 0);
+    struct sim_http_request *pending = NEW(struct sim_http_request);
+    *pending = (struct sim_http_request){.target = t,
+                                         .node = node,
+                                         .incarnation =
+                                             sim_process_incarnations(target_sim_process(t, node)),
+                                         .reply = reply,
+                                         .ctx = ctx};
+    LIST_INSERT_HEAD(&t->http_requests, pending, link);
+    if (submit_request(pending, request, &user)) {
+        world_after(cluster_world(t->cluster), request->timeout_us, on_timeout, pending, 0);
         return;
     }
-    send_reply(a, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
-    a->completed = a->timer_fired = true;
-    free_if_done(a);
+    send_reply(pending,
+               &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
+    pending->completed = pending->timer_fired = true;
+    free_if_done(pending);
 }
 
 void target_sim_http_close(struct target_sim *t)
 {
-    for (struct sim_http_request *a = LIST_FIRST(&t->http_requests), *next; a != NULL; a = next) {
-        next = LIST_NEXT(a, link);
-        send_reply(a, &(struct node_reply){.err = ERR_SHUTDOWN});
-        free_request(a);
+    for (struct sim_http_request *pending = LIST_FIRST(&t->http_requests), *next; pending != NULL;
+         pending = next) {
+        next = LIST_NEXT(pending, link);
+        send_reply(pending, &(struct node_reply){.err = ERR_SHUTDOWN});
+        free_request(pending);
     }
 }

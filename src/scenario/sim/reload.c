@@ -25,9 +25,9 @@ struct pending_reload {
 
 static void on_reloaded(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct pending_reload *w = ctx;
+    struct pending_reload *pending = ctx;
     struct buffer reply = {0};
-    w->target->stage->wake_driver = true;
+    pending->target->stage->wake_driver = true;
     if (err == ERR_OK) {
         write_map(&reply, 2);
         write_text(&reply, "apps");
@@ -35,10 +35,11 @@ static void on_reloaded(void *ctx, enum err err, const char *message, struct byt
         write_text(&reply, "restart");
         write_array(&reply, 0);
     }
-    w->reply(w->ctx,
-             &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&reply)});
+    pending->reply(
+        pending->ctx,
+        &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&reply)});
     buffer_close(&reply);
-    free(w);
+    free(pending);
 }
 
 void target_sim_reload(struct target *target, uint32_t node, const struct target_options *scripts,
@@ -51,10 +52,10 @@ void target_sim_reload(struct target *target, uint32_t node, const struct target
         target_sim_list_scripts(scripts, t->reloaded[node - 1]);
         sim_process_set_scripts(p, t->reloaded[node - 1], scripts->scripts_count);
     }
-    struct pending_reload *w = NEW(struct pending_reload);
-    *w = (struct pending_reload){.target = t, .reply = reply, .ctx = ctx};
-    if (!sim_process_reload(p, force, on_reloaded, w)) {
-        free(w);
+    struct pending_reload *pending = NEW(struct pending_reload);
+    *pending = (struct pending_reload){.target = t, .reply = reply, .ctx = ctx};
+    if (!sim_process_reload(p, force, on_reloaded, pending)) {
+        free(pending);
         reply(ctx, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
     }
 }

@@ -63,96 +63,97 @@ struct control_call {
     const char *message; /* error message */
 };
 
-static enum err control_state(struct control_call *a)
+static enum err control_state(struct control_call *call)
 {
-    const struct raft *core = node_raft(a->node);
+    const struct raft *core = node_raft(call->node);
     raft_term term = raft_current_term(core);
     raft_id leader = raft_leader(core);
     bool is_leader = raft_role(core) == RAFT_LEADER;
-    write_map(a->out, leader != 0 ? 7 : 6);
-    write_text(a->out, "role");
-    write_text(a->out, raft_role_name(raft_role(core)));
-    write_text(a->out, "term");
-    write_u64(a->out, term);
+    write_map(call->out, leader != 0 ? 7 : 6);
+    write_text(call->out, "role");
+    write_text(call->out, raft_role_name(raft_role(core)));
+    write_text(call->out, "term");
+    write_u64(call->out, term);
     if (leader != 0) {
-        write_text(a->out, "leader");
-        write_u64(a->out, leader);
+        write_text(call->out, "leader");
+        write_u64(call->out, leader);
     }
-    write_text(a->out, "ready");
-    write_bool(a->out, is_leader && raft_term_at(core, raft_commit_index(core)) == term);
-    write_text(a->out, "commit_index");
-    write_u64(a->out, raft_commit_index(core));
-    write_text(a->out, "last_applied");
-    write_u64(a->out, node_last_applied(a->node));
-    write_text(a->out, "last_index");
-    write_u64(a->out, raft_last_index(core));
+    write_text(call->out, "ready");
+    write_bool(call->out, is_leader && raft_term_at(core, raft_commit_index(core)) == term);
+    write_text(call->out, "commit_index");
+    write_u64(call->out, raft_commit_index(core));
+    write_text(call->out, "last_applied");
+    write_u64(call->out, node_last_applied(call->node));
+    write_text(call->out, "last_index");
+    write_u64(call->out, raft_last_index(core));
     return ERR_OK;
 }
 
-static enum err control_log(struct control_call *a)
+static enum err control_log(struct control_call *call)
 {
-    raft_index index = read_u64(a->params);
-    raft_term term = raft_term_at(node_raft(a->node), index);
-    if (a->params->err != ERR_OK || term == 0) {
-        write_nil(a->out);
-        return a->params->err;
+    raft_index index = read_u64(call->params);
+    raft_term term = raft_term_at(node_raft(call->node), index);
+    if (call->params->err != ERR_OK || term == 0) {
+        write_nil(call->out);
+        return call->params->err;
     }
     struct bytes body;
     raft_term cached_term;
     struct entry e;
-    if (!node_log_entry(a->node, index, &cached_term, &body) || entry_decode(body, &e) != ERR_OK) {
-        write_map(a->out, 1);
-        write_text(a->out, "term");
-        write_u64(a->out, term);
+    if (!node_log_entry(call->node, index, &cached_term, &body) ||
+        entry_decode(body, &e) != ERR_OK) {
+        write_map(call->out, 1);
+        write_text(call->out, "term");
+        write_u64(call->out, term);
         return ERR_OK;
     }
     struct bytes command = node_test_entry_command(&e);
-    write_map(a->out, command.data != NULL ? 3 : 2);
-    write_text(a->out, "term");
-    write_u64(a->out, term);
-    write_text(a->out, "kind");
-    write_text(a->out, node_entry_kind_name(&e));
+    write_map(call->out, command.data != NULL ? 3 : 2);
+    write_text(call->out, "term");
+    write_u64(call->out, term);
+    write_text(call->out, "kind");
+    write_text(call->out, node_entry_kind_name(&e));
     if (command.data != NULL) {
-        write_text(a->out, "bytes");
-        write_bin(a->out, command);
+        write_text(call->out, "bytes");
+        write_bin(call->out, command);
     }
     return ERR_OK;
 }
 
-static enum err control_vote(struct control_call *a)
+static enum err control_vote(struct control_call *call)
 {
     struct raft_status status;
-    raft_status(node_raft(a->node), &status);
-    write_map(a->out, status.vote != 0 ? 2 : 1);
-    write_text(a->out, "term");
-    write_u64(a->out, status.term);
+    raft_status(node_raft(call->node), &status);
+    write_map(call->out, status.vote != 0 ? 2 : 1);
+    write_text(call->out, "term");
+    write_u64(call->out, status.term);
     if (status.vote != 0) {
-        write_text(a->out, "voted_for");
-        write_u64(a->out, status.vote);
+        write_text(call->out, "voted_for");
+        write_u64(call->out, status.vote);
     }
     return ERR_OK;
 }
 
-static enum err control_campaign(struct control_call *a)
+static enum err control_campaign(struct control_call *call)
 {
-    node_campaign(a->node);
-    write_nil(a->out);
+    node_campaign(call->node);
+    write_nil(call->out);
     return ERR_OK;
 }
 
-static enum err control_submit(struct control_call *a)
+static enum err control_submit(struct control_call *call)
 {
-    struct bytes command = read_str_or_bin(a->params, UINT32_MAX);
-    if (a->params->err != ERR_OK) {
-        a->message = "submit requires a string";
+    struct bytes command = read_str_or_bin(call->params, UINT32_MAX);
+    if (call->params->err != ERR_OK) {
+        call->message = "submit requires a string";
         return ERR_INVALID;
     }
     struct raft_pos at;
-    enum err err = node_submit(a->node, command, &at);
+    enum err err = node_submit(call->node, command, &at);
     if (err == ERR_OK) {
-        write_array(a->out, 2);
-        write_u64(a->out, at.index);
-        write_u64(a->out, at.term);
+        write_array(call->out, 2);
+        write_u64(call->out, at.index);
+        write_u64(call->out, at.term);
     }
     return err;
 }
@@ -172,19 +173,19 @@ static size_t search_test_entry(const struct target_sim *t, raft_index index)
     return lo;
 }
 
-static enum err control_applied(struct control_call *a)
+static enum err control_applied(struct control_call *call)
 {
-    const struct target_sim *t = a->target;
-    raft_index index = read_u64(a->params);
+    const struct target_sim *t = call->target;
+    raft_index index = read_u64(call->params);
     size_t at = search_test_entry(t, index);
-    if (index == 0 || node_last_applied(a->node) < index) {
-        write_nil(a->out);
+    if (index == 0 || node_last_applied(call->node) < index) {
+        write_nil(call->out);
     } else if (at < t->test_entries_count && t->test_entries[at].index == index) {
-        write_bin(a->out, slice_bytes(t->test_entries[at].command));
+        write_bin(call->out, slice_bytes(t->test_entries[at].command));
     } else {
-        write_bool(a->out, true);
+        write_bool(call->out, true);
     }
-    return a->params->err;
+    return call->params->err;
 }
 
 void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
@@ -204,17 +205,17 @@ void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const str
         (struct applied_test_entry){.index = pos.index, .command = slice_copy(command)};
 }
 
-static enum err control_metrics(struct control_call *a)
+static enum err control_metrics(struct control_call *call)
 {
-    struct slice lines = sim_process_metrics(a->process);
-    write_str(a->out, slice_bytes(lines));
+    struct slice lines = sim_process_metrics(call->process);
+    write_str(call->out, slice_bytes(lines));
     slice_close(&lines);
     return ERR_OK;
 }
 
 static const struct {
     const char *name;
-    enum err (*invoke)(struct control_call *a);
+    enum err (*invoke)(struct control_call *call);
     bool mutates; /* modifies the node */
 } control_methods[] = {
     {"state", control_state, false},      {"log", control_log, false},
@@ -223,17 +224,17 @@ static const struct {
     {"metrics", control_metrics, false},
 };
 
-static enum err invoke(struct control_call *a, size_t method_index)
+static enum err invoke(struct control_call *call, size_t method_index)
 {
-    struct sim_process *p = a->process;
+    struct sim_process *p = call->process;
     if (!control_methods[method_index].mutates) {
-        return control_methods[method_index].invoke(a);
+        return control_methods[method_index].invoke(call);
     }
     if (sim_process_paused(p)) {
-        a->message = "the node is paused";
+        call->message = "the node is paused";
         return ERR_TIMEOUT;
     }
-    enum err err = control_methods[method_index].invoke(a);
+    enum err err = control_methods[method_index].invoke(call);
     sim_process_after_event(p);
     return err;
 }
@@ -295,14 +296,14 @@ void target_sim_control(struct target *target, uint32_t node, const char *method
     for (size_t i = 0; i < sizeof control_methods / sizeof control_methods[0]; i++) {
         if (strcmp(method, control_methods[i].name) == 0) {
             struct buffer out = {0};
-            struct control_call a = {
+            struct control_call call = {
                 .target = t, .process = p, .node = sim_process_node(p), .params = &r, .out = &out};
-            enum err err = invoke(&a, i);
+            enum err err = invoke(&call, i);
             if (err == ERR_OK) {
                 send_result(reply, ctx, &out);
             } else {
                 buffer_close(&out);
-                fail(reply, ctx, err, a.message);
+                fail(reply, ctx, err, call.message);
             }
             return;
         }
