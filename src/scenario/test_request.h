@@ -18,9 +18,10 @@ struct test_request {
     uint32_t waiting; /* outstanding node replies */
     enum err err;     /* first error among the replies */
     struct errmsg errmsg;
-    uint32_t history;   /* number of the call in the cluster's history */
-    bool ready_only;    /* used by action_leader() */
-    uint64_t best_term; /* highest leader term seen by action_leader() */
+    uint32_t history;    /* number of the call in the cluster's history */
+    bool checks_history; /* used by action_check() */
+    bool ready_only;     /* used by action_leader() */
+    uint64_t best_term;  /* highest leader term seen by action_leader() */
     uint32_t best_node;
 };
 

@@ -45,7 +45,10 @@ static void parse_headers(struct reader *r, struct buffer *out)
 {
     uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : read_map(r);
     write_array(out, 2 * count);
-    for (uint32_t i = 0; i < 2 * count && count <= FIELDS_MAX; i++) {
+    if (count > FIELDS_MAX) {
+        return;
+    }
+    for (uint32_t i = 0; i < 2 * count; i++) {
         write_str(out, read_str_or_bin(r, TEST_REQUEST_NAME_MAX * 16));
     }
 }
@@ -55,7 +58,9 @@ static void parse_nodes(struct reader *r, uint32_t *hosts)
     uint32_t count = read_array(r);
     for (uint32_t i = 0; i < count; i++) {
         uint32_t node = read_u32_max(r, TARGET_NODES_MAX);
-        *hosts |= node > 0 ? UINT32_C(1) << (node - 1) : 0;
+        if (node > 0) {
+            *hosts |= UINT32_C(1) << (node - 1);
+        }
     }
 }
 

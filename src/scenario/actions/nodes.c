@@ -82,7 +82,9 @@ static uint32_t read_node_set(struct test_request *request)
                                                                : read_array(&request->params);
     for (uint32_t i = 0; i < count && request->params.err == ERR_OK; i++) {
         uint32_t node = test_request_next_node(request);
-        set |= node > 0 ? UINT32_C(1) << (node - 1) : 0;
+        if (node > 0) {
+            set |= UINT32_C(1) << (node - 1);
+        }
     }
     return set;
 }
@@ -185,8 +187,7 @@ static void on_checked(void *ctx, const struct node_reply *reply)
     struct buffer errmsg = {0};
     if (reply->err != ERR_OK) {
         test_request_fail(request, reply->err, "%s", reply->message != NULL ? reply->message : "");
-    } else if (request->history != TEST_HISTORY_NONE &&
-               !test_history_check(request->cluster->history, &errmsg)) {
+    } else if (request->checks_history && !test_history_check(request->cluster->history, &errmsg)) {
         test_request_fail(request, ERR_REJECTED, "%s", buffer_text(&errmsg));
     } else {
         test_request_reply_nil(request);
@@ -196,11 +197,12 @@ static void on_checked(void *ctx, const struct node_reply *reply)
 
 static bool is_rule(const char *rule)
 {
-    size_t i = 0;
-    while (target_rules[i] != NULL && strcmp(target_rules[i], rule) != 0) {
-        i++;
+    for (size_t i = 0; target_rules[i] != NULL; i++) {
+        if (strcmp(target_rules[i], rule) == 0) {
+            return true;
+        }
     }
-    return target_rules[i] != NULL;
+    return false;
 }
 
 /* cluster_check [cluster, rule or nil] */
@@ -211,7 +213,7 @@ void action_check(struct test_request *request)
     test_request_next_text(request, rule, sizeof rule);
     bool linearizable = strcmp(rule, "linearizable") == 0;
     bool all = rule[0] == 0 && !request->cluster->has_other_writers;
-    request->history = all || linearizable ? 0 : TEST_HISTORY_NONE;
+    request->checks_history = all || linearizable;
     if (linearizable) {
         on_checked(request, &(struct node_reply){.err = ERR_OK});
     } else if (rule[0] != 0 && !is_rule(rule)) {
@@ -266,7 +268,8 @@ void action_file(struct test_request *request)
     }
     if (request->params.err != ERR_OK) {
         test_request_fail(request, ERR_INVALID,
-                          "a path is limited to 1024 bytes, and a file to 4 MiB");
+                          "a path is limited to %d bytes, and a file to %d MiB", FILES_PATH_MAX,
+                          FILES_BYTES_MAX >> 20);
         return;
     }
     struct errmsg errmsg;

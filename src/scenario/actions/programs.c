@@ -4,30 +4,26 @@
 
 enum { TEXT_BYTES_MAX = 1 << 20 };
 
-static bool parse_run_ms(struct reader *r, struct target_program *p)
+static void parse_run_ms(struct reader *r, struct target_program *p)
 {
     p->forever = false;
     if (reader_peek(r) != WIRE_ARRAY) {
         p->run_min_us = p->run_max_us = read_ms_as_us(r);
-        return true;
+        return;
     }
     read_array_of(r, 2);
     p->run_min_us = read_ms_as_us(r);
     p->run_max_us = read_ms_as_us(r);
-    return true;
 }
 
 static bool parse_program_option(struct reader *r, struct bytes key, void *ctx)
 {
     struct target_program *p = ctx;
     if (bytes_is(key, "run_ms")) {
-        return parse_run_ms(r, p);
-    }
-    if (bytes_is(key, "node")) {
+        parse_run_ms(r, p);
+    } else if (bytes_is(key, "node")) {
         p->node = read_u32_max(r, UINT32_MAX);
-        return true;
-    }
-    if (bytes_is(key, "code")) {
+    } else if (bytes_is(key, "code")) {
         p->code = (int)read_u32_max(r, 255);
     } else if (bytes_is(key, "stdout")) {
         p->output = read_str_or_bin(r, TEXT_BYTES_MAX);

@@ -78,14 +78,29 @@ struct reported {
 static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
 {
     struct reported *reported = ctx;
-    struct bytes *field = bytes_is(key, "outcome")   ? &reported->outcome
-                          : bytes_is(key, "message") ? &reported->message
-                          : bytes_is(key, "where")   ? &reported->where
-                          : bytes_is(key, "notes")   ? &reported->notes
-                          : bytes_is(key, "checks")  ? &reported->checks
-                                                     : &reported->trace;
-    *field = read_str_or_bin(r, UINT32_MAX);
+    const struct bytes value = read_str_or_bin(r, UINT32_MAX);
+    if (bytes_is(key, "outcome")) {
+        reported->outcome = value;
+    } else if (bytes_is(key, "message")) {
+        reported->message = value;
+    } else if (bytes_is(key, "where")) {
+        reported->where = value;
+    } else if (bytes_is(key, "notes")) {
+        reported->notes = value;
+    } else if (bytes_is(key, "checks")) {
+        reported->checks = value;
+    } else {
+        reported->trace = value;
+    }
     return true;
+}
+
+static enum scenario_outcome parse_outcome(struct bytes name)
+{
+    if (bytes_is(name, "passed")) {
+        return SCENARIO_PASSED;
+    }
+    return bytes_is(name, "skipped") ? SCENARIO_SKIPPED : SCENARIO_FAILED;
 }
 
 static void set_text(struct buffer *out, struct bytes text)
@@ -111,9 +126,7 @@ void action_ended(struct test_request *request)
     set_text(&r->trace, reported.trace);
     set_text(&r->notes, reported.notes);
     set_text(&r->checks, reported.checks);
-    r->outcome = bytes_is(reported.outcome, "passed")    ? SCENARIO_PASSED
-                 : bytes_is(reported.outcome, "skipped") ? SCENARIO_SKIPPED
-                                                         : SCENARIO_FAILED;
+    r->outcome = parse_outcome(reported.outcome);
     test_request_reply_nil(request);
 }
 

@@ -65,10 +65,18 @@ static void finish(struct real_check *c)
     free(c);
 }
 
+/* Each phase starts with pending = 1 and ends with a call of this function, so that a synchronous
+ * reply cannot complete the phase early. */
 static void complete_step(struct real_check *c)
 {
-    if (--c->pending == 0) {
-        (c->aborted ? finish : c->next)(c);
+    c->pending--;
+    if (c->pending > 0) {
+        return;
+    }
+    if (c->aborted) {
+        finish(c);
+    } else {
+        c->next(c);
     }
 }
 
@@ -117,9 +125,13 @@ static void check_durability(struct real_check *c, const struct disk_log *logs, 
         }
         uint32_t copies = 0, voters = 0;
         for (uint32_t k = 0; k < c->target->nodes; k++) {
-            bool held = i <= logs[k].last && !disk_log_differ(&logs[owner], &logs[k], i);
-            voters += votes[k];
-            copies += votes[k] && held;
+            if (!votes[k]) {
+                continue;
+            }
+            voters++;
+            if (i <= logs[k].last && !disk_log_differ(&logs[owner], &logs[k], i)) {
+                copies++;
+            }
         }
         if (copies <= voters / 2) {
             record_violation(
@@ -338,11 +350,13 @@ void target_real_check(struct target *target, const char *rule, bool last, node_
 {
     (void)rule; /* checking all rules costs no more than checking one */
     struct target_real *t = target_real_of(target);
-    if (t->check != NULL || t->failure[0] != 0) {
-        bool failed = t->failure[0] != 0;
-        reply(ctx, &(struct node_reply){.err = failed ? ERR_REJECTED : ERR_BUSY,
-                                        .message = failed ? t->failure
-                                                          : "a check is already in progress"});
+    if (t->failure[0] != 0) {
+        reply(ctx, &(struct node_reply){.err = ERR_REJECTED, .message = t->failure});
+        return;
+    }
+    if (t->check != NULL) {
+        reply(ctx,
+              &(struct node_reply){.err = ERR_BUSY, .message = "a check is already in progress"});
         return;
     }
     struct real_check *c = NEW(struct real_check);

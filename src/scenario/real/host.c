@@ -195,6 +195,27 @@ static bool has_startup_failed(struct host *h)
     return ++h->childless > CHILDLESS_POLLS_MAX;
 }
 
+static const char *last_error_message_or(const struct host *h, const char *fallback)
+{
+    return h->last_error[0] != 0 ? last_error_message(h) : fallback;
+}
+
+static void poll_startup(struct host *h)
+{
+    if (has_startup_failed(h)) {
+        h->state = HOST_CRASHED;
+        rpc_channel_close(h->control);
+        h->control = NULL;
+        complete_request(h, last_error(h), last_error_message_or(h, "node exited during startup"));
+        return;
+    }
+    const uint64_t timeout_us = h->target->stage->timeout_scale * START_TIMEOUT_US;
+    if (h->reply != NULL && target_real_now_us(h->target) - h->starting_us > timeout_us) {
+        complete_request(h, ERR_TIMEOUT, last_error_message_or(h, "node did not start in time"));
+    }
+    connect_control(h);
+}
+
 static void on_timer(void *ctx)
 {
     struct host *h = ctx;
@@ -204,21 +225,8 @@ static void on_timer(void *ctx)
         } else {
             node_reaped(h);
         }
-    } else if (h->state == HOST_STARTING && has_startup_failed(h)) {
-        h->state = HOST_CRASHED;
-        rpc_channel_close(h->control);
-        h->control = NULL;
-        complete_request(h, last_error(h),
-                         h->last_error[0] != 0 ? last_error_message(h)
-                                               : "node exited during startup");
     } else if (h->state == HOST_STARTING) {
-        if (h->reply != NULL && target_real_now_us(h->target) - h->starting_us >
-                                    h->target->stage->timeout_scale * START_TIMEOUT_US) {
-            complete_request(h, ERR_TIMEOUT,
-                             h->last_error[0] != 0 ? last_error_message(h)
-                                                   : "node did not start in time");
-        }
-        connect_control(h);
+        poll_startup(h);
     } else if (h->unexpected_exit && !is_exit_expected(h)) {
         h->unexpected_exit = false;
         target_real_fail(h->target, "n%u crashed unexpectedly: %s", h->node,
@@ -261,7 +269,7 @@ static void on_guardian_exited(void *ctx, int status)
         complete_request(h, last_error(h), last_error_message(h));
     } else if (before != HOST_DOWN) {
         target_real_fail(h->target, "n%u exited unexpectedly: %s", h->node,
-                         h->last_error[0] != 0 ? last_error_message(h) : "see the node log");
+                         last_error_message_or(h, "see the node log"));
     }
 }
 

@@ -53,7 +53,7 @@ struct host {
     uint32_t node; /* 1-based node number */
     char name[16];
     struct address peer, client, http;
-    int reserved[3];
+    int reserved[3];                 /* sockets that reserve the three ports above, or -1 */
     struct http_server *mock_server; /* receives outgoing HTTP requests from scripts */
     char directory[PATH_MAX], config[PATH_MAX + 16], control_path[PATH_MAX + 16];
 

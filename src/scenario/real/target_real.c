@@ -10,6 +10,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "net/http/client.h"
 #include "os/posix_fs.h"
 #include "os/script_files.h"
@@ -108,7 +109,9 @@ static void real_reload(struct target *target, uint32_t node, const struct targe
 {
     struct host *h = get_host(target, node);
     struct errmsg errmsg = {""};
-    h->scripts = scripts != NULL ? scripts : h->scripts;
+    if (scripts != NULL) {
+        h->scripts = scripts;
+    }
     enum err e = target_real_write_config(h, &errmsg);
     if (e != ERR_OK) {
         reply(ctx, &(struct node_reply){.err = e, .message = errmsg.text});
@@ -324,16 +327,19 @@ static enum err open_proxies(struct target_real *t, uint64_t seed, struct errmsg
     };
     struct rng rng;
     rng_seed(&rng, seed);
-    enum err e = ERR_OK;
     for (uint32_t from = 0; from < t->nodes; from++) {
-        for (uint32_t to = 0; to < t->nodes && e == ERR_OK; to++) {
-            if (from != to) {
-                e = proxy_open(t->stage->loop, &t->hosts[to].peer, &quality, rng_next(&rng), NULL,
-                               &t->proxies[from][to], errmsg);
+        for (uint32_t to = 0; to < t->nodes; to++) {
+            if (from == to) {
+                continue;
+            }
+            enum err e = proxy_open(t->stage->loop, &t->hosts[to].peer, &quality, rng_next(&rng),
+                                    NULL, &t->proxies[from][to], errmsg);
+            if (e != ERR_OK) {
+                return e;
             }
         }
     }
-    return e;
+    return ERR_OK;
 }
 
 /* Writes the initial logs to the data directories. */
@@ -344,8 +350,9 @@ static enum err write_logs(struct target_real *t, struct errmsg *errmsg)
     uint64_t term = 0; /* all nodes start in the highest term */
     for (uint32_t i = 0; i < t->nodes; i++) {
         const struct target_log *log = &t->options->logs[i];
-        uint64_t last = log->count > 0 ? log->terms[log->count - 1] : 0;
-        term = last > term ? last : term;
+        if (log->count > 0) {
+            term = max_u64(term, log->terms[log->count - 1]);
+        }
     }
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < t->nodes && term > 0 && e == ERR_OK; i++) {

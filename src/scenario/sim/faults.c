@@ -91,7 +91,10 @@ struct target_rpcs target_sim_rpcs(const struct target *target, uint32_t node, u
     struct target_rpcs sum = {0};
     uint32_t hosts = cluster_nodes(t->cluster);
     for (uint32_t from = 0; from < hosts; from++) {
-        for (uint32_t to = 0; (node == 0 || from == node - 1) && to < hosts; to++) {
+        if (node != 0 && from != node - 1) {
+            continue;
+        }
+        for (uint32_t to = 0; to < hosts; to++) {
             for (unsigned type = 0; type < SIM_FRAME_COUNT; type++) {
                 if (frames & 1u << type) {
                     struct sim_net_count sent =

@@ -1,4 +1,4 @@
-/* Simulation backend internals, private to target_sim*.c. */
+/* Simulation backend internals, private to this directory. */
 #ifndef MK_SCENARIO_SIM_INTERNAL_H
 #define MK_SCENARIO_SIM_INTERNAL_H
 

@@ -14,7 +14,7 @@ enum { US_PER_MS = 1000 };
 
 static struct sim_program convert_program(const struct target_program *p)
 {
-    return (struct sim_program){
+    struct sim_program program = {
         .name = p->name,
         .host = p->node != 0 ? p->node - 1 : SIM_EVERY_HOST,
         .run = {.min_us = p->run_min_us, .max_us = p->run_max_us + 1},
@@ -22,12 +22,16 @@ static struct sim_program convert_program(const struct target_program *p)
         .code = p->code,
         .output = p->output,
         .errors = p->errors,
-        .stopping = p->ignores_stop   ? SIM_STOP_IGNORES
-                    : p->handles_stop ? SIM_STOP_EXITS
-                                      : SIM_STOP_TERMINATES,
+        .stopping = SIM_STOP_TERMINATES,
         .stop_us = p->stop_us,
         .handler = p->handler,
     };
+    if (p->ignores_stop) {
+        program.stopping = SIM_STOP_IGNORES;
+    } else if (p->handles_stop) {
+        program.stopping = SIM_STOP_EXITS;
+    }
+    return program;
 }
 
 bool target_sim_program_result(struct target *target, uint64_t run,

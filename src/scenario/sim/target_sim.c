@@ -5,14 +5,13 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/rng.h"
 #include "lua/embed.h"
 #include "os/system_zones.h"
 #include "scenario/sim/internal.h"
 #include "scenario/write_log.h"
 #include "sim/sim_files.h"
-
-enum { MS = 1000 };
 
 /* ---- processes ------------------------------------------------------------------------------- */
 
@@ -63,9 +62,11 @@ static void sim_crash(struct target *target, uint32_t node, const struct target_
         send_reply(reply, ctx, ERR_NOT_FOUND, "node is not running");
         return;
     }
-    sim_process_terminate(p, how->host           ? SIM_END_HOST
-                             : how->auto_restart ? SIM_END_CRASH
-                                                 : SIM_END_KILLED);
+    if (how->host) {
+        sim_process_terminate(p, SIM_END_HOST);
+    } else {
+        sim_process_terminate(p, how->auto_restart ? SIM_END_CRASH : SIM_END_KILLED);
+    }
     send_reply(reply, ctx, ERR_OK, NULL);
 }
 
@@ -389,8 +390,9 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
     uint64_t term = 0;
     for (uint32_t i = 0; i < o->nodes; i++) {
         const struct target_log *log = &o->logs[i];
-        term =
-            log->count > 0 && log->terms[log->count - 1] > term ? log->terms[log->count - 1] : term;
+        if (log->count > 0) {
+            term = max_u64(term, log->terms[log->count - 1]);
+        }
     }
     enum err err = ERR_OK;
     for (uint32_t i = 0; i < o->nodes && term > 0 && err == ERR_OK; i++) {
@@ -498,17 +500,19 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
         uint64_t due_us;
         struct target_sim *t = next_to_step(s, &due_us);
         if (t == NULL || due_us > until_us) {
-            now_us = until_us == UINT64_MAX ? now_us : until_us;
+            if (until_us != UINT64_MAX) {
+                now_us = until_us;
+            }
             break;
         }
-        now_us = due_us > now_us ? due_us : now_us;
+        now_us = max_u64(now_us, due_us);
         world_step(cluster_world(t->cluster), until_us);
         if (!LIST_EMPTY(&t->awaits)) {
             complete_waits(t);
         }
         s->wake_driver |= any_failed(s);
     }
-    set_time(s, now_us > s->now_us ? now_us : s->now_us);
+    set_time(s, max_u64(s->now_us, now_us));
 }
 
 static void sim_stage_interrupt(struct stage *stage)
