@@ -24,11 +24,15 @@ void branches_add(struct branches *b, const char *schedule)
 void branches_read_result(const struct branches *b, uint32_t index, struct buffer *out)
 {
     ASSERT(index < b->count);
-    ssize_t got;
-    for (off_t offset = 0; (got = pread(b->at[index].result_file, buffer_reserve(out, CHUNK_BYTES),
-                                        CHUNK_BYTES, offset)) > 0;
-         offset += got) {
+    off_t offset = 0;
+    for (;;) {
+        const ssize_t got =
+            pread(b->at[index].result_file, buffer_reserve(out, CHUNK_BYTES), CHUNK_BYTES, offset);
+        if (got <= 0) {
+            return;
+        }
         out->size += (size_t)got;
+        offset += got;
     }
 }
 
@@ -76,8 +80,11 @@ bool branches_take(struct branches *b, uint32_t index)
         b->children = 0;
         return true;
     }
-    b->children += child > 0;
-    if (++b->taken == b->count) {
+    if (child > 0) {
+        b->children++;
+    }
+    b->taken++;
+    if (b->taken == b->count) {
         branches_wait(b);
         _exit(0);
     }

@@ -59,7 +59,7 @@ void line_coverage_finish_take(struct coverage *c, struct buffer *out)
     }
     const struct coverage_file *file;
     SLIST_FOREACH (file, &c->files, link) {
-        /* The test precedes realpath(), because the directory may be a symbolic link. */
+        /* This check precedes realpath(), because the directory may be a symbolic link. */
         if (is_third_party(file)) {
             continue;
         }
@@ -153,8 +153,13 @@ static struct totals count_lines(const struct listing *l)
 {
     struct totals n = {0};
     for (uint32_t i = 0; i < l->file->lines_count; i++) {
-        n.executable += l->is_executable[i];
-        n.ran += l->is_executable[i] && l->file->counts[i] > 0;
+        if (!l->is_executable[i]) {
+            continue;
+        }
+        n.executable++;
+        if (l->file->counts[i] > 0) {
+            n.ran++;
+        }
     }
     return n;
 }
@@ -190,7 +195,9 @@ static void add_missed_ranges(const struct listing *l, struct buffer *out)
             continue;
         }
         if (!is_end && l->file->counts[line - 1] == 0) {
-            first = first == 0 ? line : first;
+            if (first == 0) {
+                first = line;
+            }
             last = line;
         } else if (first != 0) {
             buffer_add_format(out, "%s%u", separator, first);
@@ -295,8 +302,10 @@ static int compare_listings(const void *a, const void *b)
 {
     const struct coverage_file *x = ((const struct listing *)a)->file;
     const struct coverage_file *y = ((const struct listing *)b)->file;
-    return x->is_embedded != y->is_embedded ? x->is_embedded - y->is_embedded
-                                            : strcmp(x->path, y->path);
+    if (x->is_embedded != y->is_embedded) {
+        return x->is_embedded ? 1 : -1;
+    }
+    return strcmp(x->path, y->path);
 }
 
 /* Returns the sorted listings of the files that have executable lines. */

@@ -16,6 +16,9 @@
 
 enum { US_PER_MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX_BYTES = 4096 };
 
+_Static_assert(TARGET_NODES_MAX == 32, "the message in parse_node_count() states this limit");
+_Static_assert(TARGET_SCRIPTS_MAX == 16, "the message in parse_scripts() states this limit");
+
 /* Parser state. */
 struct parser {
     struct reader r;
@@ -37,6 +40,7 @@ static void fail(struct parser *p, const char *expected)
     }
 }
 
+/* Fails the current option if the reader has an error. Returns true if there is no error so far. */
 static bool check_read(struct parser *p, const char *expected)
 {
     if (p->err == ERR_OK && p->r.err != ERR_OK) {
@@ -229,13 +233,16 @@ static void parse_terms(struct parser *p, struct target_log *log)
 static void parse_logs(struct parser *p, void *out)
 {
     (void)out;
+    static const char expected[] = "a table of logs indexed by node number";
     bool is_list = reader_peek(&p->r) == WIRE_ARRAY;
     uint32_t count = is_list ? read_array(&p->r) : read_map(&p->r);
-    for (uint32_t i = 0; i < count && check_read(p, "a table of logs indexed by node number");
-         i++) {
+    for (uint32_t i = 0; i < count; i++) {
+        if (!check_read(p, expected)) {
+            return;
+        }
         uint64_t node = is_list ? i + 1 : read_u64(&p->r);
         if (p->r.err != ERR_OK || node < 1 || node > TARGET_NODES_MAX) {
-            fail(p, "a table of logs indexed by node number");
+            fail(p, expected);
             return;
         }
         parse_terms(p, &p->o->logs[node - 1]);
@@ -343,14 +350,13 @@ static enum err validate_options(struct parser *p)
     return ERR_OK;
 }
 
-static enum err apply_default_config(struct parser *p)
+static void apply_default_config(struct parser *p)
 {
     for (uint32_t i = 0; i < p->o->scripts_count; i++) {
         if (p->o->scripts[i].config.size == 0) {
             buffer_add_bytes(&p->o->scripts[i].config, p->config);
         }
     }
-    return ERR_OK;
 }
 
 static struct target_options defaults(uint64_t seed)
@@ -372,19 +378,31 @@ static void skip_mode(struct parser *p, void *out)
     read_skip(&p->r);
 }
 
+static const struct option *find_option(const struct option *table, size_t count, struct bytes key)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (bytes_is(key, table[i].name)) {
+            return &table[i];
+        }
+    }
+    return NULL;
+}
+
 static enum err parse_options(struct parser *p, const struct option *table, size_t table_count)
 {
-    uint32_t count = reader_peek(&p->r) == WIRE_ARRAY ? read_array(&p->r) * 0 : read_map(&p->r);
+    uint32_t count = 0;
+    if (reader_peek(&p->r) == WIRE_ARRAY) {
+        read_array(&p->r); /* An array has no named options. */
+    } else {
+        count = read_map(&p->r);
+    }
     for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
         struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
-        size_t at = 0;
-        while (at < table_count && !bytes_is(key, table[at].name)) {
-            at++;
-        }
+        const struct option *option = find_option(table, table_count, key);
         const struct setting *setting = p->settings ? find_setting(config_schema, key) : NULL;
-        if (at < table_count) {
-            p->key = table[at].name;
-            table[at].parse(p, table[at].out);
+        if (option != NULL) {
+            p->key = option->name;
+            option->parse(p, option->out);
         } else if (setting != NULL) {
             parse_setting(p, setting);
         } else {
@@ -431,7 +449,8 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
     if (e != ERR_OK) {
         return e;
     }
-    return apply_default_config(&p);
+    apply_default_config(&p);
+    return ERR_OK;
 }
 
 enum err options_read_scripts(struct bytes map, struct target_options *out, struct errmsg *errmsg)
@@ -446,5 +465,6 @@ enum err options_read_scripts(struct bytes map, struct target_options *out, stru
     if (e != ERR_OK) {
         return e;
     }
-    return apply_default_config(&p);
+    apply_default_config(&p);
+    return ERR_OK;
 }

@@ -42,7 +42,13 @@ static void copy_short_container(struct reader *r, unsigned depth, struct buffer
     uint32_t count = is_map ? read_map(r) : read_array(r);
     uint32_t kept = depth < DEPTH_MAX ? (uint32_t)min_u64(count, ELEMENTS_MAX) : 0;
     uint64_t values_each = is_map ? 2 : 1;
-    (is_map ? write_map : write_array)(out, kept + (kept < count));
+    const bool has_ellipsis = kept < count;
+    const uint32_t written = has_ellipsis ? kept + 1 : kept;
+    if (is_map) {
+        write_map(out, written);
+    } else {
+        write_array(out, written);
+    }
     for (uint64_t i = 0; i < values_each * count; i++) {
         if (i < values_each * kept) {
             copy_short_value(r, depth + 1, out);
@@ -50,8 +56,10 @@ static void copy_short_container(struct reader *r, unsigned depth, struct buffer
             read_skip(r);
         }
     }
-    for (uint64_t i = 0; kept < count && i < values_each; i++) {
-        write_text(out, ELLIPSIS);
+    if (has_ellipsis) {
+        for (uint64_t i = 0; i < values_each; i++) {
+            write_text(out, ELLIPSIS);
+        }
     }
 }
 

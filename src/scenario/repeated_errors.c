@@ -32,7 +32,7 @@ static const char *skip_word(const char *text)
     return text + strspn(text, " ");
 }
 
-/* The key of an error is its text up to the traceback, without any numbers but those of source lines. */
+/* The key of an error is its text up to the traceback, without digits except in line numbers. */
 static void set_key(struct line *line)
 {
     const char *at = skip_word(skip_word(line->text)); /* the time and the node */

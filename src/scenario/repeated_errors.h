@@ -4,7 +4,7 @@
 
 #include "base/bytes.h"
 
-/* Rewrites the lines of a timeline. Of the logged errors that differ only in numbers, the first one
+/* Rewrites the lines of a timeline. If logged errors differ only in numbers, only the first one
  * remains, followed by a count. The field `traceback` becomes one line for each frame. */
 void repeated_errors_fold(struct buffer *timeline);
 

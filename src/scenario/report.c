@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <string.h>
 
+#include "base/json_text.h"
 #include "base/shell_word.h"
 
 enum { NAME_COLUMN = 60, INDENT = 8 };
@@ -53,46 +54,18 @@ void report_message(const struct scenario_result *failure, struct buffer *out)
     buffer_add_bytes(out, buffer_bytes(&failure->message));
 }
 
-/* Returns the length of the leading UTF-8 character, or 0 if it is invalid (RFC 3629). */
-static size_t utf8_size(struct bytes text)
-{
-    static const struct {
-        uint8_t lo, hi, size, next_lo, next_hi; /* valid ranges of the first and second bytes */
-    } rows[] = {
-        {0x00, 0x7f, 1, 0, 0},       {0xc2, 0xdf, 2, 0x80, 0xbf}, {0xe0, 0xe0, 3, 0xa0, 0xbf},
-        {0xe1, 0xec, 3, 0x80, 0xbf}, {0xed, 0xed, 3, 0x80, 0x9f}, {0xee, 0xef, 3, 0x80, 0xbf},
-        {0xf0, 0xf0, 4, 0x90, 0xbf}, {0xf1, 0xf3, 4, 0x80, 0xbf}, {0xf4, 0xf4, 4, 0x80, 0x8f},
-    };
-    size_t row = 0;
-    while (row < sizeof rows / sizeof rows[0] &&
-           !(text.data[0] >= rows[row].lo && text.data[0] <= rows[row].hi)) {
-        row++;
-    }
-    if (row == sizeof rows / sizeof rows[0] || rows[row].size > text.size) {
-        return 0;
-    }
-    for (size_t i = 1; i < rows[row].size; i++) {
-        uint8_t lo = i == 1 ? rows[row].next_lo : 0x80, hi = i == 1 ? rows[row].next_hi : 0xbf;
-        if (text.data[i] < lo || text.data[i] > hi) {
-            return 0;
-        }
-    }
-    return rows[row].size;
-}
-
 /* Appends text, replacing control characters and invalid UTF-8 with '?' for YAML and XML. */
 static void add_sanitized(struct buffer *out, struct bytes text)
 {
     while (text.size > 0) {
-        size_t size = utf8_size(text);
-        bool kept =
-            size > 1 ||
-            (size == 1 && (text.data[0] >= ' ' || text.data[0] == '\n' || text.data[0] == '\t'));
-        size = size > 0 ? size : 1;
-        if (kept) {
+        size_t size = text_utf8_sequence_size(text);
+        const uint8_t first = text.data[0];
+        const bool is_control = first < ' ' && first != '\n' && first != '\t';
+        if (size > 0 && !is_control) {
             buffer_add(out, text.data, size);
         } else {
             buffer_add_u8(out, '?');
+            size = 1;
         }
         text = bytes_of(text.data + size, text.size - size);
     }
@@ -118,14 +91,16 @@ static void each_line(struct bytes text, void (*fn)(void *ctx, struct bytes line
         const uint8_t *end = memchr(text.data, '\n', text.size);
         size_t size = end != NULL ? (size_t)(end - text.data) : text.size;
         fn(ctx, bytes_of(text.data, size));
-        size += end != NULL;
+        if (end != NULL) {
+            size++;
+        }
         text = bytes_of(text.data + size, text.size - size);
     }
 }
 
 struct trace_lines {
     struct buffer *out;
-    uint32_t count_results;
+    uint32_t count;
 };
 
 static void add_trace_line(void *ctx, struct bytes line)
@@ -135,7 +110,7 @@ static void add_trace_line(void *ctx, struct bytes line)
         line = bytes_of(line.data + 1, line.size - 1);
     }
     if (is_user_frame(line)) {
-        t->count_results++;
+        t->count++;
         buffer_add_bytes(t->out, line);
         buffer_add_u8(t->out, '\n');
     }
@@ -146,7 +121,7 @@ void report_trace(const struct scenario_result *failure, struct buffer *out)
     struct buffer text = {0};
     struct trace_lines lines = {.out = &text};
     each_line(buffer_bytes(&failure->trace), add_trace_line, &lines);
-    if (lines.count_results > 1) {
+    if (lines.count > 1) {
         buffer_add_bytes(out, buffer_bytes(&text));
     }
     buffer_close(&text);
@@ -213,22 +188,13 @@ static void add_indented(struct buffer *out, int indent, struct bytes text)
     each_line(text, add_indented_line, &i);
 }
 
-/* Consumes text. */
-static void add_block(struct buffer *out, const char *title, struct buffer *text)
+/* Appends a titled block, unless the text is empty. */
+static void add_block(struct buffer *out, const char *title, const struct buffer *text)
 {
     if (text->size > 0) {
-        buffer_add_format(out, "%s%*s%s\n", title[0] != 0 ? "\n" : "", title[0] != 0 ? INDENT : 0,
-                          "", title);
-        add_indented(out, INDENT + (title[0] != 0 ? 2 : 0), buffer_bytes(text));
+        buffer_add_format(out, "\n%*s%s\n", INDENT, "", title);
+        add_indented(out, INDENT + 2, buffer_bytes(text));
     }
-    buffer_close(text);
-}
-
-static void add_copied_block(struct buffer *out, const char *title, const struct buffer *text)
-{
-    struct buffer copy = {0};
-    buffer_add_bytes(&copy, buffer_bytes(text));
-    add_block(out, title, &copy);
 }
 
 static void add_failure(const struct suite_case *c, const struct scenario_result *failure,
@@ -241,13 +207,13 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
     buffer_clear(&text);
     report_trace(failure, &text);
     add_block(out, "called from", &text);
-    add_copied_block(out, "faults (seconds, fault)", &failure->faults);
-    add_copied_block(out, "script actions around the faults and before the failure",
-                     &failure->actions);
-    add_copied_block(out, "test output", &failure->log);
+    buffer_close(&text);
+    add_block(out, "faults (seconds, fault)", &failure->faults);
+    add_block(out, "script actions around the faults and before the failure", &failure->actions);
+    add_block(out, "test output", &failure->log);
     /* A search can report several failures, and their causes are rarely in the last events. */
     if (c->search_runs == 0) {
-        add_copied_block(out, "recent events (seconds, node, event)", &failure->timeline);
+        add_block(out, "recent events (seconds, node, event)", &failure->timeline);
     }
     buffer_add_format(out, "\n%*s", INDENT, "");
     if (c->search_runs == 0 && c->runs > 1) {
@@ -306,16 +272,24 @@ struct counts {
     uint64_t runs, simulated_us;
 };
 
+static void count_case(const struct suite_case *c, struct counts *n)
+{
+    if (c->failed > 0) {
+        n->failed++;
+    } else if (c->skipped > 0) {
+        n->skipped++;
+    } else {
+        n->passed++;
+    }
+    n->runs += c->runs + c->search_runs;
+    n->simulated_us += c->simulated_us;
+}
+
 static struct counts count_results(const struct suite *s)
 {
     struct counts n = {0};
     for (uint32_t i = 0; i < s->cases_count; i++) {
-        const struct suite_case *c = &s->cases[i];
-        n.failed += c->failed > 0;
-        n.skipped += c->failed == 0 && c->skipped > 0;
-        n.passed += c->failed == 0 && c->skipped == 0;
-        n.runs += c->runs + c->search_runs;
-        n.simulated_us += c->simulated_us;
+        count_case(&s->cases[i], &n);
     }
     return n;
 }
@@ -533,21 +507,20 @@ static void add_junit_case(const struct suite_case *c, const struct report_style
 static void add_junit_file(const struct suite *s, const struct scenario_file *file,
                            const struct report_style *style, struct buffer *out)
 {
-    uint32_t tests = 0, failures = 0, skipped = 0;
+    struct counts n = {0};
     uint64_t duration_us = 0;
     for (uint32_t i = 0; i < s->cases_count; i++) {
         const struct suite_case *c = &s->cases[i];
         if (c->file == file) {
-            tests++;
-            failures += c->failed > 0;
-            skipped += c->failed == 0 && c->skipped > 0;
+            count_case(c, &n);
             duration_us += c->duration_us;
         }
     }
     buffer_add_format(out, "  <testsuite");
     add_attribute(out, "name", file->path);
-    buffer_add_format(out, " tests=\"%u\" failures=\"%u\" skipped=\"%u\" time=\"%.3f\">\n", tests,
-                      failures, skipped, (double)duration_us / 1e6);
+    buffer_add_format(out, " tests=\"%u\" failures=\"%u\" skipped=\"%u\" time=\"%.3f\">\n",
+                      n.passed + n.failed + n.skipped, n.failed, n.skipped,
+                      (double)duration_us / 1e6);
     for (uint32_t i = 0; i < s->cases_count; i++) {
         if (s->cases[i].file == file) {
             add_junit_case(&s->cases[i], style, out);

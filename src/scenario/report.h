@@ -19,8 +19,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
                  const struct report_style *style, struct buffer *out);
 void report_summary(const struct suite *s, const struct report_style *style, struct buffer *out);
 
-/* Test Anything Protocol, version 14 (https://testanything.org/tap-version-14-specification.html).
- */
+/* Test Anything Protocol, version 13 (https://testanything.org). */
 void report_tap_plan(const struct suite *s, struct buffer *out);
 void report_tap_case(const struct suite *s, const struct suite_case *c,
                      const struct report_style *style, struct buffer *out);

@@ -80,8 +80,11 @@ static void write_data(const struct suite *s, const struct report_style *style, 
 {
     uint32_t failed = 0, skipped = 0;
     for (uint32_t i = 0; i < s->cases_count; i++) {
-        failed += s->cases[i].failed > 0;
-        skipped += s->cases[i].failed == 0 && s->cases[i].skipped > 0;
+        if (s->cases[i].failed > 0) {
+            failed++;
+        } else if (s->cases[i].skipped > 0) {
+            skipped++;
+        }
     }
     struct runs runs = {0};
     for (uint32_t i = 0; i < s->cases_count; i++) {

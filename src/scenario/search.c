@@ -56,10 +56,13 @@ static void add_to_trunk(struct batch *b, const struct scenario_run *run)
     while (t->branches.count > 0 && t->run.seed != run->seed) {
         t++;
     }
-    b->trunks_count += t->branches.count == 0;
+    if (t->branches.count == 0) {
+        b->trunks_count++;
+    }
     t->run = *run;
     t->run.branches = &t->branches;
     branches_add(&t->branches, run->schedule);
+    /* The trunks share the jobs in proportion to their branches, rounded up. */
     t->branches.children_max =
         (uint32_t)(((uint64_t)t->branches.count * b->options->jobs + b->count - 1) / b->count);
 }
@@ -116,12 +119,13 @@ static enum err run_batch(struct batch *b, bool shares_prefix, struct errmsg *er
                                 .on_finish = on_trunk_finished,
                                 .ctx = b};
     enum err err = jobs_run(&jobs, errmsg);
-    jobs.count = b->singles_count;
-    jobs.work = run_single;
-    jobs.on_finish = on_single_finished;
     if (err != ERR_OK) {
         return err;
     }
+    /* The singles come last, because on_trunk_finished() adds to them. */
+    jobs.count = b->singles_count;
+    jobs.work = run_single;
+    jobs.on_finish = on_single_finished;
     return jobs_run(&jobs, errmsg);
 }
 
@@ -270,7 +274,7 @@ static void copy_field(lua_State *L, const char *name, struct buffer *out)
     lua_pop(L, 1);
 }
 
-/* Fills in result i from what the search has kept in the list of failures on top. [-0, +0, m] */
+/* Fills in result i from its summary in the list of failures on top of the stack. [-0, +0, m] */
 static void recall_failure(lua_State *L, struct batch *b, uint64_t i)
 {
     struct scenario_result *result = &b->results[i];
@@ -284,30 +288,14 @@ static void recall_failure(lua_State *L, struct batch *b, uint64_t i)
     lua_pop(L, 2);
 }
 
-/* search(options) -> summary */
-static int search(lua_State *L)
+/* Reports the list of failures on top of the stack. The search keeps only a summary of each, so they
+ * run again. They run alone, as they do for a user who replays them. [-0, +0, e] */
+static void report_failures(lua_State *L, const struct search_options *o)
 {
-    const struct search_options *o = lua_touserdata(L, 1);
-    luaL_openlibs(L);
-    value_open(L);
-    lua_register(L, "require", require_embedded);
-    lua_pushcfunction(L, require_embedded);
-    lua_pushliteral(L, "moonkeeper.test.explore.search");
-    lua_call(L, 1, 1);
-    push_runner(L, 1);
-    lua_call(L, 1, 3);
-    if (!lua_isnil(L, -1)) {
-        struct scenario_result inconclusive = {.outcome = SCENARIO_FAILED, .seed = o->run.seed};
-        buffer_add_format(&inconclusive.message, "%s", lua_tostring(L, -1));
-        o->on_failure(o->ctx, &inconclusive);
-    }
-    lua_pop(L, 1);
-
-    /* The search keeps only a summary of its failures, so run those again for the report.
-     * They run alone, as they do for a user who replays them. */
     struct batch batch;
     if (!execute_batch(L, lua_gettop(L), false, o, &batch)) {
-        return lua_error(L);
+        lua_error(L);
+        return;
     }
     for (uint64_t i = 0; i < batch.count; i++) {
         struct scenario_result *result = &batch.results[i];
@@ -323,6 +311,28 @@ static int search(lua_State *L)
         *result = (struct scenario_result){0};
     }
     batch_close(&batch);
+}
+
+/* search(options) -> summary */
+static int search(lua_State *L)
+{
+    const struct search_options *o = lua_touserdata(L, 1);
+    luaL_openlibs(L);
+    value_open(L);
+    lua_register(L, "require", require_embedded);
+    lua_pushcfunction(L, require_embedded);
+    lua_pushliteral(L, "moonkeeper.test.explore.search");
+    lua_call(L, 1, 1);
+    push_runner(L, 1);
+    lua_call(L, 1, 3); /* summary, failures, and a message if the search is inconclusive */
+    if (!lua_isnil(L, -1)) {
+        struct scenario_result inconclusive = {.outcome = SCENARIO_FAILED, .seed = o->run.seed};
+        buffer_add_format(&inconclusive.message, "%s", lua_tostring(L, -1));
+        o->on_failure(o->ctx, &inconclusive);
+    }
+    lua_pop(L, 1);
+
+    report_failures(L, o);
     lua_pop(L, 1);
     return 1;
 }

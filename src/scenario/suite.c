@@ -251,6 +251,39 @@ static bool needs_search(const struct runner *r, const struct suite_case *c)
     return c->exploration.size > 0 && c->failed == 0 && r->options->schedule == NULL;
 }
 
+/* Counts the outcome of a run, and takes the result if the report needs it. */
+static void add_outcome(struct suite_case *c, bool is_first_run, struct scenario_result *result)
+{
+    switch (result->outcome) {
+    case SCENARIO_PASSED:
+        c->passed++;
+        if (is_first_run) {
+            c->first_result = *result;
+            *result = (struct scenario_result){0};
+        }
+        break;
+    case SCENARIO_FAILED:
+        add_failed_seed(c, result);
+        break;
+    case SCENARIO_SKIPPED:
+        c->skipped++;
+        replace(&c->skip_reason, &result->message);
+        break;
+    }
+}
+
+/* Reports tests in their order, up to the first one that still has runs or needs a search. */
+static void report_finished_cases(struct runner *r)
+{
+    for (; r->reported < r->suite->cases_count; r->reported++) {
+        struct suite_case *next = &r->suite->cases[r->reported];
+        if (next->done < next->runs || needs_search(r, next)) {
+            return;
+        }
+        finish_case(r, next);
+    }
+}
+
 static bool on_job_finished(void *ctx, const struct jobs_result *end)
 {
     if (end->is_interrupted) {
@@ -272,30 +305,9 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     if (number == 0) {
         replace(&c->notes, &result.notes);
     }
-    switch (result.outcome) {
-    case SCENARIO_PASSED:
-        c->passed++;
-        if (number == 0) {
-            c->first_result = result;
-            result = (struct scenario_result){0};
-        }
-        break;
-    case SCENARIO_FAILED:
-        add_failed_seed(c, &result);
-        break;
-    case SCENARIO_SKIPPED:
-        c->skipped++;
-        replace(&c->skip_reason, &result.message);
-        break;
-    }
+    add_outcome(c, number == 0, &result);
     scenario_result_close(&result);
-    for (; r->reported < r->suite->cases_count; r->reported++) {
-        struct suite_case *next = &r->suite->cases[r->reported];
-        if (next->done < next->runs || needs_search(r, next)) {
-            break;
-        }
-        finish_case(r, next);
-    }
+    report_finished_cases(r);
     return true;
 }
 

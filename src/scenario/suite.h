@@ -51,8 +51,8 @@ struct suite_case {
     uint64_t exploration_seed;
     uint64_t search_runs;
     struct matches matches;
-    struct buffer
-        notes; /* lines of text: the summary of the search, or the notes of the first seed */
+    /* Lines of text: the summary of the search, or the notes of the first seed. */
+    struct buffer notes;
 };
 
 const struct scenario_case *suite_case_definition(const struct suite_case *c);

@@ -292,12 +292,19 @@ static bool is_excluded(const struct test_history *h, const struct call *call)
 {
     const struct excluded *e;
     HASH_FIND(hh, h->excluded, call->key.data, call->key.size, e);
-    bool found = e != NULL;
-    struct bytes key = bytes_of(call->key.data + 1, call->key.size - 2); /* strip the quotes */
-    for (size_t i = 0; i < h->ranges_count && !found && call->key.size >= 2; i++) {
-        found = range_contains(&h->ranges[i], key);
+    if (e != NULL) {
+        return true;
     }
-    return found;
+    if (call->key.size < 2) {
+        return false;
+    }
+    struct bytes key = bytes_of(call->key.data + 1, call->key.size - 2); /* strip the quotes */
+    for (size_t i = 0; i < h->ranges_count; i++) {
+        if (range_contains(&h->ranges[i], key)) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static struct bytes optional_bytes(struct slice value, bool has_value)
