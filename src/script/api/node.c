@@ -405,7 +405,9 @@ static int core_publish_status(lua_State *L)
     const char *name = luaL_checkstring(L, 1);
     struct app_status_field *field = find_status_field(thread_app(L), name);
     luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof field->name, 1, "invalid name");
-    luaL_argcheck(L, field != NULL, 1, "too many fields");
+    if (field == NULL) {
+        return luaL_argerror(L, 1, "too many fields");
+    }
     struct buffer encoded = {0};
     struct errmsg errmsg = {0};
     luaL_checktype(L, 2, LUA_TTABLE);

@@ -1,4 +1,4 @@
-/* The roles of tasks. A task's role is fixed when it is spawned, and determines what the task owns and
+/* The roles of tasks. A task's role is chosen when it is spawned, and determines what the task owns and
  * how it ends. The scheduler decides by traits, which role.c assigns to the roles. */
 #ifndef MK_SCRIPT_CORE_ROLE_H
 #define MK_SCRIPT_CORE_ROLE_H
