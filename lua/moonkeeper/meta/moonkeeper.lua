@@ -251,7 +251,7 @@ function mk.task.scope(fn, ...) end
 ---@param fn async fun(...): ...
 ---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
--- Calls fn(item, index) for the items of a list, each in a task of its own, and returns the results in order.
+-- Calls fn(item, index) for the items of a list, each in a separate task, and returns the results in order.
 -- If any call is canceled, or returns nil or false and an error, `results` is nil. `errors` then has the errors
 -- by index, and `partial` has the results. `err` is the first error, but `conflict` and `exists` rank last.
 -- If a call or its deferred function raises an error, the other calls are canceled, and `map` raises it.
@@ -739,7 +739,7 @@ function Singleton:fail(reason) end
 -- Declares whether the work on this node is still starting. `singletons move` and `drain` wait until it has
 -- started, and the time until then counts as an outage.
 ---@param is_starting boolean
----@param detail string? what the work is waiting for, shown by `moonkeeper status`
+---@param detail string? reason for the wait, shown by `moonkeeper status`
 function Singleton:set_starting(is_starting, detail) end
 -- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
 -- The singleton name can then be reused. With `will_restart`, the other nodes leave the singleton to this
@@ -949,7 +949,7 @@ function Queue:retry(id) end
 ---@field node string? Node that ran the attempt.
 ---@field outcome "ok"|"failed"|"timeout"|"interrupted"|"canceled"|"killed"|"skipped"|"missed"|nil How the attempt ended.
 ---@field lost boolean? True if the node failed during the attempt, whose effect is therefore unknown.
----@field result any What the function returned, up to 64 KiB.
+---@field result any Return value of the function, up to 64 KiB.
 ---@field error string? Cause of the failure, unless `code` or `signal` gives it.
 ---@field code integer? Exit code of the program.
 ---@field signal string? Signal that ended the program.
@@ -1064,7 +1064,7 @@ function mk.http.route(method, path, fn, opts) end
 
 ---@class mk.TlsOptions: mk.Options
 ---@field server_name string? Name or IP address that the certificate must contain. Default: the host that was connected to.
----@field ca_file string? Absolute path of a PEM file with the trusted authorities. Default: those of the system.
+---@field ca_file string? Absolute path of a PEM file with the trusted authorities. Default: the system's authorities.
 ---@field cert_file string? Absolute path of a PEM file with a client certificate and its chain.
 ---@field key_file string? Absolute path of the certificate's unencrypted key. Default: `cert_file`.
 ---@field verify boolean? False accepts any certificate, which lets an attacker impersonate the server. Default: true.
@@ -1476,7 +1476,7 @@ mk.health = {}
 
 ---@class mk.HealthReport: mk.Options
 ---@field severity "warning"|"error"? an error (the default) makes `moonkeeper status` exit with status 1
----@field cause string description of what is wrong, shortened to 1 KiB
+---@field cause string description of the problem, shortened to 1 KiB
 ---@field remedy string? action that the operator should take
 
 -- Reports a health problem on this node, replacing the app's previous report with the same key. Fails
@@ -1498,7 +1498,7 @@ function Monitor:wake() end
 -- Calls check every `interval_ms` (default: 5000) and after changes to the keys under `prefix`, for as long
 -- as the app runs. The check function returns the current problems, indexed by key, or nil to keep
 -- the previous problems. Problems that the function no longer returns are cleared. A problem with the
--- additional field `after_ms` is checked every second and reported only after it has persisted for that long.
+-- additional field `after_ms` is reported only after it has persisted for that long.
 -- If there are more than 255 problems, the rest are summarized in one problem with the key `(more)`.
 --- Create a monitor in the main chunk, because it outlives a singleton or other exclusive work.
 ---@param check fun(): table<string, table>?
@@ -1533,7 +1533,7 @@ function Trial:fail(reason) end
 ---@return mk.Trial? trial
 function mk.health.trial() end
 -- Extends the trial of a deployment for as long as `fn` returns a reason, for example because the work that
--- would reveal a defect has not started yet. Each node calls `fn` about four times per second once the trial
+-- would reveal a defect has not started yet. Each node calls `fn` repeatedly once the trial
 -- period has elapsed, and logs the reason. A call must return within 5 seconds. There is no limit on the
 -- extension, so `fn` should call `trial:fail` when it gives up.
 ---@param fn (async fun(trial: mk.Trial): string?)

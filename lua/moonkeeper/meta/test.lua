@@ -120,7 +120,7 @@ function t.error_matches(fn, pattern, message) end
 ---@class t.ClusterOptions
 ---@field n integer? Number of nodes. Default: 3.
 ---@field spares integer? Number of extra hosts available to c:add(), numbered from n + 1. Default: 0.
----@field mode t.Mode? Mode of the cluster, which must be that of the test.
+---@field mode t.Mode? Mode of the cluster, which must match the test's mode.
 ---@field seed integer? Seed of the cluster's random choices. Default: the test's seed.
 ---@field election_ms integer[]? Range of the election timeout. Default: { 1000, 1200 }.
 ---@field heartbeat_ms integer? Heartbeat interval. Default: 100.
@@ -684,7 +684,7 @@ function Cluster:check_token_order(opts) end
 ---@field for_ms number? Length of the fault. Default: 1000.
 ---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
 ---@field by_ms integer? Size of a clock_step; may be negative.
----@field mock string? The mock that host_error, host_hang or dependency_down breaks. Default: that of the action.
+---@field mock string? The mock that host_error, host_hang or dependency_down breaks. Default: the action's mock.
 ---@field status integer? HTTP status or exit code. Default: 503 or 1.
 ---@field settings table<string, table>? For reconfigure, new top-level settings by app.
 
@@ -763,9 +763,8 @@ function Cluster:now_ms() end
 ---@async
 ---@param ms number
 function Cluster:run_for(ms) end
----Runs the cluster until pred returns a true value, and then returns that value. Fails the test on
----timeout. The polling interval is 1 ms (20 ms in real mode) or 0.1% of the elapsed wait, whichever is
----longer.
+---Runs the cluster until pred returns a true value, and then returns that value.
+---Fails the test on timeout.
 ---@async
 ---@generic T
 ---@param pred fun(): T?
