@@ -5,7 +5,7 @@
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
 -- check also follows aliases and covers methods, event names and options. It also warns about code that runs,
--- but probably not as intended. lua/reference/scripts.md lists the warnings.
+-- but probably not as intended.
 --
 -- runtime/lint/walker.lua reads each file and calls the rules below, which determine what is known about the
 -- value of each expression. A position, `at`, is a byte offset in the file. The warnings that need the
