@@ -30,8 +30,11 @@ void base64_add_url(struct buffer *out, struct bytes data)
     base64_add(out, data);
     out->size = start + (data.size * 4 + 2) / 3; /* Drops the padding. */
     for (size_t i = start; i < out->size; i++) {
-        uint8_t c = out->data[i];
-        out->data[i] = c == '+' ? '-' : c == '/' ? '_' : c;
+        if (out->data[i] == '+') {
+            out->data[i] = '-';
+        } else if (out->data[i] == '/') {
+            out->data[i] = '_';
+        }
     }
 }
 
@@ -73,8 +76,12 @@ static void normalize(struct bytes text, struct buffer *out)
     size_t size = 0;
     for (size_t i = 0; i < text.size; i++) {
         uint8_t c = text.data[i];
-        if (c != '\n' && c != '\r') {
-            to[size++] = c == '-' ? '+' : c == '_' ? '/' : c;
+        if (c == '-') {
+            to[size++] = '+';
+        } else if (c == '_') {
+            to[size++] = '/';
+        } else if (c != '\n' && c != '\r') {
+            to[size++] = c;
         }
     }
     /* A group of one digit is invalid, and so is incomplete padding. */

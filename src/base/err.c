@@ -67,12 +67,12 @@ enum err err_from_errno(int number)
     }
 }
 
-enum err err_format(struct errmsg *w, enum err e, const char *format, ...)
+enum err err_format(struct errmsg *errmsg, enum err e, const char *format, ...)
 {
-    if (w != NULL) {
+    if (errmsg != NULL) {
         va_list args;
         va_start(args, format);
-        vsnprintf(w->text, sizeof w->text, format, args);
+        vsnprintf(errmsg->text, sizeof errmsg->text, format, args);
         va_end(args);
     }
     return e;

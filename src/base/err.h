@@ -67,8 +67,8 @@ struct errmsg {
     char text[512];
 };
 
-/* Formats a message into w, truncating if necessary, and returns e. w may be NULL. */
-enum err err_format(struct errmsg *w, enum err e, const char *format, ...)
+/* Formats a message, truncating if necessary, and returns e. errmsg may be NULL. */
+enum err err_format(struct errmsg *errmsg, enum err e, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
 #endif

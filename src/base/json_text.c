@@ -27,6 +27,35 @@ static size_t ascii_prefix_size(const uint8_t *at, const uint8_t *end)
     return (size_t)(at - start);
 }
 
+/* Returns the length of the sequence that begins with this byte, if the sequence is valid. */
+static size_t size_from_lead(uint8_t lead)
+{
+    if (lead < 0x80) {
+        return 1;
+    }
+    if (lead < 0xe0) {
+        return 2;
+    }
+    return lead < 0xf0 ? 3 : 4;
+}
+
+/* Restricting the second byte rejects overlong forms, surrogates and code points above U+10FFFF. */
+static bool is_valid_second_byte(uint8_t lead, uint8_t second)
+{
+    switch (lead) {
+    case 0xe0:
+        return second >= 0xa0 && second <= 0xbf;
+    case 0xed:
+        return second >= 0x80 && second <= 0x9f;
+    case 0xf0:
+        return second >= 0x90 && second <= 0xbf;
+    case 0xf4:
+        return second >= 0x80 && second <= 0x8f;
+    default:
+        return second >= 0x80 && second <= 0xbf;
+    }
+}
+
 bool text_is_utf8(struct bytes text)
 {
     const uint8_t *at = text.data;
@@ -36,21 +65,18 @@ bool text_is_utf8(struct bytes text)
         if (at == end) {
             return true;
         }
-        uint8_t lead = *at++;
-        /* Restricting the second byte rejects overlong forms, surrogates and code points above
-         * U+10FFFF. */
-        int more = lead >= 0xf0 ? 3 : lead >= 0xe0 ? 2 : 1;
-        uint8_t low = lead == 0xe0 ? 0xa0 : lead == 0xf0 ? 0x90 : 0x80;
-        uint8_t high = lead == 0xed ? 0x9f : lead == 0xf4 ? 0x8f : 0xbf;
-        if (lead < 0xc2 || lead > 0xf4 || end - at < more || at[0] < low || at[0] > high) {
+        const uint8_t lead = at[0];
+        const size_t size = size_from_lead(lead);
+        if (lead < 0xc2 || lead > 0xf4 || (size_t)(end - at) < size ||
+            !is_valid_second_byte(lead, at[1])) {
             return false;
         }
-        for (int i = 1; i < more; i++) {
+        for (size_t i = 2; i < size; i++) {
             if ((at[i] & 0xc0) != 0x80) {
                 return false;
             }
         }
-        at += more;
+        at += size;
     }
     return true;
 }
@@ -71,8 +97,7 @@ static void add_escaped(struct buffer *out, uint8_t c)
 
 size_t text_utf8_sequence_size(struct bytes text)
 {
-    uint8_t first = text.data[0];
-    size_t size = first < 0x80 ? 1 : first < 0xe0 ? 2 : first < 0xf0 ? 3 : 4;
+    size_t size = size_from_lead(text.data[0]);
     return size <= text.size && text_is_utf8(bytes_of(text.data, size)) ? size : 0;
 }
 
@@ -99,6 +124,18 @@ static size_t unescaped_prefix_size(struct bytes text, bool valid)
     return size;
 }
 
+/* Appends the first character, or U+FFFD for an invalid byte. Returns the number of bytes used. */
+static size_t add_character(struct buffer *out, struct bytes text)
+{
+    const size_t size = text_utf8_sequence_size(text);
+    if (size == 0) {
+        buffer_add_bytes(out, bytes_of_string("\\ufffd"));
+        return 1;
+    }
+    buffer_add(out, text.data, size);
+    return size;
+}
+
 void json_add_escaped(struct buffer *out, struct bytes text)
 {
     bool valid = text_is_utf8(text);
@@ -112,11 +149,8 @@ void json_add_escaped(struct buffer *out, struct bytes text)
         } else if (is_c1_control(text, 0)) {
             size = 2;
             add_escaped(out, text.data[1]);
-        } else if ((size = text_utf8_sequence_size(text)) > 0) {
-            buffer_add(out, text.data, size);
         } else {
-            size = 1;
-            buffer_add_bytes(out, bytes_of_string("\\ufffd"));
+            size = add_character(out, text);
         }
         text = bytes_of(text.data + size, text.size - size);
     }

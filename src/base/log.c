@@ -174,11 +174,13 @@ static void add_priorities(struct buffer *text, enum log_level level)
 {
     static const char *const priorities[] = {"<7>", "<6>", "<4>", "<3>", ""};
     struct buffer prefixed = {0};
-    for (size_t from = 0, to; from < text->size; from = to) {
-        to = (size_t)((uint8_t *)memchr(text->data + from, '\n', text->size - from) - text->data) +
-             1;
+    struct bytes rest = buffer_bytes(text); /* ends with a newline */
+    while (rest.size > 0) {
+        const uint8_t *newline = memchr(rest.data, '\n', rest.size);
+        const size_t size = (size_t)(newline - rest.data) + 1;
         buffer_add_bytes(&prefixed, bytes_of_string(priorities[level]));
-        buffer_add_bytes(&prefixed, bytes_of(text->data + from, to - from));
+        buffer_add(&prefixed, rest.data, size);
+        rest = bytes_of(rest.data + size, rest.size - size);
     }
     buffer_close(text);
     *text = prefixed;

@@ -16,25 +16,26 @@ struct log_limit {
 };
 
 /* Allows up to lines_max lines in each period of LOG_LIMIT_US. */
-static inline bool log_limit_allows_burst(struct log_limit *q, uint64_t now_us, uint32_t lines_max)
+static inline bool log_limit_allows_burst(struct log_limit *limit, uint64_t now_us,
+                                          uint32_t lines_max)
 {
-    if (now_us >= q->until_us) {
-        q->until_us = now_us + LOG_LIMIT_US;
-        q->allowed = 0;
+    if (now_us >= limit->until_us) {
+        limit->until_us = now_us + LOG_LIMIT_US;
+        limit->allowed = 0;
     }
-    if (q->allowed >= lines_max) {
-        q->suppressed++;
+    if (limit->allowed >= lines_max) {
+        limit->suppressed++;
         return false;
     }
-    q->allowed++;
-    q->last_suppressed = q->suppressed;
-    q->suppressed = 0;
+    limit->allowed++;
+    limit->last_suppressed = limit->suppressed;
+    limit->suppressed = 0;
     return true;
 }
 
-static inline bool log_limit_allows(struct log_limit *q, uint64_t now_us)
+static inline bool log_limit_allows(struct log_limit *limit, uint64_t now_us)
 {
-    return log_limit_allows_burst(q, now_us, 1);
+    return log_limit_allows_burst(limit, now_us, 1);
 }
 
 #endif

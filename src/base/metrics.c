@@ -34,19 +34,19 @@ static void add_escaped(struct buffer *out, const char *text, bool quoted)
 static void add_labels(struct buffer *out, const struct metrics_label *labels, uint32_t count,
                        const char *le)
 {
-    const char *separator = "{";
-    for (uint32_t i = 0; i < count; i++, separator = ",") {
-        buffer_add_format(out, "%s%s=\"", separator, labels[i].name);
+    if (count == 0 && le == NULL) {
+        return;
+    }
+    buffer_add_u8(out, '{');
+    for (uint32_t i = 0; i < count; i++) {
+        buffer_add_format(out, "%s%s=\"", i > 0 ? "," : "", labels[i].name);
         add_escaped(out, labels[i].value, true);
         buffer_add_u8(out, '"');
     }
     if (le != NULL) {
-        buffer_add_format(out, "%sle=\"%s\"", separator, le);
-        separator = ",";
+        buffer_add_format(out, "%sle=\"%s\"", count > 0 ? "," : "", le);
     }
-    if (separator[0] == ',') {
-        buffer_add_u8(out, '}');
-    }
+    buffer_add_u8(out, '}');
 }
 
 static void add_number(struct buffer *out, double value)

@@ -1,3 +1,4 @@
+/* Minimum and maximum of unsigned integers. */
 #ifndef MK_BASE_MIN_H
 #define MK_BASE_MIN_H
 

@@ -39,7 +39,9 @@ static const char *parse_scheme(const char *text, bool *tls)
         return NULL;
     }
     *tls = lower(text[i]) == 's';
-    i += *tls ? 1 : 0;
+    if (*tls) {
+        i++;
+    }
     return strncmp(text + i, "://", 3) == 0 ? text + i + 3 : NULL;
 }
 
@@ -48,14 +50,19 @@ static const char *parse_host(const char *text, const char *end, struct url *out
 {
     bool is_ipv6 = text < end && *text == '[';
     size_t size = 0;
-    text += is_ipv6 ? 1 : 0;
+    if (is_ipv6) {
+        text++;
+    }
     while (text < end && size < URL_HOST_MAX &&
            (is_ipv6 ? is_ipv6_char(lower(*text)) : is_name_char(lower(*text)))) {
         out->host[size++] = lower(*text++);
     }
     out->host[size] = 0;
-    if (is_ipv6 && (text == end || *text++ != ']')) {
-        return NULL;
+    if (is_ipv6) {
+        if (text == end || *text != ']') {
+            return NULL;
+        }
+        text++;
     }
     return size > 0 ? text : NULL;
 }
