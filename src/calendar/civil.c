@@ -47,7 +47,7 @@ struct civil_date civil_from_days(int64_t days)
     int64_t m = (5 * in_year + 2) / 153;
     unsigned month = (unsigned)(m < 10 ? m + 3 : m - 9);
     return (struct civil_date){
-        .year = era * ERA_YEARS + y + (month <= 2),
+        .year = era * ERA_YEARS + (month > 2 ? y : y + 1),
         .month = month,
         .day = (unsigned)(in_year - days_before_month(m)) + 1,
     };

@@ -80,8 +80,11 @@ static int64_t next_day(const struct cron *c, int64_t days)
             }
         }
         date.day = 1;
-        date.year += date.month == 12;
-        date.month = date.month % 12 + 1;
+        date.month++;
+        if (date.month > 12) {
+            date.month = 1;
+            date.year++;
+        }
         days = civil_days(date.year, date.month, 1);
     }
     return NEVER;
@@ -90,7 +93,7 @@ static int64_t next_day(const struct cron *c, int64_t days)
 /* Returns the first matching local time at or after from_s. */
 static int64_t next_local(const struct cron *c, int64_t from_s)
 {
-    int64_t minutes = -civil_floor_div(-from_s, MINUTE_S);
+    int64_t minutes = -civil_floor_div(-from_s, MINUTE_S); /* rounded up */
     int64_t days = civil_floor_div(minutes, MINUTES_PER_HOUR * HOURS_PER_DAY);
     int64_t time = minutes - days * MINUTES_PER_HOUR * HOURS_PER_DAY;
     int64_t day = next_day(c, days);
@@ -152,8 +155,11 @@ static int64_t next_hourly_run(const struct cron *c, const struct time_zone *zon
     for (;;) {
         struct time_zone_span span = time_zone_span(zone, at_s);
         int64_t local_s = next_local(c, at_s + span.offset_s);
-        if (local_s == NEVER || local_s - span.offset_s < span.to_s) {
-            return local_s == NEVER ? NEVER : local_s - span.offset_s;
+        if (local_s == NEVER) {
+            return NEVER;
+        }
+        if (local_s - span.offset_s < span.to_s) {
+            return local_s - span.offset_s;
         }
         at_s = max_time(span.to_s, local_s - OFFSET_RANGE_S);
     }

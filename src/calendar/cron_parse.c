@@ -1,3 +1,4 @@
+/* Parses the cron expressions that cron.h describes. */
 #include <ctype.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -68,9 +69,12 @@ static enum err fail(const struct parse *p, const char *format, ...)
 /* Parses digits, saturating above any valid value. Returns 0 if there are none. */
 static unsigned parse_digits(struct parse *p)
 {
+    enum { SATURATED = 100000 };
     unsigned value = 0;
     for (; isdigit((unsigned char)*p->at); p->at++) {
-        value = value < 100000 ? value * 10 + (unsigned)(*p->at - '0') : value;
+        if (value < SATURATED) {
+            value = value * 10 + (unsigned)(*p->at - '0');
+        }
     }
     return value;
 }
@@ -106,15 +110,15 @@ static enum err parse_name(struct parse *p, unsigned *out)
     if (size == 0) {
         return fail(p, "L must follow a weekday, as in friL");
     }
-    for (unsigned i = 0; p->field->names != NULL && p->field->names[i] != NULL; i++) {
+    if (p->field->names == NULL) {
+        return fail(p, "'%.*s' is not a number", (int)size, p->at);
+    }
+    for (unsigned i = 0; p->field->names[i] != NULL; i++) {
         if (size == NAME_BYTES && strncasecmp(p->at, p->field->names[i], size) == 0) {
             p->at += size;
             *out = p->field->min + i;
             return ERR_OK;
         }
-    }
-    if (p->field->names == NULL) {
-        return fail(p, "'%.*s' is not a number", (int)size, p->at);
     }
     return fail(p, "unknown name '%.*s'; valid names are %s, %s, ...", (int)size, p->at,
                 p->field->names[0], p->field->names[1]);
@@ -164,13 +168,31 @@ static enum err parse_step(struct parse *p, unsigned *out)
 static enum err parse_week(struct parse *p, unsigned weekday, uint64_t *set)
 {
     unsigned week = CRON_LAST_WEEK;
-    if (*p->at++ == '#') {
+    const char mark = *p->at++;
+    if (mark == '#') {
         week = parse_digits(p);
         if (week < 1 || week > WEEKS_MAX) {
             return fail(p, "# must be followed by a number from 1 to %d", WEEKS_MAX);
         }
     }
     *set |= UINT64_C(1) << (week * CRON_WEEK_BITS + weekday % 7);
+    return ERR_OK;
+}
+
+/* Parses the optional step that follows a range, and adds the selected values to the set. */
+static enum err add_range(struct parse *p, unsigned first, unsigned last, uint64_t *set)
+{
+    unsigned step;
+    enum err e = parse_step(p, &step);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (first > last) {
+        return fail(p, "the range %u-%u goes backwards", first, last);
+    }
+    for (unsigned i = first; i <= last; i += step) {
+        *set |= UINT64_C(1) << i;
+    }
     return ERR_OK;
 }
 
@@ -182,42 +204,36 @@ static enum err parse_item(struct parse *p, uint64_t *set)
         *set |= UINT64_C(1) << CRON_LAST_DAY;
         return ERR_OK;
     }
-    struct {
-        unsigned from, to, step;
-    } range = {p->field->min, p->field->max, 1};
-    enum err e = ERR_OK;
-    bool single = false;
     if (*p->at == '*') {
         p->at++;
-    } else {
-        e = parse_value(p, &range.from);
-        if (e == ERR_OK && p->field == &fields[WEEKDAY] && (*p->at == '#' || is_last_mark(p->at))) {
-            return parse_week(p, range.from, set);
-        }
-        range.to = range.from;
-        single = *p->at != '-';
-        if (e == ERR_OK && !single) {
-            p->at++;
-            e = parse_value(p, &range.to);
-            if (p->field == &fields[WEEKDAY] && range.to == 0 && range.from > 0) {
-                range.to = 7; /* "fri-sun" */
-            }
-        }
+        return add_range(p, p->field->min, p->field->max, set);
     }
-    if (e == ERR_OK && single && *p->at == '/') {
-        e = fail(p, "a step requires a range, such as %u-%u%s, or *%s", range.from, p->field->max,
-                 p->at, p->at);
+    const bool is_weekday = p->field == &fields[WEEKDAY];
+    unsigned first = 0, last = 0;
+    enum err e = parse_value(p, &first);
+    if (e != ERR_OK) {
+        return e;
     }
-    if (e == ERR_OK) {
-        e = parse_step(p, &range.step);
+    if (is_weekday && (*p->at == '#' || is_last_mark(p->at))) {
+        return parse_week(p, first, set);
     }
-    if (e == ERR_OK && range.from > range.to) {
-        e = fail(p, "the range %u-%u goes backwards", range.from, range.to);
+    if (*p->at == '/') {
+        return fail(p, "a step requires a range, such as %u-%u%s, or *%s", first, p->field->max,
+                    p->at, p->at);
     }
-    for (unsigned i = range.from; e == ERR_OK && i <= range.to; i += range.step) {
-        *set |= UINT64_C(1) << i;
+    if (*p->at != '-') {
+        *set |= UINT64_C(1) << first;
+        return ERR_OK;
     }
-    return e;
+    p->at++;
+    e = parse_value(p, &last);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (is_weekday && last == 0 && first > 0) {
+        last = 7; /* "fri-sun" */
+    }
+    return add_range(p, first, last, set);
 }
 
 static enum err parse_field(struct parse *p, uint64_t *set)
@@ -304,11 +320,14 @@ static enum err expand_alias(const char **text, struct errmsg *errmsg)
             "cron expression '%s': not supported; put startup code in the script itself", whole);
     }
     const char *nearest = nearest_name(whole, names, ALIASES);
-    return err_format(errmsg, ERR_INVALID, "cron expression '%s': unknown alias; %s%s", whole,
-                      nearest != NULL
-                          ? "did you mean "
-                          : "use @hourly, @daily, @weekly, @monthly, @yearly or @every 20h",
-                      nearest != NULL ? nearest : "");
+    if (nearest != NULL) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cron expression '%s': unknown alias; did you mean %s", whole, nearest);
+    }
+    return err_format(errmsg, ERR_INVALID,
+                      "cron expression '%s': unknown alias; use @hourly, @daily, @weekly, "
+                      "@monthly, @yearly or @every 20h",
+                      whole);
 }
 
 /* Splits text in place. Returns the word count, which may exceed FIELDS. */

@@ -4,6 +4,7 @@
 
 enum {
     HEADER_BYTES = 44,
+    COUNTS_OFFSET = 20, /* in a header */
     TYPE_BYTES = 6,
     TYPES_MAX = 256,
     /* Covers the offset range recommended by RFC 8536. */
@@ -43,11 +44,11 @@ static bool find_block(struct bytes file, size_t offset, size_t time_bytes, stru
         memcmp(file.data + offset, "TZif", 4) != 0) {
         return false;
     }
-    const uint8_t *at = file.data + offset + 20;
+    const uint8_t *at = file.data + offset + COUNTS_OFFSET;
     struct counts *c = &out->counts;
     uint32_t *const fields[] = {&c->ut_marks, &c->standard_marks, &c->leaps,
                                 &c->changes,  &c->types,          &c->name_bytes};
-    for (size_t i = 0; i < 6; i++) {
+    for (size_t i = 0; i < sizeof fields / sizeof fields[0]; i++) {
         *fields[i] = read_u32(at + 4 * i);
         if (*fields[i] > file.size) { /* This also prevents overflow below. */
             return false;

@@ -13,9 +13,11 @@ struct text {
 
 static bool consume(struct text *t, char c)
 {
-    bool found = t->at < t->end && *t->at == (uint8_t)c;
-    t->at += found;
-    return found;
+    if (t->at >= t->end || *t->at != (uint8_t)c) {
+        return false;
+    }
+    t->at++;
+    return true;
 }
 
 static bool is_digit(uint8_t c)
@@ -81,23 +83,31 @@ static bool parse_in_range(struct text *t, unsigned min, unsigned max, unsigned 
     return parse_number(t, max, out) && *out >= min;
 }
 
+/* "M3.5.0", "J60" or "59" */
+static bool parse_day(struct text *t, struct zone_yearly *out)
+{
+    if (consume(t, 'M')) {
+        out->kind = ZONE_DAY_MONTH;
+        return parse_in_range(t, 1, 12, &out->month) && consume(t, '.') &&
+               parse_in_range(t, 1, 5, &out->week) && consume(t, '.') &&
+               parse_in_range(t, 0, 6, &out->weekday);
+    }
+    if (consume(t, 'J')) {
+        out->kind = ZONE_DAY_JULIAN;
+        return parse_in_range(t, 1, 365, &out->day);
+    }
+    out->kind = ZONE_DAY_YEAR;
+    return parse_in_range(t, 0, 365, &out->day);
+}
+
 /* ",M3.5.0/3" */
 static bool parse_transition(struct text *t, struct zone_yearly *out)
 {
-    *out = (struct zone_yearly){.kind = ZONE_DAY_YEAR, .time_s = 2 * HOUR_S};
-    bool ok = consume(t, ',');
-    if (consume(t, 'M')) {
-        out->kind = ZONE_DAY_MONTH;
-        ok = ok && parse_in_range(t, 1, 12, &out->month) && consume(t, '.') &&
-             parse_in_range(t, 1, 5, &out->week) && consume(t, '.') &&
-             parse_in_range(t, 0, 6, &out->weekday);
-    } else if (consume(t, 'J')) {
-        out->kind = ZONE_DAY_JULIAN;
-        ok = ok && parse_in_range(t, 1, 365, &out->day);
-    } else {
-        ok = ok && parse_in_range(t, 0, 365, &out->day);
+    *out = (struct zone_yearly){.time_s = 2 * HOUR_S};
+    if (!consume(t, ',') || !parse_day(t, out)) {
+        return false;
     }
-    return ok && (!consume(t, '/') || parse_time(t, HOURS_TIME_MAX, &out->time_s));
+    return !consume(t, '/') || parse_time(t, HOURS_TIME_MAX, &out->time_s);
 }
 
 bool zone_rule_parse(struct bytes text, struct zone_rule *out)
@@ -126,7 +136,7 @@ bool zone_rule_parse(struct bytes text, struct zone_rule *out)
     return parse_transition(&t, &out->begin) && parse_transition(&t, &out->end) && t.at == t.end;
 }
 
-/* transitions */
+/* ---- transitions ----------------------------------------------------------------------------- */
 
 static int64_t transition_day(const struct zone_yearly *y, int64_t year)
 {
@@ -135,7 +145,9 @@ static int64_t transition_day(const struct zone_yearly *y, int64_t year)
         return first + y->day;
     }
     if (y->kind == ZONE_DAY_JULIAN) {
-        return first + y->day - 1 + (civil_is_leap(year) && y->day >= 60);
+        enum { MARCH_1 = 60 };
+        const bool follows_leap_day = civil_is_leap(year) && y->day >= MARCH_1;
+        return first + y->day - (follows_leap_day ? 0 : 1);
     }
     int64_t month = civil_days(year, y->month, 1);
     int64_t day = month + (y->weekday + 7 - civil_weekday(month)) % 7 + (y->week - 1) * 7;

@@ -9,9 +9,9 @@
 #include "base/bytes.h"
 
 enum zone_day_kind {
-    ZONE_DAY_MONTH, /* "Mm.w.d": weekday d of week w (5: the last) of month m */
-    ZONE_DAY_JULIAN /* "Jn": day n of the year, 1..365, not counting February 29 */,
-    ZONE_DAY_YEAR, /* "n": day of the year, 0..365 */
+    ZONE_DAY_MONTH,  /* "Mm.w.d": weekday d of week w (5: the last) of month m */
+    ZONE_DAY_JULIAN, /* "Jn": day n of the year, 1..365, not counting February 29 */
+    ZONE_DAY_YEAR,   /* "n": day of the year, 0..365 */
 };
 
 /* An annual transition. */
