@@ -8,6 +8,8 @@
 #include "base/assert.h"
 #include "base/pair_map.h"
 
+enum { FIRST_CAPACITY = 64 };
+
 struct value {
     size_t offset;
     size_t size;
@@ -25,19 +27,9 @@ struct history {
     struct pair_map numbers; /* value hash -> ID */
 };
 
-/* Ensures capacity for one more element. */
-static void *grow(void *array, uint32_t count, uint32_t *capacity, size_t size_bytes)
-{
-    if (count < *capacity) {
-        return array;
-    }
-    *capacity = *capacity == 0 ? 64 : 2 * *capacity;
-    return alloc_resize(array, *capacity, size_bytes);
-}
-
 static void add_value(struct history *h, struct bytes v)
 {
-    h->values = grow(h->values, h->values_count, &h->values_capacity, sizeof *h->values);
+    ARRAY_MAKE_ROOM(h->values, h->values_count, h->values_capacity, FIRST_CAPACITY);
     h->values[h->values_count++] = (struct value){.offset = h->bytes.size, .size = v.size};
     if (v.size > 0) {
         buffer_add_bytes(&h->bytes, v);
@@ -104,7 +96,7 @@ static enum err intern_value(struct history *h, struct bytes v, uint32_t *number
 
 static void add_event(struct history *h, uint32_t operation, uint64_t position)
 {
-    h->events = grow(h->events, h->events_count, &h->events_capacity, sizeof *h->events);
+    ARRAY_MAKE_ROOM(h->events, h->events_count, h->events_capacity, FIRST_CAPACITY);
     h->events[h->events_count++] =
         (struct history_event){.operation = operation, .position = position};
 }
@@ -131,7 +123,7 @@ enum err history_invoke(struct history *h, const struct history_call *call, uint
     if (e != ERR_OK) {
         return e;
     }
-    h->operations = grow(h->operations, h->operations_count, &h->operations_capacity, sizeof o);
+    ARRAY_MAKE_ROOM(h->operations, h->operations_count, h->operations_capacity, FIRST_CAPACITY);
     *operation = h->operations_count++;
     h->operations[*operation] = o;
     add_event(h, *operation, call->position);

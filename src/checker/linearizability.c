@@ -223,9 +223,12 @@ enum err linearizable_check(const struct history *h, const struct lin_model *m,
                       .budget.limits = limits != NULL ? *limits : default_limits,
                       .verdict = verdict};
     struct lin_limits *l = &c.budget.limits;
-    l->steps_max = l->steps_max != 0 ? l->steps_max : default_limits.steps_max;
-    l->memory_max_bytes =
-        l->memory_max_bytes != 0 ? l->memory_max_bytes : default_limits.memory_max_bytes;
+    if (l->steps_max == 0) {
+        l->steps_max = default_limits.steps_max;
+    }
+    if (l->memory_max_bytes == 0) {
+        l->memory_max_bytes = default_limits.memory_max_bytes;
+    }
     *verdict = (struct lin_verdict){.result = LIN_LEGAL};
     enum err e = reject_unknown_functions(&c, count);
     if (e != ERR_OK) {

@@ -46,133 +46,142 @@ static void format_excerpt(struct buffer *text, struct bytes v, size_t from)
     buffer_add_format(text, from + size < v.size ? "\"..." : "\"");
 }
 
-static void format_value(const struct explanation *x, uint32_t number)
+static void format_value(const struct explanation *e, uint32_t number)
 {
-    format_excerpt(x->text, history_value(x->part->history, number), 0);
+    format_excerpt(e->text, history_value(e->part->history, number), 0);
 }
 
-static unsigned long long event_position(const struct explanation *x, uint32_t event)
+static unsigned long long event_position(const struct explanation *e, uint32_t event)
 {
     uint32_t count;
-    return history_events(x->part->history, &count)[event].position;
+    return history_events(e->part->history, &count)[event].position;
 }
 
 /* An operation's outcome as known at the end of the prefix. */
 enum tense { DID, MAY_HAVE, DID_NOT };
 
-static enum tense operation_tense(const struct explanation *x, const struct history_operation *o)
+static enum tense operation_tense(const struct explanation *e, const struct history_operation *o)
 {
-    return o->returned >= x->part->events ? MAY_HAVE : o->outcome == HISTORY_FAILED ? DID_NOT : DID;
+    if (o->returned >= e->part->events) {
+        return MAY_HAVE;
+    }
+    return o->outcome == HISTORY_FAILED ? DID_NOT : DID;
 }
 
 /* "client 3 wrote "4" (line 10 to 12)" */
-static void format_operation(const struct explanation *x, const struct history_operation *o)
+static void format_operation(const struct explanation *e, const struct history_operation *o)
 {
-    static const char *const subcommands[][3] = {
+    static const char *const verbs[][3] = {
         [HISTORY_READ] = {"read", "may have read", "did not read"},
         [HISTORY_WRITE] = {"wrote", "may have written", "did not write"},
         [HISTORY_APPEND] = {"appended", "may have appended", "did not append"},
         [HISTORY_CAS] = {"replaced", "may have replaced", "did not replace"},
     };
-    enum tense tense = operation_tense(x, o);
-    buffer_add_format(x->text, "client %llu %s ", (unsigned long long)o->client,
-                      subcommands[o->function][tense]);
+    enum tense tense = operation_tense(e, o);
+    buffer_add_format(e->text, "client %llu %s ", (unsigned long long)o->client,
+                      verbs[o->function][tense]);
     if (o->function == HISTORY_CAS) {
-        format_value(x, o->expected);
-        buffer_add_format(x->text, " with ");
+        format_value(e, o->expected);
+        buffer_add_format(e->text, " with ");
     }
-    format_value(x, o->value);
-    buffer_add_format(x->text, " (%s %llu", history_position_label(x->part->history),
-                      event_position(x, o->invoked));
+    format_value(e, o->value);
+    buffer_add_format(e->text, " (%s %llu", history_position_label(e->part->history),
+                      event_position(e, o->invoked));
     if (tense == MAY_HAVE) {
-        buffer_add_format(x->text, " onward");
+        buffer_add_format(e->text, " onward");
     } else {
-        buffer_add_format(x->text, " to %llu", event_position(x, o->returned));
+        buffer_add_format(e->text, " to %llu", event_position(e, o->returned));
     }
-    buffer_add_format(x->text, ")");
+    buffer_add_format(e->text, ")");
 }
 
 /* ---- finding writers ------------------------------------------------------------------------- */
 
 /* Returns the value that the suspect operation read or expected. */
-static uint32_t required_value(const struct explanation *x)
+static uint32_t required_value(const struct explanation *e)
 {
-    return x->suspect->function == HISTORY_CAS ? x->suspect->expected : x->suspect->value;
+    return e->suspect->function == HISTORY_CAS ? e->suspect->expected : e->suspect->value;
 }
 
-static const struct history_operation *operation_at(const struct explanation *x, uint32_t i)
+static const struct history_operation *operation_at(const struct explanation *e, uint32_t i)
 {
-    return &x->operations[x->part->operations[i]];
+    return &e->operations[e->part->operations[i]];
 }
 
 /* Returns true if o may have set the value before the suspect operation returned. */
-static bool is_possible_writer(const struct explanation *x, const struct history_operation *o)
+static bool is_possible_writer(const struct explanation *e, const struct history_operation *o)
 {
     return (o->function == HISTORY_WRITE || o->function == HISTORY_CAS) &&
-           operation_tense(x, o) != DID_NOT && o->invoked < x->suspect->returned && o != x->suspect;
+           operation_tense(e, o) != DID_NOT && o->invoked < e->suspect->returned && o != e->suspect;
 }
 
 /* Returns a write that definitely occurred between o and the suspect operation, or NULL. */
-static const struct history_operation *find_overwriter(const struct explanation *x,
+static const struct history_operation *find_overwriter(const struct explanation *e,
                                                        const struct history_operation *o)
 {
-    for (uint32_t i = x->part->operations_count; i-- > 0;) {
-        const struct history_operation *later = operation_at(x, i);
-        if (is_possible_writer(x, later) && later->outcome == HISTORY_OK &&
-            later->invoked > o->returned && later->returned < x->suspect->invoked) {
+    for (uint32_t i = e->part->operations_count; i-- > 0;) {
+        const struct history_operation *later = operation_at(e, i);
+        if (is_possible_writer(e, later) && later->outcome == HISTORY_OK &&
+            later->invoked > o->returned && later->returned < e->suspect->invoked) {
             return later;
         }
     }
     return NULL;
 }
 
-static bool is_initial(const struct explanation *x, uint32_t value)
+/* Returns true unless o was definitely overwritten before the suspect operation. */
+static bool may_be_visible(const struct explanation *e, const struct history_operation *o)
 {
-    return value == HISTORY_NIL ||
-           (x->part->model->by_key && history_value(x->part->history, value).size == 0);
+    return o->returned >= e->part->events || find_overwriter(e, o) == NULL;
 }
 
-static bool values_equal(const struct explanation *x, uint32_t a, uint32_t b)
+static bool is_initial(const struct explanation *e, uint32_t value)
 {
-    return a == b || (x->part->model->by_key && is_initial(x, a) && is_initial(x, b));
+    return value == HISTORY_NIL ||
+           (e->part->model->by_key && history_value(e->part->history, value).size == 0);
+}
+
+static bool values_equal(const struct explanation *e, uint32_t a, uint32_t b)
+{
+    return a == b || (e->part->model->by_key && is_initial(e, a) && is_initial(e, b));
 }
 
 /* Reports a required value that was never written or was always overwritten. */
-static void explain_needed_value(const struct explanation *x)
+static void explain_needed_value(const struct explanation *e)
 {
     const struct history_operation *last = NULL;
-    for (uint32_t i = 0; i < x->part->operations_count; i++) {
-        const struct history_operation *o = operation_at(x, i);
-        if (is_possible_writer(x, o) && values_equal(x, o->value, required_value(x))) {
+    for (uint32_t i = 0; i < e->part->operations_count; i++) {
+        const struct history_operation *o = operation_at(e, i);
+        if (is_possible_writer(e, o) && values_equal(e, o->value, required_value(e))) {
             last = o;
-            if (o->returned >= x->part->events || find_overwriter(x, o) == NULL) {
+            if (may_be_visible(e, o)) {
                 return;
             }
         }
     }
-    buffer_add_format(x->text, "  ");
+    buffer_add_format(e->text, "  ");
     if (last != NULL) {
-        format_operation(x, last);
-        buffer_add_format(x->text, ", but afterward ");
-        format_operation(x, find_overwriter(x, last));
-    } else if (is_initial(x, required_value(x))) {
-        buffer_add_format(x->text, "that was only the initial value");
+        format_operation(e, last);
+        buffer_add_format(e->text, ", but afterward ");
+        format_operation(e, find_overwriter(e, last));
+    } else if (is_initial(e, required_value(e))) {
+        buffer_add_format(e->text, "that was only the initial value");
     } else {
-        format_value(x, required_value(x));
-        buffer_add_format(x->text, " had never been written");
+        format_value(e, required_value(e));
+        buffer_add_format(e->text, " had never been written");
     }
-    buffer_add_format(x->text, "\n");
+    buffer_add_format(e->text, "\n");
 }
 
 /* ---- possible values ------------------------------------------------------------------------- */
 
-static bool is_possible_value(const struct explanation *x, uint32_t value)
+static bool is_possible_value(const struct explanation *e, uint32_t value)
 {
-    struct lin_partition part = *x->part;
+    struct lin_partition part = *e->part;
     struct lin_outcome outcome;
-    part.probe = x->suspect_number;
+    part.probe = e->suspect_number;
     part.probe_value = value;
-    lin_search(&part, x->budget, &outcome);
+    lin_search(&part, e->budget, &outcome);
     free(outcome.order);
     return outcome.result == LIN_LEGAL;
 }
@@ -183,61 +192,62 @@ struct candidates {
     bool is_complete;
 };
 
-static void add_candidate(const struct explanation *x, struct candidates *c, uint32_t value)
+static void add_candidate(const struct explanation *e, struct candidates *c, uint32_t value)
 {
     for (uint32_t i = 0; i < c->count; i++) {
-        if (values_equal(x, c->values[i], value)) {
+        if (values_equal(e, c->values[i], value)) {
             return;
         }
     }
     if (c->count == CANDIDATES_MAX) {
         c->is_complete = false;
-    } else if (!values_equal(x, value, required_value(x))) {
+    } else if (!values_equal(e, value, required_value(e))) {
         c->values[c->count++] = value;
     }
 }
 
-static void explain_possible_values(const struct explanation *x)
+static void explain_possible_values(const struct explanation *e)
 {
     struct candidates c = {.is_complete = true};
-    for (uint32_t i = x->part->operations_count; i-- > 0;) {
-        const struct history_operation *o = operation_at(x, i);
-        if (is_possible_writer(x, o) &&
-            (o->returned >= x->part->events || find_overwriter(x, o) == NULL)) {
-            add_candidate(x, &c, o->value);
+    for (uint32_t i = e->part->operations_count; i-- > 0;) {
+        const struct history_operation *o = operation_at(e, i);
+        if (is_possible_writer(e, o) && may_be_visible(e, o)) {
+            add_candidate(e, &c, o->value);
         }
     }
-    add_candidate(x, &c, HISTORY_NIL);
+    add_candidate(e, &c, HISTORY_NIL);
     uint32_t possible = 0;
     for (uint32_t i = 0; i < c.count; i++) {
-        if (is_possible_value(x, c.values[i])) {
+        if (is_possible_value(e, c.values[i])) {
             c.values[possible++] = c.values[i];
         }
     }
+    if (possible == 0) {
+        return;
+    }
+    buffer_add_format(e->text, "  possible values: ");
     for (uint32_t i = 0; i < possible; i++) {
-        buffer_add_format(x->text, i == 0             ? "  possible values: "
-                                   : i + 1 < possible ? ", "
-                                                      : " or ");
-        format_value(x, c.values[i]);
+        if (i > 0) {
+            buffer_add_format(e->text, i + 1 < possible ? ", " : " or ");
+        }
+        format_value(e, c.values[i]);
     }
-    if (possible > 0) {
-        buffer_add_format(x->text, c.is_complete ? "\n" : ", and perhaps more\n");
-    }
+    buffer_add_format(e->text, c.is_complete ? "\n" : ", and perhaps more\n");
 }
 
 /* ---- appends --------------------------------------------------------------------------------- */
 
 /* Computes the value that results from applying the operations in the given order. */
-static void replay(const struct explanation *x, const struct lin_outcome *order,
+static void replay(const struct explanation *e, const struct lin_outcome *order,
                    struct buffer *value)
 {
     for (uint32_t i = 0; i < order->order_count; i++) {
-        const struct history_operation *o = &x->operations[order->order[i]];
+        const struct history_operation *o = &e->operations[order->order[i]];
         if (o->function == HISTORY_WRITE || o->function == HISTORY_CAS) {
             buffer_clear(value);
         }
         if (o->function != HISTORY_READ) {
-            buffer_add_bytes(value, history_value(x->part->history, o->value));
+            buffer_add_bytes(value, history_value(e->part->history, o->value));
         }
     }
 }
@@ -250,58 +260,58 @@ static bool contains(struct bytes whole, struct bytes part)
 
 /* Reports a missing append that completed before the suspect operation and cannot have been
  * overwritten. */
-static void explain_lost_append(const struct explanation *x)
+static void explain_lost_append(const struct explanation *e)
 {
-    struct bytes read = history_value(x->part->history, required_value(x));
+    struct bytes read = history_value(e->part->history, required_value(e));
     uint32_t cleared = 0; /* latest event at which a write may have occurred */
-    for (uint32_t i = 0; i < x->part->operations_count; i++) {
-        const struct history_operation *o = operation_at(x, i);
-        if (is_possible_writer(x, o)) {
-            cleared = o->returned > cleared ? o->returned : cleared;
+    for (uint32_t i = 0; i < e->part->operations_count; i++) {
+        const struct history_operation *o = operation_at(e, i);
+        if (is_possible_writer(e, o) && o->returned > cleared) {
+            cleared = o->returned;
         }
     }
-    for (uint32_t i = 0; i < x->part->operations_count; i++) {
-        const struct history_operation *o = operation_at(x, i);
-        struct bytes v = history_value(x->part->history, o->value);
+    for (uint32_t i = 0; i < e->part->operations_count; i++) {
+        const struct history_operation *o = operation_at(e, i);
+        struct bytes v = history_value(e->part->history, o->value);
         if (o->function == HISTORY_APPEND && o->outcome == HISTORY_OK && o->invoked >= cleared &&
-            o->returned < x->suspect->invoked && !contains(read, v)) {
-            buffer_add_format(x->text, "  missing append: ");
-            format_operation(x, o);
-            buffer_add_format(x->text, "\n");
+            o->returned < e->suspect->invoked && !contains(read, v)) {
+            buffer_add_format(e->text, "  missing append: ");
+            format_operation(e, o);
+            buffer_add_format(e->text, "\n");
             return;
         }
     }
 }
 
 /* Compares the value read with the result of one legal order. */
-static void explain_by_example(const struct explanation *x)
+static void explain_by_example(const struct explanation *e)
 {
-    uint32_t *others = alloc_zeroed(x->part->operations_count, sizeof *others);
-    struct lin_partition part = *x->part;
+    uint32_t *others = alloc_zeroed(e->part->operations_count, sizeof *others);
+    struct lin_partition part = *e->part;
     part.operations = others;
     part.operations_count = 0;
-    for (uint32_t i = 0; i < x->part->operations_count; i++) {
-        if (operation_at(x, i) != x->suspect) {
-            others[part.operations_count++] = x->part->operations[i];
+    for (uint32_t i = 0; i < e->part->operations_count; i++) {
+        if (operation_at(e, i) != e->suspect) {
+            others[part.operations_count++] = e->part->operations[i];
         }
     }
     struct lin_outcome outcome;
     struct buffer value = {0};
-    lin_search(&part, x->budget, &outcome);
+    lin_search(&part, e->budget, &outcome);
     if (outcome.result == LIN_LEGAL) {
-        replay(x, &outcome, &value);
-        struct bytes read = history_value(part.history, required_value(x));
+        replay(e, &outcome, &value);
+        struct bytes read = history_value(part.history, required_value(e));
         size_t same = 0;
         while (same < read.size && same < value.size && read.data[same] == value.data[same]) {
             same++;
         }
         size_t from = same > SHOWN_MAX_BYTES / 2 ? same - SHOWN_MAX_BYTES / 2 : 0;
-        buffer_add_format(x->text, "  value in one legal order: ");
-        format_excerpt(x->text, bytes_of(buffer_text(&value), value.size), from);
-        buffer_add_format(x->text, "\n"
+        buffer_add_format(e->text, "  value in one legal order: ");
+        format_excerpt(e->text, bytes_of(buffer_text(&value), value.size), from);
+        buffer_add_format(e->text, "\n"
                                    "  value read:               ");
-        format_excerpt(x->text, read.data == NULL ? bytes_of("", 0) : read, from);
-        buffer_add_format(x->text,
+        format_excerpt(e->text, read.data == NULL ? bytes_of("", 0) : read, from);
+        buffer_add_format(e->text,
                           "\n"
                           "  (the first %zu bytes match; the lengths are %zu and %zu)\n",
                           same, value.size, read.size);
@@ -315,43 +325,43 @@ static struct explanation begin_explanation(const struct lin_partition *part, ui
                                             struct lin_budget *budget, struct buffer *text)
 {
     uint32_t count;
-    struct explanation x = {
+    struct explanation e = {
         .part = part,
         .operations = history_operations(part->history, &count),
         .suspect_number = operation,
         .budget = budget,
         .text = text,
     };
-    x.suspect = &x.operations[operation];
+    e.suspect = &e.operations[operation];
     for (uint32_t i = 0; i < part->operations_count; i++) {
-        x.appends |= operation_at(&x, i)->function == HISTORY_APPEND;
+        e.appends |= operation_at(&e, i)->function == HISTORY_APPEND;
     }
     if (part->model->by_key) {
         buffer_add_format(text, "key ");
-        format_value(&x, x.suspect->key);
+        format_value(&e, e.suspect->key);
         buffer_add_format(text, ": ");
     }
-    return x;
+    return e;
 }
 
 void lin_explain(const struct lin_partition *part, uint32_t operation, struct lin_budget *budget,
                  struct buffer *text)
 {
-    const struct explanation x = begin_explanation(part, operation, budget, text);
-    format_operation(&x, x.suspect);
+    const struct explanation e = begin_explanation(part, operation, budget, text);
+    format_operation(&e, e.suspect);
     buffer_add_format(text, ", which is inconsistent with every ordering of the operations\n");
-    if (x.appends) {
-        explain_lost_append(&x);
-        explain_by_example(&x);
+    if (e.appends) {
+        explain_lost_append(&e);
+        explain_by_example(&e);
     } else {
-        explain_needed_value(&x);
-        explain_possible_values(&x);
+        explain_needed_value(&e);
+        explain_possible_values(&e);
     }
 }
 
 void lin_explain_failure(const struct lin_partition *part, uint32_t operation, struct buffer *text)
 {
-    const struct explanation x = begin_explanation(part, operation, NULL, text);
-    format_operation(&x, x.suspect);
+    const struct explanation e = begin_explanation(part, operation, NULL, text);
+    format_operation(&e, e.suspect);
     buffer_add_format(text, ", according to its response; without that operation:\n");
 }

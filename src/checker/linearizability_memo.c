@@ -160,7 +160,9 @@ enum lin_memo_result lin_memo_visit(struct lin_memo *m, const struct lin_configu
             return LIN_MEMO_SEEN;
         }
     }
-    m->hashes += *slot == 0;
+    if (*slot == 0) {
+        m->hashes++;
+    }
     head.next = *slot;
     *slot = append(m, c, head);
     return LIN_MEMO_NEW;

@@ -84,7 +84,10 @@ static int compare_joined(struct bytes v, struct bytes prefix, struct bytes rest
 {
     if (v.size <= prefix.size) {
         int order = memcmp(v.data, prefix.data, v.size);
-        return order != 0 ? order : v.size < prefix.size || rest.size > 0 ? -1 : 0;
+        if (order != 0) {
+            return order;
+        }
+        return v.size < prefix.size + rest.size ? -1 : 0;
     }
     int order = memcmp(v.data, prefix.data, prefix.size);
     struct bytes tail = bytes_of(v.data + prefix.size, v.size - prefix.size);
@@ -115,9 +118,11 @@ static lin_state find_concatenated_state(const struct register_part *p, uint32_t
 
 static uint32_t find_observed(const struct register_part *p, struct bytes v)
 {
-    const struct bytes *found = p->observed_count == 0 ? NULL
-                                                       : bsearch(&v, p->observed, p->observed_count,
-                                                                 sizeof v, compare_values);
+    if (p->observed_count == 0) {
+        return NOTHING;
+    }
+    const struct bytes *found =
+        bsearch(&v, p->observed, p->observed_count, sizeof v, compare_values);
     return found == NULL ? NOTHING : (uint32_t)(found - p->observed);
 }
 
@@ -156,14 +161,25 @@ static void collect_observed(struct register_part *p)
 
 static void compute_effect(const struct register_part *p, struct lin_operation *o)
 {
-    o->reads = o->function == HISTORY_READ  ? find_observed(p, value_of(p, o->value))
-               : o->function == HISTORY_CAS ? find_observed(p, value_of(p, o->expected))
-                                            : NOTHING;
-    o->writes = o->function == HISTORY_WRITE || o->function == HISTORY_CAS
-                    ? state_of(p, value_of(p, o->value))
-                    : LIN_NO_STATE;
-    o->pure = o->function == HISTORY_READ ||
-              (o->function == HISTORY_CAS && o->reads == observed_at(p, o->writes));
+    o->reads = NOTHING;
+    o->writes = LIN_NO_STATE;
+    o->pure = false;
+    switch (o->function) {
+    case HISTORY_READ:
+        o->reads = find_observed(p, value_of(p, o->value));
+        o->pure = true;
+        break;
+    case HISTORY_WRITE:
+        o->writes = state_of(p, value_of(p, o->value));
+        break;
+    case HISTORY_CAS:
+        o->reads = find_observed(p, value_of(p, o->expected));
+        o->writes = state_of(p, value_of(p, o->value));
+        o->pure = o->reads == observed_at(p, o->writes);
+        break;
+    case HISTORY_APPEND:
+        break; /* The result depends on the previous state. */
+    }
 }
 
 /* Fields that determine an operation's equivalence class. */
@@ -193,7 +209,9 @@ static void assign_kinds(struct lin_operation *operations, uint32_t count)
     qsort(all, count, sizeof *all, compare_effects);
     uint32_t kind = 0;
     for (uint32_t i = 0; i < count; i++) {
-        kind += i > 0 && compare_effects(&all[i - 1], &all[i]) != 0;
+        if (i > 0 && compare_effects(&all[i - 1], &all[i]) != 0) {
+            kind++;
+        }
         operations[all[i].operation].kind = kind;
     }
     free(all);
@@ -377,9 +395,13 @@ static bool step(const void *part, lin_state from, const struct lin_operation *o
     if (o->reads != NOTHING && o->reads != observed_at(p, from)) {
         return false;
     }
-    *to = o->function == HISTORY_READ     ? from
-          : o->function == HISTORY_APPEND ? append(p, from, o->value)
-                                          : o->writes;
+    if (o->function == HISTORY_READ) {
+        *to = from;
+    } else if (o->function == HISTORY_APPEND) {
+        *to = append(p, from, o->value);
+    } else {
+        *to = o->writes;
+    }
     return true;
 }
 

@@ -94,18 +94,22 @@ static bool convert_operation(const struct lin_partition *part, uint32_t number,
     return returned || o->function != HISTORY_READ;
 }
 
+static void add_operations(struct search *s, const struct lin_partition *part, bool known)
+{
+    for (uint32_t i = 0; i < part->operations_count; i++) {
+        struct lin_operation o;
+        if (convert_operation(part, part->operations[i], &o) && o.known == known) {
+            s->operations[s->count++] = o;
+        }
+    }
+}
+
 static void collect(struct search *s, const struct lin_partition *part)
 {
     s->operations = alloc_zeroed((size_t)part->operations_count + 1, sizeof *s->operations);
-    for (int known = 1; known >= 0; known--) {
-        for (uint32_t i = 0; i < part->operations_count; i++) {
-            struct lin_operation o;
-            if (convert_operation(part, part->operations[i], &o) && o.known == known) {
-                s->operations[s->count++] = o;
-                s->known_count += o.known;
-            }
-        }
-    }
+    add_operations(s, part, true);
+    s->known_count = s->count;
+    add_operations(s, part, false);
 }
 
 struct by_return {
@@ -209,7 +213,8 @@ static void flip_bit(struct search *s, uint32_t operation)
 {
     bool known = operation < s->known_count;
     uint32_t bit = known ? operation : operation - s->known_count;
-    (known ? s->placed : s->placed_unknown)[bit / 64] ^= UINT64_C(1) << bit % 64;
+    uint64_t *bitmap = known ? s->placed : s->placed_unknown;
+    bitmap[bit / 64] ^= UINT64_C(1) << bit % 64;
 }
 
 static void place(struct search *s, uint32_t operation)
@@ -265,7 +270,7 @@ static bool place_pure(struct search *s)
     return s->order_count > before;
 }
 
-/* ---- test selection -------------------------------------------------------------------------- */
+/* ---- candidate selection --------------------------------------------------------------------- */
 
 /* Returns true if an equivalent candidate returns earlier. */
 static bool has_earlier_equivalent(const struct search *s, uint32_t operation)
@@ -364,7 +369,9 @@ static bool visit(struct search *s)
 {
     uint32_t first = s->waiting.next[s->count], due = s->returns.next[s->count];
     uint32_t limit = deadline(s);
-    s->frontier = limit > s->frontier ? limit : s->frontier;
+    if (limit > s->frontier) {
+        s->frontier = limit;
+    }
     ASSERT(first < s->known_before[due]);
     uint32_t word = first / 64, unknown = s->unknown_before[due];
     struct lin_configuration c = {
@@ -393,7 +400,10 @@ static enum lin_result run(struct search *s)
         if (s->gave_up) {
             return LIN_GAVE_UP;
         }
-        if (!(is_new && descend(s, NONE)) && !backtrack(s)) {
+        if (is_new && descend(s, NONE)) {
+            continue;
+        }
+        if (!backtrack(s)) {
             return LIN_ILLEGAL;
         }
     }
