@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "sim/fs/internal.h"
 
 struct fs_change *sim_fs_change_add(struct sim_fs *fs, struct fs_change content)
@@ -103,10 +104,8 @@ static void protect_durable_range(struct sim_fs *fs, const struct fs_change *dur
         if (c->data == NULL) {
             continue;
         }
-        uint64_t lo = c->offset > durable->offset ? c->offset : durable->offset;
-        uint64_t end = c->offset + c->length;
-        uint64_t durable_end = durable->offset + durable->length;
-        uint64_t hi = end < durable_end ? end : durable_end;
+        uint64_t lo = max_u64(c->offset, durable->offset);
+        uint64_t hi = min_u64(c->offset + c->length, durable->offset + durable->length);
         if (lo < hi) {
             sim_fs_inode_get(c->inode, lo, c->data + (lo - c->offset), hi - lo);
         }

@@ -2,9 +2,13 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "sim/fs/internal.h"
 
 enum { SECTOR = 512 };
+
+/* The effect of a host crash on an unsynced change of a file's contents or size. */
+enum fate { FATE_KEPT, FATE_TORN, FATE_DROPPED, FATES };
 
 static void invalidate_handles(struct sim_fs *fs)
 {
@@ -41,7 +45,9 @@ static void crash_names(struct sim_fs *fs, const char *dir)
     uint64_t count = 0;
     struct fs_change *c, *previous;
     TAILQ_FOREACH (c, &fs->changes, link) {
-        count += !sim_fs_change_is_data(c) && sim_fs_in_dir(c->from, dir);
+        if (!sim_fs_change_is_data(c) && sim_fs_in_dir(c->from, dir)) {
+            count++;
+        }
     }
     uint64_t keep = fs->lose_names ? 0 : rng_range(&fs->rng, 0, count + 1);
     for (c = TAILQ_LAST(&fs->changes, change_list); c != NULL; c = previous) {
@@ -69,8 +75,7 @@ static void tear_write(struct sim_fs *fs, struct fs_change *c)
     }
     uint64_t at = 0;
     while (at < c->length) {
-        uint64_t part = SECTOR - (c->offset + at) % SECTOR;
-        part = part < c->length - at ? part : c->length - at;
+        uint64_t part = min_u64(SECTOR - (c->offset + at) % SECTOR, c->length - at);
         if (rng_chance(&fs->rng, 0.5)) {
             sim_fs_change_redo_part(c, at, part);
         }
@@ -86,15 +91,11 @@ static void crash_data(struct sim_fs *fs)
         sim_fs_change_undo(fs, c);
     }
     while ((c = TAILQ_FIRST(&fs->changes)) != NULL) {
-        switch (c->torn ? 0 : rng_range(&fs->rng, 0, 3)) {
-        case 0:
+        const enum fate fate = c->torn ? FATE_KEPT : (enum fate)rng_range(&fs->rng, 0, FATES);
+        if (fate == FATE_KEPT) {
             sim_fs_change_redo(c);
-            break;
-        case 1:
+        } else if (fate == FATE_TORN) {
             tear_write(fs, c);
-            break;
-        default:
-            break;
         }
         sim_fs_change_free(fs, c);
     }

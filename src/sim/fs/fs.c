@@ -86,6 +86,16 @@ void sim_fs_drop_unsynced_names(struct sim_fs *fs)
     fs->lose_names = true;
 }
 
+/* Counts an operation for sim_fs_fail(). Returns true if it is the one that must fail. */
+static bool count_down_to_failure(struct sim_fs *fs, enum sim_fs_kind kind)
+{
+    if ((fs->fail_kinds & kind) == 0 || fs->fail_nth == 0) {
+        return false;
+    }
+    fs->fail_nth--;
+    return fs->fail_nth == 0;
+}
+
 bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly)
 {
     *err = ERR_OK;
@@ -99,7 +109,7 @@ bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *
     } else if (kind == SIM_FS_READ && fs->unreadable) {
         *err = ERR_IO;
         fs->fault_stats.failed++;
-    } else if ((fs->fail_kinds & kind) != 0 && fs->fail_nth > 0 && --fs->fail_nth == 0) {
+    } else if (count_down_to_failure(fs, kind)) {
         *err = fs->fail_err;
         *partly = true;
         fs->fault_stats.failed++;
@@ -132,12 +142,17 @@ bool sim_fs_was_flipped(const struct sim_fs *fs)
 uint64_t sim_fs_written_bytes(const struct sim_fs *fs, const char *name)
 {
     const struct name *found = sim_fs_name_find(fs, name);
-    uint64_t size = found != NULL && found->inode != NULL ? found->inode->size : 0;
-    uint8_t byte = 0;
-    for (; size > 0 && byte == 0; size -= byte == 0) {
-        sim_fs_inode_get(found->inode, size - 1, &byte, 1);
+    if (found == NULL || found->inode == NULL) {
+        return 0;
     }
-    return size;
+    for (uint64_t size = found->inode->size; size > 0; size--) {
+        uint8_t byte;
+        sim_fs_inode_get(found->inode, size - 1, &byte, 1);
+        if (byte != 0) {
+            return size;
+        }
+    }
+    return 0;
 }
 
 /* ---- counters -------------------------------------------------------------------------------- */

@@ -119,8 +119,10 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
     ASSERT(file->writable);
     /* Do not copy a single chunk: each new node zero-fills megabytes of log segments that way. */
     struct buffer joined = {0};
-    for (size_t i = 0; chunks_count > 1 && i < chunks_count; i++) {
-        buffer_add_bytes(&joined, chunks[i]);
+    if (chunks_count > 1) {
+        for (size_t i = 0; i < chunks_count; i++) {
+            buffer_add_bytes(&joined, chunks[i]);
+        }
     }
     struct bytes all = chunks_count == 1 ? chunks[0] : buffer_bytes(&joined);
     enum err err = ERR_IO;
@@ -162,7 +164,9 @@ static enum err fs_sync(struct fs_file *file)
             c->lost = true;
         }
     }
-    fs->syncs += err == ERR_OK;
+    if (err == ERR_OK) {
+        fs->syncs++;
+    }
     return err;
 }
 

@@ -50,13 +50,16 @@ static void schedule(struct sim_cleanup *c, uint64_t step_us)
     c->step_us = step_us;
     uint64_t at_us = sim_clock_true_us(&p->clock, step_us), true_us = world_now_us(p->world);
     if (at_us != UINT64_MAX) {
-        world_at(p->world, (at_us > true_us ? at_us : true_us) + 1, on_timer, p, 0);
+        world_at(p->world, max_u64(at_us, true_us) + 1, on_timer, p, 0);
     }
 }
 
 static bool must_precede(const struct sim_cleanup *other, const struct sim_cleanup *c)
 {
-    for (uint32_t i = 0; other->incarnation == c->incarnation && i < other->scopes.count; i++) {
+    if (other->incarnation != c->incarnation) {
+        return false;
+    }
+    for (uint32_t i = 0; i < other->scopes.count; i++) {
         if (other->scopes.ids[i] == c->scopes.ids[0]) {
             return i > 0 || other->spec.position > c->spec.position;
         }
@@ -149,13 +152,16 @@ static void end_attempt(struct sim_cleanup *c)
         snprintf(line, sizeof line, "exit status %d\n", c->status);
         c->owner.on_failure(c->owner.ctx, c->status < 0 ? "timed out\n" : line);
     }
-    uint64_t retry_us = now_us(c) + process_cleanup_retry_us(++c->failures);
-    bool retries = c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us;
-    if (!retries) {
-        record_outcome(c);
+    c->failures++;
+    uint64_t retry_us = now_us(c) + process_cleanup_retry_us(c->failures);
+    if (c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us) {
+        c->state = DUE;
+        schedule(c, retry_us);
+        return;
     }
-    c->state = retries ? DUE : FINISHED;
-    schedule(c, retries ? retry_us : 0);
+    record_outcome(c);
+    c->state = FINISHED;
+    schedule(c, 0);
 }
 
 /* Reports an orphaned command to the guardian if it is the last one of its lease. */

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "sim/process/internal.h"
 #include "wire/exit_proof.h"
 
@@ -129,8 +130,7 @@ void sim_process_guardian_reap(struct sim_process *p, bool restart)
         p->restart_us = p->options.restart_min_us;
     }
     schedule_start(p, reaped_us + p->restart_us);
-    p->restart_us = p->restart_us * 2 < p->options.restart_max_us ? p->restart_us * 2
-                                                                  : p->options.restart_max_us;
+    p->restart_us = min_u64(p->restart_us * 2, p->options.restart_max_us);
 }
 
 bool sim_process_replay_exit_proof(struct sim_process *p, uint32_t to)

@@ -125,7 +125,7 @@ void sim_process_guardian_stop(struct sim_process *p);
 /* ---- event loop (loop.c) --------------------------------------------------------- */
 
 /* Handles the event now, or queues a copy if the process is paused or has a backlog. */
-void sim_process_handle(struct sim_process *p, struct loop_event *h);
+void sim_process_handle(struct sim_process *p, struct loop_event *event);
 /* Drops queued events and fails queued calls with ERR_UNREACHABLE. */
 void sim_process_drop_backlog(struct sim_process *p);
 /* Resets the event loop to its initial state. */

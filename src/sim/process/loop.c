@@ -68,40 +68,41 @@ void sim_process_begin_shutdown(struct sim_process *p)
     node_shutdown(p->node, STOP_TIMEOUT_US, shutdown_done, p);
 }
 
-static void dispatch(struct sim_process *p, struct loop_event *h)
+static void dispatch(struct sim_process *p, struct loop_event *event)
 {
     struct node *n = p->node;
-    switch (h->kind) {
+    switch (event->kind) {
     case LOOP_EVENT_FRAME:
-        node_receive(n, p->options.ids[h->peer], h->bits, h->frame);
+        node_receive(n, p->options.ids[event->peer], event->bits, event->frame);
         break;
     case LOOP_EVENT_UP:
-        node_link_up(n, p->options.ids[h->peer]);
+        node_link_up(n, p->options.ids[event->peer]);
         break;
     case LOOP_EVENT_DOWN:
-        node_link_down(n, p->options.ids[h->peer]);
+        node_link_down(n, p->options.ids[event->peer]);
         break;
     case LOOP_EVENT_REJECTED:
-        if (h->verdict == ERR_NO_CLUSTER) {
-            sim_process_bootstrap_peer(p, h->peer);
+        if (event->verdict == ERR_NO_CLUSTER) {
+            sim_process_bootstrap_peer(p, event->peer);
         } else {
-            node_on_rejected(n, h->verdict);
+            node_on_rejected(n, event->verdict);
         }
         break;
     case LOOP_EVENT_BOOTSTRAP:
-        node_join(n, slice_bytes(h->frame), NULL);
+        node_join(n, slice_bytes(event->frame), NULL);
         break;
     case LOOP_EVENT_EXIT_PROOF:
-        node_on_exit_proof(n, p->options.ids[h->peer], h->bits);
+        node_on_exit_proof(n, p->options.ids[event->peer], event->bits);
         break;
     case LOOP_EVENT_JOB:
         if (p->watch->job_done != NULL) {
-            p->watch->job_done(p->watch->ctx, p->options.host, h->ordinal, h->synced);
+            p->watch->job_done(p->watch->ctx, p->options.host, event->ordinal, event->synced);
         }
-        h->job->done(h->job);
+        event->job->done(event->job);
         break;
     case LOOP_EVENT_CALL:
-        node_call(n, slice_bytes(h->method), slice_bytes(h->frame), h->reply, h->ctx);
+        node_call(n, slice_bytes(event->method), slice_bytes(event->frame), event->reply,
+                  event->ctx);
         break;
     case LOOP_EVENT_TICK:
         node_tick(n);
@@ -119,15 +120,15 @@ static void dispatch(struct sim_process *p, struct loop_event *h)
     }
 }
 
-static void process_event(struct sim_process *p, struct loop_event *h)
+static void process_event(struct sim_process *p, struct loop_event *event)
 {
     ASSERT(p->node != NULL);
     ASSERT(!p->paused);
-    world_mix(p->world, (uint64_t)h->kind << 8 | p->options.host, h->peer);
-    if (h->kind == LOOP_EVENT_FRAME) {
-        world_mix_bytes(p->world, slice_bytes(h->frame));
+    world_mix(p->world, (uint64_t)event->kind << 8 | p->options.host, event->peer);
+    if (event->kind == LOOP_EVENT_FRAME) {
+        world_mix_bytes(p->world, slice_bytes(event->frame));
     }
-    dispatch(p, h);
+    dispatch(p, event);
     sim_process_after_event(p);
 }
 
@@ -146,40 +147,40 @@ void sim_process_after_event(struct sim_process *p)
 
 /* ---- the backlog ----------------------------------------------------------------------------- */
 
-static void enqueue_event(struct sim_process *p, const struct loop_event *h)
+static void enqueue_event(struct sim_process *p, const struct loop_event *event)
 {
     struct loop_event *copy = NEW(struct loop_event);
-    *copy = *h;
-    copy->frame = slice_ref(h->frame);
-    copy->method = slice_ref(h->method);
+    *copy = *event;
+    copy->frame = slice_ref(event->frame);
+    copy->method = slice_ref(event->method);
     STAILQ_INSERT_TAIL(&p->backlog, copy, link);
 }
 
-static void loop_event_free(struct loop_event *h)
+static void loop_event_free(struct loop_event *event)
 {
-    slice_close(&h->frame);
-    slice_close(&h->method);
-    free(h);
+    slice_close(&event->frame);
+    slice_close(&event->method);
+    free(event);
 }
 
-void sim_process_handle(struct sim_process *p, struct loop_event *h)
+void sim_process_handle(struct sim_process *p, struct loop_event *event)
 {
     if (p->paused || !STAILQ_EMPTY(&p->backlog)) {
-        enqueue_event(p, h);
+        enqueue_event(p, event);
     } else {
-        process_event(p, h);
+        process_event(p, event);
     }
 }
 
 void sim_process_drop_backlog(struct sim_process *p)
 {
-    struct loop_event *h;
-    while ((h = STAILQ_FIRST(&p->backlog)) != NULL) {
+    struct loop_event *event;
+    while ((event = STAILQ_FIRST(&p->backlog)) != NULL) {
         STAILQ_REMOVE_HEAD(&p->backlog, link);
-        if (h->kind == LOOP_EVENT_CALL) {
-            h->reply(h->ctx, &(struct node_reply){.err = ERR_UNREACHABLE});
+        if (event->kind == LOOP_EVENT_CALL) {
+            event->reply(event->ctx, &(struct node_reply){.err = ERR_UNREACHABLE});
         }
-        loop_event_free(h);
+        loop_event_free(event);
     }
 }
 
@@ -207,10 +208,10 @@ static void on_resumed(void *ctx, uint64_t incarnation)
     if (!sim_process_is_current(p, incarnation) || p->paused || STAILQ_EMPTY(&p->backlog)) {
         return;
     }
-    struct loop_event *h = STAILQ_FIRST(&p->backlog);
+    struct loop_event *event = STAILQ_FIRST(&p->backlog);
     STAILQ_REMOVE_HEAD(&p->backlog, link);
-    process_event(p, h);
-    loop_event_free(h);
+    process_event(p, event);
+    loop_event_free(event);
     world_after(p->world, 0, on_resumed, p, incarnation);
 }
 

@@ -62,12 +62,15 @@ static void transport_set_peers(void *ctx, const struct transport_peer *peers, u
         uint32_t to = find_host_by_address(p, peers[i].address);
         if (to != SIM_NET_HOSTS_MAX) {
             set |= UINT32_C(1) << to;
-            known |= (uint32_t)(peers[i].id == p->options.ids[to]) << to;
+            if (peers[i].id == p->options.ids[to]) {
+                known |= UINT32_C(1) << to;
+            }
         }
     }
     if (!p->terminating) {
         /* A new member ID denotes a different peer, so force a reconnect. */
-        sim_net_set_peers(p->net, p->options.host, set & ~(known & ~p->known_peers));
+        const uint32_t newly_known = known & ~p->known_peers;
+        sim_net_set_peers(p->net, p->options.host, set & ~newly_known);
         sim_net_set_peers(p->net, p->options.host, set);
         p->known_peers = known;
     }
@@ -171,9 +174,9 @@ static void observe_restored(void *ctx, struct raft_pos last)
 static void net_frame(void *ctx, uint32_t from, const uint8_t incarnation[SIM_HASH_BYTES],
                       struct slice frame)
 {
-    struct loop_event h = {.kind = LOOP_EVENT_FRAME, .peer = from, .frame = frame};
-    memcpy(h.bits, incarnation, SIM_HASH_BYTES);
-    sim_process_handle(ctx, &h);
+    struct loop_event event = {.kind = LOOP_EVENT_FRAME, .peer = from, .frame = frame};
+    memcpy(event.bits, incarnation, SIM_HASH_BYTES);
+    sim_process_handle(ctx, &event);
 }
 
 static void net_up(void *ctx, uint32_t to)
@@ -197,7 +200,9 @@ static enum err net_admit(void *ctx, uint32_t peer, bool is_new)
     sim_process_hash(other, hash);
     struct node_peer info = node_identity(other->node);
     info.incarnation = hash;
-    info.last = is_new ? info.last : (struct raft_pos){0};
+    if (!is_new) {
+        info.last = (struct raft_pos){0};
+    }
     return node_check_peer(p->node, &info, NULL);
 }
 
@@ -210,10 +215,10 @@ void sim_process_bootstrap_peer(struct sim_process *p, uint32_t peer)
     struct buffer bootstrap = {0};
     const struct node_peer info = node_identity(other->node);
     if (node_on_new_peer(p->node, &info, &bootstrap)) {
-        struct loop_event h = {.kind = LOOP_EVENT_BOOTSTRAP, .peer = p->options.host};
-        h.frame = slice_copy(buffer_bytes(&bootstrap));
-        sim_process_handle(other, &h);
-        slice_close(&h.frame);
+        struct loop_event event = {.kind = LOOP_EVENT_BOOTSTRAP, .peer = p->options.host};
+        event.frame = slice_copy(buffer_bytes(&bootstrap));
+        sim_process_handle(other, &event);
+        slice_close(&event.frame);
     }
     buffer_close(&bootstrap);
 }
@@ -226,9 +231,9 @@ static void net_rejected(void *ctx, uint32_t to, enum err verdict)
 
 static bool net_exit_proof(void *ctx, uint32_t dead, const uint8_t revealed[SIM_INCARNATION_BYTES])
 {
-    struct loop_event h = {.kind = LOOP_EVENT_EXIT_PROOF, .peer = dead};
-    memcpy(h.bits, revealed, SIM_INCARNATION_BYTES);
-    sim_process_handle(ctx, &h);
+    struct loop_event event = {.kind = LOOP_EVENT_EXIT_PROOF, .peer = dead};
+    memcpy(event.bits, revealed, SIM_INCARNATION_BYTES);
+    sim_process_handle(ctx, &event);
     return true;
 }
 

@@ -70,13 +70,8 @@ static void fail_startup(struct sim_process *p, enum err e, const char *errmsg)
     }
 }
 
-void sim_process_start(struct sim_process *p)
+static struct node_options make_node_options(struct sim_process *p)
 {
-    sim_process_reset_loop(p);
-    if (!open_scripts(p)) {
-        return;
-    }
-    const struct node_ports ports = sim_process_ports(p);
     struct node_options options = p->options.node;
     options.id = p->options.ids[p->options.host];
     memcpy(p->key, &options.id, sizeof options.id); /* any unique value works as a key */
@@ -86,9 +81,22 @@ void sim_process_start(struct sim_process *p)
         if (p->options.keys) {
             memcpy(m->key, &m->id, sizeof m->id);
         }
-        m->id = p->new_disk ? 0 : m->id;
+        if (p->new_disk) {
+            m->id = 0;
+        }
     }
     options.observer = sim_process_observer(p);
+    return options;
+}
+
+void sim_process_start(struct sim_process *p)
+{
+    sim_process_reset_loop(p);
+    if (!open_scripts(p)) {
+        return;
+    }
+    const struct node_ports ports = sim_process_ports(p);
+    const struct node_options options = make_node_options(p);
     bool inject_crash = p->recovery_operations > 0;
     if (inject_crash) {
         sim_fs_stop_after(p->fs, p->recovery_operations);
@@ -271,27 +279,27 @@ bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes p
     if (p->node == NULL || p->terminating) {
         return false;
     }
-    struct loop_event h = {.kind = LOOP_EVENT_CALL, .reply = reply, .ctx = ctx};
-    h.method = slice_copy(method);
-    h.frame = slice_copy(params);
-    sim_process_handle(p, &h);
-    slice_close(&h.method);
-    slice_close(&h.frame);
-    return true;
-}
-
-bool sim_process_eval(struct sim_process *p, const struct script_eval *eval)
-{
-    if (p->node == NULL || p->terminating || p->scripts == NULL) {
-        return false;
-    }
-    script_host_eval(sim_scripts_host(p->scripts), eval);
+    struct loop_event event = {.kind = LOOP_EVENT_CALL, .reply = reply, .ctx = ctx};
+    event.method = slice_copy(method);
+    event.frame = slice_copy(params);
+    sim_process_handle(p, &event);
+    slice_close(&event.method);
+    slice_close(&event.frame);
     return true;
 }
 
 static bool has_scripts(const struct sim_process *p)
 {
     return p->node != NULL && !p->terminating && p->scripts != NULL;
+}
+
+bool sim_process_eval(struct sim_process *p, const struct script_eval *eval)
+{
+    if (!has_scripts(p)) {
+        return false;
+    }
+    script_host_eval(sim_scripts_host(p->scripts), eval);
+    return true;
 }
 
 void sim_process_list_open_calls(struct sim_process *p, struct buffer *out)
@@ -342,7 +350,7 @@ bool sim_process_reload(struct sim_process *p, bool force,
                                      struct bytes results),
                         void *ctx)
 {
-    if (p->node == NULL || p->terminating || p->scripts == NULL) {
+    if (!has_scripts(p)) {
         return false;
     }
     script_host_reload(sim_scripts_host(p->scripts),

@@ -154,7 +154,9 @@ bool safety_durable_on_majority(const struct safety *s, uint32_t voters, raft_in
         if ((voters >> i & 1) != 0) {
             const struct host_model *h = &s->hosts[i];
             all++;
-            holders += h->durable_index >= index && safety_log_hash(s, i, index) == hash;
+            if (h->durable_index >= index && safety_log_hash(s, i, index) == hash) {
+                holders++;
+            }
         }
     }
     return holders * 2 > all;

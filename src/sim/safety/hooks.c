@@ -18,9 +18,11 @@ void safety_hooks_started(struct safety *s, uint32_t host)
 {
     struct host_model *h = &s->hosts[host];
     /* A node with an empty log may be a new member. */
-    const bool is_new = raft_last_index(node_raft(h->node)) == 0;
+    if (raft_last_index(node_raft(h->node)) == 0) {
+        h->cursors_count = 0;
+    }
     size_t kept = 0;
-    for (size_t i = 0; i < h->cursors_count && !is_new; i++) {
+    for (size_t i = 0; i < h->cursors_count; i++) {
         if (h->cursors[i].name_hash != 0) {
             h->cursors[kept] = h->cursors[i];
             h->cursors[kept++].cursor = 0;
@@ -112,8 +114,11 @@ void safety_hooks_on_delivery(void *ctx, uint32_t host, const struct script_deli
     const bool can_repeat = position->cursor == 0;
     position->cursor = delivery->cursor;
     position->last = delivery->last;
-    s->stats.commits_delivered += !delivery->is_gap;
-    s->stats.gaps_reported += delivery->is_gap;
+    if (delivery->is_gap) {
+        s->stats.gaps_reported++;
+    } else {
+        s->stats.commits_delivered++;
+    }
     if (!delivery->is_gap && !(is_applied(h, first) && matches(h, first, delivery->filter))) {
         safety_fail(s, host, "commit hooks receive only matching entries that were applied",
                     "hook %s received index %llu", delivery->name, first);
@@ -121,7 +126,10 @@ void safety_hooks_on_delivery(void *ctx, uint32_t host, const struct script_deli
         safety_fail(s, host, "commit hooks receive each entry once, in order",
                     "hook %s received index %llu after %llu", delivery->name, first, previous);
     }
-    for (unsigned long long index = previous + 1; previous != 0 && index < first; index++) {
+    if (previous == 0) {
+        return;
+    }
+    for (unsigned long long index = previous + 1; index < first; index++) {
         if (!is_applied(h, index) || matches(h, index, delivery->filter)) {
             safety_fail(s, host, "commit hooks receive every matching entry or a gap",
                         "hook %s missed index %llu between %llu and %llu", delivery->name, index,

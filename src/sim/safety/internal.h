@@ -4,7 +4,9 @@
  *   log.c: log contents, commits and applied entries
  *   time.c: rate of cluster time
  *   durable.c: durability
- *   scripts.c: commit delivery and leader-only tasks
+ *   scripts.c: leader-only tasks and script queues
+ *   hooks.c: commit hooks and election hooks
+ *   singleton.c: mutual exclusion of a singleton
  *   fencing.c: fenced writes of earlier runs
  *   load.c: memory bounds */
 #ifndef MK_SIM_SAFETY_INTERNAL_H
@@ -150,6 +152,17 @@ struct safety {
 static inline struct node_mark_at safety_mark_position(const struct safety *s, uint32_t host)
 {
     return (struct node_mark_at){.time_us = world_now_us(s->world), .node = host + 1};
+}
+
+static inline struct timeline_at safety_timeline_position(const struct safety *s, uint32_t host)
+{
+    return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
+}
+
+/* Returns true if safety_set_corrupted() has exempted the host. */
+static inline bool safety_is_corrupted(const struct safety *s, uint32_t host)
+{
+    return (s->corrupted_hosts >> host & 1) != 0;
 }
 
 uint64_t safety_hash(uint64_t a, uint64_t b);

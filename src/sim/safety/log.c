@@ -4,6 +4,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "sim/safety/internal.h"
 #include "wire/reader.h"
 
@@ -43,7 +44,9 @@ static void record_config(struct safety *s, uint32_t host, uint64_t hash, struct
     uint32_t voters = 0;
     for (uint32_t i = 0; i < s->options.hosts; i++) {
         const struct membership_member *m = membership_find(&members, s->options.ids[i]);
-        voters |= m != NULL && m->voter ? UINT32_C(1) << i : 0;
+        if (m != NULL && m->voter) {
+            voters |= UINT32_C(1) << i;
+        }
     }
     pair_map_put(&s->configs, (struct pair_key){.a = hash, .b = 0}, voters);
 }
@@ -205,20 +208,14 @@ static void check_committed(struct safety *s, uint32_t host)
                     (unsigned long long)h->commit_index, (unsigned long long)h->length);
         return;
     }
-    if (h->commit_index > s->committed_count) {
-        raft_index common = s->committed_count;
-        if (common > 0 && s->committed[common].hash != safety_log_hash(s, host, common)) {
-            safety_fail(s, host, "committed entries stay",
-                        "log differs from the committed prefix up to %llu",
-                        (unsigned long long)common);
-            return;
-        }
-        record_commits(s, host);
-    } else if (h->commit_index > 0 &&
-               s->committed[h->commit_index].hash != safety_log_hash(s, host, h->commit_index)) {
+    const raft_index common = min_u64(h->commit_index, s->committed_count);
+    if (common > 0 && s->committed[common].hash != safety_log_hash(s, host, common)) {
         safety_fail(s, host, "committed entries stay",
-                    "log differs from the committed prefix up to %llu",
-                    (unsigned long long)h->commit_index);
+                    "log differs from the committed prefix up to %llu", (unsigned long long)common);
+        return;
+    }
+    if (h->commit_index > s->committed_count) {
+        record_commits(s, host);
     }
 }
 
@@ -329,7 +326,7 @@ void safety_set_corrupted(struct safety *s, uint64_t hosts)
 
 void safety_log_restored(struct safety *s, uint32_t host, raft_index last)
 {
-    if (last == 0 || s->failed || (s->corrupted_hosts >> host & 1) != 0) {
+    if (last == 0 || s->failed || safety_is_corrupted(s, host)) {
         return;
     }
     s->stats.restored++;
@@ -357,15 +354,19 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
     if (pos.index > s->committed_count) {
         safety_log_check(s, host);
     }
-    if ((s->corrupted_hosts >> host & 1) != 0) {
+    if (safety_is_corrupted(s, host)) {
         return;
     }
     struct committed *c = committed_at(s, pos.index);
     if (c->applied_hash == 0 || (c->applied_hash != hash && safety_log_is_disputed(s, pos.index))) {
         c->applied_hash = hash;
         c->state_hash = state_hash_of(s, host);
-        s->stats.configs += entry->kind == ENTRY_CONFIG;
-        s->stats.duplicates += duplicate;
+        if (entry->kind == ENTRY_CONFIG) {
+            s->stats.configs++;
+        }
+        if (duplicate) {
+            s->stats.duplicates++;
+        }
     } else if (c->applied_hash != hash) {
         safety_fail(
             s, host, "state machine safety",

@@ -32,11 +32,6 @@ void safety_fail(struct safety *s, uint32_t host, const char *rule, const char *
     va_end(arguments);
 }
 
-static struct timeline_at timeline_position(const struct safety *s, uint32_t host)
-{
-    return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
-}
-
 /* ---- process events -------------------------------------------------------------------------- */
 
 static void check_vote(struct safety *s, uint32_t host, raft_term term, raft_id candidate)
@@ -105,8 +100,9 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     h->applied_cluster_time_ms = 0;
     h->leader_since = 0;
     h->updated_peers = 0;
-    timeline_note(s->timeline, timeline_position(s, host), "started: term %llu, last entry %llu",
-                  (unsigned long long)h->term, (unsigned long long)raft_last_index(core));
+    timeline_note(s->timeline, safety_timeline_position(s, host),
+                  "started: term %llu, last entry %llu", (unsigned long long)h->term,
+                  (unsigned long long)raft_last_index(core));
     node_marks_add_up(s->options.marks, safety_mark_position(s, host));
     safety_log_started(s, host);
     safety_durable_started(s, host);
@@ -120,7 +116,7 @@ static void on_exited(void *ctx, uint32_t host, const struct node *n, enum sim_e
     s->hosts[host].node = NULL;
     s->hosts[host].role = RAFT_FOLLOWER;
     s->stats.ends[how]++;
-    timeline_note(s->timeline, timeline_position(s, host), "%s", sim_end_name(how));
+    timeline_note(s->timeline, safety_timeline_position(s, host), "%s", sim_end_name(how));
     node_marks_add_down(s->options.marks, safety_mark_position(s, host), sim_end_name(how));
 }
 
@@ -128,7 +124,7 @@ static void on_start_failed(void *ctx, uint32_t host, enum err err, const char *
 {
     struct safety *s = ctx;
     s->stats.rejected[err]++;
-    timeline_note(s->timeline, timeline_position(s, host), "failed to start: %s", errmsg);
+    timeline_note(s->timeline, safety_timeline_position(s, host), "failed to start: %s", errmsg);
     /* Startup may fail on a full, failing or corrupt disk, but must succeed after a plain crash. */
     bool corrupted = sim_fs_was_flipped(sim_process_disk(s->options.all[host]));
     if (err != ERR_NO_SPACE && err != ERR_IO && !(err == ERR_CORRUPT && corrupted)) {
@@ -150,7 +146,9 @@ static bool is_snapshot_step(const struct raft_event *event, const struct raft_e
 static void track_snapshots(struct safety *s, uint32_t host, const struct raft_event *event,
                             const struct raft_effects *effects)
 {
-    s->stats.snapshots += event->type == RAFT_EVENT_SNAPSHOT_TAKEN;
+    if (event->type == RAFT_EVENT_SNAPSHOT_TAKEN) {
+        s->stats.snapshots++;
+    }
     if (event->type == RAFT_EVENT_SNAPSHOT_INSTALLED && event->snapshot_installed.ok) {
         s->stats.installs++;
         safety_log_replaced(s, host, event->snapshot_installed.last);
@@ -161,6 +159,28 @@ static void track_snapshots(struct safety *s, uint32_t host, const struct raft_e
     }
 }
 
+/* The state of a host before a step of its Raft core. */
+struct before_step {
+    enum raft_role role;
+    raft_term term;
+    raft_index commit_index;
+};
+
+static void check_truncation(struct safety *s, uint32_t host, struct before_step before,
+                             raft_index from)
+{
+    const struct host_model *h = &s->hosts[host];
+    if (before.role == RAFT_LEADER && h->role == RAFT_LEADER && before.term == h->term) {
+        safety_fail(s, host, "leader append-only", "leader truncated its log at index %llu",
+                    (unsigned long long)from);
+    }
+    if (from <= before.commit_index) {
+        safety_fail(s, host, "committed entries stay",
+                    "log truncated at index %llu, but the commit index is %llu",
+                    (unsigned long long)from, (unsigned long long)before.commit_index);
+    }
+}
+
 static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
                        const struct raft_effects *effects)
 {
@@ -168,36 +188,27 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     struct host_model *h = &s->hosts[host];
     const struct raft *core = node_raft(h->node);
     s->stats.steps++;
-    s->stats.exit_proofs += event->type == RAFT_EVENT_EXIT_PROOF;
-    if (event->type == RAFT_EVENT_RECEIVE) {
+    if (event->type == RAFT_EVENT_EXIT_PROOF) {
+        s->stats.exit_proofs++;
+    } else if (event->type == RAFT_EVENT_RECEIVE) {
         s->stats.received[event->receive.message->type]++;
     }
-    timeline_step(s->timeline, timeline_position(s, host), event, effects, core);
+    timeline_step(s->timeline, safety_timeline_position(s, host), event, effects, core);
     world_mix(s->world, (uint64_t)event->type << 32 | effects->messages_count,
               raft_current_term(core) << 32 ^ effects->commit_index);
-    bool was_leader = h->role == RAFT_LEADER;
-    raft_term previous_term = h->term;
-    raft_index committed = h->commit_index;
+    const struct before_step before = {
+        .role = h->role, .term = h->term, .commit_index = h->commit_index};
     track_step(s, host, core);
     track_snapshots(s, host, event, effects);
     raft_check(core);
     /* No simulated fault clones or rolls back a disk. */
-    if (node_quarantine(h->node) != NULL && (s->corrupted_hosts >> host & 1) == 0) {
+    if (node_quarantine(h->node) != NULL && !safety_is_corrupted(s, host)) {
         safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
     }
     safety_time_check(s, host);
     if (effects->persist.write_seq != 0) {
         if (effects->persist.truncate_from != 0) {
-            if (was_leader && h->role == RAFT_LEADER && previous_term == h->term) {
-                safety_fail(s, host, "leader append-only", "leader truncated its log at index %llu",
-                            (unsigned long long)effects->persist.truncate_from);
-            }
-            if (effects->persist.truncate_from <= committed) {
-                safety_fail(s, host, "committed entries stay",
-                            "log truncated at index %llu, but the commit index is %llu",
-                            (unsigned long long)effects->persist.truncate_from,
-                            (unsigned long long)committed);
-            }
+            check_truncation(s, host, before, effects->persist.truncate_from);
             safety_log_truncated(s, host, effects->persist.truncate_from);
         }
         safety_durable_record_write(s, host, effects);

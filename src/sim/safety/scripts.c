@@ -6,15 +6,10 @@
 
 enum { INTERNAL_REQUESTS_MAX = 64 }; /* allowance for the script host's internal requests */
 
-static struct timeline_at timeline_position(const struct safety *s, uint32_t host)
-{
-    return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
-}
-
 static void on_script_log(void *ctx, uint32_t host, const char *line)
 {
     struct safety *s = ctx;
-    timeline_note(s->timeline, timeline_position(s, host), "script: %s", line);
+    timeline_note(s->timeline, safety_timeline_position(s, host), "script: %s", line);
     node_marks_add_log(s->options.marks, safety_mark_position(s, host), line);
 }
 

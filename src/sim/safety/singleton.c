@@ -63,7 +63,8 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run)
         m->processes--;
         return;
     }
-    if (m->processes++ > 0) {
+    m->processes++;
+    if (m->processes > 1) {
         safety_fail(s, run->host, "singleton cleanup follows the holder's processes",
                     "%s started while another program with token %" PRIu64 " was running",
                     run->name, m->token);

@@ -1,6 +1,7 @@
 /* Checks that cluster time never advances faster than the drift bound allows over any interval,
  * regardless of leader changes and wall clocks. This ensures that leases and sessions never expire
  * early. */
+#include "base/min.h"
 #include "sim/safety/internal.h"
 
 enum { ROUNDING_US = 100 };
@@ -11,8 +12,9 @@ void safety_time_check(struct safety *s, uint32_t host)
         return;
     }
     for (uint32_t i = 0; i < s->options.hosts; i++) {
-        uint64_t known_us = s->hosts[i].node != NULL ? node_cluster_time_us(s->hosts[i].node) : 0;
-        s->elapsed_us = known_us > s->elapsed_us ? known_us : s->elapsed_us;
+        if (s->hosts[i].node != NULL) {
+            s->elapsed_us = max_u64(s->elapsed_us, node_cluster_time_us(s->hosts[i].node));
+        }
     }
     uint64_t allowed_us = world_now_us(s->world) * (1000 + s->options.drift_permille) / 1000;
     int64_t ahead_us = (int64_t)s->elapsed_us - (int64_t)allowed_us;
@@ -21,5 +23,7 @@ void safety_time_check(struct safety *s, uint32_t host)
                     "cluster time advanced %lld us more than the fastest allowed clock",
                     (long long)(ahead_us - s->min_lead_us));
     }
-    s->min_lead_us = ahead_us < s->min_lead_us ? ahead_us : s->min_lead_us;
+    if (ahead_us < s->min_lead_us) {
+        s->min_lead_us = ahead_us;
+    }
 }
