@@ -161,8 +161,10 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .should_crash_ctx = o->should_crash_ctx,
     };
     /* Without member IDs, the node must bootstrap or join the cluster. */
-    for (uint32_t m = 0; m < members->count && (o->bootstrap || i >= o->nodes); m++) {
-        options.node.members.at[m].id = 0;
+    if (o->bootstrap || i >= o->nodes) {
+        for (uint32_t m = 0; m < members->count; m++) {
+            options.node.members.at[m].id = 0;
+        }
     }
     c->hosts[i] = sim_process_new(c->world, c->net, &options, safety_watch(c->safety));
 }
@@ -312,9 +314,10 @@ uint32_t cluster_await_leader(struct cluster *c, uint64_t timeout_us)
 const struct membership_member *cluster_member(const struct cluster *c, uint32_t host)
 {
     uint32_t leader = cluster_leader(c);
-    return leader != CLUSTER_NO_HOST
-               ? membership_find(node_members(running_node(c, leader)), c->ids[host])
-               : NULL;
+    if (leader == CLUSTER_NO_HOST) {
+        return NULL;
+    }
+    return membership_find(node_members(running_node(c, leader)), c->ids[host]);
 }
 
 bool cluster_is_member(const struct cluster *c, uint32_t host)
@@ -491,11 +494,14 @@ static void record_outcome(void *ctx, const struct node_reply *reply)
 
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change)
 {
-    enum err outcome = ERR_COUNT;
+    enum err outcome = ERR_COUNT; /* no reply yet */
     if (!send_change_request(c, through, change, record_outcome, &outcome)) {
         return ERR_UNREACHABLE;
     }
-    while (outcome == ERR_COUNT && cluster_run(c, POLL_INTERVAL_US)) {
+    while (outcome == ERR_COUNT) {
+        if (!cluster_run(c, POLL_INTERVAL_US)) {
+            break;
+        }
     }
     ASSERT(outcome != ERR_COUNT || safety_violation(c->safety) != NULL);
     return outcome;
@@ -507,7 +513,8 @@ enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_chan
 static bool is_last_original_disk(const struct cluster *c, uint32_t host)
 {
     for (uint32_t i = 0; i < c->options.nodes; i++) {
-        if (i != host && c->ids[i] <= SIM_NET_HOSTS_MAX) {
+        const bool has_original_disk = c->ids[i] <= SIM_NET_HOSTS_MAX; /* see cluster_wipe() */
+        if (i != host && has_original_disk) {
             return false;
         }
     }
@@ -517,7 +524,7 @@ static bool is_last_original_disk(const struct cluster *c, uint32_t host)
 void cluster_wipe(struct cluster *c, uint32_t host)
 {
     cluster_note(c, host, "disk wiped");
-    c->ids[host] += SIM_NET_HOSTS_MAX;
+    c->ids[host] += SIM_NET_HOSTS_MAX; /* an ID that no host has had */
     sim_net_new_disk(c->net, host);
     sim_process_wipe(c->hosts[host]);
     if (is_last_original_disk(c, host)) {

@@ -94,7 +94,7 @@ struct safety *cluster_safety(struct cluster *c);
 struct sim_programs *cluster_programs(const struct cluster *c);
 /* Returns the mock HTTP servers and their request history. */
 struct http_servers *cluster_http_servers(const struct cluster *c);
-/* Returns the record of what scripts did. */
+/* Returns the recorded actions of scripts. */
 struct script_actions *cluster_actions(const struct cluster *c);
 /* Returns the recorded hook events. */
 const struct events *cluster_events(const struct cluster *c);

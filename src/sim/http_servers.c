@@ -107,16 +107,18 @@ enum http_outcome http_servers_pick_outcome(const struct http_server_rule *rule,
     if (rule->down || (rule->blocked_hosts & UINT32_C(1) << host) != 0) {
         return HTTP_CONNECT_FAILED;
     }
-    return rng_chance(rng, rule->failure_rate)
-               ? (enum http_outcome)rng_range(rng, HTTP_REPLIED + 1, HTTP_OUTCOME_COUNT)
-               : HTTP_REPLIED;
+    if (!rng_chance(rng, rule->failure_rate)) {
+        return HTTP_REPLIED;
+    }
+    return (enum http_outcome)rng_range(rng, HTTP_REPLIED + 1, HTTP_OUTCOME_COUNT);
 }
 
 static int next_status(struct server *s)
 {
-    uint32_t i =
-        s->statuses_used < s->rule.statuses_count ? s->statuses_used++ : s->rule.statuses_count - 1;
-    return s->rule.statuses[i];
+    if (s->statuses_used < s->rule.statuses_count) {
+        s->statuses_used++;
+    }
+    return s->rule.statuses[s->statuses_used - 1];
 }
 
 static char *copy_body(struct bytes body)
@@ -154,8 +156,8 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
                               enum http_outcome outcome, uint64_t now_us)
 {
     struct server *s = find_server(all, request->url);
-    int status = 0; /* Servers can be replaced but never removed. */
-    ASSERT(s != NULL);
+    ASSERT(s != NULL); /* Servers can be replaced but never removed. */
+    int status = 0;
     bool is_served = outcome == HTTP_REPLIED || outcome == HTTP_REPLY_LOST;
     bool is_pending = is_served && s->rule.handler.submit != NULL;
     if (is_pending) {

@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "base/url.h"
 #include "node/api/params.h"
@@ -296,8 +297,7 @@ static uint64_t find_longest_ttl_ms(struct bytes args)
     uint64_t longest_ms = view_u64(args, "ttl_ms");
     struct reader r = reader_of(view_get(args, "ttls_ms"));
     for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
-        const uint64_t ttl_ms = read_u64(&r);
-        longest_ms = ttl_ms > longest_ms ? ttl_ms : longest_ms;
+        longest_ms = max_u64(longest_ms, read_u64(&r));
     }
     return longest_ms;
 }

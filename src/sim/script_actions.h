@@ -41,7 +41,7 @@ enum call_fault_kind {
     CALL_FAULT_LATE, /* The request takes delay_us to arrive. */
     CALL_FAULT_KINDS,
 };
-/* Returns the name that tests use, such as "lose_reply". That of CALL_FAULT_NONE is empty. */
+/* Returns the name that tests use, such as "lose_reply", or "" for CALL_FAULT_NONE. */
 const char *call_fault_name(enum call_fault_kind kind);
 
 struct call_fault {

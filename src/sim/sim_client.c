@@ -326,39 +326,39 @@ struct sim_clients *sim_clients_new(struct world *w, struct safety *safety,
     return all;
 }
 
-void sim_clients_free(struct sim_clients *c)
+void sim_clients_free(struct sim_clients *all)
 {
-    if (c != NULL) {
-        free(c->clients);
-        history_free(c->history);
-        buffer_close(&c->params);
-        free(c);
+    if (all != NULL) {
+        free(all->clients);
+        history_free(all->history);
+        buffer_close(&all->params);
+        free(all);
     }
 }
 
-void sim_clients_start(struct sim_clients *c)
+void sim_clients_start(struct sim_clients *all)
 {
-    if (c->running) {
+    if (all->running) {
         return;
     }
-    c->running = true;
-    for (uint32_t i = 0; i < c->options.clients; i++) {
-        world_after(c->world, sim_span_sample(c->options.pause, &c->rng), on_ready, &c->clients[i],
-                    0);
+    all->running = true;
+    for (uint32_t i = 0; i < all->options.clients; i++) {
+        world_after(all->world, sim_span_sample(all->options.pause, &all->rng), on_ready,
+                    &all->clients[i], 0);
     }
 }
 
-void sim_clients_stop(struct sim_clients *c)
+void sim_clients_stop(struct sim_clients *all)
 {
-    c->running = false;
+    all->running = false;
 }
 
-const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *c)
+const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *all)
 {
-    return &c->stats;
+    return &all->stats;
 }
 
-const struct history *sim_clients_history(const struct sim_clients *c)
+const struct history *sim_clients_history(const struct sim_clients *all)
 {
-    return c->history;
+    return all->history;
 }

@@ -38,17 +38,17 @@ struct sim_clients *sim_clients_new(struct world *w, struct safety *safety,
                                     struct sim_process *const *hosts, uint32_t hosts_count,
                                     const struct sim_clients_options *options);
 /* Accepts NULL. Free the processes first, because freeing them delivers final replies. */
-void sim_clients_free(struct sim_clients *c);
+void sim_clients_free(struct sim_clients *all);
 /* Starts or resumes issuing operations. */
-void sim_clients_start(struct sim_clients *c);
+void sim_clients_start(struct sim_clients *all);
 /* Stops issuing new operations. */
-void sim_clients_stop(struct sim_clients *c);
+void sim_clients_stop(struct sim_clients *all);
 
 struct sim_clients_stats {
     uint64_t sets_done, gets_done, unknown, attempts;
 };
-const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *c);
+const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *all);
 /* Returns the borrowed operation history, timestamped in microseconds of simulation time. */
-const struct history *sim_clients_history(const struct sim_clients *c);
+const struct history *sim_clients_history(const struct sim_clients *all);
 
 #endif

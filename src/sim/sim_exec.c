@@ -61,7 +61,7 @@ struct sim_exec {
     LIST_HEAD(, child) children;
 };
 
-/* lookup and replies */
+/* ---- lookup and replies ---------------------------------------------------------------------- */
 
 static struct world *get_world(const struct sim_exec *exec)
 {
@@ -88,8 +88,10 @@ static struct child *find_child(struct sim_exec *exec, uint64_t id)
 static struct child *find_by_key(struct sim_process *p, uint64_t key)
 {
     struct sim_exec *exec = sim_scripts_exec(p->scripts);
-    return exec != NULL && exec->incarnation == key >> 32 ? find_child(exec, key & UINT32_MAX)
-                                                          : NULL;
+    if (exec == NULL || exec->incarnation != key >> 32) {
+        return NULL;
+    }
+    return find_child(exec, key & UINT32_MAX);
 }
 
 static void send_reply(struct sim_exec *exec, uint64_t call, enum err err, const char *message,
@@ -104,21 +106,26 @@ static void reply_error(struct sim_exec *exec, uint64_t call, enum err err, cons
     send_reply(exec, call, err, message, &(struct buffer){0});
 }
 
-/* child lifecycle */
+static void reply_ok(struct sim_exec *exec, uint64_t call)
+{
+    send_reply(exec, call, ERR_OK, NULL, &(struct buffer){0});
+}
+
+/* ---- child lifecycle ------------------------------------------------------------------------- */
 
 static void serve_reader(struct child *c, enum process_stream stream)
 {
     uint64_t call = c->read_call[stream], from = c->wanted[stream];
     size_t size = c->read[stream] ? c->texts[stream].size : 0;
-    if (call == 0 || (from >= size && c->read[stream] && c->state != CHILD_EXITED)) {
+    const bool must_wait = from >= size && c->read[stream] && c->state != CHILD_EXITED;
+    if (call == 0 || must_wait) {
         return;
     }
     c->read_call[stream] = 0;
     struct buffer result = {0};
     if (from < size) {
-        size_t left = size - (size_t)from;
-        write_bin(&result, bytes_of(c->texts[stream].data + from,
-                                    left < PROCESS_UNREAD_MAX ? left : PROCESS_UNREAD_MAX));
+        write_bin(&result,
+                  bytes_of(c->texts[stream].data + from, min_u64(size - from, PROCESS_UNREAD_MAX)));
     } else {
         write_nil(&result);
     }
@@ -136,6 +143,7 @@ static void reply_exit_status(struct child *c, uint64_t call)
     send_reply(c->exec, call, ERR_OK, NULL, &result);
 }
 
+/* Removes the oldest waiter and returns its call, or 0 if there is none. */
 static uint64_t pop_waiter(struct child *c)
 {
     struct waiter *w = STAILQ_FIRST(&c->waiters);
@@ -154,7 +162,8 @@ static void child_free(struct child *c)
     if (c->cleanup != NULL) {
         sim_cleanup_free(c->cleanup);
     }
-    while (pop_waiter(c) != 0) {
+    while (!STAILQ_EMPTY(&c->waiters)) {
+        pop_waiter(c);
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         slice_close(&c->texts[i]);
@@ -166,7 +175,7 @@ static void child_free(struct child *c)
 static void finish_release(struct child *c)
 {
     if (c->release_call != 0) {
-        reply_error(c->exec, c->release_call, ERR_OK, NULL);
+        reply_ok(c->exec, c->release_call);
     }
     LIST_REMOVE(c, link);
     child_free(c);
@@ -225,8 +234,8 @@ static void arm_deadline(struct child *c)
     if (c->deadline_us != NEVER) {
         uint64_t at_us = sim_clock_true_us(&c->exec->process->clock, c->deadline_us);
         uint64_t now_us = world_now_us(get_world(c->exec));
-        world_at(get_world(c->exec), at_us > now_us ? at_us : now_us + 1, on_deadline,
-                 c->exec->process, timer_key(c));
+        world_at(get_world(c->exec), max_u64(at_us, now_us + 1), on_deadline, c->exec->process,
+                 timer_key(c));
     }
 }
 
@@ -336,7 +345,7 @@ static void on_spawn(void *ctx, uint64_t key)
     send_reply(exec, c->start_call, ERR_OK, NULL, &result);
 }
 
-/* port operations */
+/* ---- port operations ------------------------------------------------------------------------- */
 
 static bool has_processes(void *ctx, uint64_t scope)
 {
@@ -345,7 +354,10 @@ static bool has_processes(void *ctx, uint64_t scope)
         /* A paused node has not started its pending programs, so a cleanup does not wait for them. */
         bool exists =
             c->state == CHILD_RUNNING || (c->state == CHILD_STARTING && !c->exec->process->paused);
-        for (uint32_t i = 0; exists && i < c->scopes.count; i++) {
+        if (!exists) {
+            continue;
+        }
+        for (uint32_t i = 0; i < c->scopes.count; i++) {
             if (c->scopes.ids[i] == scope) {
                 return true;
             }
@@ -389,7 +401,9 @@ static bool has_free_slot(const struct sim_exec *exec)
     uint32_t running = 0;
     const struct child *c;
     LIST_FOREACH (c, &exec->children, link) {
-        running += c->state != CHILD_EXITED;
+        if (c->state != CHILD_EXITED) {
+            running++;
+        }
     }
     return running < PROCESS_RUNNING_MAX;
 }
@@ -505,7 +519,7 @@ static void port_write(void *ctx, uint64_t call, uint64_t id, struct bytes data)
         sim_programs_write_input(c->exec->process->options.programs, c->run, data);
     }
     if (c->state == CHILD_RUNNING) {
-        reply_error(ctx, call, ERR_OK, NULL);
+        reply_ok(ctx, call);
     } else {
         reply_error(ctx, call, ERR_IO, "the process has closed its input");
     }
@@ -624,7 +638,7 @@ static void port_hold(void *ctx, uint64_t id, uint64_t until_us)
     }
 }
 
-/* lifecycle */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
 {

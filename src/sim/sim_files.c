@@ -205,9 +205,14 @@ static enum err get_file_size(const struct sim_files *f, const char *path, uint6
     return e;
 }
 
+static const char *next_slash(const char *after)
+{
+    return strchr(after + 1, '/');
+}
+
 static bool has_file_as_parent(const struct sim_files *f, const char *path)
 {
-    for (const char *slash = path; (slash = strchr(slash + 1, '/')) != NULL;) {
+    for (const char *slash = next_slash(path); slash != NULL; slash = next_slash(slash)) {
         const struct path_entry *parent = find_entry(f, bytes_of(path, (size_t)(slash - path)));
         uint64_t size_bytes;
         if (parent != NULL && !parent->is_dir &&
@@ -218,7 +223,8 @@ static bool has_file_as_parent(const struct sim_files *f, const char *path)
     return false;
 }
 
-/* A simulated host starts without directories, so a write creates those of an absolute path too. */
+/* A simulated host starts without directories, so a write creates the parents of the file even if
+ * its path is absolute. */
 static enum err write_file(struct job *job, const char *name)
 {
     struct sim_files *f = job->files;
@@ -234,7 +240,7 @@ static enum err write_file(struct job *job, const char *name)
     if (e != ERR_OK && !(is_append && get_file_size(f, job->path, &size_bytes) == ERR_OK)) {
         return e;
     }
-    for (const char *slash = job->path; (slash = strchr(slash + 1, '/')) != NULL;) {
+    for (const char *slash = next_slash(job->path); slash != NULL; slash = next_slash(slash)) {
         touch_entry(f, bytes_of(job->path, (size_t)(slash - job->path)))->is_dir = true;
     }
     struct path_entry *entry = touch_entry(f, bytes_of_string(job->path));
@@ -266,9 +272,10 @@ static const char *name_in_dir(const struct sim_files *f, const struct path_entr
 {
     const char *slash = strrchr(entry->path, '/');
     /* The parent of "a" is "", and the parent of "/a" is "/". */
-    size_t parent_size = slash == NULL          ? 0
-                         : slash == entry->path ? 1
-                                                : (size_t)(slash - entry->path);
+    size_t parent_size = 0;
+    if (slash != NULL) {
+        parent_size = slash == entry->path ? 1 : (size_t)(slash - entry->path);
+    }
     uint64_t size_bytes;
     if (!bytes_is(bytes_of(entry->path, parent_size), dir) ||
         (!entry->is_dir && get_file_size(f, entry->path, &size_bytes) == ERR_NOT_FOUND)) {
@@ -293,7 +300,9 @@ static enum err list_dir(struct job *job)
     for (const struct path_entry *entry = f->entries; entry != NULL && e == ERR_OK;
          entry = entry->hh.next) {
         const char *name = name_in_dir(f, entry, job->path);
-        e = name != NULL ? file_names_add(&names, name, &job->errmsg) : ERR_OK;
+        if (name != NULL) {
+            e = file_names_add(&names, name, &job->errmsg);
+        }
     }
     if (e == ERR_OK) {
         write_file_names(&job->result, &names);
@@ -354,7 +363,7 @@ static enum err run_operation(struct job *job)
     return ERR_INVALID;
 }
 
-static void run(struct executor_job *executor_job)
+static void run_job(struct executor_job *executor_job)
 {
     struct job *job = (struct job *)executor_job;
     const struct script_actions *actions = job->files->process->options.actions;
@@ -459,7 +468,7 @@ static void port_submit(void *ctx, uint64_t call, const struct files_request *re
 {
     struct sim_files *f = ctx;
     struct job *job = job_new(f, request);
-    job->job.run = run;
+    job->job.run = run_job;
     job->call = call;
     job->action = script_actions_begin_file(
         f->process->options.actions,
@@ -473,7 +482,8 @@ enum err sim_files_run(struct sim_process *p, const struct files_request *reques
     struct sim_files *f = p->files;
     struct job *job = job_new(f, request);
     sim_fs_suspend_faults(f->fs, true);
-    const enum err e = job->err = run_operation(job);
+    const enum err e = run_operation(job);
+    job->err = e;
     sim_fs_suspend_faults(f->fs, false);
     /* A crash rolls back a part of the running job. That must not undo what the test has done or seen. */
     const struct job *running = (const struct job *)f->executor.running;

@@ -23,7 +23,7 @@ void sim_files_free(struct sim_files *f);
 void sim_files_set_host(struct sim_files *f, struct script_host *host);
 const struct files_port *sim_files_port(const struct sim_files *f);
 /* Performs an operation for a test: at once, regardless of disk faults, and even if the host is down.
- * The result and the errors are those of the port. errmsg receives the cause without the path. */
+ * Has the same result and errors as the port. errmsg receives the cause without the path. */
 enum err sim_files_run(struct sim_process *p, const struct files_request *request,
                        struct buffer *result, struct errmsg *errmsg);
 /* Returns true if the disk has been created. */

@@ -57,22 +57,22 @@ static struct world *get_world(const struct sim_http *http)
     return http->process->world;
 }
 
-static uint64_t timer_key(const struct exchange *x)
+static uint64_t timer_key(const struct exchange *exchange)
 {
-    return x->http->incarnation << 32 | (x->number & UINT32_MAX);
+    return exchange->http->incarnation << 32 | (exchange->number & UINT32_MAX);
 }
 
 /* Returns NULL if the exchange has finished or its process has exited. */
 static struct exchange *find_exchange(struct sim_process *p, uint64_t key)
 {
     struct sim_http *http = sim_scripts_http(p->scripts);
-    struct exchange *x;
+    struct exchange *exchange;
     if (http == NULL || http->incarnation != key >> 32) {
         return NULL;
     }
-    LIST_FOREACH (x, &http->exchanges, link) {
-        if ((x->number & UINT32_MAX) == (key & UINT32_MAX)) {
-            return x;
+    LIST_FOREACH (exchange, &http->exchanges, link) {
+        if ((exchange->number & UINT32_MAX) == (key & UINT32_MAX)) {
+            return exchange;
         }
     }
     return NULL;
@@ -88,46 +88,47 @@ static void flight_free(struct sim_http_flight *f)
     free(f);
 }
 
-static void exchange_free(struct exchange *x)
+static void exchange_free(struct exchange *exchange)
 {
-    if (x->flight != NULL) {
-        flight_free(x->flight);
+    if (exchange->flight != NULL) {
+        flight_free(exchange->flight);
     }
-    LIST_REMOVE(x, link);
-    free(x);
+    LIST_REMOVE(exchange, link);
+    free(exchange);
 }
 
-static void finish_exchange(struct exchange *x, enum err err, const char *message,
+static void finish_exchange(struct exchange *exchange, enum err err, const char *message,
                             struct buffer *reply)
 {
-    script_actions_on_reply(x->http->process->options.actions, x->action, err);
-    script_host_reply(x->http->host, x->call, err, message,
+    script_actions_on_reply(exchange->http->process->options.actions, exchange->action, err);
+    script_host_reply(exchange->http->host, exchange->call, err, message,
                       reply != NULL ? slice_copy(buffer_bytes(reply)) : (struct slice){0});
-    exchange_free(x);
+    exchange_free(exchange);
 }
 
-static void reply(struct exchange *x)
+static void reply(struct exchange *exchange)
 {
-    struct http_servers *servers = x->http->process->options.http_servers;
+    struct http_servers *servers = exchange->http->process->options.http_servers;
     struct buffer out = {0};
-    struct http_reply a;
-    http_servers_write_response(servers, x->received, &out);
-    if (read_http_reply(buffer_bytes(&out), &a) == ERR_OK && a.body.size > x->reply_bytes_max) {
-        finish_exchange(x, ERR_TOO_LARGE, "response exceeds max_bytes", NULL);
+    struct http_reply response;
+    http_servers_write_response(servers, exchange->received, &out);
+    if (read_http_reply(buffer_bytes(&out), &response) == ERR_OK &&
+        response.body.size > exchange->reply_bytes_max) {
+        finish_exchange(exchange, ERR_TOO_LARGE, "response exceeds max_bytes", NULL);
     } else {
-        http_servers_mark_delivered(servers, x->received);
-        script_actions_set_status(x->http->process->options.actions, x->action,
-                                  http_servers_received(servers, x->received)->status);
-        finish_exchange(x, ERR_OK, NULL, &out);
+        http_servers_mark_delivered(servers, exchange->received);
+        script_actions_set_status(exchange->http->process->options.actions, exchange->action,
+                                  http_servers_received(servers, exchange->received)->status);
+        finish_exchange(exchange, ERR_OK, NULL, &out);
     }
     buffer_close(&out);
 }
 
 /* ---- request lifecycle ----------------------------------------------------------------------- */
 
-static void schedule(struct exchange *x, uint64_t time_us, world_fn fn)
+static void schedule(struct exchange *exchange, uint64_t time_us, world_fn fn)
 {
-    world_at(get_world(x->http), time_us, fn, x->http->process, timer_key(x));
+    world_at(get_world(exchange->http), time_us, fn, exchange->http->process, timer_key(exchange));
 }
 
 static void on_refusal(void *ctx, uint64_t key);
@@ -139,49 +140,50 @@ static void on_arrival(void *ctx, uint64_t arg)
 {
     struct sim_http_flight *f = ctx;
     struct sim_process *p = f->process;
-    struct exchange *x = find_exchange(p, f->key);
+    struct exchange *exchange = find_exchange(p, f->key);
     (void)arg;
     if (f->outcome != HTTP_LOST) {
         uint64_t now_us = world_now_us(p->world);
         uint64_t number =
             http_servers_receive(p->options.http_servers, &f->request, f->outcome, now_us);
         world_mix(p->world, UINT64_C(0x700) | p->options.host, number);
-        if (x != NULL) {
-            x->received = number;
+        if (exchange != NULL) {
+            exchange->received = number;
         }
         script_actions_on_effect(p->options.actions, f->action);
     }
     if (script_actions_fault(p->options.actions, f->action).kind == CALL_FAULT_LOSE_REPLY) {
-        x = NULL; /* The exchange will time out. */
+        exchange = NULL; /* The exchange will time out. */
     }
-    if (x != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
-        schedule(x, f->reply_us, on_reply);
-    } else if (x != NULL && f->outcome != HTTP_NO_RESPONSE) {
-        schedule(x, f->reply_us, on_disconnect);
+    if (exchange != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
+        schedule(exchange, f->reply_us, on_reply);
+    } else if (exchange != NULL && f->outcome != HTTP_NO_RESPONSE) {
+        schedule(exchange, f->reply_us, on_disconnect);
     }
     flight_free(f);
 }
 
-static void refuse(struct exchange *x)
+static void refuse(struct exchange *exchange)
 {
-    finish_exchange(x, ERR_UNREACHABLE,
+    finish_exchange(exchange, ERR_UNREACHABLE,
                     "cannot connect: connection refused by the scenario's server", NULL);
 }
 
-static void send_request(struct exchange *x)
+static void send_request(struct exchange *exchange)
 {
-    struct sim_http_flight *f = x->flight;
-    const struct call_fault fault = script_actions_fault(f->process->options.actions, x->action);
-    const uint64_t now_us = world_now_us(get_world(x->http));
+    struct sim_http_flight *f = exchange->flight;
+    const struct call_fault fault =
+        script_actions_fault(f->process->options.actions, exchange->action);
+    const uint64_t now_us = world_now_us(get_world(exchange->http));
     if (fault.kind == CALL_FAULT_LOSE_REQUEST) {
         return; /* The exchange will time out. */
     }
     if (f->outcome == HTTP_CONNECT_FAILED) {
-        refuse(x);
+        refuse(exchange);
         return;
     }
     if (fault.kind == CALL_FAULT_REFUSE) {
-        schedule(x, now_us + fault.delay_us, on_refusal);
+        schedule(exchange, now_us + fault.delay_us, on_refusal);
         return;
     }
     if (fault.kind == CALL_FAULT_ERROR) {
@@ -189,47 +191,47 @@ static void send_request(struct exchange *x)
         f->request.error_status = fault.status;
     }
     /* A slow reply must stay within the timeout, which includes the time to connect. */
-    const uint64_t delayed_us = x->called_us + fault.delay_us;
+    const uint64_t delayed_us = exchange->called_us + fault.delay_us;
     uint64_t arrival_us = now_us + f->reply_us / 2;
     if (fault.kind == CALL_FAULT_LATE) {
         arrival_us = max_u64(arrival_us, delayed_us);
     }
     f->reply_us = max_u64(now_us + f->reply_us, delayed_us);
-    x->flight = NULL;
-    world_at(get_world(x->http), arrival_us, on_arrival, f, 0);
+    exchange->flight = NULL;
+    world_at(get_world(exchange->http), arrival_us, on_arrival, f, 0);
 }
 
-static void run_step(struct exchange *x, enum step step)
+static void run_step(struct exchange *exchange, enum step step)
 {
     switch (step) {
     case STEP_SEND:
-        send_request(x);
+        send_request(exchange);
         return;
     case STEP_REFUSE:
-        refuse(x);
+        refuse(exchange);
         return;
     case STEP_REPLY:
-        reply(x);
+        reply(exchange);
         return;
     case STEP_BREAK:
-        finish_exchange(x, ERR_UNREACHABLE, "connection closed before the response was complete",
-                        NULL);
+        finish_exchange(exchange, ERR_UNREACHABLE,
+                        "connection closed before the response was complete", NULL);
         return;
     default:
-        finish_exchange(x, ERR_TIMEOUT, "the server did not respond in time", NULL);
+        finish_exchange(exchange, ERR_TIMEOUT, "the server did not respond in time", NULL);
     }
 }
 
 static void step(struct sim_process *p, uint64_t key, enum step what)
 {
-    struct exchange *x = find_exchange(p, key);
-    if (x == NULL) {
+    struct exchange *exchange = find_exchange(p, key);
+    if (exchange == NULL) {
         return;
     }
     if (!p->paused) {
-        run_step(x, what);
-    } else if (x->deferred == STEP_NONE) {
-        x->deferred = what;
+        run_step(exchange, what);
+    } else if (exchange->deferred == STEP_NONE) {
+        exchange->deferred = what;
     }
 }
 
@@ -246,9 +248,10 @@ static void on_refusal(void *ctx, uint64_t key)
 static void on_reply(void *ctx, uint64_t key)
 {
     struct sim_process *p = ctx;
-    const struct exchange *x = find_exchange(p, key);
+    const struct exchange *exchange = find_exchange(p, key);
     const struct http_waiter waiter = {.resume = on_reply, .ctx = p, .key = key};
-    if (x != NULL && !http_servers_await(p->options.http_servers, x->received, waiter)) {
+    if (exchange != NULL &&
+        !http_servers_await(p->options.http_servers, exchange->received, waiter)) {
         step(p, key, STEP_REPLY);
     }
 }
@@ -265,13 +268,15 @@ static void on_timeout(void *ctx, uint64_t key)
 
 void sim_http_resume(struct sim_http *http)
 {
-    for (struct exchange *x = LIST_FIRST(&http->exchanges), *next; x != NULL; x = next) {
-        next = LIST_NEXT(x, link);
-        if (x->deferred != STEP_NONE) {
-            bool late = world_now_us(get_world(http)) >= x->timeout_us;
-            enum step deferred = x->deferred == STEP_SEND && late ? STEP_TIMEOUT : x->deferred;
-            x->deferred = STEP_NONE;
-            run_step(x, deferred);
+    for (struct exchange *exchange = LIST_FIRST(&http->exchanges), *next; exchange != NULL;
+         exchange = next) {
+        next = LIST_NEXT(exchange, link);
+        if (exchange->deferred != STEP_NONE) {
+            bool late = world_now_us(get_world(http)) >= exchange->timeout_us;
+            enum step deferred =
+                exchange->deferred == STEP_SEND && late ? STEP_TIMEOUT : exchange->deferred;
+            exchange->deferred = STEP_NONE;
+            run_step(exchange, deferred);
         }
     }
 }
@@ -291,14 +296,14 @@ static struct slice encode_fields(const struct http_spec *spec)
     return encoded;
 }
 
-static struct sim_http_flight *flight_new(struct exchange *x, const char *url,
+static struct sim_http_flight *flight_new(struct exchange *exchange, const char *url,
                                           const struct http_spec *spec)
 {
     struct sim_http_flight *f = NEW(struct sim_http_flight);
-    f->process = x->http->process;
+    f->process = exchange->http->process;
     LIST_INSERT_HEAD(&f->process->flights, f, link);
-    f->key = timer_key(x);
-    f->action = x->action;
+    f->key = timer_key(exchange);
+    f->action = exchange->action;
     f->method = alloc_string(spec->method);
     f->url = alloc_string(url);
     f->fields = encode_fields(spec);
@@ -311,7 +316,7 @@ static struct sim_http_flight *flight_new(struct exchange *x, const char *url,
     return f;
 }
 
-static void request(void *ctx, uint64_t call, const struct http_spec *spec)
+static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
 {
     struct sim_http *http = ctx;
     struct sim_process *p = http->process;
@@ -331,37 +336,38 @@ static void request(void *ctx, uint64_t call, const struct http_spec *spec)
     char line[URL_TEXT_MAX + 32];
     snprintf(line, sizeof line, "http %s %s", spec->method, url);
     p->watch->script_log(p->watch->ctx, p->options.host, line);
-    struct exchange *x = NEW(struct exchange);
-    x->http = http;
-    x->number = ++http->numbers;
-    x->call = call;
-    x->action = script_actions_begin_http(
+    struct exchange *exchange = NEW(struct exchange);
+    exchange->http = http;
+    exchange->number = ++http->numbers;
+    exchange->call = call;
+    exchange->action = script_actions_begin_http(
         p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec,
         rule->url);
-    x->reply_bytes_max = spec->reply_bytes_max;
-    LIST_INSERT_HEAD(&http->exchanges, x, link);
-    x->flight = flight_new(x, url, spec);
-    x->flight->outcome = http_servers_pick_outcome(rule, p->options.host, &http->rng);
-    if (x->flight->outcome == HTTP_CONNECT_FAILED) {
-        schedule(x, now_us + rng_range(&http->rng, REJECTION_US_MIN, REJECTION_US_MAX), on_send);
+    exchange->reply_bytes_max = spec->reply_bytes_max;
+    LIST_INSERT_HEAD(&http->exchanges, exchange, link);
+    exchange->flight = flight_new(exchange, url, spec);
+    exchange->flight->outcome = http_servers_pick_outcome(rule, p->options.host, &http->rng);
+    if (exchange->flight->outcome == HTTP_CONNECT_FAILED) {
+        schedule(exchange, now_us + rng_range(&http->rng, REJECTION_US_MIN, REJECTION_US_MAX),
+                 on_send);
     } else {
         uint64_t latency_us = sim_span_sample(rule->latency, &http->rng);
         uint64_t connect_us = rng_range(&http->rng, 0, latency_us / 2 + 1);
-        x->flight->reply_us = latency_us - connect_us; /* relative to the send time */
-        schedule(x, now_us + connect_us, on_send);
+        exchange->flight->reply_us = latency_us - connect_us; /* relative to the send time */
+        schedule(exchange, now_us + connect_us, on_send);
     }
-    x->called_us = now_us;
-    x->timeout_us = now_us + spec->timeout_us;
-    schedule(x, x->timeout_us, on_timeout);
+    exchange->called_us = now_us;
+    exchange->timeout_us = now_us + spec->timeout_us;
+    schedule(exchange, exchange->timeout_us, on_timeout);
 }
 
 static void port_cancel(void *ctx, uint64_t call)
 {
     struct sim_http *http = ctx;
-    struct exchange *x;
-    LIST_FOREACH (x, &http->exchanges, link) {
-        if (x->call == call) {
-            exchange_free(x);
+    struct exchange *exchange;
+    LIST_FOREACH (exchange, &http->exchanges, link) {
+        if (exchange->call == call) {
+            exchange_free(exchange);
             return;
         }
     }
@@ -376,7 +382,7 @@ struct sim_http *sim_http_new(struct sim_process *p, uint64_t seed)
     http->incarnation = p->incarnations;
     rng_seed(&http->rng, seed);
     LIST_INIT(&http->exchanges);
-    http->port = (struct http_port){.ctx = http, .request = request, .cancel = port_cancel};
+    http->port = (struct http_port){.ctx = http, .request = port_request, .cancel = port_cancel};
     return http;
 }
 
@@ -392,9 +398,10 @@ const struct http_port *sim_http_port(const struct sim_http *http)
 
 void sim_http_free(struct sim_http *http)
 {
-    for (struct exchange *x = LIST_FIRST(&http->exchanges), *next; x != NULL; x = next) {
-        next = LIST_NEXT(x, link);
-        exchange_free(x);
+    for (struct exchange *exchange = LIST_FIRST(&http->exchanges), *next; exchange != NULL;
+         exchange = next) {
+        next = LIST_NEXT(exchange, link);
+        exchange_free(exchange);
     }
     free(http);
 }

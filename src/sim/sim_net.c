@@ -66,10 +66,12 @@ static uint32_t link_index(uint32_t from, uint32_t to)
     ASSERT(to < SIM_NET_HOSTS_MAX);
     return from * SIM_NET_HOSTS_MAX + to;
 }
+
 static uint32_t link_from(uint32_t link)
 {
     return link / SIM_NET_HOSTS_MAX;
 }
+
 static uint32_t link_to(uint32_t link)
 {
     return link % SIM_NET_HOSTS_MAX;
@@ -128,7 +130,9 @@ static bool is_dropped(struct sim_net *net, struct link *l, enum sim_frame type)
             !rng_chance(&net->rng, drop->probability)) {
             continue;
         }
-        drop->count -= drop->count != UINT64_MAX;
+        if (drop->count != UINT64_MAX) {
+            drop->count--;
+        }
         return true;
     }
     return false;
@@ -151,9 +155,9 @@ static uint32_t packet_new(struct sim_net *net, uint32_t link)
 
 static void packet_free(struct sim_net *net, uint32_t i)
 {
-    struct packet *f = &net->packets[i];
-    slice_close(&f->frame);
-    f->next = net->packets_free;
+    struct packet *packet = &net->packets[i];
+    slice_close(&packet->frame);
+    packet->next = net->packets_free;
     net->packets_free = i;
 }
 
@@ -183,17 +187,17 @@ static uint64_t sample_frame_latency(struct sim_net *net, const struct link *l, 
 /* Delivers the frame if the receiver is up, and frees the packet. */
 static void deliver(struct sim_net *net, uint32_t i, bool accepted)
 {
-    struct packet f = net->packets[i];
+    struct packet packet = net->packets[i];
     net->packets[i].frame = (struct slice){0};
     packet_free(net, i);
-    struct net_host *to = &net->hosts[link_to(f.link)];
+    struct net_host *to = &net->hosts[link_to(packet.link)];
     if (accepted && to->up) {
         net->stats.delivered++;
-        to->callbacks.frame(to->callbacks.ctx, link_from(f.link), f.bits, f.frame);
+        to->callbacks.frame(to->callbacks.ctx, link_from(packet.link), packet.bits, packet.frame);
     } else {
         net->stats.lost++;
     }
-    slice_close(&f.frame);
+    slice_close(&packet.frame);
 }
 
 /* Returns a counter that increases when either endpoint's disk is wiped. */
@@ -206,8 +210,9 @@ static void on_datagram(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t i = (uint32_t)arg;
-    const struct packet *f = &net->packets[i];
-    deliver(net, i, !net->links[f->link].cut && f->disks == disk_epoch(net, f->link));
+    const struct packet *packet = &net->packets[i];
+    deliver(net, i,
+            !net->links[packet->link].cut && packet->disks == disk_epoch(net, packet->link));
 }
 
 /* ---- connections ---------------------------------------------------------------------------- */
@@ -256,8 +261,10 @@ static bool is_path_open(const struct sim_net *net, uint32_t link)
 
 static enum err admit(struct net_host *host, uint32_t peer, bool is_new)
 {
-    return host->callbacks.admit == NULL ? ERR_OK
-                                         : host->callbacks.admit(host->callbacks.ctx, peer, is_new);
+    if (host->callbacks.admit == NULL) {
+        return ERR_OK;
+    }
+    return host->callbacks.admit(host->callbacks.ctx, peer, is_new);
 }
 
 /* Authorizes both endpoints. A rejection by the listener is reported to the dialer. */
@@ -506,10 +513,10 @@ static void send_datagram(struct sim_net *net, uint32_t link, enum sim_frame typ
     net->stats.duplicated += copies - 1;
     for (uint32_t copy = 0; copy < copies; copy++) {
         uint32_t i = packet_new(net, link);
-        struct packet *f = &net->packets[i];
-        f->frame = slice_ref(frame);
-        f->disks = disk_epoch(net, link);
-        memcpy(f->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+        struct packet *packet = &net->packets[i];
+        packet->frame = slice_ref(frame);
+        packet->disks = disk_epoch(net, link);
+        memcpy(packet->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
         world_after(net->world, sample_frame_latency(net, l, type), on_datagram, net, i);
     }
 }
@@ -523,9 +530,9 @@ static void send_in_order(struct sim_net *net, uint32_t link, enum sim_frame typ
         return;
     }
     uint32_t i = packet_new(net, link);
-    struct packet *f = &net->packets[i];
-    f->frame = slice_ref(frame);
-    memcpy(f->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
+    struct packet *packet = &net->packets[i];
+    packet->frame = slice_ref(frame);
+    memcpy(packet->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
     if (l->tail == NONE) {
         l->head = i;
     } else {
@@ -570,12 +577,12 @@ static void on_exit_proof(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t i = (uint32_t)arg;
-    struct packet f = net->packets[i];
-    struct net_host *to = &net->hosts[link_to(f.link)];
-    bool taken = to->up && is_path_open(net, f.link) &&
-                 to->callbacks.exit_proof(to->callbacks.ctx, link_from(f.link), f.bits);
+    struct packet packet = net->packets[i];
+    struct net_host *to = &net->hosts[link_to(packet.link)];
+    bool taken = to->up && is_path_open(net, packet.link) &&
+                 to->callbacks.exit_proof(to->callbacks.ctx, link_from(packet.link), packet.bits);
     uint64_t retry_us = sim_span_sample(net->options.reconnect_delay, &net->rng);
-    if (!taken && world_now_us(net->world) + retry_us <= f.until_us) {
+    if (!taken && world_now_us(net->world) + retry_us <= packet.until_us) {
         world_after(net->world, retry_us, on_exit_proof, net, i);
         return;
     }
@@ -587,9 +594,9 @@ void sim_net_send_exit_proof(struct sim_net *net, uint32_t from, uint32_t to,
 {
     uint32_t link = link_index(from, to);
     uint32_t i = packet_new(net, link);
-    struct packet *f = &net->packets[i];
-    f->until_us = world_now_us(net->world) + keep_us;
-    memcpy(f->bits, revealed, SIM_INCARNATION_BYTES);
+    struct packet *packet = &net->packets[i];
+    packet->until_us = world_now_us(net->world) + keep_us;
+    memcpy(packet->bits, revealed, SIM_INCARNATION_BYTES);
     world_after(net->world, sample_latency(net, &net->links[link].rule), on_exit_proof, net, i);
 }
 

@@ -158,7 +158,9 @@ const struct sim_program *sim_programs_find(const struct sim_programs *all, uint
                                             const char *name)
 {
     const struct definition *d = find(all, host, name);
-    d = d != NULL ? d : find(all, SIM_EVERY_HOST, name);
+    if (d == NULL) {
+        d = find(all, SIM_EVERY_HOST, name);
+    }
     return d != NULL ? &d->program : NULL;
 }
 
@@ -166,7 +168,9 @@ static char *join(const char *const *words)
 {
     struct buffer text = {0};
     for (size_t i = 0; words[i] != NULL; i++) {
-        buffer_add(&text, " ", i > 0);
+        if (i > 0) {
+            buffer_add_u8(&text, ' ');
+        }
         buffer_add(&text, words[i], strlen(words[i]));
     }
     char *joined = alloc_string(buffer_text(&text));

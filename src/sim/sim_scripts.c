@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "base/queue.h"
 #include "sim/process/internal.h"
 #include "sim/sim_exec.h"
@@ -62,7 +63,7 @@ static void run_when_due(struct sim_scripts *s)
     uint64_t at_us = sim_clock_true_us(&s->process->clock, s->due_us);
     uint64_t now_us = world_now_us(s->process->world);
     if (at_us != NEVER) {
-        schedule_run(s, at_us > now_us ? at_us : now_us + 1);
+        schedule_run(s, max_u64(at_us, now_us + 1));
     }
 }
 
@@ -193,7 +194,7 @@ static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
     }
     const struct script_action *a = script_actions_at(p->options.actions, r->action);
     uint64_t due_us = a->called_us + a->timeout_us, now_us = world_now_us(p->world);
-    world_at(p->world, due_us > now_us ? due_us : now_us, on_lost_call_due, p, r->action);
+    world_at(p->world, max_u64(due_us, now_us), on_lost_call_due, p, r->action);
     return true;
 }
 
@@ -246,8 +247,11 @@ static void on_queue_ready(void *ctx)
 
 void sim_scripts_drain(struct sim_scripts *s)
 {
+    if (s == NULL) {
+        return;
+    }
     struct script_request *next;
-    while (s != NULL && (next = queue_pop(&s->requests)) != NULL) {
+    while ((next = queue_pop(&s->requests)) != NULL) {
         if (apply_loss(s, find_recorded(s, next->id), CALL_FAULT_LOSE_REQUEST)) {
             script_request_free(next);
         } else {
@@ -405,6 +409,7 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
                           .write = log_line,
                           .sink = s};
     queue_init(&s->requests, REQUESTS_QUEUED_MAX, on_queue_ready, s);
+    /* Each port has its own random sequence. The constants are arbitrary. */
     s->exec = sim_exec_new(p, ~seed);
     s->http = sim_http_new(p, seed ^ UINT64_C(0x687474702e6c7561));
     s->sockets = sim_sockets_new(p, seed ^ UINT64_C(0x6e65742e6c7561));

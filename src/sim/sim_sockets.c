@@ -14,7 +14,7 @@
 enum { DEPARTURE_US_MIN = 20, DEPARTURE_US_MAX = 200 };
 enum { LABEL_MAX = SOCKET_HOST_MAX + 16, UDP_BYTES_MAX = 65507 };
 
-/* Received data: a datagram, or what a server has sent in one call. */
+/* Received data: a datagram, or the bytes of one send by a server. */
 struct segment {
     struct buffer data;
     STAILQ_ENTRY(segment) link;

@@ -26,9 +26,8 @@ void sim_sockets_resume(struct sim_sockets *all);
 void sim_sockets_free(struct sim_sockets *all, bool is_graceful);
 
 /* Passes the host's socket traffic to a handler, also in later incarnations. It receives the number
- * of the connection and {event, data, is_datagram, fault, delay_ms}.
- * The events are "connect" (data is the
- * address), "tls" (data is the server name), "data", "shutdown", "close" and "reset". */
+ * of the connection and {event, data, is_datagram, fault, delay_ms}. The events are "connect" (data
+ * is the address), "tls" (data is the server name), "data", "shutdown", "close" and "reset". */
 void sim_sockets_serve(struct sim_process *p, const struct mock_handler *handler);
 
 enum sim_socket_input {

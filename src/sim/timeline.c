@@ -75,7 +75,9 @@ static void describe_event(const struct raft_event *event, struct buffer *out)
     while (at < text.size && text.data[at] >= '0' && text.data[at] <= '9') {
         at++;
     }
-    at += at < text.size && text.data[at] == ' ';
+    if (at < text.size && text.data[at] == ' ') {
+        at++;
+    }
     buffer_add_bytes(out, bytes_of(text.data + at, text.size - at));
     buffer_close(&text);
 }
@@ -214,13 +216,13 @@ static void record_leader_change(struct timeline *t, struct timeline_at at, cons
 void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_event *event,
                    const struct raft_effects *effects, const struct raft *core)
 {
-    raft_index commit = raft_commit_index(core);
-    bool changed =
-        at.host >= HOSTS_MAX || t->commits[at.host] != commit || !is_quiet(event, effects);
     if (t->for_scripts && t->live == NULL) {
         record_leader_change(t, at, core);
         return;
     }
+    raft_index commit = raft_commit_index(core);
+    bool changed =
+        at.host >= HOSTS_MAX || t->commits[at.host] != commit || !is_quiet(event, effects);
     if (at.host < HOSTS_MAX) {
         t->commits[at.host] = commit;
     }
