@@ -47,24 +47,29 @@ static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
                             struct errmsg *errmsg)
 {
     enum err err = fs->v->sync(file);
-    if (err == ERR_OK) {
-        err = backup_check(fs, destination->temp_name, found, errmsg);
-        if (err != ERR_OK) {
-            return err;
-        }
-        if (destination->final.name[0] == 0) {
-            generate_name(destination->cluster, found, destination->final.name);
-        }
-        err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
-    }
-    if (err == ERR_OK) {
-        err = fs->v->sync_dir(fs->ctx, ".");
-    }
     if (err != ERR_OK) {
-        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx),
-                   destination->final.name, err_message(err));
+        goto fail;
     }
-    return err;
+    err = backup_check(fs, destination->temp_name, found, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (destination->final.name[0] == 0) {
+        generate_name(destination->cluster, found, destination->final.name);
+    }
+    err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
+    if (err != ERR_OK) {
+        goto fail;
+    }
+    err = fs->v->sync_dir(fs->ctx, ".");
+    if (err != ERR_OK) {
+        goto fail;
+    }
+    return ERR_OK;
+
+fail:
+    return err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx),
+                      destination->final.name, err_message(err));
 }
 
 static enum err write_backup(const struct cli *cli, bool local, const struct fs_port *fs,
@@ -138,7 +143,9 @@ static enum err save_to_stdout(const struct cli *cli, bool local, struct errmsg 
     char directory[PATH_MAX];
     struct posix_fs *fs;
     struct fs_file *file = NULL;
-    parent = parent != NULL && *parent != 0 ? parent : "/tmp";
+    if (parent == NULL || *parent == 0) {
+        parent = "/tmp";
+    }
     snprintf(directory, sizeof directory, "%s/moonkeeper-backup-XXXXXX", parent);
     if (mkdtemp(directory) == NULL) {
         return err_format(errmsg, ERR_IO, "cannot create a directory in %s: %s. Set TMPDIR", parent,
@@ -195,7 +202,8 @@ static void on_dir_entry(void *arg, const char *name)
     }
     l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
     l->at[l->count].index = found.last.index;
-    memcpy(l->at[l->count++].name, name, size + 1);
+    memcpy(l->at[l->count].name, name, size + 1);
+    l->count++;
 }
 
 static int compare_newest_first(const void *a, const void *b)
@@ -219,10 +227,11 @@ static enum err prune_backups(const struct fs_port *fs, const char *cluster, uin
         err = fs->v->remove(fs->ctx, l.at[i].name);
     }
     free(l.at);
-    return err == ERR_OK
-               ? ERR_OK
-               : err_format(errmsg, err, "backup saved, but cannot remove older backups: %s",
-                            err_message(err));
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "backup saved, but cannot remove older backups: %s",
+                          err_message(err));
+    }
+    return ERR_OK;
 }
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
@@ -280,11 +289,9 @@ static int save_and_prune(const struct cli *cli, bool local, struct destination 
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {
-        return cli_fail(
-            cli, err, errmsg.text,
-            err == ERR_NOT_LEADER
-                ? "Use --local to save this node's state, which may lack the latest writes"
-                : NULL);
+        const char *hint =
+            "Use --local to save this node's state, which may lack the latest writes";
+        return cli_fail(cli, err, errmsg.text, err == ERR_NOT_LEADER ? hint : NULL);
     }
     char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
     size_t size = strlen(destination->final.directory);
@@ -322,8 +329,8 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
     }
     const char *name =
         destination.final.name[0] != 0 ? destination.final.name : destination.cluster;
-    snprintf(destination.temp_name, sizeof destination.temp_name, "%.*s.new", PATHS_NAME_BYTES - 5,
-             name);
+    snprintf(destination.temp_name, sizeof destination.temp_name, "%.*s.new",
+             (int)(sizeof destination.temp_name - sizeof ".new"), name);
     return save_and_prune(cli, local, &destination, keep);
 }
 

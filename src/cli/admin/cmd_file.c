@@ -154,7 +154,10 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     const uid_t user = geteuid();
-    enum err e = count == 5 ? parse_ownership(argv[4], &request.ownership, &errmsg) : ERR_OK;
+    enum err e = ERR_OK;
+    if (count == 5) {
+        e = parse_ownership(argv[4], &request.ownership, &errmsg);
+    }
     if (e == ERR_OK) {
         e = run_operation(argv[0], request, strtoul(argv[2], NULL, 10), stays_root, &result,
                           &errmsg);

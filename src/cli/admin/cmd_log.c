@@ -53,9 +53,11 @@ static long find_lock_holder(const char *directory)
     struct stat lock;
     long found = 0;
     int size = snprintf(path, sizeof path, "%s/lock", directory);
-    FILE *locks;
-    if (size < 0 || (size_t)size >= sizeof path || stat(path, &lock) != 0 ||
-        (locks = fopen("/proc/locks", "re")) == NULL) {
+    if (size < 0 || (size_t)size >= sizeof path || stat(path, &lock) != 0) {
+        return 0;
+    }
+    FILE *locks = fopen("/proc/locks", "re");
+    if (locks == NULL) {
         return 0;
     }
     while (found == 0 && fgets(line, sizeof line, locks) != NULL) {
@@ -75,16 +77,19 @@ static long find_lock_holder(const char *directory)
 
 /* ---- helpers --------------------------------------------------------------------------------- */
 
-static void record_corruption(struct log_report *s, const char *errmsg)
+static void record_corruption(struct log_report *report, const char *errmsg)
 {
-    if (s->corrupt_count++ == 0) {
-        snprintf(s->first_corruption, sizeof s->first_corruption, "%s", errmsg);
+    if (report->corrupt_count++ == 0) {
+        snprintf(report->first_corruption, sizeof report->first_corruption, "%s", errmsg);
     }
 }
 
-static const char *verdict(const struct log_report *s)
+static const char *verdict(const struct log_report *report)
 {
-    return s->corrupt_count > 0 ? "corrupt" : s->found->torn ? "torn" : "valid";
+    if (report->corrupt_count > 0) {
+        return "corrupt";
+    }
+    return report->found->torn ? "torn" : "valid";
 }
 
 static const char *kind_label(enum entry_kind kind)
@@ -92,7 +97,7 @@ static const char *kind_label(enum entry_kind kind)
     return kind == ENTRY_KIND_COUNT ? "unreadable" : entry_kind_name(kind);
 }
 
-static void put_text_or_nil(struct buffer *out, const char *key, const char *value)
+static void write_text_or_nil(struct buffer *out, const char *key, const char *value)
 {
     write_text(out, key);
     if (value != NULL) {
@@ -106,28 +111,28 @@ static void put_text_or_nil(struct buffer *out, const char *key, const char *val
 
 static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
 {
-    struct log_report *s = ctx;
+    struct log_report *report = ctx;
     bool corrupt = snapshot->corruption != ERR_OK;
-    s->snapshots_count++;
+    report->snapshots_count++;
     if (corrupt) {
-        record_corruption(s, snapshot->errmsg.text);
+        record_corruption(report, snapshot->errmsg.text);
     }
-    struct buffer *out = &s->snapshots;
+    struct buffer *out = &report->snapshots;
     struct open_map map = map_begin(out);
     write_text_field(out, "file", snapshot->file);
     write_u64_field(out, "index", snapshot->info.last.index);
     write_u64_field(out, "term", snapshot->info.last.term);
     write_u64_field(out, "bytes", snapshot->info.bytes);
     write_u64_field(out, "pairs", snapshot->info.pairs);
-    put_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
+    write_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
     map_end(map);
-    if (s->cli->output == OUTPUT_TABLE && corrupt) {
+    if (report->cli->output == OUTPUT_TABLE && corrupt) {
         printf("snapshot  %s: corrupt\n", snapshot->file);
-    } else if (s->cli->output == OUTPUT_TABLE) {
+    } else if (report->cli->output == OUTPUT_TABLE) {
         printf("snapshot  %s: up to entry %" PRIu64 " of term %" PRIu64 ", %" PRIu64
                " keys, %" PRIu64 " bytes%s\n",
                snapshot->file, snapshot->info.last.index, snapshot->info.last.term,
-               snapshot->info.pairs, snapshot->info.bytes, s->verify ? ", verified" : "");
+               snapshot->info.pairs, snapshot->info.bytes, report->verify ? ", verified" : "");
     }
 }
 
@@ -160,76 +165,94 @@ static void summarize_entry(const struct entry *e, struct entry_summary *out)
              (const char *)origin.user.data);
 }
 
-static void on_entry(void *ctx, const struct inspected_entry *given)
-{
-    struct log_report *s = ctx;
-    struct entry e = {.kind = ENTRY_KIND_COUNT};
-    char machine[ENTRY_MACHINE_NAME_MAX + 1] = "";
-    if (entry_decode(given->body, &e) != ERR_OK) {
-        e = (struct entry){.kind = ENTRY_KIND_COUNT};
-    }
-    snprintf(machine, sizeof machine, "%.*s", (int)e.machine.size, (const char *)e.machine.data);
+/* An entry with the fields that both output formats list. */
+struct listed_entry {
+    const struct inspected_entry *stored;
+    struct entry decoded; /* The kind is ENTRY_KIND_COUNT if the entry is unreadable. */
+    char machine[ENTRY_MACHINE_NAME_MAX + 1];
     struct entry_summary summary;
-    summarize_entry(&e, &summary);
-    s->entries_count++;
-    if (s->cli->output == OUTPUT_JSON) {
-        struct buffer *out = &s->entries;
-        struct open_map map = map_begin(out);
-        write_u64_field(out, "index", given->index);
-        write_u64_field(out, "term", given->term);
-        write_text_field(out, "kind", kind_label(e.kind));
-        put_text_or_nil(out, "machine", machine[0] != 0 ? machine : NULL);
-        put_text_or_nil(out, "command", summary.text[0] != 0 ? summary.text : NULL);
-        put_text_or_nil(out, "user", summary.user[0] != 0 ? summary.user : NULL);
-        if (s->range.has_args && summary.args.size > 0) {
-            write_text(out, "args");
-            write_raw(out, summary.args);
-        }
-        write_u64_field(out, "bytes", given->body.size);
-        write_u64_field(out, "cluster_time_ms", (uint64_t)e.cluster_time_ms);
-        write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
-        write_text_field(out, "file", given->file);
-        write_u64_field(out, "offset", given->offset);
-        map_end(map);
-        return;
+};
+
+static void write_entry(const struct listed_entry *entry, bool has_args, struct buffer *out)
+{
+    const struct entry_summary *summary = &entry->summary;
+    struct open_map map = map_begin(out);
+    write_u64_field(out, "index", entry->stored->index);
+    write_u64_field(out, "term", entry->stored->term);
+    write_text_field(out, "kind", kind_label(entry->decoded.kind));
+    write_text_or_nil(out, "machine", entry->machine[0] != 0 ? entry->machine : NULL);
+    write_text_or_nil(out, "command", summary->text[0] != 0 ? summary->text : NULL);
+    write_text_or_nil(out, "user", summary->user[0] != 0 ? summary->user : NULL);
+    if (has_args && summary->args.size > 0) {
+        write_text(out, "args");
+        write_raw(out, summary->args);
     }
-    char time_text[UTC_TEXT_BYTES];
-    utc_text(e.wall_ms, time_text);
-    table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->index);
-    table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->term);
-    table_cell(s->table, e.kind == ENTRY_KIND_COUNT ? TABLE_BAD : TABLE_PLAIN, "%s",
-               kind_label(e.kind));
-    table_cell(s->table, TABLE_PLAIN, "%s", e.wall_ms > 0 ? time_text : "-");
-    table_cell(s->table, TABLE_PLAIN, "%s", machine);
-    table_cell(s->table, TABLE_PLAIN, "%s", summary.text);
-    table_cell(s->table, TABLE_PLAIN, "%s", summary.user);
-    table_cell(s->table, TABLE_PLAIN, "%zu", given->body.size);
-    table_cell(s->table, TABLE_DIM, "%s", given->file);
-    table_cell(s->table, TABLE_DIM, "%" PRIu64, given->offset);
+    write_u64_field(out, "bytes", entry->stored->body.size);
+    write_u64_field(out, "cluster_time_ms", (uint64_t)entry->decoded.cluster_time_ms);
+    write_u64_field(out, "wall_ms", (uint64_t)entry->decoded.wall_ms);
+    write_text_field(out, "file", entry->stored->file);
+    write_u64_field(out, "offset", entry->stored->offset);
+    map_end(map);
 }
 
-static enum err list_entries(struct log_report *s, struct errmsg *errmsg)
+static void add_entry_row(const struct listed_entry *entry, struct table *table)
 {
-    s->table =
-        table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET", s->cli->color);
-    enum err err =
-        inspect_entries(s->inspection, s->range.from, s->range.to + 1, on_entry, s, errmsg);
-    if (s->cli->output == OUTPUT_TABLE && s->entries_count > 0) {
-        printf("\n");
-        table_print(s->table, stdout);
+    const enum entry_kind kind = entry->decoded.kind;
+    char time_text[UTC_TEXT_BYTES];
+    utc_text(entry->decoded.wall_ms, time_text);
+    table_cell(table, TABLE_PLAIN, "%" PRIu64, entry->stored->index);
+    table_cell(table, TABLE_PLAIN, "%" PRIu64, entry->stored->term);
+    table_cell(table, kind == ENTRY_KIND_COUNT ? TABLE_BAD : TABLE_PLAIN, "%s", kind_label(kind));
+    table_cell(table, TABLE_PLAIN, "%s", entry->decoded.wall_ms > 0 ? time_text : "-");
+    table_cell(table, TABLE_PLAIN, "%s", entry->machine);
+    table_cell(table, TABLE_PLAIN, "%s", entry->summary.text);
+    table_cell(table, TABLE_PLAIN, "%s", entry->summary.user);
+    table_cell(table, TABLE_PLAIN, "%zu", entry->stored->body.size);
+    table_cell(table, TABLE_DIM, "%s", entry->stored->file);
+    table_cell(table, TABLE_DIM, "%" PRIu64, entry->stored->offset);
+}
+
+static void on_entry(void *ctx, const struct inspected_entry *stored)
+{
+    struct log_report *report = ctx;
+    struct listed_entry entry = {.stored = stored, .decoded = {.kind = ENTRY_KIND_COUNT}};
+    if (entry_decode(stored->body, &entry.decoded) != ERR_OK) {
+        entry.decoded = (struct entry){.kind = ENTRY_KIND_COUNT};
     }
-    table_free(s->table);
+    snprintf(entry.machine, sizeof entry.machine, "%.*s", (int)entry.decoded.machine.size,
+             (const char *)entry.decoded.machine.data);
+    summarize_entry(&entry.decoded, &entry.summary);
+    report->entries_count++;
+    if (report->cli->output == OUTPUT_JSON) {
+        write_entry(&entry, report->range.has_args, &report->entries);
+    } else {
+        add_entry_row(&entry, report->table);
+    }
+}
+
+static enum err list_entries(struct log_report *report, struct errmsg *errmsg)
+{
+    report->table = table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET",
+                              report->cli->color);
+    enum err err = inspect_entries(report->inspection, report->range.from, report->range.to + 1,
+                                   on_entry, report, errmsg);
+    if (report->cli->output == OUTPUT_TABLE && report->entries_count > 0) {
+        printf("\n");
+        table_print(report->table, stdout);
+    }
+    table_free(report->table);
     return err;
 }
 
 /* ---- printing ------------------------------------------------------------------------------- */
 
-static void print_segments(const struct log_report *s)
+static void print_segments(const struct log_report *report)
 {
-    struct table *t = table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", s->cli->color);
-    for (size_t i = 0; i < s->found->segments_count; i++) {
+    struct table *t =
+        table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", report->cli->color);
+    for (size_t i = 0; i < report->found->segments_count; i++) {
         struct inspected_segment segment;
-        inspect_segment(s->inspection, i, &segment);
+        inspect_segment(report->inspection, i, &segment);
         table_cell(t, TABLE_PLAIN, "%s", segment.file);
         if (segment.count > 0) {
             table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.first_index);
@@ -247,15 +270,15 @@ static void print_segments(const struct log_report *s)
     table_free(t);
 }
 
-static void print_header(const struct log_report *s)
+static void print_header(const struct log_report *report)
 {
-    const struct inspected *f = s->found;
+    const struct inspected *f = report->found;
     char uuid[UUID_TEXT_BYTES];
     uuid_format(f->identity.uuid, uuid);
     printf("node      %s of cluster %s, storage %s\n", f->identity.node_name,
            f->identity.cluster_name, uuid);
-    if (s->pid > 0) {
-        printf("in use    by process %ld; files may change while being read\n", s->pid);
+    if (report->pid > 0) {
+        printf("in use    by process %ld; files may change while being read\n", report->pid);
     }
     printf("term      %" PRIu64 ", ", f->term);
     if (f->vote == 0) {
@@ -272,29 +295,30 @@ static void print_header(const struct log_report *s)
     }
 }
 
-static void print_verdict(const struct log_report *s)
+static void print_verdict(const struct log_report *report)
 {
-    const struct inspected *f = s->found;
+    const struct inspected *f = report->found;
     if (f->torn) {
         printf("torn      the last write, at byte %" PRIu64 " of %s: %s\n", f->torn_offset,
                f->torn_file,
-               s->pid > 0 ? "the write may still be in progress"
-                          : "it was never acknowledged and will be truncated at the next start");
+               report->pid > 0
+                   ? "the write may still be in progress"
+                   : "it was never acknowledged and will be truncated at the next start");
     }
-    if (s->corrupt_count == 0) {
-        printf("valid     %s\n", s->verify
+    if (report->corrupt_count == 0) {
+        printf("valid     %s\n", report->verify
                                      ? "all log and snapshot checksums verified"
                                      : "log verified; use --verify to also check the snapshots");
     }
 }
 
-static void write_segments(const struct log_report *s, struct buffer *out)
+static void write_segments(const struct log_report *report, struct buffer *out)
 {
     write_text(out, "segments");
-    write_array(out, (uint32_t)s->found->segments_count);
-    for (size_t i = 0; i < s->found->segments_count; i++) {
+    write_array(out, (uint32_t)report->found->segments_count);
+    for (size_t i = 0; i < report->found->segments_count; i++) {
         struct inspected_segment segment;
-        inspect_segment(s->inspection, i, &segment);
+        inspect_segment(report->inspection, i, &segment);
         struct open_map map = map_begin(out);
         write_text_field(out, "file", segment.file);
         write_u64_field(out, "first_index", segment.first_index);
@@ -325,73 +349,77 @@ static void write_torn(const struct inspected *f, struct buffer *out)
     }
 }
 
-static int print_json(const struct log_report *s)
+static int print_json(const struct log_report *report)
 {
-    const struct inspected *f = s->found;
+    const struct inspected *f = report->found;
     struct buffer out = {0};
     char uuid[UUID_TEXT_BYTES], vote[17];
     uuid_format(f->identity.uuid, uuid);
     snprintf(vote, sizeof vote, "%016" PRIx64, f->vote);
     struct open_map map = map_begin(&out);
-    write_text_field(&out, "verdict", verdict(s));
+    write_text_field(&out, "verdict", verdict(report));
     write_text_field(&out, "cluster", f->identity.cluster_name);
     write_text_field(&out, "node", f->identity.node_name);
     write_text_field(&out, "storage", uuid);
     write_text(&out, "process");
-    if (s->pid > 0) {
-        write_u64(&out, (uint64_t)s->pid);
+    if (report->pid > 0) {
+        write_u64(&out, (uint64_t)report->pid);
     } else {
         write_nil(&out);
     }
     write_u64_field(&out, "term", f->term);
-    put_text_or_nil(&out, "vote", f->vote != 0 ? vote : NULL);
+    write_text_or_nil(&out, "vote", f->vote != 0 ? vote : NULL);
     write_position(&out, "base", f->base);
     write_position(&out, "last", f->last);
     write_torn(f, &out);
-    put_text_or_nil(&out, "corruption", s->corrupt_count > 0 ? s->first_corruption : NULL);
-    write_segments(s, &out);
+    write_text_or_nil(&out, "corruption",
+                      report->corrupt_count > 0 ? report->first_corruption : NULL);
+    write_segments(report, &out);
     write_text(&out, "snapshots");
-    write_array(&out, s->snapshots_count);
-    buffer_add_bytes(&out, buffer_bytes(&s->snapshots));
-    if (!s->verify) {
+    write_array(&out, report->snapshots_count);
+    buffer_add_bytes(&out, buffer_bytes(&report->snapshots));
+    if (!report->verify) {
         write_text(&out, "entries");
-        write_array(&out, (uint32_t)s->entries_count);
-        buffer_add_bytes(&out, buffer_bytes(&s->entries));
+        write_array(&out, (uint32_t)report->entries_count);
+        buffer_add_bytes(&out, buffer_bytes(&report->entries));
     }
     map_end(map);
-    int exit_code = client_print(s->cli, buffer_bytes(&out));
+    int exit_code = client_print(report->cli, buffer_bytes(&out));
     buffer_close(&out);
     return exit_code;
 }
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
 
-static int print_report(struct log_report *s)
+static int print_report(struct log_report *report)
 {
     struct errmsg errmsg = {""};
-    bool table = s->cli->output == OUTPUT_TABLE;
+    bool table = report->cli->output == OUTPUT_TABLE;
     if (table) {
-        print_header(s);
+        print_header(report);
     }
-    enum err err = inspect_snapshots(s->inspection, s->verify, on_snapshot, s, &errmsg);
+    enum err err =
+        inspect_snapshots(report->inspection, report->verify, on_snapshot, report, &errmsg);
     if (table) {
-        print_verdict(s);
-        print_segments(s);
+        print_verdict(report);
+        print_segments(report);
     }
-    if (err == ERR_OK && !s->verify && s->cli->output != OUTPUT_SIMPLE) {
-        err = list_entries(s, &errmsg);
+    if (err == ERR_OK && !report->verify && report->cli->output != OUTPUT_SIMPLE) {
+        err = list_entries(report, &errmsg);
+    }
+    if (err != ERR_OK) {
+        return cli_fail(report->cli, err, errmsg.text, NULL);
     }
     int exit_code = EXIT_OK;
-    if (err != ERR_OK) {
-        return cli_fail(s->cli, err, errmsg.text, NULL);
+    if (report->cli->output == OUTPUT_JSON) {
+        exit_code = print_json(report);
+    } else if (report->cli->output == OUTPUT_SIMPLE) {
+        printf("%s\n", verdict(report));
     }
-    if (s->cli->output == OUTPUT_JSON) {
-        exit_code = print_json(s);
-    } else if (s->cli->output == OUTPUT_SIMPLE) {
-        printf("%s\n", verdict(s));
+    if (report->corrupt_count > 0) {
+        return cli_fail(report->cli, ERR_CORRUPT, report->first_corruption, NULL);
     }
-    return s->corrupt_count > 0 ? cli_fail(s->cli, ERR_CORRUPT, s->first_corruption, NULL)
-                                : exit_code;
+    return exit_code;
 }
 
 static int inspect(struct cli *cli, const char *directory, struct range range, bool verify)
@@ -402,27 +430,25 @@ static int inspect(struct cli *cli, const char *directory, struct range range, b
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, "Specify the data_dir of the node's configuration");
     }
-    struct log_report s = {.cli = cli, .range = range, .verify = verify};
-    s.pid = find_lock_holder(directory);
-    err = inspect_open(posix_fs_port(fs), s.pid > 0, &s.inspection, &errmsg);
+    struct log_report report = {.cli = cli, .range = range, .verify = verify};
+    report.pid = find_lock_holder(directory);
+    err = inspect_open(posix_fs_port(fs), report.pid > 0, &report.inspection, &errmsg);
     int exit_code;
     if (err == ERR_OK) {
-        s.found = inspect_summary(s.inspection);
-        if (s.found->corruption != ERR_OK) {
-            record_corruption(&s, s.found->errmsg.text);
+        report.found = inspect_summary(report.inspection);
+        if (report.found->corruption != ERR_OK) {
+            record_corruption(&report, report.found->errmsg.text);
         }
-        exit_code = print_report(&s);
+        exit_code = print_report(&report);
     } else {
-        exit_code = cli_fail(
-            cli, err, errmsg.text,
-            err == ERR_NOT_FOUND
-                ? "Specify the data_dir of the node's configuration. Under moonkeeper dev, "
-                  "that is DIR/n1"
-                : NULL);
+        const char *hint =
+            "Specify the data_dir of the node's configuration. Under moonkeeper dev, "
+            "that is DIR/n1";
+        exit_code = cli_fail(cli, err, errmsg.text, err == ERR_NOT_FOUND ? hint : NULL);
     }
-    buffer_close(&s.snapshots);
-    buffer_close(&s.entries);
-    inspect_close(s.inspection);
+    buffer_close(&report.snapshots);
+    buffer_close(&report.entries);
+    inspect_close(report.inspection);
     posix_fs_close(fs);
     return exit_code;
 }

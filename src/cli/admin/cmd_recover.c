@@ -112,12 +112,53 @@ static void advise_client_update(const struct survivor *s, struct restore_review
     }
 }
 
+static void print_next_step(const struct survivor *s)
+{
+    if (s->members.count <= 1) {
+        puts("\ndone; next, start this node");
+        return;
+    }
+    printf("\n"
+           "done; next, start this node and add the others with new data directories: "
+           "moonkeeper invite --hosts %" PRIu32 "\n",
+           s->members.count - 1);
+}
+
+/* Describes the node, and recovers the cluster from it if the user confirms. */
+static enum err inspect_and_recover(const struct cli *cli, const struct fs_port *fs, bool yes,
+                                    struct survivor *found, bool *confirmed, struct errmsg *errmsg)
+{
+    struct clock_port clock = loop_clock();
+    const struct restore_env env = {.fs = fs, .entropy = system_entropy(), .clock = &clock};
+    enum err err = restore_inspect(&env, found, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = obsolete_check_directory(fs, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (cli->output != OUTPUT_JSON) {
+        print_survivor(found);
+    }
+    const bool can_prompt = cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO);
+    *confirmed = yes || (can_prompt && confirm_recovery(found));
+    if (!*confirmed) {
+        return ERR_OK;
+    }
+    struct restore_review review = {0};
+    err = restore_from_survivor(&env, found, &review, errmsg);
+    if (err == ERR_OK) {
+        advise_client_update(found, &review);
+    }
+    restore_review_close(&review);
+    return err;
+}
+
 static int recover(struct cli *cli, const char *directory, bool yes)
 {
     struct posix_fs *fs;
-    struct survivor found;
     struct errmsg errmsg = {""};
-    struct clock_port clock = loop_clock();
     enum err err = paths_become_owner(directory, &errmsg);
     if (err == ERR_OK) {
         err = posix_fs_open_existing(directory, &fs, &errmsg);
@@ -125,26 +166,9 @@ static int recover(struct cli *cli, const char *directory, bool yes)
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, "Specify the data_dir of the node's configuration");
     }
-    const struct restore_env r = {
-        .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
-    err = restore_inspect(&r, &found, &errmsg);
-    if (err == ERR_OK) {
-        err = obsolete_check_directory(r.fs, &errmsg);
-    }
-    if (err == ERR_OK && cli->output != OUTPUT_JSON) {
-        print_survivor(&found);
-    }
-    bool confirmed =
-        err == ERR_OK &&
-        (yes || (cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO) && confirm_recovery(&found)));
-    if (confirmed) {
-        struct restore_review review = {0};
-        err = restore_from_survivor(&r, &found, &review, &errmsg);
-        if (err == ERR_OK) {
-            advise_client_update(&found, &review);
-        }
-        restore_review_close(&review);
-    }
+    struct survivor found;
+    bool confirmed = false;
+    err = inspect_and_recover(cli, posix_fs_port(fs), yes, &found, &confirmed, &errmsg);
     posix_fs_close(fs);
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, NULL);
@@ -154,13 +178,8 @@ static int recover(struct cli *cli, const char *directory, bool yes)
         return cli_fail(cli, ERR_CANCELED, "nothing was changed",
                         "Use --yes to proceed without confirmation");
     }
-    if (cli->output == OUTPUT_TABLE && found.members.count <= 1) {
-        puts("\ndone; next, start this node");
-    } else if (cli->output == OUTPUT_TABLE) {
-        printf("\n"
-               "done; next, start this node and add the others with new data directories: "
-               "moonkeeper invite --hosts %" PRIu32 "\n",
-               found.members.count - 1);
+    if (cli->output == OUTPUT_TABLE) {
+        print_next_step(&found);
     }
     return EXIT_OK;
 }

@@ -27,10 +27,10 @@ static enum err write_restored_state(const struct fs_port *fs, const struct conf
     struct addresses addresses;
     struct daemon_keys keys = {0};
     struct clock_port clock = loop_clock();
-    const struct restore_env r = {.fs = fs,
-                                  .entropy = system_entropy(),
-                                  .clock = &clock,
-                                  .segment_bytes = config->limits.segment_bytes};
+    const struct restore_env env = {.fs = fs,
+                                    .entropy = system_entropy(),
+                                    .clock = &clock,
+                                    .segment_bytes = config->limits.segment_bytes};
     enum err err = addresses_from_config(config, &addresses, errmsg);
     if (err == ERR_OK) { /* Peers identify the node by its key. */
         err = daemon_keys_open(
@@ -43,7 +43,7 @@ static enum err write_restored_state(const struct fs_port *fs, const struct conf
                                             .address = config->address,
                                             .key = addresses.peer_has_tls ? tls_key_hash(keys.key)
                                                                           : NULL};
-        err = restore_from_backup(&r, &self, backup, review, errmsg);
+        err = restore_from_backup(&env, &self, backup, review, errmsg);
     }
     daemon_keys_close(&keys);
     return err;
@@ -139,6 +139,38 @@ static void print_json(const struct cli *cli, const struct config *config,
     client_print_json_take(cli, map);
 }
 
+static void print_summary(const struct config *config, const struct backup_info *found,
+                          struct restore_review *review)
+{
+    char time[UTC_TEXT_BYTES];
+    printf("%s: restored the state as of %s, up to entry %" PRIu64
+           "; %s is the only member of a new cluster \"%s\"\n",
+           config->data_dir, utc_text(found->wall_ms, time), found->last.index, config->id,
+           config->cluster);
+    print_review(review);
+    puts("next, start this node and join the others with new data directories, using the token "
+         "from moonkeeper init or moonkeeper invite");
+    puts("after all nodes have joined, give Prometheus, proxies and other HTTPS clients the new "
+         "output of moonkeeper certificates");
+}
+
+static int restore(const struct cli *cli, const char *path, const struct config *config)
+{
+    struct backup_info found = {0};
+    struct restore_review review = {0};
+    struct errmsg errmsg = {""};
+    enum err err = restore_file(path, config, &found, &review, &errmsg);
+    if (err != ERR_OK) {
+        cli_fail(cli, err, errmsg.text, NULL);
+    } else if (cli->output == OUTPUT_JSON) {
+        print_json(cli, config, &found, &review);
+    } else if (cli->output == OUTPUT_TABLE) {
+        print_summary(config, &found, &review);
+    }
+    restore_review_close(&review);
+    return cli_exit_code(err);
+}
+
 int cmd_restore(struct cli *cli, int argc, char **argv)
 {
     const char *path = NULL, *data_dir = NULL;
@@ -166,36 +198,15 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     struct config config = {0};
-    struct backup_info found = {0};
-    struct restore_review review = {0};
     struct errmsg errmsg = {""};
     enum err err = node_config_load(path, data_dir, &config, &errmsg);
-    const char *hint = err == ERR_NOT_FOUND
-                           ? "Run moonkeeper init to create the configuration, and then retry"
-                           : NULL;
-    exit_code = err == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
     if (err == ERR_OK) {
-        err = restore_file(argv[0], &config, &found, &review, &errmsg);
-        exit_code = cli_exit_code(err);
+        exit_code = restore(cli, argv[0], &config);
+    } else {
+        const char *hint = "Run moonkeeper init to create the configuration, and then retry";
+        cli_fail(cli, err, errmsg.text, err == ERR_NOT_FOUND ? hint : NULL);
+        exit_code = err == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
     }
-    if (err != ERR_OK) {
-        cli_fail(cli, err, errmsg.text, hint);
-    } else if (cli->output == OUTPUT_JSON) {
-        print_json(cli, &config, &found, &review);
-    } else if (cli->output == OUTPUT_TABLE) {
-        char time[UTC_TEXT_BYTES];
-        printf("%s: restored the state as of %s, up to entry %" PRIu64
-               "; %s is the only member of a new cluster \"%s\"\n",
-               config.data_dir, utc_text(found.wall_ms, time), found.last.index, config.id,
-               config.cluster);
-        print_review(&review);
-        puts("next, start this node and join the others with new data directories, using the token "
-             "from moonkeeper init or moonkeeper invite");
-        puts(
-            "after all nodes have joined, give Prometheus, proxies and other HTTPS clients the new "
-            "output of moonkeeper certificates");
-    }
-    restore_review_close(&review);
     config_close(&config);
     return exit_code;
 }

@@ -11,6 +11,19 @@
 #include "node/core/address_book.h"
 #include "os/posix_fs.h"
 
+static enum err update_address_book(const struct fs_port *fs, const struct offline_update *update,
+                                    bool *changed, struct errmsg *errmsg)
+{
+    struct survivor node;
+    enum err e = restore_inspect(&(struct restore_env){.fs = fs}, &node, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const struct membership_member *member = membership_find_name(&node.members, update->name);
+    *changed = member != NULL && strcmp(member->address, update->address) != 0;
+    return address_book_update_file(fs, &node.members, update->name, update->address, errmsg);
+}
+
 static enum err update_under_lock(const struct fs_port *fs, const struct offline_update *update,
                                   bool *changed, struct errmsg *errmsg)
 {
@@ -19,15 +32,12 @@ static enum err update_under_lock(const struct fs_port *fs, const struct offline
     if (e != ERR_OK) {
         return err_format(errmsg, e, "cannot lock %s: %s", fs->v->path(fs->ctx), err_message(e));
     }
-    struct survivor node;
     e = fs->v->lock(lock);
     if (e != ERR_OK) {
         err_format(errmsg, e, "cannot lock %s: %s. Stop the node first", fs->v->path(fs->ctx),
                    err_message(e));
-    } else if ((e = restore_inspect(&(struct restore_env){.fs = fs}, &node, errmsg)) == ERR_OK) {
-        const struct membership_member *member = membership_find_name(&node.members, update->name);
-        *changed = member != NULL && strcmp(member->address, update->address) != 0;
-        e = address_book_update_file(fs, &node.members, update->name, update->address, errmsg);
+    } else {
+        e = update_address_book(fs, update, changed, errmsg);
     }
     fs->v->close(lock);
     return e;

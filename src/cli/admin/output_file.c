@@ -21,10 +21,38 @@ enum err output_file_check_replaceable(const struct fs_port *fs, const char *nam
         "cannot replace %s: not a regular file. Use \"-\" to write to standard output", name);
 }
 
+/* Removes a file unless another command has locked it. */
+static enum err remove_stale(const struct fs_port *fs, const char *name)
+{
+    struct fs_file *old;
+    enum err err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fs->v->lock(old);
+    if (err == ERR_OK) {
+        err = fs->v->remove(fs->ctx, name);
+    }
+    fs->v->close(old);
+    return err;
+}
+
+static enum err create_locked(const struct fs_port *fs, const char *name, struct fs_file **out)
+{
+    enum err err = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, out);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fs->v->lock(*out);
+    if (err != ERR_OK) {
+        fs->v->close(*out);
+    }
+    return err;
+}
+
 enum err output_file_create_temp(const struct fs_port *fs, const char *name, struct fs_file **out,
                                  struct errmsg *errmsg)
 {
-    struct fs_file *old;
     enum err err = output_file_check_replaceable(fs, name, errmsg);
     if (err != ERR_OK) {
         return err;
@@ -34,19 +62,9 @@ enum err output_file_create_temp(const struct fs_port *fs, const char *name, str
     if (err != ERR_OK) {
         return err;
     }
-    err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
-    if (err == ERR_OK) {
-        err = fs->v->lock(old);
-        if (err == ERR_OK) {
-            err = fs->v->remove(fs->ctx, name);
-        }
-        fs->v->close(old);
-    }
+    err = remove_stale(fs, name);
     if (err == ERR_OK || err == ERR_NOT_FOUND) {
-        err = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, out);
-    }
-    if (err == ERR_OK && (err = fs->v->lock(*out)) != ERR_OK) {
-        fs->v->close(*out);
+        err = create_locked(fs, name, out);
     }
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx), name,

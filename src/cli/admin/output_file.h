@@ -13,7 +13,8 @@ enum err output_file_check_replaceable(const struct fs_port *fs, const char *nam
  * command holds the lock. */
 enum err output_file_create_temp(const struct fs_port *fs, const char *name, struct fs_file **out,
                                  struct errmsg *errmsg);
-/* Performs all steps for contents that are in memory. Errors: INVALID, and those of the port. */
+/* Writes contents to a temporary file and renames it to path. Errors: INVALID, or any file system
+ * error. */
 enum err output_file_write(const char *path, struct bytes contents, struct errmsg *errmsg);
 
 #endif
