@@ -21,8 +21,9 @@ int cmd_announce(struct cli *cli, int argc, char **argv)
     struct errmsg errmsg = {""};
     enum err e =
         announce_address(&(struct announcement){.address = argv[0], .interface = argv[1]}, &errmsg);
-    if (e == ERR_OK) {
-        client_print_changed(cli, true);
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, errmsg.text, NULL);
     }
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    client_print_changed(cli, true);
+    return EXIT_OK;
 }

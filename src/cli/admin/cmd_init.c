@@ -12,8 +12,8 @@
 #include "daemon/provision.h"
 #include "os/system_entropy.h"
 
-enum { DEFAULT_HOSTS = 2, HOURS = 24 };
-static const char invitation[] = "init";
+enum { DEFAULT_HOSTS = 2, INVITATION_HOURS = 24 };
+static const char invitation_name[] = "init";
 
 /* Creates the join token included in the initial membership. */
 static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
@@ -23,27 +23,27 @@ static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
     entropy_fill(system_entropy(), random, sizeof random);
     token_make(random, secret);
     *out = (struct membership_invitation){
-        .will_vote = true, .uses = hosts, .expires_ms = HOURS * 3600 * 1000};
-    memcpy(out->name, invitation, sizeof invitation);
+        .will_vote = true, .uses = hosts, .expires_ms = INVITATION_HOURS * 3600 * 1000};
+    memcpy(out->name, invitation_name, sizeof invitation_name);
     return invitation_hash(bytes_of_string(secret), out->token, errmsg);
 }
 
-static void print_next_steps(const struct initial_config *f, const struct config *c,
+static void print_next_steps(const struct initial_config *initial, const struct config *c,
                              const char *token, uint32_t hosts)
 {
     printf("%s is the first node of the new cluster \"%s\".\n"
            "Configuration:  %s\n"
            "Data directory: %s\n\n",
-           c->id, c->cluster, f->path, f->data_dir);
-    initial_config_print_start_hint(f);
+           c->id, c->cluster, initial->path, initial->data_dir);
+    initial_config_print_start_hint(initial);
     printf("On each additional host, run this command and then start the node:\n\n"
            "    moonkeeper join %s\n\n"
            "The token is valid for %u host%s and expires in %d hours. Use moonkeeper invite to add "
            "more.\n",
-           token, hosts, hosts == 1 ? "" : "s", HOURS);
+           token, hosts, hosts == 1 ? "" : "s", INVITATION_HOURS);
 }
 
-static enum err create_cluster(const struct cli *cli, const struct initial_config *f,
+static enum err create_cluster(const struct cli *cli, const struct initial_config *initial,
                                const struct config *c, uint32_t hosts, struct errmsg *errmsg)
 {
     struct provision_names names;
@@ -73,9 +73,9 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
                       address_text(&addresses.advertised_client, client), key.size > 0 ? "#" : "",
                       buffer_text(&key));
     if (cli->output == OUTPUT_JSON) {
-        initial_config_print_json(cli, f, buffer_text(&token), true);
+        initial_config_print_json(cli, initial, buffer_text(&token), true);
     } else {
-        print_next_steps(f, c, buffer_text(&token), hosts);
+        print_next_steps(initial, c, buffer_text(&token), hosts);
     }
 done:
     buffer_close(&token);
@@ -85,12 +85,13 @@ done:
 
 int cmd_init(struct cli *cli, int argc, char **argv)
 {
-    struct initial_config f = {.port = INITIAL_PORT};
+    struct initial_config initial = {.port = INITIAL_PORT};
     const char *name = INITIAL_NODE, *cluster = INITIAL_CLUSTER, *port = NULL, *hosts = NULL;
     const struct flag flags[] = {
-        {"address", 'a', "IP", "address at which other hosts reach this host", &f.address, NULL},
+        {"address", 'a', "IP", "address at which other hosts reach this host", &initial.address,
+         NULL},
         {"listen", 0, "IP", "listen address, if it differs from --address because of NAT",
-         &f.listen, NULL},
+         &initial.listen, NULL},
         {"name", 0, "NAME", "node name (default: " INITIAL_NODE ")", &name, NULL},
         {"cluster", 0, "NAME", "cluster name (default: " INITIAL_CLUSTER ")", &cluster, NULL},
         {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
@@ -98,10 +99,11 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         {"hosts", 0, "N", "number of hosts that may join with the token (default: 2)", &hosts,
          NULL},
         {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
-         &f.path, NULL},
-        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+         &initial.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &initial.data_dir,
+         NULL},
         {"insecure", 0, NULL, "disable TLS and authentication (trusted networks only)", NULL,
-         &f.insecure},
+         &initial.insecure},
     };
     const struct usage usage = {
         .synopsis = "init --address IP",
@@ -112,23 +114,24 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         .flags_count = sizeof flags / sizeof flags[0],
     };
     int exit_code;
-    uint64_t number = INITIAL_PORT, hosts_count = DEFAULT_HOSTS;
+    uint64_t port_number = INITIAL_PORT, hosts_count = DEFAULT_HOSTS;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (f.address == NULL) {
+    if (initial.address == NULL) {
         return cli_usage_error(cli,
                                "--address IP is required; specify the address at which other hosts "
                                "reach this host (127.0.0.1 for a standalone node)");
     }
-    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+    if (port != NULL &&
+        (!cli_parse_number(port, INITIAL_PORT_MAX, &port_number) || port_number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
     if (hosts != NULL &&
         (!cli_parse_number(hosts, RAFT_MEMBERS_MAX - 1, &hosts_count) || hosts_count == 0)) {
         return cli_usage_error(cli, "--hosts must be a number from 1 to %d", RAFT_MEMBERS_MAX - 1);
     }
-    if (strcmp(name, invitation) == 0) {
+    if (strcmp(name, invitation_name) == 0) {
         return cli_usage_error(cli, "--name: %s is reserved for the initial join token", name);
     }
     struct errmsg errmsg = {""};
@@ -138,9 +141,9 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     if (membership_check_name(cluster, &errmsg) != ERR_OK) {
         return cli_usage_error(cli, "invalid --cluster \"%s\": %s", cluster, errmsg.text);
     }
-    f.port = (uint16_t)number;
+    initial.port = (uint16_t)port_number;
     struct config config = {0};
-    enum err e = initial_config_write(&f, &config, &errmsg);
+    enum err e = initial_config_write(&initial, &config, &errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -155,9 +158,9 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         goto done;
     }
     if (!provision_is_founder(&config)) {
-        e = create_cluster(cli, &f, &config, (uint32_t)hosts_count, &errmsg);
+        e = create_cluster(cli, &initial, &config, (uint32_t)hosts_count, &errmsg);
     } else if (cli->output == OUTPUT_JSON) {
-        initial_config_print_json(cli, &f, NULL, false);
+        initial_config_print_json(cli, &initial, NULL, false);
     } else {
         printf("%s has already created the cluster \"%s\". For a join token: moonkeeper invite\n",
                name, cluster);

@@ -30,6 +30,16 @@ static bool find_source_address(const struct socket_address *to, struct socket_a
     return found;
 }
 
+static bool find_any_source_address(const struct address_list *to, struct socket_address *from)
+{
+    for (uint32_t i = 0; i < to->count; i++) {
+        if (find_source_address(&to->at[i], from)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Finds the local address used to reach the first node listed in the token. */
 static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX],
                                    struct errmsg *errmsg)
@@ -51,22 +61,18 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
     if (e != ERR_OK) {
         return e;
     }
-    bool found = false;
-    for (uint32_t i = 0; i < to.count && !found; i++) {
-        found = find_source_address(&to.at[i], &from);
-    }
-    if (!found) {
+    if (!find_any_source_address(&to, &from)) {
         return err_format(errmsg, ERR_UNREACHABLE,
                           "no route to %s; specify this host's address with --address IP", text);
     }
     char whole[ADDRESS_TEXT_MAX];
-    enum err known = address_parse(socket_address_text(&from, whole), 0, &own, errmsg);
+    e = address_parse(socket_address_text(&from, whole), 0, &own, errmsg);
     snprintf(out, ADDRESS_TEXT_MAX, "%s", own.host);
-    return known;
+    return e;
 }
 
-static enum err prepare_new_node(const struct cli *cli, struct initial_config f, const char *token,
-                                 const char *name, struct errmsg *errmsg)
+static enum err prepare_new_node(const struct cli *cli, struct initial_config initial,
+                                 const char *token, const char *name, struct errmsg *errmsg)
 {
     struct config config = {0};
     char own[ADDRESS_TEXT_MAX];
@@ -74,14 +80,14 @@ static enum err prepare_new_node(const struct cli *cli, struct initial_config f,
     if (e != ERR_OK) {
         goto done;
     }
-    if (f.address == NULL) {
+    if (initial.address == NULL) {
         e = find_local_address(token, own, errmsg);
-        f.address = own;
+        initial.address = own;
         if (e != ERR_OK) {
             goto done;
         }
     }
-    e = initial_config_write(&f, &config, errmsg);
+    e = initial_config_write(&initial, &config, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -91,32 +97,32 @@ static enum err prepare_new_node(const struct cli *cli, struct initial_config f,
     }
     bool has_joined = provision_has_joined(&config, token, name), changed = false;
     if (!has_joined) {
-        e = provision_prepare_join(f.data_dir, token, name, &changed, errmsg);
+        e = provision_prepare_join(initial.data_dir, token, name, &changed, errmsg);
         if (e != ERR_OK) {
             goto done;
         }
     }
     if (cli->output == OUTPUT_JSON) {
-        initial_config_print_json(cli, &f, NULL, changed);
+        initial_config_print_json(cli, &initial, NULL, changed);
     } else if (has_joined) {
         puts("This host has already joined the cluster.");
     } else {
         printf("This host will join the cluster when its node first starts.\n"
                "Configuration:  %s\n"
                "Data directory: %s\n\n",
-               f.path, f.data_dir);
-        initial_config_print_start_hint(&f);
+               initial.path, initial.data_dir);
+        initial_config_print_start_hint(&initial);
     }
 done:
     config_close(&config);
     return e;
 }
 
-static enum err refresh_member(const struct cli *cli, const struct initial_config *f,
+static enum err refresh_member(const struct cli *cli, const struct initial_config *initial,
                                const char *token, struct errmsg *errmsg)
 {
     struct config config = {0};
-    enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
+    enum err e = node_config_load(initial->path, initial->data_dir, &config, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -140,22 +146,23 @@ done:
 
 int cmd_join(struct cli *cli, int argc, char **argv)
 {
-    struct initial_config f = {.port = INITIAL_PORT};
+    struct initial_config initial = {.port = INITIAL_PORT};
     const char *name = NULL, *port = NULL;
     bool refresh = false;
     const struct flag flags[] = {
         {"address", 'a', "IP", "address at which other hosts reach this host (default: detected)",
-         &f.address, NULL},
+         &initial.address, NULL},
         {"listen", 0, "IP", "listen address, if it differs from --address because of NAT",
-         &f.listen, NULL},
+         &initial.listen, NULL},
         {"name", 0, "NAME", "node name (default: assigned by the cluster, e.g. n2)", &name, NULL},
         {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
          NULL},
         {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
-         &f.path, NULL},
-        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+         &initial.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &initial.data_dir,
+         NULL},
         {"insecure", 0, NULL, "disable TLS and authentication; must match the cluster", NULL,
-         &f.insecure},
+         &initial.insecure},
         {"refresh", 0, NULL, "update the member list of a stopped member, keeping its data", NULL,
          &refresh},
     };
@@ -172,35 +179,37 @@ int cmd_join(struct cli *cli, int argc, char **argv)
         .arguments_max = 1,
     };
     int exit_code;
-    uint64_t number = INITIAL_PORT;
+    uint64_t port_number = INITIAL_PORT;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+    if (port != NULL &&
+        (!cli_parse_number(port, INITIAL_PORT_MAX, &port_number) || port_number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
-    if (refresh &&
-        (f.address != NULL || f.listen != NULL || name != NULL || port != NULL || f.insecure)) {
+    if (refresh && (initial.address != NULL || initial.listen != NULL || name != NULL ||
+                    port != NULL || initial.insecure)) {
         return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
     }
-    f.port = (uint16_t)number;
+    initial.port = (uint16_t)port_number;
     struct buffer token = {0};
     struct errmsg errmsg = {""};
-    if ((exit_code = cli_read_argument(cli, argv[0], &token)) != EXIT_OK) {
+    exit_code = cli_read_argument(cli, argv[0], &token);
+    if (exit_code != EXIT_OK) {
         return exit_code;
     }
     while (token.size > 0 && strchr(" \n\r\t", token.data[token.size - 1]) != NULL) {
         token.size--;
     }
-    enum err e =
-        token_nodes(buffer_bytes(&token)).size > 0
-            ? ERR_OK
-            : err_format(
-                  &errmsg, ERR_INVALID,
-                  "invalid join token: no node addresses; create a token with moonkeeper invite");
-    if (e == ERR_OK) {
-        e = refresh ? refresh_member(cli, &f, buffer_text(&token), &errmsg)
-                    : prepare_new_node(cli, f, buffer_text(&token), name, &errmsg);
+    enum err e;
+    if (token_nodes(buffer_bytes(&token)).size == 0) {
+        e = err_format(
+            &errmsg, ERR_INVALID,
+            "invalid join token: no node addresses; create a token with moonkeeper invite");
+    } else if (refresh) {
+        e = refresh_member(cli, &initial, buffer_text(&token), &errmsg);
+    } else {
+        e = prepare_new_node(cli, initial, buffer_text(&token), name, &errmsg);
     }
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     buffer_close(&token);

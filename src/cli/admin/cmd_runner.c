@@ -102,7 +102,8 @@ int cmd_runner(struct cli *cli, int argc, char **argv)
     if (is_serving) {
         return serve(cli, &options, argv[1]);
     }
-    return runner_recover(&options)
-               ? EXIT_OK
-               : cli_fail(cli, ERR_IO, "a cleanup command failed", "Perform the cleanup manually");
+    if (!runner_recover(&options)) {
+        return cli_fail(cli, ERR_IO, "a cleanup command failed", "Perform the cleanup manually");
+    }
+    return EXIT_OK;
 }

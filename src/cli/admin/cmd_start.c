@@ -67,27 +67,35 @@ static enum err apply_flags(struct start *s, struct errmsg *errmsg)
         {"log_format", s->cli->log_format},
         {"insecure", s->insecure ? "true" : NULL},
     };
-    enum err e = ERR_OK;
-    for (size_t i = 0; i < sizeof flags / sizeof flags[0] && e == ERR_OK; i++) {
-        if (flags[i].value != NULL) {
-            e = config_set(&s->config, flags[i].key, flags[i].value, errmsg);
+    for (size_t i = 0; i < sizeof flags / sizeof flags[0]; i++) {
+        if (flags[i].value == NULL) {
+            continue;
+        }
+        enum err e = config_set(&s->config, flags[i].key, flags[i].value, errmsg);
+        if (e != ERR_OK) {
+            return e;
         }
     }
-    return e;
+    return ERR_OK;
+}
+
+static enum err load_files(struct start *s, struct errmsg *errmsg)
+{
+    if (s->overlay_path == NULL) {
+        return config_load(s->config_path, &s->config, errmsg);
+    }
+    enum err e = config_load_partial(s->config_path, &s->config, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return config_overlay(s->overlay_path, &s->config, errmsg);
 }
 
 static enum err load_settings(struct start *s, struct errmsg *errmsg)
 {
-    bool part = s->overlay_path != NULL;
-    enum err e = (part ? config_load_partial : config_load)(s->config_path, &s->config, errmsg);
+    enum err e = load_files(s, errmsg);
     if (e != ERR_OK) {
         return e;
-    }
-    if (part) {
-        e = config_overlay(s->overlay_path, &s->config, errmsg);
-        if (e != ERR_OK) {
-            return e;
-        }
     }
     e = node_config_apply_env(&s->config, errmsg);
     if (e != ERR_OK) {
@@ -271,16 +279,21 @@ static int run_guarded(struct start *s)
     return status;
 }
 
+/* A syntax error is fatal only in a script that has never run on this node. Otherwise, the node
+ * falls back to the last good source. */
 static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
-    for (uint32_t i = 0; i < s->config.apps_count && e == ERR_OK; i++) {
+    for (uint32_t i = 0; i < s->config.apps_count; i++) {
         const struct config_app *app = &s->config.apps[i];
-        if (!daemon_scripts_has_saved_app(s->config.data_dir, app->name)) {
-            e = script_check(app->script, errmsg);
+        if (daemon_scripts_has_saved_app(s->config.data_dir, app->name)) {
+            continue;
+        }
+        enum err e = script_check(app->script, errmsg);
+        if (e != ERR_OK) {
+            return e;
         }
     }
-    return e;
+    return ERR_OK;
 }
 
 static enum err check_data(const struct start *s, struct errmsg *errmsg)
@@ -342,6 +355,21 @@ static enum err join_cluster(struct start *s, struct errmsg *errmsg)
     return e;
 }
 
+static enum err prepare_node(struct start *s, struct errmsg *errmsg)
+{
+    enum err e = check_data(s, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (s->first.is_joining) {
+        e = join_cluster(s, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return check_scripts(s, errmsg);
+}
+
 static int start(struct start *s)
 {
     struct errmsg errmsg = {""};
@@ -368,11 +396,7 @@ static int start(struct start *s)
     if (first_start_find_address_conflict(&s->first, &s->config, &conflict)) {
         log_warn(&s->log, "contradictory peer addresses", log_text("err", conflict.text));
     }
-    /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the
-     * node falls back to the last good source. */
-    if (check_data(s, &errmsg) != ERR_OK ||
-        (s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||
-        check_scripts(s, &errmsg) != ERR_OK) {
+    if (prepare_node(s, &errmsg) != ERR_OK) {
         systemd_sandbox_add_hint(&errmsg);
         log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);
@@ -442,10 +466,12 @@ int cmd_start(struct cli *cli, int argc, char **argv)
                  "cluster), specify another with -c FILE, or try moonkeeper dev");
     }
     s.is_installed = s.config_path == NULL;
-    if (s.is_installed && chdir(PATHS_DIR) != 0) {
-        return cli_fail(cli, ERR_IO, "cannot read " PATHS_DIR, "Run the command as root");
+    if (s.is_installed) {
+        if (chdir(PATHS_DIR) != 0) {
+            return cli_fail(cli, ERR_IO, "cannot read " PATHS_DIR, "Run the command as root");
+        }
+        s.config_path = PATHS_CONFIG;
     }
-    s.config_path = s.is_installed ? PATHS_CONFIG : s.config_path;
     struct errmsg errmsg = {""};
     if (s.dial != NULL && dial_map_parse(s.dial, &s.test.dial, &errmsg) != ERR_OK) {
         return cli_usage_error(cli, "--test-dial: %s", errmsg.text);

@@ -82,8 +82,8 @@ static size_t count_endpoints(const struct cli *cli)
 {
     char endpoint[ADDRESS_TEXT_MAX];
     size_t count = 1;
-    for (const char *rest = credentials_endpoints(cli);
-         client_next_endpoint(&rest, endpoint) && *rest != 0;) {
+    const char *rest = credentials_endpoints(cli);
+    while (client_next_endpoint(&rest, endpoint) && *rest != 0) {
         count++;
     }
     return count;
@@ -110,8 +110,10 @@ static enum err select_endpoint(struct ui *ui, struct buffer *out, struct errmsg
     credentials_reload_token();
     enum err e = call_endpoint(ui->cli, ui->current, "status", (struct bytes){0}, out, errmsg);
     size_t count = count_endpoints(ui->cli);
-    bool is_done = e == ERR_OK && view_bool(buffer_bytes(out), "ready");
-    for (size_t tried = 1; tried < count && !is_done; tried++) {
+    if (e == ERR_OK && view_bool(buffer_bytes(out), "ready")) {
+        return ERR_OK;
+    }
+    for (size_t tried = 1; tried < count; tried++) {
         do {
             ui->probed = (ui->probed + 1) % count;
         } while (ui->probed == ui->current % count);
@@ -126,9 +128,20 @@ static enum err select_endpoint(struct ui *ui, struct buffer *out, struct errmsg
             e = ERR_OK;
         }
         buffer_close(&status);
-        is_done = e == ERR_OK;
+        if (e == ERR_OK) {
+            return ERR_OK;
+        }
     }
     return e;
+}
+
+static enum err send_read(struct ui *ui, const char *method, struct bytes params,
+                          struct buffer *out, struct errmsg *errmsg)
+{
+    if (strcmp(method, "status") == 0 && view_count(params) == 0) {
+        return select_endpoint(ui, out, errmsg);
+    }
+    return call_endpoint(ui->cli, ui->current, method, params, out, errmsg);
 }
 
 /* Blocks until a node replies. Meanwhile, other requests wait and may be abandoned by the browser. */
@@ -142,10 +155,7 @@ static void relay_read(struct ui *ui, struct http_call *call, const struct http_
     struct errmsg errmsg = {""};
     const char *method = dashboard_parse_read(call, request, &params);
     if (method != NULL) {
-        enum err e = strcmp(method, "status") == 0 && view_count(buffer_bytes(&params)) == 0
-                         ? select_endpoint(ui, &result, &errmsg)
-                         : call_endpoint(ui->cli, ui->current, method, buffer_bytes(&params),
-                                         &result, &errmsg);
+        enum err e = send_read(ui, method, buffer_bytes(&params), &result, &errmsg);
         if (e == ERR_OK) {
             e = dashboard_encode_result(buffer_bytes(&result), &json, &errmsg);
         }
@@ -245,10 +255,10 @@ int cmd_ui(struct cli *cli, int argc, char **argv)
         exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
     }
     buffer_close(&status);
-    struct address listen = {.port = (uint16_t)port};
-    snprintf(listen.host, sizeof listen.host, "%s", is_published ? "0.0.0.0" : "127.0.0.1");
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
+    struct address listen = {.port = (uint16_t)port};
+    snprintf(listen.host, sizeof listen.host, "%s", is_published ? "0.0.0.0" : "127.0.0.1");
     return serve(&ui, &listen);
 }

@@ -55,10 +55,11 @@ static enum err read_credential(const struct source *s, char **out, struct errms
         explicit_bzero(text.data, text.size);
     }
     buffer_close(&text);
-    return e == ERR_OK || e == ERR_NOT_FOUND
-               ? ERR_OK
-               : err_format(errmsg, ERR_INVALID, "cannot use %s: %s",
-                            s->file != NULL ? s->setting : s->variable, reason.text);
+    if (e == ERR_OK || e == ERR_NOT_FOUND) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID, "cannot use %s: %s",
+                      s->file != NULL ? s->setting : s->variable, reason.text);
 }
 
 static enum err load_token(const struct config *c, const struct source *s, struct first_start *f,
@@ -98,9 +99,12 @@ static enum err load_secret(const struct source *s, struct first_start *f, struc
 static enum err refuse_empty_directory(const struct config *c, const struct first_start *f,
                                        int64_t now_ms, struct errmsg *errmsg)
 {
-    const char *reason = c->bootstrap_until == NULL ? "is not set"
-                         : f->until_ms <= now_ms    ? "has passed"
-                                                    : "is too far ahead";
+    const char *reason = "is too far ahead";
+    if (c->bootstrap_until == NULL) {
+        reason = "is not set";
+    } else if (f->until_ms <= now_ms) {
+        reason = "has passed";
+    }
     return err_format(errmsg, ERR_INVALID,
                       "the data directory is empty, there is no join token, and bootstrap_until "
                       "%s. To replace a node, pass it the token from moonkeeper members replace. "
@@ -116,10 +120,11 @@ static enum err check_access(const char *data_dir, struct errmsg *errmsg)
     struct errmsg reason = {""};
     enum err e = data_dir != NULL ? posix_fs_open_existing(data_dir, &fs, &reason) : ERR_OK;
     posix_fs_close(fs);
-    return e == ERR_OK || e == ERR_NOT_FOUND
-               ? ERR_OK
-               : err_format(errmsg, ERR_INVALID, "%s; check data_dir, its owner and its mode",
-                            reason.text);
+    if (e == ERR_OK || e == ERR_NOT_FOUND) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID, "%s; check data_dir, its owner and its mode",
+                      reason.text);
 }
 
 static enum err parse_deadline(const struct config *c, int64_t *until_ms, struct errmsg *errmsg)
@@ -156,13 +161,14 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
             return e;
         }
     }
-    bool is_open =
+    bool is_window_open =
         now_ms < out->until_ms && out->until_ms - now_ms <= (int64_t)WINDOW_HOURS_MAX * HOUR_MS;
-    if (is_open && is_configured(&secret)) {
+    if (is_window_open && is_configured(&secret)) {
         return load_secret(&secret, out, errmsg);
     }
-    if (is_open ||
-        (c->bootstrap_until == NULL && !is_configured(&secret) && !is_configured(&token))) {
+    const bool needs_deadline =
+        c->bootstrap_until != NULL || is_configured(&secret) || is_configured(&token);
+    if (is_window_open || !needs_deadline) {
         out->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
         return ERR_OK;
     }

@@ -17,24 +17,24 @@
 #include "net/address.h"
 #include "wire/writer.h"
 
-static void format_config(const struct initial_config *f, struct buffer *out)
+static void format_config(const struct initial_config *initial, struct buffer *out)
 {
-    const char *listen = f->listen != NULL ? f->listen : f->address;
+    const char *listen = initial->listen != NULL ? initial->listen : initial->address;
     const char *open = strchr(listen, ':') != NULL ? "[" : "", *close = *open != 0 ? "]" : "";
     buffer_add_format(
         out, "-- moonkeeper configuration. The node and cluster names are in the data directory.\n"
              "-- All settings: moonkeeper help config\n"
              "return {\n");
     static const char *const listeners[] = {"client", "peer", "http"};
-    for (unsigned i = 0; i < 3; i++) {
+    for (unsigned i = 0; i < sizeof listeners / sizeof listeners[0]; i++) {
         buffer_add_format(out, "  %s = \"%s%s%s:%u\",\n", listeners[i], open, listen, close,
-                          f->port + i);
+                          initial->port + i);
     }
-    if (f->listen != NULL) {
-        buffer_add_format(out, "  host = \"%s\",\n", f->address);
+    if (initial->listen != NULL) {
+        buffer_add_format(out, "  host = \"%s\",\n", initial->address);
     }
-    buffer_add_format(out, "  data_dir = \"%s\",\n", f->data_dir);
-    if (f->insecure) {
+    buffer_add_format(out, "  data_dir = \"%s\",\n", initial->data_dir);
+    if (initial->insecure) {
         buffer_add_format(out, "  insecure = true,\n");
     }
     buffer_add_format(
@@ -43,6 +43,18 @@ static void format_config(const struct initial_config *f, struct buffer *out)
              "    -- { script = \"/etc/moonkeeper/hello.lua\" },\n"
              "  },\n"
              "}\n");
+}
+
+/* Returns false, with the cause in errno, on failure. */
+static bool write_and_sync(const char *path, struct bytes text)
+{
+    FILE *file = fopen(path, "we");
+    if (file == NULL) {
+        return false;
+    }
+    const bool is_synced = fwrite(text.data, 1, text.size, file) == text.size &&
+                           fflush(file) == 0 && fsync(fileno(file)) == 0;
+    return fclose(file) == 0 && is_synced;
 }
 
 /* Writes the file atomically. Accepts an identical existing file, left by an interrupted
@@ -56,23 +68,24 @@ static enum err write_file(const char *path, struct bytes text, struct errmsg *e
         fclose(file);
         bool same = bytes_equal(buffer_bytes(&existing), text);
         buffer_close(&existing);
-        return same ? ERR_OK
-                    : err_format(errmsg, ERR_EXISTS,
-                                 "configuration file %s already exists; repeat the flags that "
-                                 "created it, remove it, or choose another file with -c",
-                                 path);
+        if (same) {
+            return ERR_OK;
+        }
+        return err_format(errmsg, ERR_EXISTS,
+                          "configuration file %s already exists; repeat the flags that "
+                          "created it, remove it, or choose another file with -c",
+                          path);
     }
     struct buffer new_path = {0};
     buffer_add_format(&new_path, "%s.new", path);
-    file = fopen(buffer_text(&new_path), "we");
-    bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size &&
-                   fflush(file) == 0 && fsync(fileno(file)) == 0;
-    written =
-        file != NULL && fclose(file) == 0 && written && rename(buffer_text(&new_path), path) == 0;
+    const bool written =
+        write_and_sync(buffer_text(&new_path), text) && rename(buffer_text(&new_path), path) == 0;
     buffer_close(&new_path);
-    return written ? ERR_OK
-                   : err_format(errmsg, err_from_errno(errno), "cannot write %s: %s", path,
-                                strerror(errno));
+    if (!written) {
+        return err_format(errmsg, err_from_errno(errno), "cannot write %s: %s", path,
+                          strerror(errno));
+    }
+    return ERR_OK;
 }
 
 static bool strings_equal(const char *a, const char *b)
@@ -112,8 +125,8 @@ static enum err make_parent_dir(const char *path, struct errmsg *errmsg)
     return e;
 }
 
-/* Reports a failure to write a file or directory. In a container, the account is that of the image,
- * which the owner of a mounted directory does not know, so the message names it. */
+/* Reports a failure to write a file or directory. The message names the account, because the owner
+ * of a directory that is mounted in a container does not know which account the image uses. */
 static enum err report_unwritable(enum err e, const char *reason, struct errmsg *errmsg)
 {
     if (e != ERR_IO) {
@@ -125,22 +138,23 @@ static enum err report_unwritable(enum err e, const char *reason, struct errmsg 
                       (unsigned)geteuid(), (unsigned)getegid());
 }
 
-static enum err save_config(const struct initial_config *f, struct bytes text,
+static enum err save_config(const struct initial_config *initial, struct bytes text,
                             struct errmsg *errmsg)
 {
     struct errmsg reason = {""};
-    enum err e = make_parent_dir(f->path, &reason);
+    enum err e = make_parent_dir(initial->path, &reason);
     if (e == ERR_OK) {
-        e = write_file(f->path, text, &reason);
+        e = write_file(initial->path, text, &reason);
     }
     if (e == ERR_OK) {
         return ERR_OK;
     }
-    if (e != ERR_EXISTS && strcmp(f->path, PATHS_CONFIG) == 0 && access(f->data_dir, W_OK) == 0) {
+    if (e != ERR_EXISTS && strcmp(initial->path, PATHS_CONFIG) == 0 &&
+        access(initial->data_dir, W_OK) == 0) {
         return err_format(errmsg, e,
                           "%s. To keep the configuration with the data, as in a container, "
                           "add -c %s/node.lua",
-                          reason.text, f->data_dir);
+                          reason.text, initial->data_dir);
     }
     return report_unwritable(e, reason.text, errmsg);
 }
@@ -157,11 +171,15 @@ static enum err prepare_data_dir(const struct config *c, struct errmsg *errmsg)
 
 static bool is_host(const char *text)
 {
-    bool valid = *text != 0 && *text != '-';
-    for (; valid && *text != 0; text++) {
-        valid = isalnum((unsigned char)*text) || strchr(".:-_%", *text) != NULL;
+    if (*text == 0 || *text == '-') {
+        return false;
     }
-    return valid;
+    for (; *text != 0; text++) {
+        if (!isalnum((unsigned char)*text) && strchr(".:-_%", *text) == NULL) {
+            return false;
+        }
+    }
+    return true;
 }
 
 static struct address address_of(const char *host)
@@ -206,27 +224,28 @@ static enum err check_host(const char *flag, const char *host, struct errmsg *er
     return ERR_OK;
 }
 
-static enum err check_addresses(const struct initial_config *f, struct errmsg *errmsg)
+static enum err check_addresses(const struct initial_config *initial, struct errmsg *errmsg)
 {
-    if (check_host("address", f->address, errmsg) != ERR_OK ||
-        (f->listen != NULL && check_host("listen", f->listen, errmsg) != ERR_OK)) {
+    if (check_host("address", initial->address, errmsg) != ERR_OK ||
+        (initial->listen != NULL && check_host("listen", initial->listen, errmsg) != ERR_OK)) {
         return ERR_INVALID;
     }
     char text[ADDRESS_TEXT_MAX];
-    const struct address advertised = address_of(f->address);
-    const struct address listen = address_of(f->listen != NULL ? f->listen : f->address);
+    const struct address advertised = address_of(initial->address);
+    const struct address listen =
+        address_of(initial->listen != NULL ? initial->listen : initial->address);
     if (config_is_wildcard_address(address_text(&advertised, text))) {
         return err_format(errmsg, ERR_INVALID,
                           "invalid --address \"%s\": other hosts cannot connect to it. Use this "
                           "host's address, and pass the wildcard address to --listen",
-                          f->address);
+                          initial->address);
     }
-    if (address_is_loopback(&listen) && !address_is_loopback(&advertised) && !f->insecure) {
+    if (address_is_loopback(&listen) && !address_is_loopback(&advertised) && !initial->insecure) {
         return err_format(errmsg, ERR_INVALID,
                           "invalid --listen \"%s\": a loopback listener uses neither TLS nor "
                           "authentication, so it must not be published at %s. Listen on another "
                           "address, or pass --insecure",
-                          listen.host, f->address);
+                          listen.host, initial->address);
     }
     return ERR_OK;
 }
@@ -245,26 +264,31 @@ static enum err check_has_config(const char *path, const char *data_dir, struct 
                       data_dir, path);
 }
 
-enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
+enum err initial_config_write(struct initial_config *initial, struct config *out,
+                              struct errmsg *errmsg)
 {
-    if (check_addresses(f, errmsg) != ERR_OK) {
+    if (check_addresses(initial, errmsg) != ERR_OK) {
         return ERR_INVALID;
     }
-    f->path = f->path != NULL ? f->path : PATHS_CONFIG;
-    f->data_dir = f->data_dir != NULL ? f->data_dir : PATHS_DATA;
+    if (initial->path == NULL) {
+        initial->path = PATHS_CONFIG;
+    }
+    if (initial->data_dir == NULL) {
+        initial->data_dir = PATHS_DATA;
+    }
     struct buffer text = {0};
-    format_config(f, &text);
-    enum err e = config_load_text(f->path, buffer_bytes(&text), out, errmsg);
+    format_config(initial, &text);
+    enum err e = config_load_text(initial->path, buffer_bytes(&text), out, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
-    e = check_has_config(f->path, out->data_dir, errmsg);
+    e = check_has_config(initial->path, out->data_dir, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
-    e = save_config(f, buffer_bytes(&text), errmsg);
+    e = save_config(initial, buffer_bytes(&text), errmsg);
 done:
-    if (e == ERR_EXISTS && reuse_existing_config(f->path, out)) {
+    if (e == ERR_EXISTS && reuse_existing_config(initial->path, out)) {
         e = ERR_OK;
     }
     buffer_close(&text);
@@ -274,13 +298,13 @@ done:
     return prepare_data_dir(out, errmsg);
 }
 
-void initial_config_print_json(const struct cli *cli, const struct initial_config *f,
+void initial_config_print_json(const struct cli *cli, const struct initial_config *initial,
                                const char *token, bool changed)
 {
     struct buffer out = {0};
     struct open_map map = map_begin(&out);
-    write_text_field(&out, "config", f->path);
-    write_text_field(&out, "data_dir", f->data_dir);
+    write_text_field(&out, "config", initial->path);
+    write_text_field(&out, "data_dir", initial->data_dir);
     if (token != NULL) {
         write_text_field(&out, "token", token);
     }
@@ -288,10 +312,10 @@ void initial_config_print_json(const struct cli *cli, const struct initial_confi
     client_print_json_take(cli, map);
 }
 
-void initial_config_print_start_hint(const struct initial_config *f)
+void initial_config_print_start_hint(const struct initial_config *initial)
 {
-    if (strcmp(f->path, PATHS_CONFIG) != 0) {
-        printf("Start it:    moonkeeper start -c %s\n", f->path);
+    if (strcmp(initial->path, PATHS_CONFIG) != 0) {
+        printf("Start it:    moonkeeper start -c %s\n", initial->path);
     } else if (access("/run/systemd/system", F_OK) == 0) {
         printf("Start it:    systemctl enable --now moonkeeper\n");
     } else {

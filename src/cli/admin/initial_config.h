@@ -22,13 +22,14 @@ enum { INITIAL_PORT = 7117, INITIAL_PORT_MAX = 65533 };
 /* Applies defaults, writes the file, creates the data directory and switches to the user who owns
  * that directory. out receives the configuration without the node and cluster names, and must be
  * closed by the caller. Errors: EXISTS if a conflicting file exists; IO, INVALID. */
-enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg);
+enum err initial_config_write(struct initial_config *initial, struct config *out,
+                              struct errmsg *errmsg);
 
 /* Prints the result for -o json. token may be NULL. */
-void initial_config_print_json(const struct cli *cli, const struct initial_config *f,
+void initial_config_print_json(const struct cli *cli, const struct initial_config *initial,
                                const char *token, bool changed);
 
 /* Prints the command that starts the node. */
-void initial_config_print_start_hint(const struct initial_config *f);
+void initial_config_print_start_hint(const struct initial_config *initial);
 
 #endif

@@ -29,10 +29,22 @@ bool paths_split(const char *path, struct paths_split *out)
     if (*name == 0 || strlen(name) >= sizeof out->name) {
         return false;
     }
-    snprintf(out->directory, sizeof out->directory, "%.*s", slash != NULL ? (int)(name - path) : 1,
-             slash != NULL ? path : ".");
+    if (slash != NULL) {
+        snprintf(out->directory, sizeof out->directory, "%.*s", (int)(name - path), path);
+    } else {
+        snprintf(out->directory, sizeof out->directory, ".");
+    }
     snprintf(out->name, sizeof out->name, "%s", name);
     return true;
+}
+
+/* Leaves an existing directory unchanged. Returns false, with the cause in errno, on failure. */
+static bool make_one_directory(const char *path, const struct passwd *owner)
+{
+    if (mkdir(path, 0700) != 0) {
+        return errno == EEXIST;
+    }
+    return owner == NULL || lchown(path, owner->pw_uid, owner->pw_gid) == 0;
 }
 
 enum err paths_make_directory(const char *path, const struct passwd *owner, struct errmsg *errmsg)
@@ -46,9 +58,7 @@ enum err paths_make_directory(const char *path, const struct passwd *owner, stru
             continue;
         }
         snprintf(part, sizeof part, "%.*s", (int)i, path);
-        bool made = mkdir(part, 0700) == 0;
-        if (made ? owner != NULL && lchown(part, owner->pw_uid, owner->pw_gid) != 0
-                 : errno != EEXIST) {
+        if (!make_one_directory(part, owner)) {
             return err_format(errmsg, err_from_errno(errno), "cannot create the directory %s: %s",
                               part, strerror(errno));
         }
@@ -100,5 +110,6 @@ static int remove_one(const char *path, const struct stat *info, int type, struc
 
 void paths_remove_tree(const char *path)
 {
-    nftw(path, remove_one, 8, FTW_DEPTH | FTW_PHYS);
+    enum { OPEN_DIRECTORIES_MAX = 8 };
+    nftw(path, remove_one, OPEN_DIRECTORIES_MAX, FTW_DEPTH | FTW_PHYS);
 }

@@ -17,7 +17,7 @@ struct walk {
     int directory_fd;
     struct stat directory;
     char name[NAME_MAX + 1]; /* current component */
-    char rest[PATH_MAX];     /* what follows it */
+    char rest[PATH_MAX];     /* remainder of the path */
     struct root_path_options options;
     int links_count;
     bool is_exposed; /* Another account can replace a directory that has been entered. */
