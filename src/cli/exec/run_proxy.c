@@ -59,16 +59,16 @@ struct pair {
     uid_t user;         /* user ID of the client, or UNKNOWN_USER */
     uint64_t active_us; /* time of the client's last input, or 0 if it has sent nothing */
     struct upstream node;
-    unsigned attempts;
+    unsigned attempts; /* position of the next node to try; see choose_node() */
     enum http_protocol protocol;
     struct buffer first; /* input received before the protocol is detected */
     struct http_framing framing;
-    struct buffer up, down;
-    struct buffer request; /* part of the latest request received so far */
-    bool replied;          /* the response has started */
-    unsigned repeats;
-    bool rejected; /* the node returned 503 */
-    bool ended;    /* upstream EOF; close after flushing down */
+    struct buffer up, down; /* data to send to the node and to the client */
+    struct buffer request;  /* part of the latest request received so far */
+    bool replied;           /* the response has started */
+    unsigned repeats;       /* number of times that the latest request has failed over */
+    bool rejected;          /* the node returned 503 */
+    bool ended;             /* upstream EOF; close after flushing down */
 };
 
 /* Health check state. Each node is probed on a dedicated connection, because a hung process still
@@ -88,7 +88,7 @@ struct run_proxy {
     pthread_t thread;
     bool has_thread;
     LIST_HEAD(, pair) pairs;
-    unsigned count;
+    unsigned pairs_count;
     struct node nodes[RAFT_MEMBERS_MAX];
     unsigned nodes_count;
     unsigned preferred; /* index of the node to try first */
@@ -97,79 +97,92 @@ struct run_proxy {
     /* Protected by lock: */
     struct target targets[RAFT_MEMBERS_MAX];
     unsigned targets_count;
-    bool has_targets; /* targets has changed */
+    bool have_targets_changed;
     bool stopping;
 };
 
 /* ---- upstream connections -------------------------------------------------------------------- */
 
-static void close_upstream(struct upstream *l)
+static void close_upstream(struct upstream *upstream)
 {
-    stream_close(&l->stream);
-    l->stream = (struct stream){.fd = -1};
+    stream_close(&upstream->stream);
+    upstream->stream = (struct stream){.fd = -1};
 }
 
-static bool connect_next(struct upstream *l)
+static bool connect_next(struct upstream *upstream)
 {
-    close_upstream(l);
-    l->stream.fd = socket_connect_next(&l->addresses);
-    l->state = CONNECTING;
-    l->deadline_us = retry_now_us() + CONNECT_US;
-    return l->stream.fd >= 0;
+    close_upstream(upstream);
+    upstream->stream.fd = socket_connect_next(&upstream->addresses);
+    upstream->state = CONNECTING;
+    upstream->deadline_us = retry_now_us() + CONNECT_US;
+    return upstream->stream.fd >= 0;
 }
 
-static bool dial(struct upstream *l, const struct target *to)
+static bool dial(struct upstream *upstream, const struct target *to)
 {
     struct address address;
     if (address_parse(to->address, 0, &address, NULL) != ERR_OK ||
-        address_resolve(&address, &l->addresses, NULL) != ERR_OK) {
-        l->addresses = (struct address_list){0};
+        address_resolve(&address, &upstream->addresses, NULL) != ERR_OK) {
+        upstream->addresses = (struct address_list){0};
     }
-    l->to = *to;
-    return connect_next(l);
+    upstream->to = *to;
+    return connect_next(upstream);
 }
 
-static bool has_expected_key(const struct upstream *l)
+static bool has_expected_key(const struct upstream *upstream)
 {
     uint8_t hash[TLS_HASH_BYTES];
     char text[TLS_HASH_TEXT_MAX];
-    return tls_stream_key(l->stream.tls, hash) && strcmp(tls_hash_text(hash, text), l->to.key) == 0;
+    return tls_stream_key(upstream->stream.tls, hash) &&
+           strcmp(tls_hash_text(hash, text), upstream->to.key) == 0;
 }
 
-static enum err run_handshake(const struct run_proxy *r, struct upstream *l)
+static enum err run_handshake(const struct run_proxy *proxy, struct upstream *upstream)
 {
-    if (l->state == CONNECTING) {
-        if (socket_connect_result(l->stream.fd) != 0) {
+    if (upstream->state == CONNECTING) {
+        if (socket_connect_result(upstream->stream.fd) != 0) {
             return ERR_UNREACHABLE;
         }
-        socket_set_no_delay(l->stream.fd);
-        socket_set_keepalive(l->stream.fd, TCP_TIMEOUT_S);
-        socket_set_user_timeout(l->stream.fd, TCP_TIMEOUT_S * 1000);
-        if (l->to.key[0] == 0) {
+        socket_set_no_delay(upstream->stream.fd);
+        socket_set_keepalive(upstream->stream.fd, TCP_TIMEOUT_S);
+        socket_set_user_timeout(upstream->stream.fd, TCP_TIMEOUT_S * 1000);
+        if (upstream->to.key[0] == 0) {
             return ERR_OK;
         }
-        l->stream.tls = tls_stream_new(r->tls, l->stream.fd, TLS_ROLE_CLIENT);
-        l->state = HANDSHAKE;
+        upstream->stream.tls = tls_stream_new(proxy->tls, upstream->stream.fd, TLS_ROLE_CLIENT);
+        upstream->state = HANDSHAKE;
     }
-    enum err e = tls_stream_handshake(l->stream.tls, NULL);
-    return e == ERR_OK && !has_expected_key(l) ? ERR_DENIED : e;
+    enum err e = tls_stream_handshake(upstream->stream.tls, NULL);
+    if (e == ERR_OK && !has_expected_key(upstream)) {
+        return ERR_DENIED;
+    }
+    return e;
 }
 
 /* Advances the connect and handshake. Returns ERR_BUSY while in progress. */
-static enum err continue_connect(const struct run_proxy *r, struct upstream *l, bool ready)
+static enum err continue_connect(const struct run_proxy *proxy, struct upstream *upstream,
+                                 bool ready)
 {
-    enum err e = ready ? run_handshake(r, l) : ERR_BUSY;
+    enum err e = ready ? run_handshake(proxy, upstream) : ERR_BUSY;
     if (e == ERR_OK) {
-        l->state = OPEN;
+        upstream->state = OPEN;
+        return ERR_OK;
     }
-    e = e == ERR_BUSY && retry_now_us() >= l->deadline_us ? ERR_TIMEOUT : e;
-    return e != ERR_OK && e != ERR_BUSY && connect_next(l) ? ERR_BUSY : e;
+    if (e == ERR_BUSY) {
+        if (retry_now_us() < upstream->deadline_us) {
+            return ERR_BUSY;
+        }
+        e = ERR_TIMEOUT;
+    }
+    return connect_next(upstream) ? ERR_BUSY : e;
 }
 
-static short upstream_events(const struct upstream *l)
+static short upstream_events(const struct upstream *upstream)
 {
-    return (short)((l->state != CONNECTING ? POLLIN : 0) |
-                   (l->state == CONNECTING || stream_wants_write(&l->stream) ? POLLOUT : 0));
+    if (upstream->state == CONNECTING) {
+        return POLLOUT;
+    }
+    return stream_wants_write(&upstream->stream) ? POLLIN | POLLOUT : POLLIN;
 }
 
 static bool is_eof_or_error(ssize_t got)
@@ -185,38 +198,40 @@ static bool targets_equal(const struct target *a, const struct target *b)
 }
 
 /* Returns the target's index, or nodes_count if not found. */
-static unsigned find_node(const struct run_proxy *r, const struct target *t)
+static unsigned find_node(const struct run_proxy *proxy, const struct target *t)
 {
     unsigned i = 0;
-    while (i < r->nodes_count && !targets_equal(&r->nodes[i].upstream.to, t)) {
+    while (i < proxy->nodes_count && !targets_equal(&proxy->nodes[i].upstream.to, t)) {
         i++;
     }
     return i;
 }
 
-static void update_nodes(struct run_proxy *r)
+/* Adopts a new list of targets. A node that remains keeps its connection and its health. */
+static void update_nodes(struct run_proxy *proxy)
 {
     struct node nodes[RAFT_MEMBERS_MAX];
-    pthread_mutex_lock(&r->lock);
-    unsigned count = r->targets_count;
-    bool ready = r->has_targets;
-    r->has_targets = false;
-    for (unsigned i = 0; i < count && ready; i++) {
-        unsigned known = find_node(r, &r->targets[i]);
-        nodes[i] = (struct node){.upstream = {.stream.fd = -1, .to = r->targets[i]}};
-        if (known < r->nodes_count) {
-            nodes[i] = r->nodes[known];
-            r->nodes[known].upstream.stream = (struct stream){.fd = -1};
+    pthread_mutex_lock(&proxy->lock);
+    if (!proxy->have_targets_changed) {
+        pthread_mutex_unlock(&proxy->lock);
+        return;
+    }
+    proxy->have_targets_changed = false;
+    const unsigned count = proxy->targets_count;
+    for (unsigned i = 0; i < count; i++) {
+        unsigned known = find_node(proxy, &proxy->targets[i]);
+        nodes[i] = (struct node){.upstream = {.stream.fd = -1, .to = proxy->targets[i]}};
+        if (known < proxy->nodes_count) {
+            nodes[i] = proxy->nodes[known];
+            proxy->nodes[known].upstream.stream = (struct stream){.fd = -1};
         }
     }
-    pthread_mutex_unlock(&r->lock);
-    if (ready) {
-        for (unsigned i = 0; i < r->nodes_count; i++) {
-            close_upstream(&r->nodes[i].upstream);
-        }
-        memcpy(r->nodes, nodes, count * sizeof *nodes);
-        r->nodes_count = count;
+    pthread_mutex_unlock(&proxy->lock);
+    for (unsigned i = 0; i < proxy->nodes_count; i++) {
+        close_upstream(&proxy->nodes[i].upstream);
     }
+    memcpy(proxy->nodes, nodes, count * sizeof *nodes);
+    proxy->nodes_count = count;
 }
 
 static bool starts_with(struct bytes data, const char *text)
@@ -230,74 +245,89 @@ static bool is_unavailable_response(struct bytes data)
     return starts_with(data, "HTTP/1.1 503");
 }
 
-static void record_readiness(const struct run_proxy *r, struct node *n, struct bytes reply)
+static void record_readiness(const struct run_proxy *proxy, struct node *n, struct bytes reply)
 {
     if (starts_with(reply, "HTTP/1.1 200")) {
         n->unready_us = 0;
     } else if (is_unavailable_response(reply) && n->unready_us == 0) {
-        n->unready_us = r->now_us;
+        n->unready_us = proxy->now_us;
     }
 }
 
-static void probe_node(const struct run_proxy *r, struct node *n, bool ready)
+static void read_probe_reply(const struct run_proxy *proxy, struct node *n)
+{
+    uint8_t reply[READ_BYTES];
+    ssize_t got = stream_read_some(&n->upstream.stream, reply, sizeof reply);
+    if (got > 0) {
+        record_readiness(proxy, n, bytes_of(reply, (size_t)got));
+        n->probed_us = 0;
+        n->probe_sent = false;
+    } else if (is_eof_or_error(got)) {
+        close_upstream(&n->upstream);
+    }
+}
+
+static void probe_node(const struct run_proxy *proxy, struct node *n, bool ready)
 {
     static const char request[] = "GET /readyz HTTP/1.1\r\nHost: node\r\n\r\n";
-    struct upstream *l = &n->upstream;
-    bool is_due = r->now_us >= n->next_us;
+    struct upstream *upstream = &n->upstream;
+    bool is_due = proxy->now_us >= n->next_us;
     if (is_due) {
-        n->next_us = r->now_us + PROBE_INTERVAL_US;
-        n->probed_us = n->probed_us != 0 ? n->probed_us : r->now_us;
+        n->next_us = proxy->now_us + PROBE_INTERVAL_US;
+        if (n->probed_us == 0) {
+            n->probed_us = proxy->now_us;
+        }
     }
-    if (l->stream.fd < 0) {
+    if (upstream->stream.fd < 0) {
         n->probe_sent = false;
-        if (!is_due || !dial(l, &l->to)) {
+        if (!is_due || !dial(upstream, &upstream->to)) {
             return;
         }
     }
-    if (l->state != OPEN) {
-        enum err e = continue_connect(r, l, ready);
+    if (upstream->state != OPEN) {
+        enum err e = continue_connect(proxy, upstream, ready);
         if (e != ERR_OK && e != ERR_BUSY) {
-            close_upstream(l);
+            close_upstream(upstream);
         }
     } else if (ready) {
-        uint8_t reply[READ_BYTES];
-        ssize_t got = stream_read_some(&l->stream, reply, sizeof reply);
-        if (got > 0) {
-            record_readiness(r, n, bytes_of(reply, (size_t)got));
-            n->probed_us = 0;
-            n->probe_sent = false;
-        } else if (is_eof_or_error(got)) {
-            close_upstream(l);
-        }
+        read_probe_reply(proxy, n);
     }
-    if (l->stream.fd >= 0 && l->state == OPEN && !n->probe_sent && n->probed_us != 0) {
-        n->probe_sent = stream_write_some(&l->stream, request, sizeof request - 1) > 0;
+    if (upstream->stream.fd >= 0 && upstream->state == OPEN && !n->probe_sent &&
+        n->probed_us != 0) {
+        n->probe_sent = stream_write_some(&upstream->stream, request, sizeof request - 1) > 0;
     }
 }
 
-static bool is_hung(const struct run_proxy *r, const struct node *n)
+static bool is_hung(const struct run_proxy *proxy, const struct node *n)
 {
-    return n->probed_us != 0 && r->now_us > n->probed_us + PROBE_TIMEOUT_US;
+    return n->probed_us != 0 && proxy->now_us > n->probed_us + PROBE_TIMEOUT_US;
 }
 
 enum node_health { NODE_READY, NODE_UNREADY, NODE_HUNG };
 
-static enum node_health health_of(const struct run_proxy *r, const struct node *n)
+static enum node_health health_of(const struct run_proxy *proxy, const struct node *n)
 {
-    bool is_unready = n->unready_us != 0 && r->now_us > n->unready_us + UNREADY_TIMEOUT_US;
-    return is_hung(r, n) ? NODE_HUNG : is_unready ? NODE_UNREADY : NODE_READY;
+    if (is_hung(proxy, n)) {
+        return NODE_HUNG;
+    }
+    bool is_unready = n->unready_us != 0 && proxy->now_us > n->unready_us + UNREADY_TIMEOUT_US;
+    return is_unready ? NODE_UNREADY : NODE_READY;
 }
 
 /* Returns the node for the given attempt, or NULL if all nodes have been tried. Healthy nodes are
  * tried first. */
-static const struct node *choose_node(const struct run_proxy *r, unsigned attempt)
+static const struct node *choose_node(const struct run_proxy *proxy, unsigned attempt)
 {
     for (enum node_health health = NODE_READY; health <= NODE_HUNG; health++) {
-        for (unsigned i = 0; i < r->nodes_count; i++) {
-            const struct node *n = &r->nodes[(r->preferred + i) % r->nodes_count];
-            if (health_of(r, n) == health && attempt-- == 0) {
+        for (unsigned i = 0; i < proxy->nodes_count; i++) {
+            const struct node *n = &proxy->nodes[(proxy->preferred + i) % proxy->nodes_count];
+            if (health_of(proxy, n) != health) {
+                continue;
+            }
+            if (attempt == 0) {
                 return n;
             }
+            attempt--;
         }
     }
     return NULL;
@@ -305,7 +335,7 @@ static const struct node *choose_node(const struct run_proxy *r, unsigned attemp
 
 /* ---- pairs ---------------------------------------------------------------------------------- */
 
-static void close_pair(struct run_proxy *r, struct pair *p)
+static void close_pair(struct run_proxy *proxy, struct pair *p)
 {
     close(p->client);
     close_upstream(&p->node);
@@ -314,29 +344,33 @@ static void close_pair(struct run_proxy *r, struct pair *p)
     buffer_close(&p->down);
     buffer_close(&p->request);
     LIST_REMOVE(p, link);
-    r->count--;
+    proxy->pairs_count--;
     free(p);
 }
 
 /* Starts connecting to the next node. Returns false if all were tried. */
-static bool dial_next(struct run_proxy *r, struct pair *p)
+static bool dial_next(struct run_proxy *proxy, struct pair *p)
 {
     const struct node *n;
     do {
-        n = choose_node(r, p->attempts++);
+        n = choose_node(proxy, p->attempts++);
     } while (n != NULL && !dial(&p->node, &n->upstream.to));
     return n != NULL;
 }
 
 /* Returns false if no node is reachable. */
-static bool continue_dial(struct run_proxy *r, struct pair *p, bool ready)
+static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool ready)
 {
-    enum err e = continue_connect(r, &p->node, ready);
+    enum err e = continue_connect(proxy, &p->node, ready);
     if (e == ERR_OK) {
-        r->preferred = find_node(r, &p->node.to); /* Prefer this node for other connections too. */
+        /* Prefer this node for other connections too. */
+        proxy->preferred = find_node(proxy, &p->node.to);
         p->attempts = 0;
     }
-    return e == ERR_OK || e == ERR_BUSY || dial_next(r, p);
+    if (e == ERR_OK || e == ERR_BUSY) {
+        return true;
+    }
+    return dial_next(proxy, p);
 }
 
 /* Returns true if the request is safe to resend, even if a hung node executes the original much
@@ -358,30 +392,31 @@ static bool is_idempotent(struct bytes request)
 
 /* Resends the latest request to another node if no response has started. Returns false if the
  * client must retry. */
-static bool fail_over(struct run_proxy *r, struct pair *p)
+static bool fail_over(struct run_proxy *proxy, struct pair *p)
 {
     bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
     if (p->protocol == HTTP_PROTOCOL_2 || p->replied || !may_repeat ||
-        p->request.size > RETRY_BYTES_MAX || p->repeats++ == r->nodes_count) {
+        p->request.size > RETRY_BYTES_MAX || p->repeats == proxy->nodes_count) {
         return false;
     }
+    p->repeats++;
     buffer_clear(&p->up);
     buffer_add_bytes(&p->up, buffer_bytes(&p->request));
     p->ended = false;
     p->attempts = 0;
-    return dial_next(r, p);
+    return dial_next(proxy, p);
 }
 
-static bool should_fail_over(const struct run_proxy *r, const struct pair *p)
+static bool should_fail_over(const struct run_proxy *proxy, const struct pair *p)
 {
-    unsigned i = find_node(r, &p->node.to);
-    const struct node *best = choose_node(r, 0);
-    if (i == r->nodes_count || is_hung(r, best)) {
+    unsigned i = find_node(proxy, &p->node.to);
+    const struct node *best = choose_node(proxy, 0);
+    if (i == proxy->nodes_count || is_hung(proxy, best)) {
         return false;
     }
     /* Errors inside HTTP/2 are not visible here, so an HTTP/2 connection is closed if its node is
      * not ready and another node is. */
-    enum node_health health = health_of(r, &r->nodes[i]);
+    enum node_health health = health_of(proxy, &proxy->nodes[i]);
     return health == NODE_HUNG ||
            (health == NODE_UNREADY && p->protocol == HTTP_PROTOCOL_2 && best->unready_us == 0);
 }
@@ -396,62 +431,77 @@ static void queue_upstream(struct pair *p, struct bytes data)
     }
 }
 
-/* Queues client data, inserting the run header after each request line. Returns false on invalid
- * HTTP or if no node is available. */
-static bool add_requests(struct run_proxy *r, struct pair *p, struct bytes in)
+/* Resets the state of the previous request. No request is in flight, so it is safe to leave a node
+ * that has returned 503. Returns false if no node is available. */
+static bool begin_request(struct run_proxy *proxy, struct pair *p)
 {
-    for (size_t i = 0; i < in.size; i++) {
-        size_t line_bytes, request;
-        bool in_first_line = p->framing.state == FRAMING_REQUEST_LINE;
-        bool begins = in_first_line && p->framing.request_bytes == 0;
-        if (begins && p->rejected) { /* No request is in flight, so it is safe to switch nodes. */
-            p->rejected = false;
-            p->attempts =
-                r->nodes_count > 0 && targets_equal(&choose_node(r, 0)->upstream.to, &p->node.to);
-            if (!dial_next(r, p)) {
-                return false;
-            }
-        }
-        if (begins) {
-            buffer_clear(&p->request);
-            p->replied = false;
-            p->repeats = 0;
-        }
-        if (http_framing_feed(&p->framing, bytes_of(in.data + i, 1), &line_bytes, &request) !=
-            NULL) {
+    if (p->rejected) {
+        p->rejected = false;
+        const bool is_first_choice =
+            proxy->nodes_count > 0 &&
+            targets_equal(&choose_node(proxy, 0)->upstream.to, &p->node.to);
+        p->attempts = is_first_choice ? 1 : 0;
+        if (!dial_next(proxy, p)) {
             return false;
         }
-        queue_upstream(p, bytes_of(in.data + i, 1));
+    }
+    buffer_clear(&p->request);
+    p->replied = false;
+    p->repeats = 0;
+    return true;
+}
+
+/* Queues client data, inserting the run header after each request line. Returns false on invalid
+ * HTTP or if no node is available. */
+static bool add_requests(struct run_proxy *proxy, struct pair *p, struct bytes in)
+{
+    for (size_t i = 0; i < in.size; i++) {
+        const struct bytes byte = bytes_of(in.data + i, 1);
+        bool in_first_line = p->framing.state == FRAMING_REQUEST_LINE;
+        if (in_first_line && p->framing.request_bytes == 0 && !begin_request(proxy, p)) {
+            return false;
+        }
+        size_t line_bytes, request;
+        if (http_framing_feed(&p->framing, byte, &line_bytes, &request) != NULL) {
+            return false;
+        }
+        queue_upstream(p, byte);
         if (in_first_line && p->framing.state == FRAMING_HEADER) {
-            queue_upstream(p, buffer_bytes(&r->header));
+            queue_upstream(p, buffer_bytes(&proxy->header));
         }
     }
     return true;
 }
 
 /* Queues client data. HTTP/2 is forwarded unchanged, after one line that identifies the run. */
-static bool add_input(struct run_proxy *r, struct pair *p, struct bytes in)
+static bool add_input(struct run_proxy *proxy, struct pair *p, struct bytes in)
 {
     if (p->protocol == HTTP_PROTOCOL_UNKNOWN) {
         buffer_add_bytes(&p->first, in);
         in = buffer_bytes(&p->first);
         p->protocol = http2_preface_detect(in).protocol;
         if (p->protocol == HTTP_PROTOCOL_2) {
-            buffer_add_bytes(&p->up, buffer_bytes(&r->header));
+            buffer_add_bytes(&p->up, buffer_bytes(&proxy->header));
         }
     }
     if (p->protocol == HTTP_PROTOCOL_2) {
         buffer_add_bytes(&p->up, in);
     }
-    return p->protocol != HTTP_PROTOCOL_1 || add_requests(r, p, in);
+    if (p->protocol == HTTP_PROTOCOL_1) {
+        return add_requests(proxy, p, in);
+    }
+    return true;
 }
 
-static bool read_client(struct run_proxy *r, struct pair *p)
+static bool read_client(struct run_proxy *proxy, struct pair *p)
 {
     uint8_t data[READ_BYTES];
     ssize_t got = read(p->client, data, sizeof data);
-    p->active_us = r->now_us;
-    return !is_eof_or_error(got) && (got < 0 || add_input(r, p, bytes_of(data, (size_t)got)));
+    p->active_us = proxy->now_us;
+    if (got <= 0) {
+        return !is_eof_or_error(got);
+    }
+    return add_input(proxy, p, bytes_of(data, (size_t)got));
 }
 
 static void read_node(struct pair *p)
@@ -461,7 +511,9 @@ static void read_node(struct pair *p)
         ssize_t got = stream_read_some(&p->node.stream, data, sizeof data);
         if (got > 0) {
             p->replied = true;
-            p->rejected |= is_unavailable_response(bytes_of(data, (size_t)got));
+            if (is_unavailable_response(bytes_of(data, (size_t)got))) {
+                p->rejected = true;
+            }
             buffer_add(&p->down, data, (size_t)got);
         }
         p->ended = is_eof_or_error(got);
@@ -488,7 +540,9 @@ static bool write_client(struct pair *p)
 
 /* ---- the thread ----------------------------------------------------------------------------- */
 
-enum { CLIENT_FD, NODE_FD, FDS_PER_PAIR }; /* descriptors */
+/* The poll set has the proxy's own descriptors, then one for each node, then two for each pair. */
+enum { LISTENER_FD, WAKE_FD, OWN_FDS };
+enum { CLIENT_FD, NODE_FD, FDS_PER_PAIR };
 
 static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PAIR])
 {
@@ -504,16 +558,17 @@ static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PA
 }
 
 /* Handles poll events for a pair. Returns false if the pair should be closed. */
-static bool handle_pair(struct run_proxy *r, struct pair *p, const struct pollfd fds[FDS_PER_PAIR])
+static bool handle_pair(struct run_proxy *proxy, struct pair *p,
+                        const struct pollfd fds[FDS_PER_PAIR])
 {
     const short readable = POLLIN | POLLHUP | POLLERR;
-    if (!p->ended && find_node(r, &p->node.to) == r->nodes_count) {
-        return fail_over(r, p); /* a removed member must not receive further bearer tokens */
+    if (!p->ended && find_node(proxy, &p->node.to) == proxy->nodes_count) {
+        return fail_over(proxy, p); /* a removed member must not receive further bearer tokens */
     }
-    if (!p->ended && p->down.size == 0 && should_fail_over(r, p)) {
-        return fail_over(r, p);
+    if (!p->ended && p->down.size == 0 && should_fail_over(proxy, p)) {
+        return fail_over(proxy, p);
     }
-    if (p->node.state != OPEN && !continue_dial(r, p, fds[NODE_FD].revents != 0)) {
+    if (p->node.state != OPEN && !continue_dial(proxy, p, fds[NODE_FD].revents != 0)) {
         return false;
     }
     if (p->node.state != OPEN) {
@@ -523,24 +578,29 @@ static bool handle_pair(struct run_proxy *r, struct pair *p, const struct pollfd
         read_node(p);
     }
     if (p->ended && !p->replied) {
-        return fail_over(r, p);
+        return fail_over(proxy, p);
     }
-    if ((fds[CLIENT_FD].revents & readable) != 0 && !p->ended && !read_client(r, p)) {
+    if ((fds[CLIENT_FD].revents & readable) != 0 && !p->ended && !read_client(proxy, p)) {
         return false;
     }
     bool may_write = p->node.state == OPEN && !p->ended; /* read_client() may have reconnected. */
     if (may_write && (p->up.size > 0 || stream_wants_write(&p->node.stream)) && !write_node(p)) {
         return false;
     }
-    return (p->down.size == 0 || write_client(p)) && (!p->ended || p->down.size > 0);
+    if (p->down.size > 0 && !write_client(p)) {
+        return false;
+    }
+    return !p->ended || p->down.size > 0;
 }
 
-static unsigned count_pairs_of(const struct run_proxy *r, uid_t user)
+static unsigned count_pairs_of(const struct run_proxy *proxy, uid_t user)
 {
     unsigned count = 0;
     const struct pair *p;
-    LIST_FOREACH (p, &r->pairs, link) {
-        count += p->user == user;
+    LIST_FOREACH (p, &proxy->pairs, link) {
+        if (p->user == user) {
+            count++;
+        }
     }
     return count;
 }
@@ -548,17 +608,17 @@ static unsigned count_pairs_of(const struct run_proxy *r, uid_t user)
 /* Chooses the connection to close to make room for a new one.
  *
  * Any local user can connect, and the proxy cannot tell whether a client has a valid token. It
- * therefore takes a connection from the user who has the most, and prefers the one that has been
- * idle the longest. */
-static struct pair *find_pair_to_evict(const struct run_proxy *r)
+ * therefore finds the user with the most connections, and takes that user's longest idle
+ * connection. */
+static struct pair *find_pair_to_evict(const struct run_proxy *proxy)
 {
     struct pair *p, *found = NULL;
     unsigned count = 0, found_count = 0;
     uid_t counted_user = UNKNOWN_USER;
-    LIST_FOREACH (p, &r->pairs, link) { /* newest first */
+    LIST_FOREACH (p, &proxy->pairs, link) { /* newest first */
         if (count == 0 || p->user != counted_user) {
             counted_user = p->user;
-            count = count_pairs_of(r, p->user);
+            count = count_pairs_of(proxy, p->user);
         }
         if (found == NULL || count > found_count ||
             (count == found_count && p->active_us <= found->active_us)) {
@@ -569,9 +629,9 @@ static struct pair *find_pair_to_evict(const struct run_proxy *r)
     return found;
 }
 
-static void accept_one(struct run_proxy *r)
+static void accept_one(struct run_proxy *proxy)
 {
-    int fd = accept4(r->listener, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
+    int fd = accept4(proxy->listener, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
     if (fd < 0) {
         return;
     }
@@ -582,68 +642,71 @@ static void accept_one(struct run_proxy *r)
         p->user = UNKNOWN_USER;
     }
     socket_set_no_delay(fd);
-    if (r->count == PAIRS_MAX) {
-        close_pair(r, find_pair_to_evict(r));
+    if (proxy->pairs_count == PAIRS_MAX) {
+        close_pair(proxy, find_pair_to_evict(proxy));
     }
-    LIST_INSERT_HEAD(&r->pairs, p, link);
-    r->count++;
-    if (!dial_next(r, p)) {
-        close_pair(r, p);
+    LIST_INSERT_HEAD(&proxy->pairs, p, link);
+    proxy->pairs_count++;
+    if (!dial_next(proxy, p)) {
+        close_pair(proxy, p);
     }
 }
 
-static bool is_stopped(struct run_proxy *r)
+static bool is_stopped(struct run_proxy *proxy)
 {
-    pthread_mutex_lock(&r->lock);
-    bool stopping = r->stopping;
-    pthread_mutex_unlock(&r->lock);
+    pthread_mutex_lock(&proxy->lock);
+    bool stopping = proxy->stopping;
+    pthread_mutex_unlock(&proxy->lock);
     return stopping;
 }
 
 /* Fills fds in the order that handle_events() expects. */
-static nfds_t prepare_poll(struct run_proxy *r, struct pollfd *fds)
+static nfds_t prepare_poll(struct run_proxy *proxy, struct pollfd *fds)
 {
     const struct pair *p;
-    nfds_t count = 0;
-    fds[count++] = (struct pollfd){.fd = r->listener, .events = POLLIN};
-    fds[count++] = (struct pollfd){.fd = r->wake_fd, .events = POLLIN};
-    for (unsigned i = 0; i < r->nodes_count; i++) {
-        const struct upstream *l = &r->nodes[i].upstream;
-        fds[count++] = (struct pollfd){.fd = l->stream.fd, .events = upstream_events(l)};
+    fds[LISTENER_FD] = (struct pollfd){.fd = proxy->listener, .events = POLLIN};
+    fds[WAKE_FD] = (struct pollfd){.fd = proxy->wake_fd, .events = POLLIN};
+    nfds_t count = OWN_FDS;
+    for (unsigned i = 0; i < proxy->nodes_count; i++) {
+        const struct upstream *upstream = &proxy->nodes[i].upstream;
+        fds[count++] =
+            (struct pollfd){.fd = upstream->stream.fd, .events = upstream_events(upstream)};
     }
-    LIST_FOREACH (p, &r->pairs, link) {
+    LIST_FOREACH (p, &proxy->pairs, link) {
         prepare_pair_poll(p, fds + count);
         count += FDS_PER_PAIR;
     }
     return count;
 }
 
-static void handle_events(struct run_proxy *r, const struct pollfd *fds)
+static void handle_events(struct run_proxy *proxy, const struct pollfd *fds)
 {
-    const struct pollfd *at = fds + 2;
-    for (unsigned i = 0; i < r->nodes_count; i++) {
-        probe_node(r, &r->nodes[i], (at++)->revents != 0);
+    const struct pollfd *at = fds + OWN_FDS;
+    for (unsigned i = 0; i < proxy->nodes_count; i++) {
+        probe_node(proxy, &proxy->nodes[i], (at++)->revents != 0);
     }
-    for (struct pair *p = LIST_FIRST(&r->pairs), *next; p != NULL; p = next, at += FDS_PER_PAIR) {
+    for (struct pair *p = LIST_FIRST(&proxy->pairs), *next; p != NULL;
+         p = next, at += FDS_PER_PAIR) {
         next = LIST_NEXT(p, link);
-        if (!handle_pair(r, p, at)) {
-            close_pair(r, p);
+        if (!handle_pair(proxy, p, at)) {
+            close_pair(proxy, p);
         }
     }
-    update_nodes(r);
-    if (fds[0].revents != 0) {
-        accept_one(r);
+    update_nodes(proxy);
+    if (fds[LISTENER_FD].revents != 0) {
+        accept_one(proxy);
     }
 }
 
 static void *proxy_thread(void *ctx)
 {
-    struct run_proxy *r = ctx;
-    struct pollfd *fds = alloc_zeroed(2 + RAFT_MEMBERS_MAX + FDS_PER_PAIR * PAIRS_MAX, sizeof *fds);
-    while (!is_stopped(r)) {
-        r->now_us = retry_now_us();
-        poll(fds, prepare_poll(r, fds), TICK_MS);
-        handle_events(r, fds);
+    struct run_proxy *proxy = ctx;
+    struct pollfd *fds =
+        alloc_zeroed(OWN_FDS + RAFT_MEMBERS_MAX + FDS_PER_PAIR * PAIRS_MAX, sizeof *fds);
+    while (!is_stopped(proxy)) {
+        proxy->now_us = retry_now_us();
+        poll(fds, prepare_poll(proxy, fds), TICK_MS);
+        handle_events(proxy, fds);
     }
     free(fds);
     return NULL;
@@ -654,30 +717,30 @@ static void *proxy_thread(void *ctx)
 enum err run_proxy_start(struct address *address, const char *run, struct run_proxy **out,
                          struct errmsg *errmsg)
 {
-    struct run_proxy *r = NEW(struct run_proxy);
-    *out = r;
-    LIST_INIT(&r->pairs);
-    r->listener = -1;
-    pthread_mutex_init(&r->lock, NULL);
-    r->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    buffer_add_format(&r->header, RUN_HEADER ": %s\r\n", run);
-    enum err e = tls_new(NULL, &r->tls, errmsg);
+    struct run_proxy *proxy = NEW(struct run_proxy);
+    *out = proxy;
+    LIST_INIT(&proxy->pairs);
+    proxy->listener = -1;
+    pthread_mutex_init(&proxy->lock, NULL);
+    proxy->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    buffer_add_format(&proxy->header, RUN_HEADER ": %s\r\n", run);
+    enum err e = tls_new(NULL, &proxy->tls, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    e = address_listen(address, &r->listener, address, errmsg);
+    e = address_listen(address, &proxy->listener, address, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    int failed = pthread_create(&r->thread, NULL, proxy_thread, r);
-    r->has_thread = failed == 0;
+    int failed = pthread_create(&proxy->thread, NULL, proxy_thread, proxy);
+    proxy->has_thread = failed == 0;
     if (failed != 0) {
         return err_format(errmsg, ERR_IO, "cannot start a thread: %s", strerror(failed));
     }
     return ERR_OK;
 }
 
-bool run_proxy_set_members(struct run_proxy *r, struct bytes members)
+bool run_proxy_set_members(struct run_proxy *proxy, struct bytes members)
 {
     struct target targets[RAFT_MEMBERS_MAX];
     unsigned count = 0;
@@ -685,48 +748,50 @@ bool run_proxy_set_members(struct run_proxy *r, struct bytes members)
         struct target *t = &targets[count];
         view_text(view_at(members, i), "http", t->address, sizeof t->address);
         view_text(view_at(members, i), "key", t->key, sizeof t->key);
-        count += t->address[0] != 0;
+        if (t->address[0] != 0) {
+            count++;
+        }
     }
-    pthread_mutex_lock(&r->lock);
-    memcpy(r->targets, targets, count * sizeof *targets);
-    r->targets_count = count;
-    r->has_targets = true;
-    pthread_mutex_unlock(&r->lock);
+    pthread_mutex_lock(&proxy->lock);
+    memcpy(proxy->targets, targets, count * sizeof *targets);
+    proxy->targets_count = count;
+    proxy->have_targets_changed = true;
+    pthread_mutex_unlock(&proxy->lock);
     return count > 0;
 }
 
-static void join_thread(struct run_proxy *r)
+static void join_thread(struct run_proxy *proxy)
 {
     uint64_t one = 1;
-    pthread_mutex_lock(&r->lock);
-    r->stopping = true;
-    pthread_mutex_unlock(&r->lock);
-    ssize_t written = write(r->wake_fd, &one, sizeof one);
+    pthread_mutex_lock(&proxy->lock);
+    proxy->stopping = true;
+    pthread_mutex_unlock(&proxy->lock);
+    ssize_t written = write(proxy->wake_fd, &one, sizeof one);
     (void)written;
-    pthread_join(r->thread, NULL);
+    pthread_join(proxy->thread, NULL);
 }
 
-void run_proxy_stop(struct run_proxy *r)
+void run_proxy_stop(struct run_proxy *proxy)
 {
-    if (r == NULL) {
+    if (proxy == NULL) {
         return;
     }
-    if (r->has_thread) {
-        join_thread(r);
+    if (proxy->has_thread) {
+        join_thread(proxy);
     }
-    for (struct pair *p = LIST_FIRST(&r->pairs), *next; p != NULL; p = next) {
+    for (struct pair *p = LIST_FIRST(&proxy->pairs), *next; p != NULL; p = next) {
         next = LIST_NEXT(p, link);
-        close_pair(r, p);
+        close_pair(proxy, p);
     }
-    for (unsigned i = 0; i < r->nodes_count; i++) {
-        close_upstream(&r->nodes[i].upstream);
+    for (unsigned i = 0; i < proxy->nodes_count; i++) {
+        close_upstream(&proxy->nodes[i].upstream);
     }
-    if (r->listener >= 0) {
-        close(r->listener);
+    if (proxy->listener >= 0) {
+        close(proxy->listener);
     }
-    close(r->wake_fd);
-    tls_free(r->tls);
-    buffer_close(&r->header);
-    pthread_mutex_destroy(&r->lock);
-    free(r);
+    close(proxy->wake_fd);
+    tls_free(proxy->tls);
+    buffer_close(&proxy->header);
+    pthread_mutex_destroy(&proxy->lock);
+    free(proxy);
 }

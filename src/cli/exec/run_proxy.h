@@ -18,8 +18,8 @@ enum err run_proxy_start(struct address *address, const char *run, struct run_pr
                          struct errmsg *errmsg);
 /* Replaces the upstream list, initially empty, with the result of the "members" method. Returns
  * false if no member has an HTTP address. */
-bool run_proxy_set_members(struct run_proxy *r, struct bytes members);
+bool run_proxy_set_members(struct run_proxy *proxy, struct bytes members);
 /* Accepts NULL. */
-void run_proxy_stop(struct run_proxy *r);
+void run_proxy_stop(struct run_proxy *proxy);
 
 #endif
