@@ -27,7 +27,7 @@ enum {
     WATCH_US = 5000000,      /* long-poll timeout */
     /* Each renewal costs a log entry, so only this many waiters at the front renew as often as the
      * holder. The rest use at least QUEUE_TTL_US. */
-    NEAR = 20,
+    FRONT_TICKETS = 20,
     QUEUE_TTL_US = 60000000,
     WATCH_FAR_US = 60000000,
     RETRY_DELAY_US = 100000,
@@ -35,8 +35,11 @@ enum {
     CHECK_US = 2000000, /* longest interval at which the holder reads its ticket */
 };
 
+#define TTL_US_MIN UINT64_C(1000000)
+#define TTL_US_MAX (UINT64_C(24) * 3600 * 1000000)
+
 struct lock {
-    struct supervision hold;
+    struct supervision hold; /* first, so that the callbacks can convert their argument */
     const char *name;
     uint64_t ttl_us;       /* 0 until the default is known */
     uint64_t renew_us;     /* renewal interval that goes with ttl_us */
@@ -50,7 +53,7 @@ struct lock {
     uint64_t predecessor_version;
     uint64_t renewal_us; /* next renewal of the held lock */
     bool has_ticket;     /* the last search for a predecessor has found our ticket */
-    bool is_far;         /* at least NEAR tickets are ahead */
+    bool is_far;         /* at least FRONT_TICKETS tickets are ahead */
     char holder[64];     /* last known lock holder */
 };
 
@@ -66,51 +69,53 @@ struct kv_request {
     uint64_t changed_from; /* if nonzero, block until the version differs */
 };
 
-static void write_options(struct buffer *params, const struct kv_request *q, uint64_t timeout_us)
+static void write_options(struct buffer *params, const struct kv_request *request,
+                          uint64_t timeout_us)
 {
-    write_map(params,
-              1u + q->batchable + (q->id != NULL) + 2u * (q->index != 0) + (q->changed_from != 0));
+    struct open_map map = map_begin(params);
     write_text(params, "timeout_ms");
     write_u64(params, timeout_us / 1000);
-    if (q->batchable) {
+    if (request->batchable) {
         write_text(params, "batchable");
         write_bool(params, true);
     }
-    if (q->id != NULL) {
+    if (request->id != NULL) {
         write_text(params, "idempotency_key");
-        write_text(params, q->id);
+        write_text(params, request->id);
     }
-    if (q->index != 0) {
+    if (request->index != 0) {
         write_text(params, "read");
         write_text(params, "local");
         write_text(params, "index");
-        write_u64(params, q->index);
+        write_u64(params, request->index);
     }
-    if (q->changed_from != 0) {
+    if (request->changed_from != 0) {
         write_text(params, "changed_from");
-        write_u64(params, q->changed_from);
+        write_u64(params, request->changed_from);
     }
+    map_end(map);
 }
 
-static void write_request(struct buffer *params, struct kv_request *q, uint64_t timeout_us)
+/* Encodes the request, and closes its arguments. */
+static void write_request(struct buffer *params, struct kv_request *request, uint64_t timeout_us)
 {
     write_array(params, 4);
     write_text(params, "kv");
-    write_text(params, q->name);
-    buffer_add_bytes(params, buffer_bytes(&q->args));
-    write_options(params, q, timeout_us);
-    buffer_close(&q->args);
+    write_text(params, request->name);
+    buffer_add_bytes(params, buffer_bytes(&request->args));
+    write_options(params, request, timeout_us);
+    buffer_close(&request->args);
 }
 
-static enum err call_kv(struct lock *l, struct kv_request *q, uint64_t deadline_us,
+static enum err call_kv(struct lock *l, struct kv_request *request, uint64_t deadline_us,
                         struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg)
 {
     uint64_t now_us = retry_now_us();
     uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
     struct buffer params = {0};
     uint64_t attempt_us = min_u64(left_us, RETRY_ATTEMPT_US);
-    write_request(&params, q, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
-    enum err e = retry_call(l->hold.retry, q->method, buffer_bytes(&params), deadline_us, out,
+    write_request(&params, request, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
+    enum err e = retry_call(l->hold.retry, request->method, buffer_bytes(&params), deadline_us, out,
                             sent_us, errmsg);
     buffer_close(&params);
     return e;
@@ -120,9 +125,14 @@ static enum err call_kv(struct lock *l, struct kv_request *q, uint64_t deadline_
 static uint64_t request_deadline_us(const struct lock *l)
 {
     uint64_t now_us = retry_now_us();
-    uint64_t timeout_us = now_us + l->hold.cli->timeout_ms * 1000;
-    uint64_t wait_us = l->wait_until_us < now_us + REPLY_US ? now_us + REPLY_US : l->wait_until_us;
-    return min_u64(timeout_us, wait_us);
+    uint64_t timeout_at_us = now_us + l->hold.cli->timeout_ms * 1000;
+    return min_u64(timeout_at_us, max_u64(l->wait_until_us, now_us + REPLY_US));
+}
+
+/* Returns the time beyond which a request under the lease must not block. */
+static uint64_t blocking_limit_us(const struct lock *l)
+{
+    return l->hold.stop_at_us != 0 ? l->hold.stop_at_us : l->hold.until_us;
 }
 
 /* Updates the expiry and renewal times. Uses 90% of the TTL to tolerate up to 10% clock drift. */
@@ -172,14 +182,14 @@ static enum err choose_default_ttl(struct lock *l, struct errmsg *errmsg)
 
 static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
 {
-    struct kv_request q = {.method = "propose", .name = "lease_grant"};
+    struct kv_request request = {.method = "propose", .name = "lease_grant"};
     struct buffer result = {0};
     uint64_t sent_us = 0;
     l->lease_us = l->ttl_us;
-    write_map(&q.args, 1);
-    write_text(&q.args, "ttl_ms");
-    write_u64(&q.args, l->ttl_us / 1000);
-    enum err e = call_kv(l, &q, request_deadline_us(l), &result, &sent_us, errmsg);
+    write_map(&request.args, 1);
+    write_text(&request.args, "ttl_ms");
+    write_u64(&request.args, l->ttl_us / 1000);
+    enum err e = call_kv(l, &request, request_deadline_us(l), &result, &sent_us, errmsg);
     if (e == ERR_OK) {
         l->lease = view_u64(buffer_bytes(&result), "id");
         update_deadlines(l, sent_us);
@@ -188,28 +198,27 @@ static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
     return e;
 }
 
-static void renew(struct supervision *h)
+static void renew(struct supervision *hold)
 {
-    struct lock *l = (struct lock *)h;
-    struct kv_request q = {
+    struct lock *l = (struct lock *)hold;
+    struct kv_request request = {
         .method = "propose", .name = "lease_keep", .batchable = l->lease_us > l->ttl_us};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     uint64_t sent_us = 0;
-    write_map(&q.args, 2);
-    write_text(&q.args, "id");
-    write_u64(&q.args, l->lease);
-    write_text(&q.args, "ttl_ms");
-    write_u64(&q.args, l->lease_us / 1000);
-    uint64_t limit_us = h->stop_at_us != 0 ? h->stop_at_us : h->until_us;
-    uint64_t deadline_us = min_u64(limit_us, retry_now_us() + l->ttl_us / 3);
-    enum err e = call_kv(l, &q, deadline_us, &result, &sent_us, &errmsg);
+    write_map(&request.args, 2);
+    write_text(&request.args, "id");
+    write_u64(&request.args, l->lease);
+    write_text(&request.args, "ttl_ms");
+    write_u64(&request.args, l->lease_us / 1000);
+    uint64_t deadline_us = min_u64(blocking_limit_us(l), retry_now_us() + l->ttl_us / 3);
+    enum err e = call_kv(l, &request, deadline_us, &result, &sent_us, &errmsg);
     if (e == ERR_OK && view_bool(buffer_bytes(&result), "ended")) {
-        h->state = SUPERVISE_LOST;
+        hold->state = SUPERVISE_LOST;
     } else if (e == ERR_OK) {
         update_deadlines(l, sent_us);
     } else if (e != ERR_CANCELED) {
-        h->next_us = retry_now_us() + l->renew_us / 10; /* Retry soon. */
+        hold->next_us = retry_now_us() + l->renew_us / 10; /* Retry soon. */
     }
     buffer_close(&result);
 }
@@ -234,17 +243,17 @@ static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
     client_make_id(id);
     gethostname(host, sizeof host - 1);
     snprintf(owner, sizeof owner, "%s, process %d", host, (int)getpid());
-    struct kv_request q = {.method = "propose", .name = "create", .id = id};
+    struct kv_request request = {.method = "propose", .name = "create", .id = id};
     struct buffer result = {0};
-    write_map(&q.args, 3);
-    write_text(&q.args, "prefix");
-    write_text(&q.args, l->prefix);
-    write_text(&q.args, "value");
-    write_text(&q.args, owner);
-    write_text(&q.args, "lease");
-    write_u64(&q.args, l->lease);
-    enum err e =
-        call_kv(l, &q, min_u64(l->hold.until_us, request_deadline_us(l)), &result, NULL, errmsg);
+    write_map(&request.args, 3);
+    write_text(&request.args, "prefix");
+    write_text(&request.args, l->prefix);
+    write_text(&request.args, "value");
+    write_text(&request.args, owner);
+    write_text(&request.args, "lease");
+    write_u64(&request.args, l->lease);
+    enum err e = call_kv(l, &request, min_u64(l->hold.until_us, request_deadline_us(l)), &result,
+                         NULL, errmsg);
     if (e == ERR_OK) {
         view_text(buffer_bytes(&result), "key", l->ticket, sizeof l->ticket);
         l->hold.token = view_u64(buffer_bytes(&result), "index");
@@ -286,12 +295,12 @@ static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTE
 
 /* Runs a local read on any node that has applied our ticket. Stale reads are safe because earlier
  * tickets can only disappear. */
-static enum err query_local(struct lock *l, struct kv_request *q, uint64_t wait_us,
+static enum err query_local(struct lock *l, struct kv_request *request, uint64_t wait_us,
                             struct buffer *result, struct errmsg *errmsg)
 {
     struct buffer params = {0};
-    q->index = l->hold.token;
-    write_request(&params, q, wait_us);
+    request->index = l->hold.token;
+    write_request(&params, request, wait_us);
     enum err e = retry_wait(l->hold.retry, "query", buffer_bytes(&params), wait_us + REPLY_GRACE_US,
                             result, errmsg);
     buffer_close(&params);
@@ -301,16 +310,16 @@ static enum err query_local(struct lock *l, struct kv_request *q, uint64_t wait_
 static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
                              struct errmsg *errmsg)
 {
-    struct kv_request q = {.name = "list"};
+    struct kv_request request = {.name = "list"};
     struct buffer result = {0};
-    write_map(&q.args, 3);
-    write_text(&q.args, "prefix");
-    write_text(&q.args, l->prefix);
-    write_text(&q.args, "limit");
-    write_u64(&q.args, limit);
-    write_text(&q.args, "after");
-    write_text(&q.args, after);
-    enum err e = query_local(l, &q, REPLY_US, &result, errmsg);
+    write_map(&request.args, 3);
+    write_text(&request.args, "prefix");
+    write_text(&request.args, l->prefix);
+    write_text(&request.args, "limit");
+    write_u64(&request.args, limit);
+    write_text(&request.args, "after");
+    write_text(&request.args, after);
+    enum err e = query_local(l, &request, REPLY_US, &result, errmsg);
     if (e == ERR_OK) {
         scan_page(l, buffer_bytes(&result), after);
     }
@@ -322,16 +331,18 @@ static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_
  * empty, any earlier ticket is safe to wait on. */
 static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
-    uint64_t known = l->predecessor_version;
-    for (uint64_t step = 64; e == ERR_OK && step <= 512 && l->predecessor_version == known;
-         step *= 8) {
+    static const uint64_t distances[] = {64, 512};
+    const uint64_t known_version = l->predecessor_version, token = l->hold.token;
+    for (size_t i = 0; i < sizeof distances / sizeof distances[0]; i++) {
         char after[KEY_MAX_BYTES];
-        uint64_t token = l->hold.token;
-        snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, token > step ? token - step : 0);
-        e = list_tickets(l, step, after, errmsg);
+        const uint64_t from = token > distances[i] ? token - distances[i] : 0;
+        snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, from);
+        enum err e = list_tickets(l, distances[i], after, errmsg);
+        if (e != ERR_OK || l->predecessor_version != known_version) {
+            return e;
+        }
     }
-    return e;
+    return ERR_OK;
 }
 
 /* Finds a preceding ticket. Concludes that none exists only after scanning from the head of the
@@ -345,7 +356,7 @@ static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
     l->predecessor[0] = 0;
     l->has_ticket = false;
     do {
-        e = list_tickets(l, NEAR, after, errmsg);
+        e = list_tickets(l, FRONT_TICKETS, after, errmsg);
     } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
     l->is_far = after[0] != 0;
     if (l->is_far && known[0] != 0) { /* The ticket found earlier may still exist. */
@@ -371,39 +382,41 @@ static uint64_t watch_timeout_us(const struct lock *l)
  * TIMEOUT if a renewal is due or --wait has expired. */
 static enum err wait_for_predecessor(struct lock *l, struct errmsg *errmsg)
 {
-    enum err e = ERR_TIMEOUT;
-    for (uint64_t us = watch_timeout_us(l); e == ERR_TIMEOUT && us > 0; us = watch_timeout_us(l)) {
-        struct kv_request q = {.name = "get", .changed_from = l->predecessor_version};
+    for (uint64_t wait_us = watch_timeout_us(l); wait_us > 0; wait_us = watch_timeout_us(l)) {
+        struct kv_request request = {.name = "get", .changed_from = l->predecessor_version};
         struct buffer result = {0};
-        write_map(&q.args, 1);
-        write_text(&q.args, "key");
-        write_text(&q.args, l->predecessor);
-        e = query_local(l, &q, us, &result, errmsg);
+        write_map(&request.args, 1);
+        write_text(&request.args, "key");
+        write_text(&request.args, l->predecessor);
+        enum err e = query_local(l, &request, wait_us, &result, errmsg);
         buffer_close(&result);
+        if (e != ERR_TIMEOUT) {
+            return e;
+        }
     }
-    return e;
+    return ERR_TIMEOUT;
 }
 
-static enum err check_deadlines(struct lock *l, struct errmsg *errmsg)
+/* Renews the lease if that is due. Errors: CONFLICT if --wait has expired, FENCED. */
+static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
 {
-    struct supervision *h = &l->hold;
+    struct supervision *hold = &l->hold;
     if (retry_now_us() >= l->wait_until_us) {
         return err_format(errmsg, ERR_CONFLICT, "the lock %s is held by %s", l->name,
                           l->holder[0] != 0 ? l->holder : "another client");
     }
-    if (retry_now_us() >= h->next_us) {
-        renew(h);
+    if (retry_now_us() >= hold->next_us) {
+        renew(hold);
     }
-    if (h->state == SUPERVISE_LOST || retry_now_us() >= h->until_us) {
+    if (hold->state == SUPERVISE_LOST || retry_now_us() >= hold->until_us) {
         return err_format(errmsg, ERR_FENCED,
                           "lease expired while waiting for the lock: cluster unreachable");
     }
     return ERR_OK;
 }
 
-static bool check_acquired(struct lock *l)
+static bool is_acquired(const struct lock *l)
 {
-    set_lease_ttl(l, l->is_far ? l->queue_ttl_us : l->ttl_us);
     return l->predecessor[0] == 0 && l->hold.state == SUPERVISE_HELD &&
            retry_now_us() < l->hold.until_us;
 }
@@ -417,11 +430,14 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
                               "the key %s was deleted while waiting for the lock", l->ticket);
         }
         if (e == ERR_OK) {
-            if (check_acquired(l)) {
+            set_lease_ttl(l, l->is_far ? l->queue_ttl_us : l->ttl_us);
+            if (is_acquired(l)) {
                 return ERR_OK;
             }
             e = wait_for_predecessor(l, errmsg);
-            l->predecessor[0] = e == ERR_TIMEOUT ? l->predecessor[0] : 0;
+            if (e != ERR_TIMEOUT) {
+                l->predecessor[0] = 0;
+            }
         }
         if (e != ERR_OK && !retry_is_transient(e)) {
             return e;
@@ -430,7 +446,7 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
             !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
             return err_format(errmsg, ERR_CANCELED, "canceled");
         }
-        e = check_deadlines(l, errmsg);
+        e = keep_waiting(l, errmsg);
         if (e != ERR_OK) {
             return e;
         }
@@ -443,16 +459,16 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
  * A failed read proves nothing. */
 static void check_ticket(struct lock *l)
 {
-    struct kv_request q = {.method = "query", .name = "get", .index = l->hold.token};
+    struct kv_request request = {.method = "query", .name = "get", .index = l->hold.token};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
-    write_map(&q.args, 1);
-    write_text(&q.args, "key");
-    write_text(&q.args, l->ticket);
-    const uint64_t limit_us = l->hold.stop_at_us != 0 ? l->hold.stop_at_us : l->hold.until_us;
-    const uint64_t deadline_us = max_u64(l->renewal_us, retry_now_us() + REPLY_GRACE_US);
-    if (call_kv(l, &q, min_u64(deadline_us, limit_us), &result, NULL, &errmsg) == ERR_OK &&
-        view_u64(buffer_bytes(&result), "version") == 0) {
+    write_map(&request.args, 1);
+    write_text(&request.args, "key");
+    write_text(&request.args, l->ticket);
+    const uint64_t deadline_us =
+        min_u64(max_u64(l->renewal_us, retry_now_us() + REPLY_GRACE_US), blocking_limit_us(l));
+    enum err e = call_kv(l, &request, deadline_us, &result, NULL, &errmsg);
+    if (e == ERR_OK && view_u64(buffer_bytes(&result), "version") == 0) {
         l->hold.state = SUPERVISE_LOST;
     }
     buffer_close(&result);
@@ -463,15 +479,15 @@ static void schedule_maintenance(struct lock *l)
     l->hold.next_us = min_u64(l->renewal_us, retry_now_us() + CHECK_US);
 }
 
-static void maintain(struct supervision *h)
+static void maintain(struct supervision *hold)
 {
-    struct lock *l = (struct lock *)h;
+    struct lock *l = (struct lock *)hold;
     bool has_failed = false;
     if (retry_now_us() >= l->renewal_us) {
-        const uint64_t until_us = h->until_us;
-        renew(h);
-        l->renewal_us = h->next_us;
-        has_failed = h->until_us == until_us;
+        const uint64_t until_us = hold->until_us;
+        renew(hold);
+        l->renewal_us = hold->next_us;
+        has_failed = hold->until_us == until_us;
     }
     if (!has_failed) { /* Otherwise, the read would delay the next attempt. */
         check_ticket(l);
@@ -479,43 +495,47 @@ static void maintain(struct supervision *h)
     schedule_maintenance(l);
 }
 
-static enum err acquire(struct supervision *h, struct errmsg *errmsg)
+static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
 {
-    struct lock *l = (struct lock *)h;
+    struct lock *l = (struct lock *)hold;
     enum err e = l->ttl_us == 0 ? choose_default_ttl(l, errmsg) : ERR_OK;
-    if (e == ERR_OK) {
-        e = grant_lease(l, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    if (e == ERR_OK) {
-        e = create_ticket(l, errmsg);
+    e = grant_lease(l, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    if (e == ERR_OK) {
-        e = wait_for_lock(l, errmsg);
+    e = create_ticket(l, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    if (e == ERR_OK) {
-        l->renewal_us = h->next_us;
-        schedule_maintenance(l);
-        supervise_setenv(h, "MOONKEEPER_LOCK", l->name);
-        supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
-        supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->ticket);
+    e = wait_for_lock(l, errmsg);
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    l->renewal_us = hold->next_us;
+    schedule_maintenance(l);
+    supervise_setenv(hold, "MOONKEEPER_LOCK", l->name);
+    supervise_setenv_u64(hold, "MOONKEEPER_FENCE", hold->token);
+    supervise_setenv(hold, "MOONKEEPER_FENCE_KEY", l->ticket);
+    return ERR_OK;
 }
 
-static void release(struct supervision *h)
+static void release(struct supervision *hold)
 {
-    struct lock *l = (struct lock *)h;
+    struct lock *l = (struct lock *)hold;
     if (l->lease == 0) {
         return;
     }
-    struct kv_request q = {.method = "propose", .name = "lease_revoke"};
+    struct kv_request request = {.method = "propose", .name = "lease_revoke"};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
-    write_map(&q.args, 1);
-    write_text(&q.args, "id");
-    write_u64(&q.args, l->lease);
+    write_map(&request.args, 1);
+    write_text(&request.args, "id");
+    write_u64(&request.args, l->lease);
     /* If the request fails, the lease simply expires. */
-    call_kv(l, &q, retry_now_us() + RELEASE_US, &result, NULL, &errmsg);
+    call_kv(l, &request, retry_now_us() + RELEASE_US, &result, NULL, &errmsg);
     buffer_close(&result);
 }
 
@@ -566,17 +586,17 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
                                   .acquire = acquire,
                                   .renew = maintain,
                                   .release = release};
-    if ((exit_code = supervise_parse_duration(cli, "ttl", ttl, &ttl_us)) != EXIT_OK ||
-        (exit_code = supervise_parse_duration(cli, "wait", wait, &wait_us)) != EXIT_OK ||
-        (exit_code = supervise_parse_duration(cli, "stop", stop, &l.hold.stop_us)) != EXIT_OK ||
-        (exit_code = client_check_endpoints(cli)) != EXIT_OK) {
-        return exit_code;
+    if (supervise_parse_duration(cli, "ttl", ttl, &ttl_us) != EXIT_OK ||
+        supervise_parse_duration(cli, "wait", wait, &wait_us) != EXIT_OK ||
+        supervise_parse_duration(cli, "stop", stop, &l.hold.stop_us) != EXIT_OK ||
+        client_check_endpoints(cli) != EXIT_OK) {
+        return EXIT_USAGE;
     }
     if (argv[0][0] == 0 || strlen(argv[0]) > NAME_MAX_BYTES) {
         return cli_usage_error(cli, "lock name must be 1 to %d bytes long", NAME_MAX_BYTES);
     }
     if (ttl != NULL) {
-        if (ttl_us < 1000000 || ttl_us > UINT64_C(86400000000)) {
+        if (ttl_us < TTL_US_MIN || ttl_us > TTL_US_MAX) {
             return cli_usage_error(cli, "--ttl must be between 1s and 24h");
         }
         use_ttl(&l, ttl_us);

@@ -31,6 +31,8 @@ enum {
     CLOSED_US = 20000,
     RELEASE_US = 10000000,
     COMMAND_BYTES_MAX = 4 << 20,
+    WATCHDOG_DEFAULT_US = 60000000,
+    WATCHDOG_SECONDS_MAX = 65535,
 };
 
 /* Emulates the kernel watchdog protocol on a FIFO. Any byte resets the timer, and closing after "V"
@@ -43,12 +45,12 @@ struct watchdog {
     uint64_t timeout_us;
     uint64_t polled_us; /* time of the previous poll */
     bool expect_close;  /* last byte was V, so closing disarms the watchdog */
-    char command[32];   /* "Ctime..." */
+    char command[32];   /* incomplete command line, such as "Ctime" */
     size_t command_size;
 };
 
 struct run {
-    struct supervision hold;
+    struct supervision hold; /* first, so that the callbacks can convert their argument */
     struct run_proxy *proxy;
     struct member_check member_check;
     struct watchdog watchdog;
@@ -76,8 +78,12 @@ static int open_watchdog(const struct cli *cli, struct watchdog *w)
     /* Check the file type first: opening a real watchdog device would arm it and reboot the
      * host. */
     bool is_pipe = stat(w->path, &file) == 0 && S_ISFIFO(file.st_mode);
-    w->fd = is_pipe ? open(w->path, O_RDONLY | O_NONBLOCK | O_CLOEXEC) : -1;
-    w->writer = w->fd >= 0 ? open(w->path, O_WRONLY | O_NONBLOCK | O_CLOEXEC) : -1;
+    if (is_pipe) {
+        w->fd = open(w->path, O_RDONLY | O_NONBLOCK | O_CLOEXEC);
+    }
+    if (w->fd >= 0) {
+        w->writer = open(w->path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
+    }
     if (w->writer < 0) {
         snprintf(errmsg, sizeof errmsg, "cannot use %s as a watchdog: %s", w->path,
                  is_pipe ? strerror(errno) : "file exists and is not a FIFO");
@@ -86,13 +92,25 @@ static int open_watchdog(const struct cli *cli, struct watchdog *w)
     return EXIT_OK;
 }
 
+static void close_watchdog(const struct watchdog *w)
+{
+    if (w->fd >= 0) {
+        close(w->fd);
+        close(w->writer);
+    }
+    if (w->created) {
+        unlink(w->path);
+    }
+}
+
 static void handle_watchdog_command(struct watchdog *w)
 {
+    static const char prefix[] = "Ctimeout=";
     uint64_t seconds;
     w->command[w->command_size] = 0;
     w->command_size = 0;
-    const char *number = strchr(w->command, '=');
-    if (strncmp(w->command, "Ctimeout=", 9) == 0 && cli_parse_number(number + 1, 65535, &seconds) &&
+    if (strncmp(w->command, prefix, strlen(prefix)) == 0 &&
+        cli_parse_number(w->command + strlen(prefix), WATCHDOG_SECONDS_MAX, &seconds) &&
         seconds > 0) {
         w->timeout_us = seconds * 1000000;
     } else if (supervise_can_log()) {
@@ -135,8 +153,12 @@ static void poll_watchdog(struct run *r)
     struct watchdog *w = &r->watchdog;
     uint64_t now_us = retry_now_us();
     bool armed = r->hold.until_us != UINT64_MAX, was_fed = false;
-    char text[256];
-    for (ssize_t got; w->fd >= 0 && (got = read(w->fd, text, sizeof text)) > 0;) {
+    while (w->fd >= 0) {
+        char text[256];
+        const ssize_t got = read(w->fd, text, sizeof text);
+        if (got <= 0) {
+            break;
+        }
         for (ssize_t i = 0; i < got; i++) {
             armed = handle_watchdog_byte(w, text[i], armed);
         }
@@ -189,21 +211,21 @@ static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *
     return e;
 }
 
-static void renew(struct supervision *h)
+static void renew(struct supervision *hold)
 {
-    struct run *r = (struct run *)h;
+    struct run *r = (struct run *)hold;
     struct errmsg errmsg = {""};
     poll_watchdog(r);
     if (retry_now_us() >= r->refresh_at_us) {
         refresh_members(r, REFRESH_TIMEOUT_US, &errmsg);
     }
-    h->next_us = retry_now_us() + (r->watchdog.expect_close ? CLOSED_US : TICK_US);
+    hold->next_us = retry_now_us() + (r->watchdog.expect_close ? CLOSED_US : TICK_US);
 }
 
 /* Succeeds even if the cluster is unreachable; the service is expected to retry. */
-static enum err acquire(struct supervision *h, struct errmsg *errmsg)
+static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
 {
-    struct run *r = (struct run *)h;
+    struct run *r = (struct run *)hold;
     enum err e = refresh_members(r, REFRESH_TIMEOUT_US, errmsg);
     if (e != ERR_OK && !retry_is_transient(e)) {
         return e;
@@ -212,11 +234,11 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
         fprintf(stderr, "moonkeeper: no node is reachable yet (%s); starting the command anyway\n",
                 errmsg->text);
     }
-    h->until_us = UINT64_MAX;
+    hold->until_us = UINT64_MAX;
     r->watchdog.polled_us = retry_now_us();
-    supervise_setenv(h, "MOONKEEPER_HTTP", r->http);
+    supervise_setenv(hold, "MOONKEEPER_HTTP", r->http);
     if (r->watchdog.path != NULL) {
-        supervise_setenv(h, "MOONKEEPER_WATCHDOG", r->watchdog.path);
+        supervise_setenv(hold, "MOONKEEPER_WATCHDOG", r->watchdog.path);
     }
     return ERR_OK;
 }
@@ -257,9 +279,9 @@ static void revoke_leases(struct run *r)
     }
 }
 
-static void release(struct supervision *h)
+static void release(struct supervision *hold)
 {
-    struct run *r = (struct run *)h;
+    struct run *r = (struct run *)hold;
     run_proxy_stop(r->proxy);
     r->proxy = NULL;
     if (r->contacted) {
@@ -315,10 +337,12 @@ static const char *find_placeholder(const char *text, const char *name)
 static char *expand_placeholder(const char *argument, const char *name, const char *value)
 {
     struct buffer out = {0};
-    for (const char *at; (at = find_placeholder(argument, name)) != NULL;
-         argument = at + strlen(name)) {
+    const char *at = find_placeholder(argument, name);
+    while (at != NULL) {
         buffer_add(&out, argument, (size_t)(at - argument));
         buffer_add_bytes(&out, bytes_of_string(value));
+        argument = at + strlen(name);
+        at = find_placeholder(argument, name);
     }
     buffer_add(&out, argument, strlen(argument) + 1);
     return (char *)out.data;
@@ -331,10 +355,10 @@ static int expand_arguments(const struct run *r, char **argv)
         if (r->watchdog.path == NULL && find_placeholder(argv[i], "{watchdog}") != NULL) {
             return cli_usage_error(r->hold.cli, "{watchdog} requires --watchdog");
         }
-        char *filled = expand_placeholder(argv[i], "{http}", r->http);
-        argv[i] = r->watchdog.path != NULL
-                      ? expand_placeholder(filled, "{watchdog}", r->watchdog.path)
-                      : filled;
+        argv[i] = expand_placeholder(argv[i], "{http}", r->http);
+        if (r->watchdog.path != NULL) {
+            argv[i] = expand_placeholder(argv[i], "{watchdog}", r->watchdog.path);
+        }
     }
     return EXIT_OK;
 }
@@ -369,7 +393,7 @@ static int prepare_run(struct run *r, const char *http, char **argv)
 int cmd_run(struct cli *cli, int argc, char **argv)
 {
     const char *http = "127.0.0.1:0", *stop = NULL;
-    struct run r = {.watchdog = {.fd = -1, .writer = -1, .timeout_us = 60000000}};
+    struct run r = {.watchdog = {.fd = -1, .writer = -1, .timeout_us = WATCHDOG_DEFAULT_US}};
     const struct flag flags[] = {
         {"http", 0, "ADDRESS", "HTTP proxy address for COMMAND (default: a free port on 127.0.0.1)",
          &http, NULL},
@@ -406,22 +430,21 @@ int cmd_run(struct cli *cli, int argc, char **argv)
                                   .acquire = acquire,
                                   .renew = renew,
                                   .release = release};
-    if ((exit_code = supervise_parse_duration(cli, "stop", stop, &r.hold.stop_us)) == EXIT_OK &&
-        (exit_code = client_check_endpoints(cli)) == EXIT_OK && getenv(CLEANUP_ENV) != NULL) {
-        return run_cleanup(&r, getenv(CLEANUP_ENV));
+    if (supervise_parse_duration(cli, "stop", stop, &r.hold.stop_us) != EXIT_OK ||
+        client_check_endpoints(cli) != EXIT_OK) {
+        return EXIT_USAGE;
     }
-    if (exit_code == EXIT_OK && (exit_code = prepare_run(&r, http, argv)) == EXIT_OK) {
+    const char *ended_run = getenv(CLEANUP_ENV);
+    if (ended_run != NULL) {
+        return run_cleanup(&r, ended_run);
+    }
+    exit_code = prepare_run(&r, http, argv);
+    if (exit_code == EXIT_OK) {
         r.hold.wake_fd = r.watchdog.fd;
         exit_code = supervise_run(&r.hold, argv);
     }
     run_proxy_stop(r.proxy);
     member_check_close(&r.member_check);
-    if (r.watchdog.fd >= 0) {
-        close(r.watchdog.fd);
-        close(r.watchdog.writer);
-    }
-    if (r.watchdog.created) {
-        unlink(r.watchdog.path);
-    }
+    close_watchdog(&r.watchdog);
     return exit_code;
 }

@@ -49,7 +49,9 @@ static bool is_confirmed(const struct member_check *check, struct bytes key, uin
 {
     uint32_t votes = 0;
     for (uint32_t i = 0; i < check->witnesses_count; i++) {
-        votes += find_member(&check->witnesses[i].members, key).size > 0;
+        if (find_member(&check->witnesses[i].members, key).size > 0) {
+            votes++;
+        }
     }
     return 2 * votes > check->witnesses_count &&
            (votes >= required || find_member(&check->confirmed, key).size > 0);
@@ -192,16 +194,18 @@ static void continue_round(struct member_check *check, const struct cli *cli, in
         char key[TLS_HASH_TEXT_MAX];
         (void)tls_hashes_add(&keys, view_text(view_at(confirmed, i), "key", key, sizeof key), NULL);
     }
-    uint32_t required =
-        cli->trusted->all.size > TLS_HASH_BYTES || view_count(confirmed) > 1 ? 2 : 1;
+    const bool trusts_several_keys =
+        cli->trusted->all.size > TLS_HASH_BYTES || view_count(confirmed) > 1;
+    const uint32_t required = trusts_several_keys ? 2 : 1;
     uint64_t yield_us = retry_now_us() + QUERY_TIMEOUT_US;
-    bool yield = false;
-    while (check->pending.size > 0 && !yield) {
+    while (check->pending.size > 0) {
         enum err e = query_next_endpoint(check, &witness_cli, cancel_fd);
         if (check->witnesses_count > 0 && (check->pending.size == 0 || !has_confirmed(check))) {
             update_confirmed(check, required);
         }
-        yield = e == ERR_CANCELED || (has_confirmed(check) && retry_now_us() >= yield_us);
+        if (e == ERR_CANCELED || (has_confirmed(check) && retry_now_us() >= yield_us)) {
+            break;
+        }
     }
     tls_hashes_close(&keys);
 }
@@ -212,9 +216,11 @@ struct bytes member_check_filter(struct member_check *check, const struct cli *c
     if (cli->trusted == NULL) {
         return members;
     }
-    if (check->pending.size == 0 && (update_claimed(check, members) || !has_confirmed(check) ||
-                                     retry_now_us() >= check->next_round_us)) {
-        start_round(check, cli, members);
+    if (check->pending.size == 0) {
+        const bool has_changed = update_claimed(check, members);
+        if (has_changed || !has_confirmed(check) || retry_now_us() >= check->next_round_us) {
+            start_round(check, cli, members);
+        }
     }
     continue_round(check, cli, cancel_fd);
     return buffer_bytes(&check->confirmed);

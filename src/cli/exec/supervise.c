@@ -75,10 +75,10 @@ bool supervise_can_log(void)
     return poll(&p, 1, 0) > 0 && p.revents == POLLOUT;
 }
 
-static void fail(const struct supervision *h, enum err e, const char *errmsg)
+static void fail(const struct supervision *hold, enum err e, const char *errmsg)
 {
     if (supervise_can_log()) {
-        cli_fail(h->cli, e, errmsg, NULL);
+        cli_fail(hold->cli, e, errmsg, NULL);
     }
 }
 
@@ -100,19 +100,18 @@ int supervise_parse_duration(const struct cli *cli, const char *flag, const char
 
 /* ---- environment ---------------------------------------------------------------------------- */
 
-void supervise_setenv(struct supervision *h, const char *name, const char *value)
+void supervise_setenv(struct supervision *hold, const char *name, const char *value)
 {
-    enum { MAX = sizeof h->environment / sizeof h->environment[0] };
-    ASSERT(h->environment_count < MAX);
-    snprintf(h->environment[h->environment_count++], sizeof h->environment[0], "%s=%s", name,
-             value);
+    ASSERT(hold->environment_count < SUPERVISE_VARIABLES_MAX);
+    snprintf(hold->environment[hold->environment_count++], sizeof hold->environment[0], "%s=%s",
+             name, value);
 }
 
-void supervise_setenv_u64(struct supervision *h, const char *name, uint64_t value)
+void supervise_setenv_u64(struct supervision *hold, const char *name, uint64_t value)
 {
     char text[24];
     snprintf(text, sizeof text, "%" PRIu64, value);
-    supervise_setenv(h, name, text);
+    supervise_setenv(hold, name, text);
 }
 
 /* ---- running a command ----------------------------------------------------------------------- */
@@ -120,19 +119,19 @@ void supervise_setenv_u64(struct supervision *h, const char *name, uint64_t valu
 struct run {
     struct supervision *hold;
     struct supervisor *supervisor;
-    struct supervisor_event end; /* FAILED or ENDED */
+    struct supervisor_event end; /* latest event; the final one is FAILED or EXITED */
     uint64_t stop_by_us;         /* time at which SIGKILL is sent if the command is being stopped */
     bool stopping;
 };
 
 /* Reserves the last part of the lease for graceful shutdown. */
-static void schedule_stop(struct supervision *h)
+static void schedule_stop(struct supervision *hold)
 {
     uint64_t now_us = retry_now_us();
-    uint64_t held_us = h->until_us > now_us ? h->until_us - now_us : 0;
-    h->stop_at_us = h->until_us;
-    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service) {
-        h->stop_at_us -= min_u64(h->stop_us, held_us / 3);
+    uint64_t held_us = hold->until_us > now_us ? hold->until_us - now_us : 0;
+    hold->stop_at_us = hold->until_us;
+    if (held_us >= GRACEFUL_STOP_MIN_US && !hold->is_service) {
+        hold->stop_at_us -= min_u64(hold->stop_us, held_us / 3);
     }
 }
 
@@ -161,19 +160,25 @@ static void forward_early_signal(struct run *r)
     }
 }
 
-/* Returns true once the child and all its descendants have exited. */
+static void log_event(const struct supervisor_event *event)
+{
+    if (event->kind == SUPERVISOR_STARTED) {
+        if (event->errnum != 0 && supervise_can_log()) {
+            fprintf(stderr, "moonkeeper: %s\n", SUPERVISOR_UNLOCKED_WARNING);
+        }
+    } else if (event->pid != 0 && supervise_can_log()) {
+        fprintf(stderr, "moonkeeper: descendant process %d (%s) %s\n", (int)event->pid, event->name,
+                event->errnum == EPERM ? "cannot be killed by this user; waiting for it to exit"
+                                       : "is still running after SIGKILL; waiting for it to exit");
+    }
+}
+
+/* Handles the supervisor's events. Returns true once the child and all its descendants have
+ * exited. */
 static bool has_exited(struct run *r)
 {
     while (supervisor_read(r->supervisor, &r->end)) {
-        if (r->end.kind == SUPERVISOR_STARTED && r->end.errnum != 0 && supervise_can_log()) {
-            fprintf(stderr, "moonkeeper: %s\n", SUPERVISOR_UNLOCKED_WARNING);
-        }
-        if (r->end.pid != 0 && r->end.kind != SUPERVISOR_STARTED && supervise_can_log()) {
-            fprintf(
-                stderr, "moonkeeper: descendant process %d (%s) %s\n", (int)r->end.pid, r->end.name,
-                r->end.errnum == EPERM ? "cannot be killed by this user; waiting for it to exit"
-                                       : "is still running after SIGKILL; waiting for it to exit");
-        }
+        log_event(&r->end);
         if (r->end.kind == SUPERVISOR_FAILED || r->end.kind == SUPERVISOR_EXITED) {
             return true;
         }
@@ -181,26 +186,27 @@ static bool has_exited(struct run *r)
     return false;
 }
 
-static bool is_wake_fd_ready(const struct supervision *h)
+static bool is_wake_fd_ready(const struct supervision *hold)
 {
-    struct pollfd p = {.fd = h->wake_fd, .events = POLLIN};
+    struct pollfd p = {.fd = hold->wake_fd, .events = POLLIN};
     return poll(&p, 1, 0) > 0;
 }
 
 static void monitor_child(struct run *r)
 {
-    struct supervision *h = r->hold;
-    schedule_stop(h);
+    struct supervision *hold = r->hold;
+    schedule_stop(hold);
     while (!has_exited(r)) {
         forward_early_signal(r);
-        if (!r->stopping && (retry_now_us() >= h->next_us || is_wake_fd_ready(h))) {
+        if (!r->stopping && (retry_now_us() >= hold->next_us || is_wake_fd_ready(hold))) {
             renew(r);
         }
-        if (!r->stopping && (h->state != SUPERVISE_HELD || retry_now_us() >= h->stop_at_us)) {
+        if (!r->stopping && (hold->state != SUPERVISE_HELD || retry_now_us() >= hold->stop_at_us)) {
             stop(r);
         }
-        supervisor_set_deadline(r->supervisor, min_u64(h->until_us, r->stop_by_us));
-        retry_sleep(h->retry, r->stopping ? UINT64_MAX : min_u64(h->next_us, h->stop_at_us));
+        supervisor_set_deadline(r->supervisor, min_u64(hold->until_us, r->stop_by_us));
+        retry_sleep(hold->retry,
+                    r->stopping ? UINT64_MAX : min_u64(hold->next_us, hold->stop_at_us));
     }
 }
 
@@ -208,10 +214,10 @@ static void monitor_child(struct run *r)
  * may rely on the lease. */
 static void wait_for_orphans(struct run *r, const struct supervisors *all, int epoll_fd)
 {
-    struct supervision *h = r->hold;
+    struct supervision *hold = r->hold;
     epoll_ctl(epoll_fd, EPOLL_CTL_DEL, supervisor_fd(r->supervisor), NULL);
     while (supervisor_kill_orphans(all)) {
-        if (!r->stopping && retry_now_us() >= h->next_us) {
+        if (!r->stopping && retry_now_us() >= hold->next_us) {
             renew(r);
         }
         poll(NULL, 0, ORPHAN_POLL_MS);
@@ -220,18 +226,18 @@ static void wait_for_orphans(struct run *r, const struct supervisors *all, int e
 
 static int exit_code_of(const struct run *r, const char *program)
 {
-    const struct supervision *h = r->hold;
+    const struct supervision *hold = r->hold;
     const struct supervisor_event *end = &r->end;
     if (r->stopping || end->expired || end->errnum == ETIME) {
         char lost[400];
-        snprintf(lost, sizeof lost, "%s; %s was terminated", h->loss_message, program);
-        fail(h, ERR_FENCED, lost);
+        snprintf(lost, sizeof lost, "%s; %s was terminated", hold->loss_message, program);
+        fail(hold, ERR_FENCED, lost);
         return EXIT_LOST;
     }
     if (end->kind == SUPERVISOR_FAILED) {
         struct errmsg errmsg = {""};
         supervisor_failure(end, program, NULL, &errmsg);
-        fail(h, ERR_NOT_FOUND, errmsg.text);
+        fail(hold, ERR_NOT_FOUND, errmsg.text);
         return end->errnum == ENOENT ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
     }
     return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
@@ -244,77 +250,88 @@ enum { CONNECTION_VARS_COUNT = sizeof connection_vars / sizeof *connection_vars 
 
 static bool is_connection_var(const char *variable)
 {
-    size_t i = 0;
-    while (i < CONNECTION_VARS_COUNT &&
-           strncmp(variable, connection_vars[i], strlen(connection_vars[i])) != 0) {
-        i++;
+    for (size_t i = 0; i < CONNECTION_VARS_COUNT; i++) {
+        if (strncmp(variable, connection_vars[i], strlen(connection_vars[i])) == 0) {
+            return true;
+        }
     }
-    return i < CONNECTION_VARS_COUNT;
+    return false;
+}
+
+enum { ENVIRONMENT_MAX = CONNECTION_VARS_COUNT + SUPERVISE_VARIABLES_MAX };
+
+/* Lists the variables for the child, followed by NULL. */
+static void list_environment(const struct supervision *hold, const char *out[ENVIRONMENT_MAX + 1])
+{
+    unsigned count = 0;
+    /* Pass on the connection settings for nested moonkeeper commands. Services use the proxy
+     * instead. */
+    if (!hold->is_service) {
+        for (size_t i = 0; environ[i] != NULL && count < CONNECTION_VARS_COUNT; i++) {
+            if (is_connection_var(environ[i])) {
+                out[count++] = environ[i];
+            }
+        }
+    }
+    for (unsigned i = 0; i < hold->environment_count; i++) {
+        out[count++] = hold->environment[i];
+    }
+    out[count] = NULL;
 }
 
 static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct errmsg *errmsg)
 {
-    struct supervision *h = r->hold;
-    enum { MAX = sizeof h->environment / sizeof h->environment[0] };
-    const char *environment[CONNECTION_VARS_COUNT + MAX + 1] = {NULL};
-    unsigned count = 0;
-    /* Pass on the connection settings for nested moonkeeper commands. Services use the proxy
-     * instead. */
-    for (size_t i = 0; environ[i] != NULL && !h->is_service && count < CONNECTION_VARS_COUNT; i++) {
-        if (is_connection_var(environ[i])) {
-            environment[count++] = environ[i];
-        }
-    }
-    for (unsigned i = 0; i < h->environment_count; i++) {
-        environment[count++] = h->environment[i];
-    }
+    struct supervision *hold = r->hold;
+    const char *environment[ENVIRONMENT_MAX + 1];
+    list_environment(hold, environment);
     const struct supervisor_spec spec = {.argv = (const char *const *)argv,
                                          .environment = environment,
-                                         .deadline_us = h->until_us,
-                                         .stop_us = h->stop_us,
+                                         .deadline_us = hold->until_us,
+                                         .stop_us = hold->stop_us,
                                          .stop_signal = SIGTERM,
-                                         .detached = h->is_service,
+                                         .detached = hold->is_service,
                                          .keeps_oom_score = true,
-                                         .restart = h->is_service,
-                                         .cleanup_argv = h->cleanup_argv,
+                                         .restart = hold->is_service,
+                                         .cleanup_argv = hold->cleanup_argv,
                                          .lock_fd = -1};
     static struct supervisors all = LIST_HEAD_INITIALIZER(all);
-    supervisor_free(h->ended);
-    h->ended = NULL;
+    supervisor_free(hold->ended);
+    hold->ended = NULL;
     enum err e = supervisor_start(&all, &spec, &supervised, errmsg);
-    if (e == ERR_OK) {
-        r->supervisor = supervised;
-        watch_fd(epoll_fd, supervisor_fd(r->supervisor));
-        monitor_child(r);
-        if (r->end.pid != 0) {
-            wait_for_orphans(r, &all, epoll_fd);
-        }
-        supervised = NULL;
-        h->ended = r->supervisor;
+    if (e != ERR_OK) {
+        return e;
     }
-    return e;
+    r->supervisor = supervised;
+    watch_fd(epoll_fd, supervisor_fd(r->supervisor));
+    monitor_child(r);
+    if (r->end.pid != 0) {
+        wait_for_orphans(r, &all, epoll_fd);
+    }
+    supervised = NULL;
+    hold->ended = r->supervisor;
+    return ERR_OK;
 }
 
-static int run_program(struct supervision *h, char *const *argv, int epoll_fd)
+static int run_program(struct supervision *hold, char *const *argv, int epoll_fd)
 {
     struct run r;
     struct errmsg errmsg = {""};
     do { /* Retry if startup missed the initial deadline but the lease is still valid. */
-        r = (struct run){.hold = h, .stop_by_us = UINT64_MAX};
+        r = (struct run){.hold = hold, .stop_by_us = UINT64_MAX};
         enum err e = run_once(&r, argv, epoll_fd, &errmsg);
         if (e != ERR_OK) {
-            return cli_fail(h->cli, e, errmsg.text, NULL);
+            return cli_fail(hold->cli, e, errmsg.text, NULL);
         }
-    } while (r.end.errnum == ETIME && !r.stopping && retry_now_us() < h->until_us);
+    } while (r.end.errnum == ETIME && !r.stopping && retry_now_us() < hold->until_us);
     return exit_code_of(&r, argv[0]);
 }
 
 /* ---- holding without a command --------------------------------------------------------------- */
 
-static void print_token(const struct supervision *h)
+static void print_token(const struct supervision *hold)
 {
-    printf(h->cli->output == OUTPUT_JSON ? "{\"token\": %" PRIu64 "}\n" : "%" PRIu64 "\n",
-           h->token);
+    printf(hold->cli->output == OUTPUT_JSON ? "{\"token\": %" PRIu64 "}\n" : "%" PRIu64 "\n",
+           hold->token);
     fflush(stdout);
 }
 
@@ -346,14 +363,19 @@ static struct lifetime open_lifetime_fd(void)
     struct stat file;
     bool use_stdin =
         fstat(STDIN_FILENO, &file) == 0 && !S_ISREG(file.st_mode) && !is_stdin_at_eof();
-    return use_stdin ? (struct lifetime){.fd = STDIN_FILENO, .is_stdin = true}
-                     : (struct lifetime){.fd = pidfd_of(getppid())};
+    if (use_stdin) {
+        return (struct lifetime){.fd = STDIN_FILENO, .is_stdin = true};
+    }
+    return (struct lifetime){.fd = pidfd_of(getppid())};
 }
 
 static bool is_lifetime_over(const struct lifetime *l)
 {
+    if (l->is_stdin) {
+        return is_stdin_at_eof();
+    }
     struct pollfd p = {.fd = l->fd, .events = POLLIN};
-    return l->is_stdin ? is_stdin_at_eof() : l->fd >= 0 && poll(&p, 1, 0) > 0;
+    return l->fd >= 0 && poll(&p, 1, 0) > 0;
 }
 
 /* Uses edge triggering so that input left for other readers does not cause a busy loop. */
@@ -363,60 +385,61 @@ static void watch_lifetime_fd(int epoll_fd, const struct lifetime *l)
     epoll_ctl(epoll_fd, EPOLL_CTL_ADD, l->fd, &event);
 }
 
-static int hold_without_command(struct supervision *h, const struct lifetime *lifetime,
+static int hold_without_command(struct supervision *hold, const struct lifetime *lifetime,
                                 int epoll_fd)
 {
-    print_token(h);
+    print_token(hold);
     watch_lifetime_fd(epoll_fd, lifetime);
     while (exit_signal == 0 && !is_lifetime_over(lifetime)) {
-        if (retry_now_us() >= h->next_us) {
-            h->renew(h);
+        if (retry_now_us() >= hold->next_us) {
+            hold->renew(hold);
         }
-        if (h->state != SUPERVISE_HELD || retry_now_us() >= h->until_us) {
-            fail(h, ERR_FENCED, h->loss_message);
+        if (hold->state != SUPERVISE_HELD || retry_now_us() >= hold->until_us) {
+            fail(hold, ERR_FENCED, hold->loss_message);
             return EXIT_LOST;
         }
-        retry_sleep(h->retry, min_u64(h->next_us, h->until_us));
+        retry_sleep(hold->retry, min_u64(hold->next_us, hold->until_us));
     }
     return EXIT_OK;
 }
 
 /* ---- entry point ----------------------------------------------------------------------------- */
 
-static int acquire_and_run(struct supervision *h, char *const *argv, int epoll_fd)
+static int acquire_and_run(struct supervision *hold, char *const *argv, int epoll_fd)
 {
     struct errmsg errmsg = {""};
     struct lifetime lifetime = argv == NULL ? open_lifetime_fd() : (struct lifetime){.fd = -1};
-    enum err e = h->acquire(h, &errmsg);
+    enum err e = hold->acquire(hold, &errmsg);
     int exit_code;
     if (exit_signal != 0) {
         exit_code = SIGNALED + exit_signal;
     } else if (e != ERR_OK) {
-        exit_code = cli_fail(h->cli, e, errmsg.text, NULL);
+        exit_code = cli_fail(hold->cli, e, errmsg.text, NULL);
+    } else if (argv != NULL) {
+        exit_code = run_program(hold, argv, epoll_fd);
     } else {
-        exit_code = argv != NULL ? run_program(h, argv, epoll_fd)
-                                 : hold_without_command(h, &lifetime, epoll_fd);
+        exit_code = hold_without_command(hold, &lifetime, epoll_fd);
     }
-    retry_disable_cancel(h->retry);
-    h->release(h);
-    supervisor_free(h->ended);
+    retry_disable_cancel(hold->retry);
+    hold->release(hold);
+    supervisor_free(hold->ended);
     return exit_code;
 }
 
-int supervise_run(struct supervision *h, char *const *argv)
+int supervise_run(struct supervision *hold, char *const *argv)
 {
     int epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     signal_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     if (epoll_fd < 0 || signal_fd < 0) {
-        return cli_fail(h->cli, ERR_IO, strerror(errno), NULL);
+        return cli_fail(hold->cli, ERR_IO, strerror(errno), NULL);
     }
     watch_fd(epoll_fd, signal_fd);
-    watch_fd(epoll_fd, h->wake_fd);
-    is_detached = h->is_service;
+    watch_fd(epoll_fd, hold->wake_fd);
+    is_detached = hold->is_service;
     install_signal_handlers();
-    h->retry = retry_new(h->cli, epoll_fd);
-    int exit_code = acquire_and_run(h, argv, epoll_fd);
-    retry_free(h->retry);
+    hold->retry = retry_new(hold->cli, epoll_fd);
+    int exit_code = acquire_and_run(hold, argv, epoll_fd);
+    retry_free(hold->retry);
     close(epoll_fd);
     return exit_code;
 }

@@ -15,6 +15,8 @@
 
 struct supervisor;
 
+enum { SUPERVISE_VARIABLES_MAX = 4, SUPERVISE_VARIABLE_BYTES = 300 };
+
 enum supervise_state {
     SUPERVISE_HELD,
     SUPERVISE_LOST,
@@ -32,15 +34,14 @@ struct supervision {
     /* If this process is killed, the supervisor runs this cleanup command after the child exits.
      * May be NULL. */
     const char *const *cleanup_argv;
-    void *ctx;
     /* Blocks until the lease is acquired and sets the child's environment. The caller reports
      * errors. */
-    enum err (*acquire)(struct supervision *h, struct errmsg *errmsg);
+    enum err (*acquire)(struct supervision *hold, struct errmsg *errmsg);
     /* Renews the lease. Returns early if canceled. */
-    void (*renew)(struct supervision *h);
+    void (*renew)(struct supervision *hold);
     /* Releases the lease, even if only partially acquired. Called after all children have
      * exited. */
-    void (*release)(struct supervision *h);
+    void (*release)(struct supervision *hold);
 
     struct retry *retry;
     /* Supervisor that has exited, kept until the lease is released; may be NULL. */
@@ -53,7 +54,7 @@ struct supervision {
     uint64_t token;
     uint64_t until_us; /* the lease is guaranteed to be valid until this time */
     uint64_t next_us;  /* next renewal time */
-    char environment[4][300];
+    char environment[SUPERVISE_VARIABLES_MAX][SUPERVISE_VARIABLE_BYTES];
     unsigned environment_count;
 };
 
@@ -61,7 +62,7 @@ struct supervision {
  * signal arrives or stdin reaches EOF. If stdin is already closed or at EOF, the function waits for
  * the parent to exit instead of waiting for EOF. Returns the command's exit status, 128 plus the
  * signal number, EXIT_LOST, or an error exit code. */
-int supervise_run(struct supervision *h, char *const *argv);
+int supervise_run(struct supervision *hold, char *const *argv);
 
 /* Parses a duration flag into microseconds; does nothing if text is NULL. Reports invalid input and
  * returns EXIT_USAGE. */
@@ -72,7 +73,7 @@ int supervise_parse_duration(const struct cli *cli, const char *flag, const char
 bool supervise_can_log(void);
 
 /* Adds a variable to the child's environment. Called from acquire. */
-void supervise_setenv(struct supervision *h, const char *name, const char *value);
-void supervise_setenv_u64(struct supervision *h, const char *name, uint64_t value);
+void supervise_setenv(struct supervision *hold, const char *name, const char *value);
+void supervise_setenv_u64(struct supervision *hold, const char *name, uint64_t value);
 
 #endif
