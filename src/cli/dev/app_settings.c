@@ -11,7 +11,10 @@ int app_settings_load(const struct cli *cli, struct app_settings *s)
     struct errmsg errmsg = {""};
     settings_file_close(&s->file);
     enum err e = settings_file_load(s->path, &s->file, &errmsg);
-    int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    if (e == ERR_OK) {
+        return EXIT_OK;
+    }
+    int exit_code = cli_fail(cli, e, errmsg.text, NULL);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
 

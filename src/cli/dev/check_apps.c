@@ -238,6 +238,15 @@ static const char dev_overrides[] =
     "return { cluster = 'dev', id = 'n1', client = '127.0.0.1:7117',\n"
     "  members = { { id = 'n1', peer = '127.0.0.1:7118' } } }";
 
+static enum err load_dev_config(const char *path, struct config *out, struct errmsg *errmsg)
+{
+    enum err e = config_load_partial(path, out, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return config_overlay_text(path, bytes_of_string(dev_overrides), out, errmsg);
+}
+
 /* Fills in placeholders for settings that normally come from flags or the data directory. */
 static enum err fill_placeholders(struct config *c, struct errmsg *errmsg)
 {
@@ -262,15 +271,10 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
     struct config config;
     struct errmsg errmsg = {""};
     int exit_code;
-    enum err e = (for_dev ? config_load_partial : config_load)(path, &config, &errmsg);
+    enum err e =
+        for_dev ? load_dev_config(path, &config, &errmsg) : config_load(path, &config, &errmsg);
     if (e != ERR_OK) {
         goto fail;
-    }
-    if (for_dev) {
-        e = config_overlay_text(path, bytes_of_string(dev_overrides), &config, &errmsg);
-        if (e != ERR_OK) {
-            goto fail;
-        }
     }
     e = fill_placeholders(&config, &errmsg);
     if (e != ERR_OK) {

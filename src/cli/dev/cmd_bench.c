@@ -20,6 +20,9 @@ enum {
     FAILOVER_RUNS = 7, /* the median is reported */
     STEP_TIMEOUT_US = 10000000,
     PUMP_MS = 2,
+    CONNECTIONS_MAX = 1000,
+    DEPTH_MAX = 4096,
+    VALUE_BYTES_MAX = 1000000,
 };
 
 struct bench {
@@ -30,7 +33,7 @@ struct bench {
     uint64_t duration_ms;
     uint32_t connections, depth, value_bytes;
 
-    struct load_result full, single; /* saturated and sequential results */
+    struct load_result saturated, sequential;
     double failover_ms[FAILOVER_RUNS];
     unsigned failovers;
 };
@@ -79,18 +82,18 @@ static enum err run_load(const struct bench *b, uint32_t connections, uint32_t d
 static enum err measure_load(struct bench *b, struct errmsg *errmsg)
 {
     struct load_result warm;
-    uint64_t each_us = b->duration_ms * 500;
+    uint64_t each_us = b->duration_ms * 1000 / 2;
     print_progress(b, "measuring throughput ...");
     enum err e = run_load(b, b->connections, b->depth, WARM_UP_US, &warm, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    e = run_load(b, b->connections, b->depth, each_us, &b->full, errmsg);
+    e = run_load(b, b->connections, b->depth, each_us, &b->saturated, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     print_progress(b, "measuring sequential write latency ...");
-    return run_load(b, 1, 1, each_us, &b->single, errmsg);
+    return run_load(b, 1, 1, each_us, &b->sequential, errmsg);
 }
 
 /* ---- failover ------------------------------------------------------------------------------- */
@@ -169,17 +172,22 @@ static enum err open_cluster(struct bench *b, unsigned base_port, const char *da
     };
     interrupt_watch();
     enum err e = local_cluster_open(&options, &b->cluster, errmsg);
-    for (unsigned i = 0; i < NODES && e == ERR_OK; i++) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    for (unsigned i = 0; i < NODES; i++) {
         e = local_cluster_start(b->cluster, i, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
     }
-    unsigned leader = e == ERR_OK ? wait_until_healthy(b) : NODES;
-    if (e == ERR_OK && leader == NODES) {
-        e = err_format(errmsg, ERR_TIMEOUT, "no leader was elected");
+    unsigned leader = wait_until_healthy(b);
+    if (leader == NODES) {
+        return err_format(errmsg, ERR_TIMEOUT, "no leader was elected");
     }
-    if (e == ERR_OK) { /* Connect to the leader to exclude forwarding overhead. */
-        snprintf(b->endpoints, sizeof b->endpoints, "%s", local_cluster_client(b->cluster, leader));
-    }
-    return e;
+    /* Connect to the leader to exclude forwarding overhead. */
+    snprintf(b->endpoints, sizeof b->endpoints, "%s", local_cluster_client(b->cluster, leader));
+    return ERR_OK;
 }
 
 /* ---- results -------------------------------------------------------------------------------- */
@@ -207,8 +215,8 @@ static void print_table(const struct bench *b)
 {
     char many[40];
     snprintf(many, sizeof many, "%" PRIu32 " clients x %" PRIu32, b->connections, b->depth);
-    print_line(many, &b->full);
-    print_line("1 client", &b->single);
+    print_line(many, &b->saturated);
+    print_line("1 client", &b->sequential);
     if (b->failovers > 0) {
         printf("%-24s %10.1f ms from kill -9 of the leader to the next write (median of %u)\n",
                "failover", median_ms(b), b->failovers);
@@ -235,8 +243,8 @@ static int print_json(const struct bench *b)
 {
     struct buffer out = {0};
     write_map(&out, 3);
-    write_load(&out, "many_clients", &b->full);
-    write_load(&out, "one_client", &b->single);
+    write_load(&out, "many_clients", &b->saturated);
+    write_load(&out, "one_client", &b->sequential);
     write_text(&out, "failover_ms_median");
     if (b->failovers > 0) {
         write_f64(&out, median_ms(b));
@@ -254,8 +262,8 @@ static int run(struct bench *b, unsigned base_port, const char *data_dir)
 {
     struct errmsg errmsg = {""};
     enum err e = ERR_OK;
-    bool own = b->cli->endpoints == NULL;
-    if (own) {
+    bool is_temporary = b->cli->endpoints == NULL;
+    if (is_temporary) {
         print_progress(b, "starting three local nodes ...");
         e = open_cluster(b, base_port, data_dir, &errmsg);
     } else {
@@ -268,7 +276,7 @@ static int run(struct bench *b, unsigned base_port, const char *data_dir)
     if (e != ERR_OK) {
         goto done;
     }
-    if (own) {
+    if (is_temporary) {
         e = measure_failover(b, &errmsg);
     }
 done:
@@ -286,12 +294,18 @@ done:
     return print_json(b);
 }
 
+/* Leaves *out unchanged if text is NULL. */
 static bool parse_count(const char *text, uint32_t max, uint32_t *out)
 {
-    uint64_t value = *out;
-    bool good = text == NULL || (cli_parse_number(text, max, &value) && value > 0);
+    uint64_t value;
+    if (text == NULL) {
+        return true;
+    }
+    if (!cli_parse_number(text, max, &value) || value == 0) {
+        return false;
+    }
     *out = (uint32_t)value;
-    return good;
+    return true;
 }
 
 int cmd_bench(struct cli *cli, int argc, char **argv)
@@ -324,9 +338,14 @@ int cmd_bench(struct cli *cli, int argc, char **argv)
                       .value_bytes = 256};
     unsigned base_port = DEFAULT_CLIENT_PORT;
     int exit_code;
-    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0 ||
-        (cli->endpoints != NULL && (exit_code = client_check_endpoints(cli)) != EXIT_OK)) {
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
+    }
+    if (cli->endpoints != NULL) {
+        exit_code = client_check_endpoints(cli);
+        if (exit_code != EXIT_OK) {
+            return exit_code;
+        }
     }
     if (cli_parse_duration(cli, "for", duration, &b.duration_ms) != EXIT_OK) {
         return EXIT_USAGE;
@@ -335,12 +354,16 @@ int cmd_bench(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "--for must be at least 1ms");
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
-        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between %d and %d", port,
+                               LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX);
     }
-    if (!parse_count(connections, 1000, &b.connections) || !parse_count(depth, 4096, &b.depth) ||
-        !parse_count(value, 1000000, &b.value_bytes)) {
-        return cli_usage_error(cli, "--clients (max 1000), --depth (max 4096) and --value-bytes "
-                                    "(max 1000000) must be positive integers");
+    if (!parse_count(connections, CONNECTIONS_MAX, &b.connections) ||
+        !parse_count(depth, DEPTH_MAX, &b.depth) ||
+        !parse_count(value, VALUE_BYTES_MAX, &b.value_bytes)) {
+        return cli_usage_error(cli,
+                               "--clients (max %d), --depth (max %d) and --value-bytes "
+                               "(max %d) must be positive integers",
+                               CONNECTIONS_MAX, DEPTH_MAX, VALUE_BYTES_MAX);
     }
     return run(&b, base_port, data_dir);
 }

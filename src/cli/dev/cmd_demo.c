@@ -29,6 +29,8 @@ enum {
     READ_MS = 4000,  /* pause that lets the user read the output of each step on a terminal */
     PORTS_STEP = 100,
     PORT_MAX = 65000,
+    ROLE_BYTES = 32,
+    ARGUMENTS_MAX = 7, /* of an example command */
 };
 
 /* The error is delayed so that the script passes the checks that precede a rollout. */
@@ -162,14 +164,14 @@ static void pause_for_reader(struct demo *d)
 }
 
 /* Fetches a node's role, or "" if the node does not respond. */
-static void fetch_role(const struct demo *d, unsigned node, char out[32])
+static void fetch_role(const struct demo *d, unsigned node, char out[ROLE_BYTES])
 {
     struct buffer status = {0};
     struct errmsg errmsg;
     out[0] = 0;
     if (client_call(NULL, local_cluster_client(d->cluster, node), "status", bytes_of(NULL, 0),
                     REQUEST_TIMEOUT_US, &status, &errmsg) == ERR_OK) {
-        view_text(buffer_bytes(&status), "role", out, 32);
+        view_text(buffer_bytes(&status), "role", out, ROLE_BYTES);
     }
     buffer_close(&status);
 }
@@ -192,7 +194,7 @@ static unsigned wait_for_leader(struct demo *d, unsigned followers_min)
 static void wait_for_role(struct demo *d, unsigned node, const char *wanted, const char *step)
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
-    char role[32] = "";
+    char role[ROLE_BYTES] = "";
     while (!should_stop(d) && strcmp(role, wanted) != 0) {
         if (now_us(d) > until_us) {
             fail(d, step);
@@ -206,7 +208,9 @@ static void wait_for_role(struct demo *d, unsigned node, const char *wanted, con
 static bool write_via_node(struct demo *d, unsigned node)
 {
     bool done = local_cluster_write(d->cluster, node, "demo/last", d->writes, STEP_TIMEOUT_US);
-    d->writes += done;
+    if (done) {
+        d->writes++;
+    }
     return done;
 }
 
@@ -248,7 +252,9 @@ static struct progress wait_for_step(struct demo *d, unsigned node)
         }
         pause_ms(d, POLL_MS);
         latest = fetch_progress(d, node);
-        first = first.step == 0 ? latest : first;
+        if (first.step == 0) {
+            first = latest;
+        }
     }
     return latest;
 }
@@ -261,12 +267,12 @@ static void run_command(struct demo *d, const char *const *args, int expected, c
     if (should_stop(d)) {
         return;
     }
-    const char *argv[12] = {"moonkeeper"};
+    const char *argv[ARGUMENTS_MAX + 4] = {"moonkeeper"}; /* also -e, its value and NULL */
     int count = 1;
     printf("%s   $ moonkeeper", color_code(d, "\033[1m"));
-    for (; args[count - 1] != NULL && count < 8; count++) {
-        argv[count] = args[count - 1];
-        printf(" %s", argv[count]);
+    for (int i = 0; i < ARGUMENTS_MAX && args[i] != NULL; i++) {
+        argv[count++] = args[i];
+        printf(" %s", args[i]);
     }
     printf("%s\n", color_code(d, "\033[0m"));
     fflush(stdout);
@@ -414,8 +420,11 @@ static void show_host_failure(struct demo *d)
 static bool write_text_file(const char *path, const char *text)
 {
     FILE *file = fopen(path, "we");
-    bool written = file != NULL && fputs(text, file) >= 0;
-    return file != NULL && fclose(file) == 0 && written;
+    if (file == NULL) {
+        return false;
+    }
+    bool written = fputs(text, file) >= 0;
+    return fclose(file) == 0 && written;
 }
 
 static void show_rollback(struct demo *d)
@@ -499,7 +508,8 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
         return EXIT_USAGE;
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
-        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between %d and %d", port,
+                               LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX);
     }
     while (port == NULL && base_port < PORT_MAX &&
            !local_cluster_ports_are_free(base_port, NODES)) {

@@ -22,13 +22,17 @@ enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
 /* The end of the error for a state machine that differs from the installed one of its version. */
 static const char machine_conflict[] = "source; increment the version";
 
+/* State of the suggestion to type "reset", which is printed once per conflict. */
+enum reset_offer { RESET_OFFER_NONE, RESET_OFFER_DUE, RESET_OFFER_PRINTED };
+
 struct dev {
     struct cli *cli;
     struct local_cluster *cluster;
     struct script_watch watch;
     struct app_source sources[SCRIPTS_MAX];
     struct app_settings settings; /* The path is NULL unless --config belongs to the script. */
-    bool should_offer_reset, has_offered_reset, should_reset;
+    enum reset_offer reset_offer;
+    bool should_reset;
     bool raw; /* pass log lines through unchanged (--log-format json) */
     bool stopping;
     int exit_code;
@@ -39,7 +43,9 @@ struct dev {
 static void on_line(void *ctx, unsigned node, const char *text)
 {
     struct dev *d = ctx;
-    d->should_offer_reset |= strstr(text, machine_conflict) != NULL;
+    if (d->reset_offer == RESET_OFFER_NONE && strstr(text, machine_conflict) != NULL) {
+        d->reset_offer = RESET_OFFER_DUE;
+    }
     if (d->raw) {
         puts(text);
         return;
@@ -181,11 +187,11 @@ static void print_banner(const struct dev *d, const struct local_options *o)
     const struct local_cluster *c = d->cluster;
     unsigned size = local_cluster_size(c);
     const char *program = d->cli->program;
-    printf("moonkeeper dev: %u node%s, data in %s%s\n", size, size == 1 ? "" : "s",
-           local_cluster_data_dir(c),
-           o->data_dir != NULL ? ""
-                               : "\n"
-                                 "(deleted on exit; use --data-dir to keep it)");
+    printf("moonkeeper dev: %u node%s, data in %s\n", size, size == 1 ? "" : "s",
+           local_cluster_data_dir(c));
+    if (o->data_dir == NULL) {
+        printf("(deleted on exit; use --data-dir to keep it)\n");
+    }
     for (unsigned i = 0; i < size; i++) {
         printf("  %s  client %s  http://%s\n", local_cluster_id(c, i), local_cluster_client(c, i),
                local_cluster_http(c, i));
@@ -229,6 +235,7 @@ static void stop_nodes(struct dev *d)
 {
     d->stopping = true;
     local_cluster_stop(d->cluster);
+    /* A second interrupt ends the wait. */
     while (local_cluster_running(d->cluster) > 0 && interrupt_count() < 2) {
         local_cluster_pump(d->cluster, PUMP_MS);
         fflush(stdout);
@@ -239,7 +246,8 @@ static void reset_cluster(struct dev *d)
 {
     fprintf(stderr, "moonkeeper dev: starting again with empty data\n");
     stop_nodes(d);
-    d->should_reset = d->should_offer_reset = d->has_offered_reset = false;
+    d->should_reset = false;
+    d->reset_offer = RESET_OFFER_NONE;
     if (interrupt_count() == 0) {
         local_cluster_erase(d->cluster);
         start_nodes(d);
@@ -250,7 +258,7 @@ static void reset_cluster(struct dev *d)
 static void reload_scripts(struct dev *d)
 {
     fprintf(stderr, "moonkeeper dev: a file has changed; reloading\n");
-    d->should_offer_reset = d->has_offered_reset = false;
+    d->reset_offer = RESET_OFFER_NONE;
     int exit_code = EXIT_OK;
     if (d->settings.path != NULL) {
         exit_code = app_settings_load(d->cli, &d->settings);
@@ -277,10 +285,10 @@ static void run(struct dev *d)
         restart_due_nodes(d);
         if (d->should_reset) {
             reset_cluster(d);
-        } else if (d->should_offer_reset && !d->has_offered_reset) {
+        } else if (d->reset_offer == RESET_OFFER_DUE) {
             fprintf(stderr, "moonkeeper dev: a state machine has changed without a new version; "
                             "type \"reset\" to delete all data and start again with it\n");
-            d->has_offered_reset = true;
+            d->reset_offer = RESET_OFFER_PRINTED;
         }
     }
     stop_nodes(d);
@@ -297,16 +305,23 @@ static int check_node_config(const struct cli *cli, const char *path)
 
 static int check_files(const struct cli *cli, const struct local_options *o)
 {
-    int exit_code = o->config != NULL ? check_node_config(cli, o->config) : EXIT_OK;
-    for (unsigned i = 0; i < o->scripts_count && exit_code == EXIT_OK; i++) {
+    if (o->config != NULL) {
+        int exit_code = check_node_config(cli, o->config);
+        if (exit_code != EXIT_OK) {
+            return exit_code;
+        }
+    }
+    for (unsigned i = 0; i < o->scripts_count; i++) {
         struct errmsg errmsg = {""};
         enum err e = script_check(o->scripts[i], &errmsg);
         if (e == ERR_OK) {
             e = settings_file_check_is_script(o->scripts[i], &errmsg);
         }
-        exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+        if (e != ERR_OK) {
+            return cli_fail(cli, e, errmsg.text, NULL);
+        }
     }
-    return exit_code;
+    return EXIT_OK;
 }
 
 /* Moves the --config file from o->config to o->settings, and checks it, if it is the script's. */
@@ -342,6 +357,32 @@ static int open_and_run(struct dev *d, const struct local_options *o)
     script_watch_close(&d->watch);
     local_cluster_close(d->cluster);
     return d->exit_code;
+}
+
+/* Opens the sources that the arguments name, checks all files, and runs the cluster. */
+static int check_and_run(struct dev *d, struct local_options options, char **arguments)
+{
+    char *scripts[SCRIPTS_MAX];
+    const char *names[SCRIPTS_MAX];
+    for (unsigned i = 0; i < options.scripts_count; i++) {
+        int exit_code = app_source_open(d->cli, arguments[i], &d->sources[i]);
+        if (exit_code != EXIT_OK) {
+            return exit_code;
+        }
+        scripts[i] = d->sources[i].script;
+        names[i] = d->sources[i].name;
+    }
+    options.scripts = scripts;
+    options.names = names;
+    int exit_code = adopt_settings(d, &options);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    exit_code = check_files(d->cli, &options);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return open_and_run(d, &options);
 }
 
 int cmd_dev(struct cli *cli, int argc, char **argv)
@@ -386,25 +427,16 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
                                LOCAL_NODES_MAX);
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
-        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between %d and %d", port,
+                               LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX);
     }
     struct dev d = {.cli = cli,
                     .raw = cli->log_format != NULL && strcmp(cli->log_format, "json") == 0};
-    char *scripts[SCRIPTS_MAX];
-    const char *names[SCRIPTS_MAX];
-    exit_code = EXIT_OK;
-    for (int i = 0; i < count && exit_code == EXIT_OK; i++) {
-        exit_code = app_source_open(cli, argv[i], &d.sources[i]);
-        scripts[i] = d.sources[i].script;
-        names[i] = d.sources[i].name;
-    }
-    struct local_options options = {
+    const struct local_options options = {
         .nodes = nodes_count,
         .base_port = (uint16_t)base_port,
         .data_dir = data_dir,
         .config = config,
-        .scripts = scripts,
-        .names = names,
         .scripts_count = (unsigned)count,
         .log_level = cli->log_level,
         .is_published = is_published,
@@ -414,19 +446,7 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .on_input = on_input,
         .ctx = &d,
     };
-    if (exit_code != EXIT_OK) {
-        goto done;
-    }
-    exit_code = adopt_settings(&d, &options);
-    if (exit_code != EXIT_OK) {
-        goto done;
-    }
-    exit_code = check_files(cli, &options);
-    if (exit_code != EXIT_OK) {
-        goto done;
-    }
-    exit_code = open_and_run(&d, &options);
-done:
+    exit_code = check_and_run(&d, options, argv);
     app_settings_close(&d.settings);
     for (int i = 0; i < count; i++) {
         app_source_close(&d.sources[i]);

@@ -43,7 +43,10 @@ static void print_notes(const char *notes)
     while (*notes != 0) {
         size_t size = strcspn(notes, "\n");
         printf("  %.*s\n", (int)size, notes);
-        notes += size + (notes[size] == '\n');
+        notes += size;
+        if (*notes == '\n') {
+            notes++;
+        }
     }
 }
 
@@ -60,17 +63,17 @@ static int check_machines_of(const struct cli *cli, const struct app_source *sou
     if (source->files.size == 0) {
         return EXIT_OK;
     }
-    int exit_code = EXIT_OK;
     struct reader files = reader_of(buffer_bytes(&source->files));
-    for (uint32_t left = read_map(&files); left > 0 && exit_code == EXIT_OK; left--) {
+    for (uint32_t left = read_map(&files); left > 0; left--) {
         char path[PATH_MAX];
         view_as_text(read_raw(&files), path, sizeof path);
-        read_raw(&files);
-        if (is_machine(path)) {
-            exit_code = check_machine(cli, path);
+        read_raw(&files); /* the text of the file */
+        int exit_code = is_machine(path) ? check_machine(cli, path) : EXIT_OK;
+        if (exit_code != EXIT_OK) {
+            return exit_code;
         }
     }
-    return exit_code;
+    return EXIT_OK;
 }
 
 static int check_path(struct cli *cli, const char *path, const char *node_config,
@@ -123,8 +126,23 @@ static int lint_config(const struct cli *cli, const char *path, struct buffer *r
     return exit_code;
 }
 
+/* Checks a node configuration, which may be NULL, and all files. Returns the first exit code other
+ * than EXIT_OK. */
+static int lint_all(struct cli *cli, const char *node_config, char *const *paths, int count,
+                    struct buffer *results)
+{
+    int exit_code = node_config != NULL ? lint_config(cli, node_config, results) : EXIT_OK;
+    for (int i = 0; i < count; i++) {
+        int code = lint_file(cli, paths[i], node_config, results);
+        if (exit_code == EXIT_OK) {
+            exit_code = code;
+        }
+    }
+    return exit_code;
+}
+
 /* Checks an app and a --config file, which has either its settings or a node's. */
-static int lint_pair(struct cli *cli, const char *path, const char *config, struct buffer *results)
+static int lint_pair(struct cli *cli, char *path, const char *config, struct buffer *results)
 {
     struct app_source source;
     struct app_settings settings = {.source = &source, .path = config};
@@ -133,11 +151,7 @@ static int lint_pair(struct cli *cli, const char *path, const char *config, stru
         exit_code = app_settings_load(cli, &settings);
     }
     if (exit_code == EXIT_OK && app_settings_are_for_nodes(&settings)) {
-        exit_code = lint_config(cli, config, results);
-        int script_code = lint_file(cli, path, config, results);
-        if (exit_code == EXIT_OK) {
-            exit_code = script_code;
-        }
+        exit_code = lint_all(cli, config, &path, 1, results);
     } else {
         if (exit_code == EXIT_OK) {
             exit_code = app_settings_check(cli, &settings);
@@ -181,29 +195,23 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     };
     int exit_code = EXIT_OK;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
     if (count == 0 && is_bundle) {
         return check_bundle(cli);
     }
     if (count == 0 && config == NULL) {
         return cli_usage_error(cli, "usage: lint FILE.lua|DIR ..., or lint -c FILE");
     }
-    if (count < 0) {
-        return exit_code;
-    }
     struct buffer out = {0};
     struct open_map map = map_begin(&out);
     write_text(&out, "files");
-    write_array(&out, (uint32_t)count + (config != NULL));
+    write_array(&out, (uint32_t)(config != NULL ? count + 1 : count));
     if (config != NULL && count == 1) {
         exit_code = lint_pair(cli, argv[0], config, &out);
     } else {
-        exit_code = config != NULL ? lint_config(cli, config, &out) : EXIT_OK;
-        for (int i = 0; i < count; i++) {
-            int code = lint_file(cli, argv[i], config, &out);
-            if (exit_code == EXIT_OK) {
-                exit_code = code;
-            }
-        }
+        exit_code = lint_all(cli, config, argv, count, &out);
     }
     client_print_json_take(cli, map);
     return exit_code;

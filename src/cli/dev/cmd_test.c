@@ -16,7 +16,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { TIMEOUT_SCALE_MAX = 100, PROGRESS_INTERVAL_US = 5000000 };
+enum { SEEDS_MAX = 1000000000, TIMEOUT_SCALE_MAX = 100, PROGRESS_INTERVAL_US = 5000000 };
 
 #define ERASE_LINE "\r\033[K"
 
@@ -55,7 +55,8 @@ static void on_flag(void *ctx, const char *name, const char *value)
     }
 }
 
-static bool parse_flags(struct test *t, int *exit_code)
+/* on_flag() receives only the values on the command line. */
+static void add_environment_filters(struct test *t)
 {
     if (t->filter != NULL && t->options.filter.count == 0) {
         add_filter(&t->options.filter, t->filter);
@@ -63,81 +64,85 @@ static bool parse_flags(struct test *t, int *exit_code)
     if (t->filter_out != NULL && t->options.filter_out.count == 0) {
         add_filter(&t->options.filter_out, t->filter_out);
     }
-    uint64_t jobs = 0, timeout_scale = 0;
-    *exit_code = EXIT_USAGE;
+}
+
+static bool parse_positive(const char *text, uint64_t max, uint64_t *out)
+{
+    return cli_parse_number(text, max, out) && *out > 0;
+}
+
+static int parse_numeric_flags(struct test *t)
+{
     if (t->seed_text != NULL) {
         if (!cli_parse_number(t->seed_text, INT64_MAX, &t->seed)) {
-            cli_usage_error(t->cli, "invalid --seed \"%s\": must be a non-negative integer",
-                            t->seed_text);
-            return false;
+            return cli_usage_error(t->cli, "invalid --seed \"%s\": must be a non-negative integer",
+                                   t->seed_text);
         }
         t->options.seed = &t->seed;
     }
-    if (t->seeds_text != NULL && (!cli_parse_number(t->seeds_text, 1000000000, &t->options.seeds) ||
-                                  t->options.seeds == 0)) {
-        cli_usage_error(t->cli, "invalid --seeds \"%s\": must be a positive integer",
-                        t->seeds_text);
-        return false;
+    if (t->seeds_text != NULL && !parse_positive(t->seeds_text, SEEDS_MAX, &t->options.seeds)) {
+        return cli_usage_error(t->cli, "invalid --seeds \"%s\": must be a positive integer",
+                               t->seeds_text);
     }
     if (t->runs_text != NULL && !cli_parse_number(t->runs_text, INT64_MAX, &t->options.runs_max)) {
-        cli_usage_error(t->cli, "invalid --max-runs \"%s\": must be a non-negative integer",
-                        t->runs_text);
-        return false;
+        return cli_usage_error(t->cli, "invalid --max-runs \"%s\": must be a non-negative integer",
+                               t->runs_text);
     }
-    if (t->jobs_text != NULL && (!cli_parse_number(t->jobs_text, JOBS_MAX, &jobs) || jobs == 0)) {
-        cli_usage_error(t->cli, "invalid --jobs \"%s\": must be between 1 and %d", t->jobs_text,
-                        JOBS_MAX);
-        return false;
+    uint64_t jobs = 0, timeout_scale = 0;
+    if (t->jobs_text != NULL && !parse_positive(t->jobs_text, JOBS_MAX, &jobs)) {
+        return cli_usage_error(t->cli, "invalid --jobs \"%s\": must be between 1 and %d",
+                               t->jobs_text, JOBS_MAX);
     }
     t->options.jobs = (uint32_t)jobs;
     if (t->timeout_scale_text != NULL &&
-        (!cli_parse_number(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale) ||
-         timeout_scale == 0)) {
-        cli_usage_error(t->cli, "invalid --timeout-scale \"%s\": must be between 1 and %d",
-                        t->timeout_scale_text, TIMEOUT_SCALE_MAX);
-        return false;
+        !parse_positive(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale)) {
+        return cli_usage_error(t->cli, "invalid --timeout-scale \"%s\": must be between 1 and %d",
+                               t->timeout_scale_text, TIMEOUT_SCALE_MAX);
     }
     if (timeout_scale > 0 && !t->options.real) {
-        cli_usage_error(t->cli, "--timeout-scale requires --real");
-        return false;
+        return cli_usage_error(t->cli, "--timeout-scale requires --real");
     }
     t->options.timeout_scale = (uint32_t)timeout_scale;
-    if (t->cli->output == OUTPUT_JSON && t->format_name == NULL) {
-        cli_usage_error(t->cli, "test has no JSON output; use --format tap or --format junit");
-        return false;
-    }
-    if (t->format_name != NULL) {
-        t->format = strcmp(t->format_name, "tap") == 0     ? FORMAT_TAP
-                    : strcmp(t->format_name, "junit") == 0 ? FORMAT_JUNIT
-                                                           : FORMAT_TEXT;
-        if (t->format == FORMAT_TEXT) {
-            cli_usage_error(t->cli, "invalid --format \"%s\": must be tap or junit",
-                            t->format_name);
-            return false;
-        }
-    }
-    return true;
+    return EXIT_OK;
 }
 
-static bool parse_coverage_flags(struct test *t)
+static int parse_format_flag(struct test *t)
+{
+    if (t->format_name == NULL && t->cli->output == OUTPUT_JSON) {
+        return cli_usage_error(t->cli,
+                               "test has no JSON output; use --format tap or --format junit");
+    }
+    if (t->format_name == NULL) {
+        t->format = FORMAT_TEXT;
+    } else if (strcmp(t->format_name, "tap") == 0) {
+        t->format = FORMAT_TAP;
+    } else if (strcmp(t->format_name, "junit") == 0) {
+        t->format = FORMAT_JUNIT;
+    } else {
+        return cli_usage_error(t->cli, "invalid --format \"%s\": must be tap or junit",
+                               t->format_name);
+    }
+    return EXIT_OK;
+}
+
+static int parse_coverage_flags(struct test *t)
 {
     if (!t->coverage && !t->coverage_builtin && t->coverage_path == NULL) {
-        return true;
+        return EXIT_OK;
     }
     if (t->coverage_path == NULL) {
         t->coverage_path = "lcov.info";
     }
     if (t->options.real) {
-        cli_usage_error(t->cli, "--coverage works only in simulation; remove --real");
-        return false;
+        return cli_usage_error(t->cli, "--coverage works only in simulation; remove --real");
     }
     t->options.coverage = t->coverage_builtin ? LINE_COVERAGE_BUILTIN : LINE_COVERAGE_SCRIPTS;
-    return true;
+    return EXIT_OK;
 }
 
 /* ---- running --------------------------------------------------------------------------------- */
 
-static void print(struct buffer *text)
+static void flush_text(struct buffer *text)
 {
     if (text->size > 0) { /* An empty buffer has no data pointer. */
         fwrite(text->data, 1, text->size, stdout);
@@ -181,11 +186,11 @@ static void on_case(void *ctx, const struct suite *s, const struct suite_case *c
     } else if (t->format == FORMAT_TAP) {
         report_tap_case(s, c, &t->style, &text);
     }
-    print(&text);
+    flush_text(&text);
     buffer_close(&text);
 }
 
-static void list(const struct suite *s)
+static void list_cases(const struct suite *s)
 {
     for (uint32_t i = 0; i < s->cases_count; i++) {
         const struct scenario_case *c = suite_case_definition(&s->cases[i]);
@@ -278,7 +283,7 @@ static int run(struct test *t, struct suite *s)
     }
     if (t->format == FORMAT_TAP) {
         report_tap_plan(s, &text);
-        print(&text);
+        flush_text(&text);
     }
     const struct suite_observer observer = {.done = on_case, .progress = on_progress, .ctx = t};
     enum err err = suite_run(s, &t->options, &observer, &errmsg);
@@ -290,7 +295,7 @@ static int run(struct test *t, struct suite *s)
     } else if (t->format == FORMAT_JUNIT) {
         report_junit(s, &t->style, &text);
     }
-    print(&text);
+    flush_text(&text);
     buffer_close(&text);
     if ((t->report_path != NULL && write_report(t, s) != EXIT_OK) ||
         (t->coverage_path != NULL && write_coverage(t, s) != EXIT_OK)) {
@@ -303,10 +308,11 @@ static int run(struct test *t, struct suite *s)
         return cli_usage_error(t->cli,
                                "--schedule had no effect: no selected test calls c:explore");
     }
-    return all_need_other_mode(s)
-               ? cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
-                                 t->options.real ? "a run without" : "a run with")
-               : EXIT_OK;
+    if (all_need_other_mode(s)) {
+        return cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
+                               t->options.real ? "a run without" : "a run with");
+    }
+    return EXIT_OK;
 }
 
 /* Loads a file, or the scenarios below a directory. Reports any error. */
@@ -334,37 +340,44 @@ static bool load_path(struct cli *cli, struct suite *s, const char *path)
     return is_loaded;
 }
 
-static int load_and_run(struct test *t, int count, char **paths)
+static int report_no_tests(const struct test *t, const char *path)
 {
-    struct suite s = {0};
-    int exit_code = EXIT_OK;
-    for (int i = 0; i < count && exit_code == EXIT_OK; i++) {
-        exit_code = load_path(t->cli, &s, paths[i]) ? EXIT_OK : EXIT_USAGE;
+    if (t->options.filter.count > 1 || t->filter_out != NULL) {
+        return cli_usage_error(t->cli, "no test passes the filters; see --list");
     }
-    if (exit_code == EXIT_OK) {
-        suite_select(&s, &t->options);
-        if (s.cases_count == 0 && (t->options.filter.count > 1 || t->filter_out != NULL)) {
-            exit_code = cli_usage_error(t->cli, "no test passes the filters; see --list");
-        } else if (s.cases_count == 0) {
-            exit_code = t->filter != NULL
-                            ? cli_usage_error(t->cli, "no test has \"%s\" in its name", t->filter)
-                            : cli_usage_error(t->cli, "no tests found in %s", paths[0]);
-        } else if (t->list) {
-            list(&s);
-        } else {
-            jobs_catch_interrupts();
-            exit_code = run(t, &s);
-            jobs_release_interrupts();
+    if (t->filter != NULL) {
+        return cli_usage_error(t->cli, "no test has \"%s\" in its name", t->filter);
+    }
+    return cli_usage_error(t->cli, "no tests found in %s", path);
+}
+
+static int load_and_run(struct test *t, struct suite *s, int count, char **paths)
+{
+    for (int i = 0; i < count; i++) {
+        if (!load_path(t->cli, s, paths[i])) {
+            return EXIT_USAGE;
         }
     }
-    suite_close(&s);
+    suite_select(s, &t->options);
+    if (s->cases_count == 0) {
+        return report_no_tests(t, paths[0]);
+    }
+    if (t->list) {
+        list_cases(s);
+        return EXIT_OK;
+    }
+    jobs_catch_interrupts();
+    int exit_code = run(t, s);
+    jobs_release_interrupts();
     return exit_code;
 }
 
 static int run_command(struct test *t, int count, char **argv)
 {
     struct cli *cli = t->cli;
-    if (!parse_coverage_flags(t)) {
+    add_environment_filters(t);
+    if (parse_numeric_flags(t) != EXIT_OK || parse_format_flag(t) != EXIT_OK ||
+        parse_coverage_flags(t) != EXIT_OK) {
         return EXIT_USAGE;
     }
     if (t->options.schedule != NULL && t->options.real) {
@@ -381,7 +394,10 @@ static int run_command(struct test *t, int count, char **argv)
                                      .hashes = t->options.trace != NULL,
                                      .shows_output = t->shows_output,
                                      .program = cli->program};
-    return load_and_run(t, count, argv);
+    struct suite suite = {0};
+    int exit_code = load_and_run(t, &suite, count, argv);
+    suite_close(&suite);
+    return exit_code;
 }
 
 int cmd_test(struct cli *cli, int argc, char **argv)
@@ -440,7 +456,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     };
     int exit_code;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
-    if (count >= 0 && parse_flags(&t, &exit_code)) {
+    if (count >= 0) {
         exit_code = run_command(&t, count, argv);
     }
     free(t.options.filter.texts);

@@ -23,6 +23,8 @@ enum {
     SAMPLES_MAX = 1 << 24,
     READ_BYTES = 65536,
     CONNECT_US = 5000000,
+    EVENTS_MAX = 64,
+    POLL_MS = 20,
 };
 
 struct connection {
@@ -237,8 +239,8 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
         e = flush_out(run, &connections[i]);
     }
     while (e == ERR_OK && now_ns() < end && !is_complete(run) && interrupt_count() == 0) {
-        struct epoll_event events[64];
-        int count = epoll_wait(poller, events, 64, 20);
+        struct epoll_event events[EVENTS_MAX];
+        int count = epoll_wait(poller, events, EVENTS_MAX, POLL_MS);
         for (int i = 0; i < count && e == ERR_OK; i++) {
             struct connection *c = events[i].data.ptr;
             e = receive(run, c);
@@ -256,10 +258,10 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
 /* Returns the next endpoint in the list, wrapping around. */
 static void next_endpoint(const char *all, const char **at, char out[ADDRESS_TEXT_MAX])
 {
-    size_t size = strcspn(*at, ",");
-    snprintf(out, ADDRESS_TEXT_MAX, "%.*s", (int)size, *at);
-    *at += size + ((*at)[size] == ',');
-    *at = **at != 0 ? *at : all;
+    client_next_endpoint(at, out);
+    if (**at == 0) {
+        *at = all;
+    }
 }
 
 static enum err open_connection(const struct run *run, const char **endpoint, struct connection *c)

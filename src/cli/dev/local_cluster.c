@@ -90,7 +90,7 @@ bool local_cluster_parse_nodes(const char *text, unsigned *out)
 
 bool local_cluster_parse_port(const char *text, unsigned *out)
 {
-    return parse_number(text, 1024, 65400, out);
+    return parse_number(text, LOCAL_BASE_PORT_MIN, LOCAL_BASE_PORT_MAX, out);
 }
 
 /* ---- configurations ------------------------------------------------------------------------- */
@@ -174,9 +174,10 @@ static enum err write_config(const struct local_cluster *c, const struct local_n
         written = false;
     }
     buffer_close(&text);
-    return written
-               ? ERR_OK
-               : err_format(errmsg, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
+    if (!written) {
+        return err_format(errmsg, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
+    }
+    return ERR_OK;
 }
 
 static enum err make_data_dir(struct local_cluster *c, struct errmsg *errmsg)
@@ -189,10 +190,12 @@ static enum err make_data_dir(struct local_cluster *c, struct errmsg *errmsg)
     const char *base = getenv("TMPDIR");
     snprintf(c->data_dir, sizeof c->data_dir, "%s/moonkeeper-dev-XXXXXX",
              base != NULL && *base != 0 ? base : "/tmp");
-    c->temporary = mkdtemp(c->data_dir) != NULL;
-    return c->temporary ? ERR_OK
-                        : err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s",
-                                     c->data_dir, strerror(errno));
+    if (mkdtemp(c->data_dir) == NULL) {
+        return err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s", c->data_dir,
+                          strerror(errno));
+    }
+    c->temporary = true;
+    return ERR_OK;
 }
 
 static bool port_is_free(unsigned port)
@@ -209,12 +212,13 @@ static bool port_is_free(unsigned port)
 
 bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes)
 {
-    bool are_free = true;
-    for (unsigned i = 0; i < nodes && are_free; i++) {
+    for (unsigned i = 0; i < nodes; i++) {
         unsigned port = base_port + i * LOCAL_PORTS_PER_NODE; /* clients, peers, HTTP */
-        are_free = port_is_free(port) && port_is_free(port + 1) && port_is_free(port + 2);
+        if (!port_is_free(port) || !port_is_free(port + 1) || !port_is_free(port + 2)) {
+            return false;
+        }
     }
-    return are_free;
+    return true;
 }
 
 static enum err set_endpoint(const struct local_cluster *c, struct local_node *n,
@@ -239,6 +243,30 @@ static enum err set_endpoint(const struct local_cluster *c, struct local_node *n
     return ERR_OK;
 }
 
+static enum err set_up_node(struct local_cluster *c, unsigned node, struct errmsg *errmsg)
+{
+    enum err e = write_config(c, &c->nodes[node], errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return set_endpoint(c, &c->nodes[node], errmsg);
+}
+
+static void name_node(struct local_cluster *c, unsigned node)
+{
+    struct local_node *n = &c->nodes[node];
+    unsigned port = c->options.base_port + node * LOCAL_PORTS_PER_NODE;
+    n->cluster = c;
+    snprintf(n->id, sizeof n->id, "n%u", node + 1);
+    snprintf(n->client, sizeof n->client, "127.0.0.1:%u", port);
+    snprintf(n->peer, sizeof n->peer, "127.0.0.1:%u", port + 1);
+    snprintf(n->http, sizeof n->http, "127.0.0.1:%u", port + 2);
+    struct buffer path = {0};
+    buffer_add_format(&path, "%s/%s.lua", c->data_dir, n->id);
+    n->config_path = alloc_string(buffer_text(&path));
+    buffer_close(&path);
+}
+
 enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
                             struct errmsg *errmsg)
 {
@@ -253,23 +281,11 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     enum err e = make_data_dir(c, errmsg);
     for (unsigned i = 0; i < options->nodes; i++) {
-        struct local_node *n = &c->nodes[i];
-        unsigned port = options->base_port + i * LOCAL_PORTS_PER_NODE;
-        n->cluster = c;
-        snprintf(n->id, sizeof n->id, "n%u", i + 1);
-        snprintf(n->client, sizeof n->client, "127.0.0.1:%u", port);
-        snprintf(n->peer, sizeof n->peer, "127.0.0.1:%u", port + 1);
-        snprintf(n->http, sizeof n->http, "127.0.0.1:%u", port + 2);
-        struct buffer path = {0};
-        buffer_add_format(&path, "%s/%s.lua", c->data_dir, n->id);
-        n->config_path = alloc_string(buffer_text(&path));
-        buffer_close(&path);
+        name_node(c, i);
     }
+    /* Each configuration lists all members, so all nodes must have been named. */
     for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
-        e = write_config(c, &c->nodes[i], errmsg);
-        if (e == ERR_OK) {
-            e = set_endpoint(c, &c->nodes[i], errmsg);
-        }
+        e = set_up_node(c, i, errmsg);
     }
     if (e != ERR_OK) {
         local_cluster_close(c);
@@ -283,9 +299,11 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
  * directory. */
 static void reap_children(void)
 {
-    pid_t pid = 0;
-    for (unsigned tries = 0; tries < REAP_TRIES && pid >= 0; tries++) {
-        pid = waitpid(-1, NULL, WNOHANG);
+    for (unsigned tries = 0; tries < REAP_TRIES; tries++) {
+        pid_t pid = waitpid(-1, NULL, WNOHANG);
+        if (pid < 0) {
+            return;
+        }
         if (pid == 0) {
             usleep(1000);
         }
@@ -334,14 +352,10 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
     ASSERT(node < c->options.nodes);
     struct local_node *n = &c->nodes[node];
     ASSERT(n->guardian == NULL);
-    const char *base = c->options.config;
-    const char *const argv[] = {c->program,
-                                "start",
-                                "-c",
-                                base != NULL ? base : n->config_path,
-                                base != NULL ? "--overlay" : NULL,
-                                n->config_path,
-                                NULL};
+    const char *const plain[] = {c->program, "start", "-c", n->config_path, NULL};
+    const char *const overlaid[] = {c->program,  "start",        "-c", c->options.config,
+                                    "--overlay", n->config_path, NULL};
+    const char *const *argv = c->options.config != NULL ? overlaid : plain;
     const struct child_options options = {
         .argv = argv, .ctx = n, .on_line = on_line, .on_exit = on_child_exit};
     return child_start(c->loop, &options, &n->guardian, errmsg);
@@ -373,14 +387,16 @@ void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused)
 
 enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
-    for (unsigned i = 0; i < c->options.nodes && e == ERR_OK; i++) {
-        e = write_config(c, &c->nodes[i], errmsg);
-        if (e == ERR_OK && c->nodes[i].guardian != NULL) {
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        enum err e = write_config(c, &c->nodes[i], errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        if (c->nodes[i].guardian != NULL) {
             kill(child_pid(c->nodes[i].guardian), SIGHUP);
         }
     }
-    return e;
+    return ERR_OK;
 }
 
 void local_cluster_erase(struct local_cluster *c)
@@ -414,7 +430,9 @@ unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers
                 leader = i;
                 highest = term;
             }
-            *followers += strcmp(role, "follower") == 0 && !view_is_nil(view_get(s, "leader"));
+            if (strcmp(role, "follower") == 0 && !view_is_nil(view_get(s, "leader"))) {
+                (*followers)++;
+            }
         }
         buffer_close(&status);
     }
@@ -471,8 +489,14 @@ void local_cluster_stop(struct local_cluster *c)
 /* Stops the leader once all other nodes have exited. */
 static void maybe_stop_leader(struct local_cluster *c)
 {
-    if (c->stopping && c->last < c->options.nodes &&
-        local_cluster_running(c) == local_cluster_is_running(c, c->last)) {
+    if (!c->stopping || c->last >= c->options.nodes) {
+        return;
+    }
+    unsigned others_running = local_cluster_running(c);
+    if (local_cluster_is_running(c, c->last)) {
+        others_running--;
+    }
+    if (others_running == 0) {
         send_sigterm(&c->nodes[c->last]);
         c->last = c->options.nodes;
     }
@@ -572,11 +596,12 @@ static void report_exits(struct local_cluster *c)
 
 static bool is_watched_child(const struct local_cluster *c, pid_t pid)
 {
-    bool is = c->token.command != NULL && child_pid(c->token.command) == pid;
     for (unsigned i = 0; i < c->options.nodes; i++) {
-        is = is || (c->nodes[i].guardian != NULL && child_pid(c->nodes[i].guardian) == pid);
+        if (c->nodes[i].guardian != NULL && child_pid(c->nodes[i].guardian) == pid) {
+            return true;
+        }
     }
-    return is;
+    return c->token.command != NULL && child_pid(c->token.command) == pid;
 }
 
 /* Reaps nodes whose guardian was killed. */
@@ -656,7 +681,9 @@ unsigned local_cluster_running(const struct local_cluster *c)
 {
     unsigned running = 0;
     for (unsigned i = 0; i < c->options.nodes; i++) {
-        running += c->nodes[i].guardian != NULL;
+        if (c->nodes[i].guardian != NULL) {
+            running++;
+        }
     }
     return running;
 }

@@ -10,6 +10,7 @@
 #include "net/address.h"
 
 enum { LOCAL_NODES_MAX = 9, LOCAL_PORTS_PER_NODE = 10 };
+enum { LOCAL_BASE_PORT_MIN = 1024, LOCAL_BASE_PORT_MAX = 65400 };
 
 struct app_settings;
 struct local_cluster;
@@ -78,7 +79,7 @@ unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers
  * is not acknowledged in time. */
 bool local_cluster_write(const struct local_cluster *c, unsigned node, const char *key,
                          uint64_t value, uint64_t timeout_us);
-/* "n1" */
+/* Returns the node's ID, e.g. "n1". */
 const char *local_cluster_id(const struct local_cluster *c, unsigned node);
 /* Returns the index of the node with this ID, or the cluster size if not found. */
 unsigned local_cluster_find(const struct local_cluster *c, const char *id);

@@ -55,7 +55,8 @@ struct log_line *log_line_parse(const char *text)
     json_parser_init(&parser, bytes_of_string(text), &map);
     parser.checked_keys_max = 0; /* Accept duplicate keys. */
     enum err e = ERR_OK;
-    for (bool is_done = false; e == ERR_OK && !is_done;) {
+    bool is_done = false;
+    while (e == ERR_OK && !is_done) {
         e = json_parser_step(&parser, JSON_BYTES_MAX, &is_done, NULL);
     }
     json_parser_close(&parser);
@@ -111,10 +112,12 @@ static void print_value(struct field *field, FILE *out)
 
 static bool is_one_of(const char *key, const char *const *names)
 {
-    while (names != NULL && *names != NULL && strcmp(key, *names) != 0) {
-        names++;
+    for (; names != NULL && *names != NULL; names++) {
+        if (strcmp(key, *names) == 0) {
+            return true;
+        }
     }
-    return names != NULL && *names != NULL;
+    return false;
 }
 
 /* Prints one indented line per stack frame. */
@@ -123,12 +126,29 @@ static void print_traceback(const char *text, const char *dim, const char *off, 
     while (*text != 0) {
         size_t size = strcspn(text, "\n");
         const char *call = text + strspn(text, "\t");
-        if (*text == '\t' && strncmp(call, "[C]: in ?", 9) != 0) {
+        if (*text == '\t' && strncmp(call, "[C]: in ?", strlen("[C]: in ?")) != 0) {
             fprintf(out, "%s    ", dim);
             output_text(out, bytes_of(call, size - (size_t)(call - text)));
             fprintf(out, "%s\n", off);
         }
-        text += size + (text[size] == '\n');
+        text += size;
+        if (*text == '\n') {
+            text++;
+        }
+    }
+}
+
+/* Prints the level of a warning or an error, and no other level. */
+static void print_level(const char *level, bool color, FILE *out)
+{
+    const bool is_error = strcmp(level, "error") == 0;
+    if (!is_error && strcmp(level, "warn") != 0) {
+        return;
+    }
+    if (color) {
+        fprintf(out, "%s%s\033[0m ", is_error ? "\033[31m" : "\033[33m", level);
+    } else {
+        fprintf(out, "%s ", level);
     }
 }
 
@@ -137,16 +157,13 @@ void log_line_print(const struct log_line *line, const char *node, const char *n
 {
     static const char *const own[] = {"ts", "level", "msg", "node", "traceback", NULL};
     bool color = name_color != NULL;
-    const char *ts = log_line_text(line, "ts"), *level = log_line_text(line, "level");
     const char *dim = color ? "\033[2m" : "", *off = color ? "\033[0m" : "";
-    bool bad = strcmp(level, "error") == 0, severe = bad || strcmp(level, "warn") == 0;
-    const char *level_color = !color ? "" : bad ? "\033[31m" : "\033[33m";
-
-    fprintf(out, "%s%.12s%s %s%s%s ", dim, strlen(ts) > 11 ? ts + 11 : ts, off,
-            color ? name_color : "", node, off);
-    if (severe) {
-        fprintf(out, "%s%s%s ", level_color, level, off);
+    const char *time = log_line_text(line, "ts");
+    if (strlen(time) > strlen("YYYY-MM-DDT")) {
+        time += strlen("YYYY-MM-DDT");
     }
+    fprintf(out, "%s%.12s%s %s%s%s ", dim, time, off, color ? name_color : "", node, off);
+    print_level(log_line_text(line, "level"), color, out);
     output_text(out, buffer_bytes(&find_field(line, "msg")->text));
     for (uint32_t i = 0; i < line->count; i++) {
         const char *key = buffer_text(&line->fields[i].key);
