@@ -295,22 +295,29 @@ static void export_connection_flags(const struct parser *p)
     }
 }
 
+static bool parse_output(const char *text, enum output *out)
+{
+    static const char *const names[] = {
+        [OUTPUT_TABLE] = "table", [OUTPUT_JSON] = "json", [OUTPUT_SIMPLE] = "simple"};
+    for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
+        if (strcmp(text, names[i]) == 0) {
+            *out = (enum output)i;
+            return true;
+        }
+    }
+    return false;
+}
+
 static int apply_common_flags(struct parser *p)
 {
-    static const char *const outputs[] = {"table", "json", "simple"};
     struct cli *cli = p->cli;
-    if (p->output != NULL) {
-        size_t i = 0;
-        while (i < 3 && strcmp(p->output, outputs[i]) != 0) {
-            i++;
-        }
-        if (i == 3) {
-            return cli_usage_error(cli, "invalid --output \"%s\": must be table, json or simple",
-                                   p->output);
-        }
-        cli->output = (enum output)i;
+    if (p->output != NULL && !parse_output(p->output, &cli->output)) {
+        return cli_usage_error(cli, "invalid --output \"%s\": must be table, json or simple",
+                               p->output);
     }
-    cli->has_timeout |= p->timeout != NULL;
+    if (p->timeout != NULL) {
+        cli->has_timeout = true;
+    }
     if (cli_parse_duration(cli, "timeout", p->timeout, &cli->timeout_ms) != EXIT_OK) {
         return EXIT_USAGE;
     }
@@ -360,7 +367,9 @@ const char *cli_hoist_subcommand(int argc, char **argv)
         if (f == NULL) {
             return NULL; /* The next argument might be this flag's value. */
         }
-        i += consumes_next_argument(f, argv[i]);
+        if (consumes_next_argument(f, argv[i])) {
+            i++;
+        }
     }
     return NULL;
 }
@@ -383,11 +392,13 @@ int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage
         return -1;
     }
     const char *nearest = nearest_name(argv[0], names, usage->actions_count);
-    *exit_code = nearest != NULL
-                     ? cli_usage_error(cli, "unknown %s subcommand \"%s\"; did you mean %s %s?",
-                                       cli->subcommand, argv[0], cli->subcommand, nearest)
-                     : cli_usage_error(cli, "unknown %s subcommand \"%s\"; usage: moonkeeper %s",
-                                       cli->subcommand, argv[0], usage->synopsis);
+    if (nearest != NULL) {
+        *exit_code = cli_usage_error(cli, "unknown %s subcommand \"%s\"; did you mean %s %s?",
+                                     cli->subcommand, argv[0], cli->subcommand, nearest);
+    } else {
+        *exit_code = cli_usage_error(cli, "unknown %s subcommand \"%s\"; usage: moonkeeper %s",
+                                     cli->subcommand, argv[0], usage->synopsis);
+    }
     return -1;
 }
 
@@ -411,6 +422,56 @@ static int report_argument_count(const struct parser *p, int count)
     return cli_usage_error(p->cli, "too many arguments; usage: moonkeeper %s", p->usage->synopsis);
 }
 
+/* Stores the flags, moves the positional arguments to the start of argv, and adds their number to
+ * *count. Returns the exit code. */
+static int parse_words(struct parser *p, int argc, char **argv, int *count)
+{
+    for (int i = 1; i < argc; i++) {
+        if (strcmp(argv[i], "--") == 0) {
+            if (*count < p->usage->before_min && !p->help) {
+                return report_argument_count(p, *count);
+            }
+            while (++i < argc) {
+                argv[(*count)++] = argv[i];
+            }
+        } else if (argv[i][0] == '-' && argv[i][1] != 0) {
+            int exit_code = parse_flag(p, argc, argv, &i);
+            if (exit_code != EXIT_OK) {
+                return exit_code;
+            }
+        } else {
+            argv[(*count)++] = argv[i];
+        }
+    }
+    return EXIT_OK;
+}
+
+static void show_help(const struct parser *p)
+{
+    const struct flag *global_flags = p->flags + p->usage->flags_count;
+    const size_t global_count = p->flags_count - p->usage->flags_count;
+    const struct help_visitor *visitor = p->cli->help_visitor;
+    if (visitor != NULL) {
+        visitor->on_usage(visitor->ctx, p->usage, global_flags, global_count);
+    } else {
+        help_usage(p->usage, global_flags, global_count);
+    }
+}
+
+static int check_arguments(const struct parser *p, int count, char **arguments)
+{
+    if (count < p->usage->arguments_min || count > p->usage->arguments_max) {
+        return report_argument_count(p, count);
+    }
+    for (int i = 0; i < count; i++) {
+        if (p->usage->rejects_empty && arguments[i][0] == 0) {
+            return cli_usage_error(p->cli, "an argument must not be empty; usage: moonkeeper %s",
+                                   p->usage->synopsis);
+        }
+    }
+    return EXIT_OK;
+}
+
 int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage, int *exit_code)
 {
     struct parser p = {.cli = cli, .usage = usage};
@@ -418,43 +479,19 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     add_common_flags(&p);
     read_environment(&p);
     int count = 0;
-    *exit_code = EXIT_OK;
-    for (int i = 1; i < argc && *exit_code == EXIT_OK; i++) {
-        if (strcmp(argv[i], "--") == 0) {
-            if (count < usage->before_min && !p.help) {
-                *exit_code = report_argument_count(&p, count);
-            }
-            while (++i < argc) {
-                argv[count++] = argv[i];
-            }
-        } else if (argv[i][0] == '-' && argv[i][1] != 0) {
-            *exit_code = parse_flag(&p, argc, argv, &i);
-        } else {
-            argv[count++] = argv[i];
-        }
-    }
-    if (*exit_code == EXIT_OK && p.help) {
-        size_t own = usage->flags_count;
-        const struct help_visitor *visitor = cli->help_visitor;
-        if (visitor != NULL) {
-            visitor->on_usage(visitor->ctx, usage, p.flags + own, p.flags_count - own);
-        } else {
-            help_usage(usage, p.flags + own, p.flags_count - own);
-        }
+    *exit_code = parse_words(&p, argc, argv, &count);
+    if (*exit_code != EXIT_OK) {
         return -1;
     }
-    if (*exit_code == EXIT_OK) {
-        *exit_code = apply_common_flags(&p);
+    if (p.help) {
+        show_help(&p);
+        return -1;
     }
-    if (*exit_code == EXIT_OK && (count < usage->arguments_min || count > usage->arguments_max)) {
-        *exit_code = report_argument_count(&p, count);
-    }
-    for (int i = 0; usage->rejects_empty && i < count && *exit_code == EXIT_OK; i++) {
-        if (argv[i][0] == 0) {
-            *exit_code = cli_usage_error(cli, "an argument must not be empty; usage: moonkeeper %s",
-                                         usage->synopsis);
-        }
+    *exit_code = apply_common_flags(&p);
+    if (*exit_code != EXIT_OK) {
+        return -1;
     }
     argv[count] = NULL; /* Dropping the subcommand name freed a slot. */
+    *exit_code = check_arguments(&p, count, argv);
     return *exit_code == EXIT_OK ? count : -1;
 }

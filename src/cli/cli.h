@@ -61,7 +61,7 @@ struct cli_action {
 
 struct usage {
     const char *synopsis;    /* "set KEY VALUE" */
-    const char *description; /* description; see help.h for formatting */
+    const char *description; /* See help.h for formatting. */
     /* Space-separated keywords for the first argument, which shell completion offers; may be NULL.
      * The subcommand validates the argument itself. */
     const char *keywords;

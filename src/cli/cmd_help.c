@@ -1,4 +1,4 @@
-/* moonkeeper help */
+/* moonkeeper help: prints the overview, a topic, or the help of a subcommand. */
 #include <stdio.h>
 #include <string.h>
 
@@ -42,6 +42,16 @@ static void print_json(const struct cli *cli, const struct cli_subcommand *only)
     client_print_json_take(cli, map);
 }
 
+static const struct cli_subcommand *find_subcommand(const char *name)
+{
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
+        if (strcmp(cli_subcommands[i].name, name) == 0) {
+            return &cli_subcommands[i];
+        }
+    }
+    return NULL;
+}
+
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
@@ -54,12 +64,7 @@ int cmd_help(struct cli *cli, int argc, char **argv)
     if (must_parse && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    const struct cli_subcommand *command = NULL;
-    for (size_t i = 0; word != NULL && i < cli_subcommands_count; i++) {
-        if (strcmp(cli_subcommands[i].name, word) == 0) {
-            command = &cli_subcommands[i];
-        }
-    }
+    const struct cli_subcommand *command = word != NULL ? find_subcommand(word) : NULL;
     if (word != NULL && command == NULL) {
         const struct topic *topic = topic_find(word);
         return topic != NULL ? topic_print(cli, topic) : cli_unknown_subcommand(cli, word);

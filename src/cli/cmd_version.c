@@ -10,9 +10,12 @@ int cmd_version(struct cli *cli, int argc, char **argv)
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    printf(cli->output == OUTPUT_JSON     ? "{\"version\":\"%s\"}\n"
-           : cli->output == OUTPUT_SIMPLE ? "%s\n"
-                                          : "moonkeeper %s\n",
-           MK_VERSION);
+    if (cli->output == OUTPUT_JSON) {
+        printf("{\"version\":\"%s\"}\n", MK_VERSION);
+    } else if (cli->output == OUTPUT_SIMPLE) {
+        printf("%s\n", MK_VERSION);
+    } else {
+        printf("moonkeeper %s\n", MK_VERSION);
+    }
     return EXIT_OK;
 }

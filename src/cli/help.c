@@ -32,8 +32,7 @@ static bool is_paragraph(char first)
 void help_text(const char *text)
 {
     while (*text != 0) {
-        const char *end = strchr(text, '\n');
-        end = end != NULL ? end : text + strlen(text);
+        const char *end = text + strcspn(text, "\n");
         while (is_paragraph(*text) && *end == '\n' && is_paragraph(end[1])) {
             end += 1 + strcspn(end + 1, "\n");
         }
@@ -73,21 +72,25 @@ static void print_flags(const char *heading, const struct flag *flags, size_t co
     }
 }
 
+static void print_actions(const struct cli_action *actions, size_t count)
+{
+    putchar('\n');
+    for (size_t i = 0; i < count; i++) {
+        char name[64];
+        snprintf(name, sizeof name, "%s %s", actions[i].full, actions[i].arguments);
+        help_row(name, actions[i].summary);
+    }
+    printf("\n"
+           "Each subcommand has its own help, e.g. moonkeeper %s --help\n",
+           actions[0].full);
+}
+
 void help_usage(const struct usage *usage, const struct flag *global_flags, size_t count)
 {
     printf("Usage: moonkeeper %s\n\n", usage->synopsis);
     help_text(usage->description);
-    for (size_t i = 0; i < usage->actions_count; i++) {
-        const struct cli_action *action = &usage->actions[i];
-        char name[64];
-        snprintf(name, sizeof name, "%s %s", action->full, action->arguments);
-        fputs(i == 0 ? "\n" : "", stdout);
-        help_row(name, action->summary);
-    }
     if (usage->actions_count > 0) {
-        printf("\n"
-               "Each subcommand has its own help, e.g. moonkeeper %s --help\n",
-               usage->actions[0].full);
+        print_actions(usage->actions, usage->actions_count);
     }
     if (usage->flags_count > 0) {
         print_flags("Flags", usage->flags, usage->flags_count);

@@ -121,6 +121,7 @@ static void read_flags(lua_State *L, int definition, struct flag_set *set)
     int list = lua_gettop(L);
     for (size_t i = 0; i < set->count; i++) {
         lua_rawgeti(L, list, (lua_Integer)i + 1);
+        /* The declaration is { name, value_name, help, letter }. */
         for (int field = 1; field <= 4; field++) {
             lua_geti(L, list + 1, field);
         }

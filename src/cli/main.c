@@ -119,8 +119,10 @@ int cli_unknown_subcommand(struct cli *cli, const char *word)
     }
     const char *nearest = nearest_name(word, names, cli_subcommands_count);
     cli->subcommand = word;
-    return nearest != NULL ? cli_usage_error(cli, "unknown command; did you mean %s?", nearest)
-                           : cli_usage_error(cli, "unknown command; see moonkeeper help");
+    if (nearest != NULL) {
+        return cli_usage_error(cli, "unknown command; did you mean %s?", nearest);
+    }
+    return cli_usage_error(cli, "unknown command; see moonkeeper help");
 }
 
 /* Handles a command line in which the subcommand is missing or is preceded by a non-global flag. */
@@ -140,9 +142,11 @@ static int report_missing_subcommand(struct cli *cli, int argc, char **argv)
 /* Reserves descriptors 0 to 2. Otherwise diagnostics could be written into the Raft log. */
 static void open_missing_descriptors(void)
 {
-    int fd = STDIN_FILENO;
-    while (fd <= STDERR_FILENO && (fcntl(fd, F_GETFD) >= 0 || open("/dev/null", O_RDWR) == fd)) {
-        fd++;
+    for (int fd = STDIN_FILENO; fd <= STDERR_FILENO; fd++) {
+        const bool is_open = fcntl(fd, F_GETFD) >= 0;
+        if (!is_open && open("/dev/null", O_RDWR) != fd) {
+            return;
+        }
     }
 }
 
@@ -172,7 +176,6 @@ int main(int argc, char **argv)
         return argc < 2 ? EXIT_USAGE : EXIT_OK;
     }
     if (strcmp(argv[1], "--version") == 0) {
-        argv[1][0] = 0;
         return cmd_version(&cli, 1, argv + 1);
     }
     if (cli_hoist_subcommand(argc, argv) == NULL) {

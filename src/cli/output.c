@@ -21,5 +21,9 @@ void output_text(FILE *out, struct bytes text)
 
 void output_data(FILE *out, struct bytes data)
 {
-    (isatty(fileno(out)) ? output_text : write_bytes)(out, data);
+    if (isatty(fileno(out))) {
+        output_text(out, data);
+    } else {
+        write_bytes(out, data);
+    }
 }

@@ -129,30 +129,58 @@ static bool take_clock(const char **text, const char *separators, int *out_s)
     return true;
 }
 
+/* Consumes YYYY-MM-DD, and stores the number of days since the epoch. */
+static bool take_date(const char **text, int64_t *out_days)
+{
+    int year = 0, month = 0, day = 0, size = 0;
+    if (sscanf(*text, "%4d-%2d-%2d%n", &year, &month, &day, &size) != 3) {
+        return false;
+    }
+    if (year < 1970 || month < 1 || month > 12 || day < 1 ||
+        day > (int)civil_month_days(year, (unsigned)month)) {
+        return false;
+    }
+    *text += size;
+    *out_days = civil_days(year, (unsigned)month, day);
+    return true;
+}
+
+static bool parse_time(const struct slots *s, const char *text, int64_t *out_s)
+{
+    int64_t days;
+    int clock_s = 0, offset_s = 0;
+    if (!take_date(&text, &days)) {
+        return false;
+    }
+    const bool has_clock = take_clock(&text, " T", &clock_s);
+    const int64_t given_s = days * SECONDS_PER_DAY + clock_s;
+    if (*text == 0) {
+        *out_s = local_to_utc(s, given_s);
+        return true;
+    }
+    if (strcmp(text, "Z") == 0) {
+        *out_s = given_s;
+        return true;
+    }
+    text += strspn(text, " ");
+    const bool is_west = *text == '-';
+    if (!has_clock || !take_clock(&text, "+-", &offset_s) || *text != 0) {
+        return false;
+    }
+    *out_s = is_west ? given_s + offset_s : given_s - offset_s;
+    return true;
+}
+
 enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_ms,
                           struct errmsg *errmsg)
 {
-    int year = 0, month = 0, day = 0, end = 0, clock_s = 0, offset_s = 0;
-    bool good = sscanf(text, "%4d-%2d-%2d%n", &year, &month, &day, &end) == 3 && year >= 1970 &&
-                month >= 1 && month <= 12 && day >= 1 &&
-                day <= (int)civil_month_days(year, (unsigned)month);
-    if (good) {
-        const char *rest = text + end;
-        bool has_clock = take_clock(&rest, " T", &clock_s);
-        int64_t at_s = civil_days(year, (unsigned)month, day) * SECONDS_PER_DAY + clock_s;
-        if (*rest == 0) {
-            at_s = local_to_utc(s, at_s);
-        } else if (strcmp(rest, "Z") != 0) {
-            rest += strspn(rest, " ");
-            bool is_west = *rest == '-';
-            good = has_clock && take_clock(&rest, "+-", &offset_s) && *rest == 0;
-            at_s += is_west ? offset_s : -offset_s;
-        }
-        *out_ms = at_s * MS_PER_S;
+    int64_t at_s;
+    if (!parse_time(s, text, &at_s)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid time \"%s\": expected a format such as 2026-03-29, "
+                          "\"2026-03-29 02:30\" or 2026-03-29T00:30Z",
+                          text);
     }
-    return good ? ERR_OK
-                : err_format(errmsg, ERR_INVALID,
-                             "invalid time \"%s\": expected a format such as 2026-03-29, "
-                             "\"2026-03-29 02:30\" or 2026-03-29T00:30Z",
-                             text);
+    *out_ms = at_s * MS_PER_S;
+    return ERR_OK;
 }

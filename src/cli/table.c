@@ -13,14 +13,16 @@ struct cell {
     enum table_style style;
 };
 
+struct column {
+    char heading[32];
+    bool right; /* aligned to the right */
+    unsigned width;
+};
+
 struct table {
     bool color;
     unsigned columns;
-    struct {
-        char heading[32];
-        bool right;
-        unsigned width;
-    } column[TABLE_COLUMNS_MAX];
+    struct column column[TABLE_COLUMNS_MAX];
     struct cell *cells;
     size_t cells_count;
     size_t capacity;
@@ -31,7 +33,10 @@ static unsigned text_width(const char *text)
 {
     unsigned width = 0;
     for (; *text != 0; text++) {
-        width += ((unsigned char)*text & 0xc0) != 0x80;
+        const bool is_continuation = ((unsigned char)*text & 0xc0) == 0x80;
+        if (!is_continuation) {
+            width++;
+        }
     }
     return width;
 }
@@ -41,14 +46,18 @@ struct table *table_new(const char *columns, bool color)
     struct table *t = NEW(struct table);
     t->color = color;
     while (*columns != 0 && t->columns < TABLE_COLUMNS_MAX) {
+        struct column *column = &t->column[t->columns++];
+        if (*columns == '>') {
+            column->right = true;
+            columns++;
+        }
         size_t size = strcspn(columns, "|");
-        bool right = *columns == '>';
-        snprintf(t->column[t->columns].heading, sizeof t->column[0].heading, "%.*s",
-                 (int)(size - right), columns + right);
-        t->column[t->columns].right = right;
-        t->column[t->columns].width = text_width(t->column[t->columns].heading);
-        t->columns++;
-        columns += size + (columns[size] == '|');
+        snprintf(column->heading, sizeof column->heading, "%.*s", (int)size, columns);
+        column->width = text_width(column->heading);
+        columns += size;
+        if (*columns == '|') {
+            columns++;
+        }
     }
     return t;
 }
@@ -84,18 +93,29 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
 static void print_cell(const struct table *t, unsigned column, const char *text, const char *style,
                        FILE *out)
 {
-    unsigned pad = t->column[column].width - text_width(text);
-    bool last = column + 1 == t->columns;
-    const char *off = t->color && *style != 0 ? "\033[0m" : "";
-    fprintf(out, "%*s%s%s%s%*s", t->column[column].right ? (int)pad : 0, "", t->color ? style : "",
-            text, off, t->column[column].right || last ? 0 : (int)pad, "");
+    const int pad = (int)(t->column[column].width - text_width(text));
+    const bool right = t->column[column].right, last = column + 1 == t->columns;
+    if (right) {
+        fprintf(out, "%*s", pad, "");
+    }
+    if (t->color && *style != 0) {
+        fprintf(out, "%s%s\033[0m", style, text);
+    } else {
+        fputs(text, out);
+    }
+    if (!right && !last) {
+        fprintf(out, "%*s", pad, "");
+    }
     fputs(last ? "\n" : "  ", out);
 }
 
 void table_print(const struct table *t, FILE *out)
 {
     ASSERT(t->columns > 0);
-    static const char *const styles[] = {"", "\033[32m", "\033[33m", "\033[31m", "\033[2m"};
+    static const char *const styles[] = {
+        [TABLE_PLAIN] = "",       [TABLE_GOOD] = "\033[32m", [TABLE_WARN] = "\033[33m",
+        [TABLE_BAD] = "\033[31m", [TABLE_DIM] = "\033[2m",
+    };
     for (unsigned i = 0; i < t->columns; i++) {
         print_cell(t, i, t->column[i].heading, "\033[1m", out);
     }

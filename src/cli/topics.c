@@ -48,7 +48,8 @@ static void list_settings(struct topic_rows *rows, const struct setting *setting
     for (const struct setting *s = settings; s->key != NULL; s++) {
         char key[64];
         snprintf(key, sizeof key, "%s%s", path, s->key);
-        topic_row(rows, key, s->required ? "required" : s->def != NULL ? s->def : "", s->help);
+        const char *default_text = s->def != NULL ? s->def : "";
+        topic_row(rows, key, s->required ? "required" : default_text, s->help);
         if (s->settings != NULL) {
             snprintf(key, sizeof key, "%s%s%s", path, s->key,
                      s->kind == SETTING_LIST ? "[]." : ".");

@@ -27,6 +27,6 @@ bool utc_parse(const char *text, int64_t *wall_ms)
         return false;
     }
     *wall_ms = (int64_t)timegm(&utc) * 1000;
-    return strcmp(utc_text(*wall_ms, canonical), text) ==
-           0; /* Rejects dates such as February 30. */
+    /* The round trip rejects dates such as February 30. */
+    return strcmp(utc_text(*wall_ms, canonical), text) == 0;
 }

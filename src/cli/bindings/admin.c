@@ -139,8 +139,9 @@ static int core_read_machine(lua_State *L)
     struct buffer *source = value_buffer_push(L);
     struct machine_info info = {0};
     struct errmsg errmsg = {""}, reason = {""};
-    enum err e = read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, source, &errmsg);
-    if (e == ERR_OK && (e = machines_check(buffer_bytes(source), &info, &reason)) != ERR_OK) {
+    bindings_check(L, read_file_or_stdin(path, MACHINE_SOURCE_BYTES_MAX, source, &errmsg), &errmsg);
+    enum err e = machines_check(buffer_bytes(source), &info, &reason);
+    if (e != ERR_OK) {
         err_format(&errmsg, e, "%s: %s", path, reason.text);
     }
     bindings_check(L, e, &errmsg);

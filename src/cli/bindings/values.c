@@ -150,7 +150,8 @@ static enum err parse_large_json(struct bytes text, struct buffer *out, struct e
     struct json_parser parser;
     json_parser_init(&parser, text, out);
     enum err e = ERR_OK;
-    for (bool is_done = false; e == ERR_OK && !is_done;) {
+    bool is_done = false;
+    while (e == ERR_OK && !is_done) {
         e = json_parser_step(&parser, SIZE_MAX, &is_done, errmsg);
     }
     json_parser_close(&parser);
@@ -164,7 +165,9 @@ static int core_json(lua_State *L)
     struct bytes text = check_bytes(L, 1);
     const bool is_large = lua_toboolean(L, 2);
     struct buffer *value = value_buffer_push(L);
-    if ((is_large ? parse_large_json : json_to_msgpack)(text, value, &errmsg) != ERR_OK) {
+    const enum err e =
+        is_large ? parse_large_json(text, value, &errmsg) : json_to_msgpack(text, value, &errmsg);
+    if (e != ERR_OK) {
         lua_pushnil(L);
         lua_pushstring(L, errmsg.text);
         return 2;

@@ -37,9 +37,10 @@ static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome
                                    struct errmsg *errmsg)
 {
     struct bytes message = outcome->error.message;
-    return message.size > 0
-               ? err_format(errmsg, e, "%.*s", (int)message.size, (const char *)message.data)
-               : e;
+    if (message.size == 0) {
+        return e;
+    }
+    return err_format(errmsg, e, "%.*s", (int)message.size, (const char *)message.data);
 }
 
 /* Over TLS, the token itself is never sent, regardless of how the server responds. */
@@ -69,7 +70,9 @@ static enum err tolerate_rotation(enum err e)
     if (e != ERR_DENIED || !has_logged_in || !credentials_has_token_file()) {
         return e;
     }
-    deadline_us = deadline_us != 0 ? deadline_us : retry_now_us() + ROTATION_WAIT_US;
+    if (deadline_us == 0) {
+        deadline_us = retry_now_us() + ROTATION_WAIT_US;
+    }
     return retry_now_us() < deadline_us ? ERR_BUSY : e;
 }
 
@@ -83,7 +86,10 @@ static enum err log_in(struct rpc_client *client, const char *token, uint64_t ti
         e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, errmsg);
     }
     buffer_close(&params);
-    return tolerate_rotation(e != ERR_OK ? copy_error_message(e, &outcome, errmsg) : ERR_OK);
+    if (e != ERR_OK) {
+        e = copy_error_message(e, &outcome, errmsg);
+    }
+    return tolerate_rotation(e);
 }
 
 static void add_member_keys(struct bytes members, struct tls_hashes *out)
@@ -96,15 +102,22 @@ static void add_member_keys(struct bytes members, struct tls_hashes *out)
     }
 }
 
+static bool is_subset(const struct tls_hashes *keys, const struct tls_hashes *superset)
+{
+    for (size_t at = 0; at < keys->all.size; at += TLS_HASH_BYTES) {
+        if (!tls_hashes_contain(superset, keys->all.data + at)) {
+            return false;
+        }
+    }
+    return true;
+}
+
 static bool has_former_member(const struct tls_hashes *keys, struct bytes members)
 {
     struct tls_hashes current = {{0}};
     add_member_keys(members, &current);
-    bool found = false;
     /* A node that is still joining knows no keys. */
-    for (size_t at = 0; at < keys->all.size && current.all.size > 0; at += TLS_HASH_BYTES) {
-        found = found || !tls_hashes_contain(&current, keys->all.data + at);
-    }
+    const bool found = current.all.size > 0 && !is_subset(keys, &current);
     tls_hashes_close(&current);
     return found;
 }
@@ -197,7 +210,6 @@ enum err client_call(const struct cli *cli, const char *endpoint, const char *me
 
 static const char *hint_for_error(const struct cli *cli, enum err e, const char *method)
 {
-    bool changes = strcmp(method, "propose") == 0;
     switch (e) {
     case ERR_NOT_LEADER:
         return "Run moonkeeper status. Electing a leader requires a majority of nodes to "
@@ -213,22 +225,24 @@ static const char *hint_for_error(const struct cli *cli, enum err e, const char 
             return "Use a longer --timeout. To see what the app has done, run moonkeeper "
                    "apps trace";
         }
-        return changes ? "Read the value before retrying, because the command may have taken "
-                         "effect"
-                       : "Run moonkeeper status, and check that the endpoint is a node's client "
-                         "address";
+        if (strcmp(method, "propose") == 0) {
+            return "Read the value before retrying, because the command may have taken effect";
+        }
+        return "Run moonkeeper status, and check that the endpoint is a node's client address";
     case ERR_UNREACHABLE:
-        return cli->node != NULL
-                   ? "Start the node, and repeat the command. To see which nodes are up, run "
-                     "moonkeeper status"
-                   : "Use another node with --endpoints HOST:PORT. To run a node on this host, "
-                     "set it up with moonkeeper init or moonkeeper join and start it, or use "
-                     "moonkeeper dev";
+        if (cli->node != NULL) {
+            return "Start the node, and repeat the command. To see which nodes are up, run "
+                   "moonkeeper status";
+        }
+        return "Use another node with --endpoints HOST:PORT. To run a node on this host, "
+               "set it up with moonkeeper init or moonkeeper join and start it, or use "
+               "moonkeeper dev";
     case ERR_INVALID:
-        return strcmp(method, "reload") == 0
-                   ? "Fix the file, and repeat the command. The node keeps running, but cannot "
-                     "restart until the file is valid"
-                   : NULL;
+        if (strcmp(method, "reload") == 0) {
+            return "Fix the file, and repeat the command. The node keeps running, but cannot "
+                   "restart until the file is valid";
+        }
+        return NULL;
     case ERR_NO_SPACE:
         return "Run moonkeeper status to find the full disk, then free some space or use "
                "another node with --endpoints HOST:PORT";
@@ -248,7 +262,10 @@ bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
 {
     size_t size = strcspn(*rest, ",");
     snprintf(address, ADDRESS_TEXT_MAX, "%.*s", (int)size, *rest);
-    *rest += size + ((*rest)[size] == ',');
+    *rest += size;
+    if (**rest == ',') {
+        (*rest)++;
+    }
     return size > 0;
 }
 
@@ -274,11 +291,14 @@ int client_check_endpoints(const struct cli *cli)
 int client_report_error(const struct cli *cli, const char *method, enum err e,
                         const struct errmsg *errmsg)
 {
-    const char *access_hint = e == ERR_UNREACHABLE ? credentials_hint(cli) : NULL;
-    return e == ERR_OK
-               ? EXIT_OK
-               : cli_fail(cli, e, errmsg->text,
-                          access_hint != NULL ? access_hint : hint_for_error(cli, e, method));
+    if (e == ERR_OK) {
+        return EXIT_OK;
+    }
+    const char *hint = e == ERR_UNREACHABLE ? credentials_hint(cli) : NULL;
+    if (hint == NULL) {
+        hint = hint_for_error(cli, e, method);
+    }
+    return cli_fail(cli, e, errmsg->text, hint);
 }
 
 int client_request(const struct cli *cli, const char *method, struct bytes params,

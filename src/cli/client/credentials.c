@@ -79,23 +79,37 @@ static enum err load_token(const char *file, struct errmsg *errmsg)
     return e;
 }
 
-int credentials_read_token(struct cli *cli, const char *file)
+/* Loads the token from the file or, if that is NULL, from the environment. Having no token is not
+ * an error. Returns the exit code. */
+static int load_initial_token(const struct cli *cli, const char *file)
 {
     const char *text = cli_getenv("token");
+    if (file == NULL && text == NULL) {
+        return EXIT_OK;
+    }
     struct errmsg errmsg = {""};
+    enum err e =
+        file != NULL ? load_token(file, &errmsg) : set_token(bytes_of_string(text), &errmsg);
+    if (e == ERR_INVALID) {
+        return cli_usage_error(cli, "cannot use the token in %s: %s",
+                               file != NULL ? file : "MOONKEEPER_TOKEN", errmsg.text);
+    }
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, errmsg.text, NULL);
+    }
     struct stat status;
-    if (token.text[0] == 0 && (file != NULL || text != NULL)) {
-        enum err e =
-            file != NULL ? load_token(file, &errmsg) : set_token(bytes_of_string(text), &errmsg);
-        if (e == ERR_INVALID) {
-            return cli_usage_error(cli, "cannot use the token in %s: %s",
-                                   file != NULL ? file : "MOONKEEPER_TOKEN", errmsg.text);
-        }
-        if (e != ERR_OK) {
-            return cli_fail(cli, e, errmsg.text, NULL);
-        }
-        if (file != NULL && stat(file, &status) == 0 && S_ISREG(status.st_mode)) {
-            token.file = alloc_string(file);
+    if (file != NULL && stat(file, &status) == 0 && S_ISREG(status.st_mode)) {
+        token.file = alloc_string(file);
+    }
+    return EXIT_OK;
+}
+
+int credentials_read_token(struct cli *cli, const char *file)
+{
+    if (token.text[0] == 0) {
+        int exit_code = load_initial_token(cli, file);
+        if (exit_code != EXIT_OK) {
+            return exit_code;
         }
     }
     if (token.text[0] != 0) {
@@ -130,11 +144,12 @@ static bool is_listening(const struct address *a)
 {
     struct socket_address where;
     int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    bool connected = fd >= 0 && address_resolve_numeric(a, &where) == ERR_OK &&
-                     connect(fd, (const struct sockaddr *)&where.storage, where.size) == 0;
-    if (fd >= 0) {
-        close(fd);
+    if (fd < 0) {
+        return false;
     }
+    bool connected = address_resolve_numeric(a, &where) == ERR_OK &&
+                     connect(fd, (const struct sockaddr *)&where.storage, where.size) == 0;
+    close(fd);
     return connected;
 }
 
@@ -254,17 +269,18 @@ static bool is_member(const struct address *to)
     struct bytes status = buffer_bytes(&local_node.status), members = view_get(status, "members");
     struct address_list wanted, there;
     char text[ADDRESS_TEXT_MAX];
-    bool found = false;
     if (local_node.members.all.size == 0 || address_resolve(to, &wanted, NULL) != ERR_OK) {
         return false;
     }
-    for (uint32_t i = 0; i < view_count(members) && !found; i++) {
+    for (uint32_t i = 0; i < view_count(members); i++) {
         struct address a;
         view_text(view_at(members, i), "client", text, sizeof text);
-        found = address_parse(text, 0, &a, NULL) == ERR_OK &&
-                address_resolve(&a, &there, NULL) == ERR_OK && have_common_address(&wanted, &there);
+        if (address_parse(text, 0, &a, NULL) == ERR_OK &&
+            address_resolve(&a, &there, NULL) == ERR_OK && have_common_address(&wanted, &there)) {
+            return true;
+        }
     }
-    return found;
+    return false;
 }
 
 struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to)
@@ -303,8 +319,9 @@ const char *credentials_hint(const struct cli *cli)
         return "Use sudo. Users other than root and the node's own user need a token "
                "(MOONKEEPER_TOKEN)";
     }
-    return access(PATHS_CONFIG, F_OK) == 0
-               ? "The local node is not running. See journalctl -u moonkeeper, and run "
-                 "systemctl start moonkeeper"
-               : NULL;
+    if (access(PATHS_CONFIG, F_OK) == 0) {
+        return "The local node is not running. See journalctl -u moonkeeper, and run "
+               "systemctl start moonkeeper";
+    }
+    return NULL;
 }

@@ -13,7 +13,7 @@
 int credentials_read_token(struct cli *cli, const char *file);
 /* Returns true if the token came from a file that can be reread, as opposed to a pipe. */
 bool credentials_has_token_file(void);
-/* Returns true if cli->trusted has the keys of the token, as opposed to those of --keys. */
+/* Returns true if cli->trusted comes from the token and not from --keys. */
 bool credentials_trusts_token_keys(const struct cli *cli);
 /* Rereads the token file. Keeps the current token if the file is missing or invalid. Invalidates
  * an endpoint list that credentials_endpoints() took from the token. */

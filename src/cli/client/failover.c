@@ -19,7 +19,7 @@ enum { RETRY_DELAY_US = 50000 };
 
 enum scope {
     SCOPE_CLUSTER, /* Requires a leader. */
-    SCOPE_REPLICA, /* Any node can reply, but one that is ready has more recent data. */
+    SCOPE_REPLICA, /* Any node can reply, but a ready node has more recent data. */
     SCOPE_NODE,    /* Applies to the first node that accepts the connection. */
 };
 
@@ -112,8 +112,8 @@ static enum err send_request(struct request *r, struct rpc_client *client, struc
 {
     bool is_shortened = r->has_alternatives && r->policy.is_idempotent && r->lost == ERR_OK;
     r->sent = true;
-    enum err e = client_send(client, r->method, r->params, r->timeout_us / (is_shortened ? 2 : 1),
-                             r->out, errmsg);
+    const uint64_t timeout_us = is_shortened ? r->timeout_us / 2 : r->timeout_us;
+    enum err e = client_send(client, r->method, r->params, timeout_us, r->out, errmsg);
     if (e == ERR_TIMEOUT && is_shortened) {
         r->lost = strcmp(r->method, "propose") == 0 ? ERR_OUTCOME_UNKNOWN : e;
     }
@@ -182,7 +182,9 @@ static enum err try_endpoints(struct request *r, struct errmsg *errmsg)
         char endpoint[ADDRESS_TEXT_MAX];
         struct errmsg message = {""};
         client_next_endpoint(&rest, endpoint);
-        rest = *rest != 0 ? rest : list;
+        if (*rest == 0) {
+            rest = list;
+        }
         e = try_endpoint(r, endpoint, &message);
         bool is_informative =
             e != ERR_UNREACHABLE && (e != ERR_NOT_LEADER || result == ERR_UNREACHABLE);

@@ -19,10 +19,10 @@ struct fetch {
     const struct fs_port *fs;
     struct fs_file *file;
     uint64_t busy_deadline_us;
-    uint64_t min;          /* index the snapshot must include; 0 if unknown */
+    uint64_t min_index;    /* index the snapshot must include; 0 if unknown */
     struct store_pos last; /* position of the snapshot being read; index 0 if none */
     uint64_t at_bytes;
-    bool end;
+    bool is_complete;
 };
 
 static enum err call(struct fetch *f, const char *method, struct buffer *params,
@@ -42,7 +42,7 @@ static enum err fetch_barrier_index(struct fetch *f, struct errmsg *errmsg)
     write_array(&params, 1);
     write_u64(&params, f->cli->timeout_ms < 2 * WAIT_MS ? f->cli->timeout_ms / 2 : WAIT_MS);
     enum err err = call(f, "barrier", &params, &result, errmsg);
-    f->min = view_as_u64(buffer_bytes(&result));
+    f->min_index = view_as_u64(buffer_bytes(&result));
     buffer_close(&result);
     return err;
 }
@@ -62,7 +62,7 @@ static enum err write_chunk(struct fetch *f, struct bytes reply, struct errmsg *
     read_array_of(&r, 4);
     f->last.index = read_u64(&r);
     f->last.term = read_u64(&r);
-    f->end = read_bool(&r);
+    f->is_complete = read_bool(&r);
     struct bytes chunk = read_bin(&r, SIZE_MAX);
     if (reader_end(&r) != ERR_OK) {
         return err_format(errmsg, ERR_INVALID, "malformed reply from node");
@@ -80,7 +80,7 @@ static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 4);
-    write_u64(&params, f->min);
+    write_u64(&params, f->min_index);
     write_u64(&params, f->last.index);
     write_u64(&params, f->last.term);
     write_u64(&params, f->at_bytes);
@@ -92,7 +92,10 @@ static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
     if (err == ERR_EXPIRED) {
         return restart_download(f, errmsg);
     }
-    return err == ERR_BUSY && retry_now_us() < f->busy_deadline_us ? ERR_OK : err;
+    if (err == ERR_BUSY && retry_now_us() < f->busy_deadline_us) {
+        return ERR_OK; /* The caller requests the same chunk again. */
+    }
+    return err;
 }
 
 enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
@@ -101,7 +104,7 @@ enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port 
     struct fetch f = {.cli = cli, .retry = retry_new(cli, -1), .fs = fs, .file = file};
     enum err err = local ? ERR_OK : fetch_barrier_index(&f, errmsg);
     f.busy_deadline_us = retry_now_us() + BUSY_MAX_US;
-    while (err == ERR_OK && !f.end) {
+    while (err == ERR_OK && !f.is_complete) {
         err = read_chunk(&f, errmsg);
     }
     retry_free(f.retry);

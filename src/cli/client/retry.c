@@ -33,36 +33,36 @@ uint64_t retry_now_us(void)
 
 struct retry *retry_new(const struct cli *cli, int cancel_fd)
 {
-    struct retry *s = NEW(struct retry);
-    s->cli = cli;
-    s->cancel_fd = cancel_fd;
-    return s;
+    struct retry *retry = NEW(struct retry);
+    retry->cli = cli;
+    retry->cancel_fd = cancel_fd;
+    return retry;
 }
 
-int retry_cancel_fd(const struct retry *s)
+int retry_cancel_fd(const struct retry *retry)
 {
-    return s->cancel_fd;
+    return retry->cancel_fd;
 }
 
-void retry_disable_cancel(struct retry *s)
+void retry_disable_cancel(struct retry *retry)
 {
-    s->cancel_fd = -1;
-    if (s->client != NULL) {
-        rpc_client_set_cancel_fd(s->client, -1);
+    retry->cancel_fd = -1;
+    if (retry->client != NULL) {
+        rpc_client_set_cancel_fd(retry->client, -1);
     }
 }
 
-void retry_free(struct retry *s)
+void retry_free(struct retry *retry)
 {
-    if (s != NULL) {
-        rpc_client_close(s->client);
-        free(s);
+    if (retry != NULL) {
+        rpc_client_close(retry->client);
+        free(retry);
     }
 }
 
-bool retry_sleep(struct retry *s, uint64_t until_us)
+bool retry_sleep(struct retry *retry, uint64_t until_us)
 {
-    struct pollfd p = {.fd = s->cancel_fd, .events = POLLIN};
+    struct pollfd p = {.fd = retry->cancel_fd, .events = POLLIN};
     uint64_t now_us = retry_now_us();
     uint64_t left_us = until_us > now_us ? until_us - now_us : 0;
     struct timespec left = {.tv_sec = (time_t)(left_us / 1000000),
@@ -72,21 +72,21 @@ bool retry_sleep(struct retry *s, uint64_t until_us)
 
 /* ---- endpoints ------------------------------------------------------------------------------ */
 
-static void advance_endpoint(struct retry *s)
+static void advance_endpoint(struct retry *retry)
 {
-    rpc_client_close(s->client);
-    s->client = NULL;
-    s->endpoint++;
+    rpc_client_close(retry->client);
+    retry->client = NULL;
+    retry->endpoint++;
 }
 
 /* Returns the current endpoint, followed by the rest of the list. Wraps around at the end. */
-static const char *current_endpoint(struct retry *s)
+static const char *current_endpoint(struct retry *retry)
 {
-    const char *list = credentials_endpoints(s->cli), *at = list;
-    for (size_t i = 0; i < s->endpoint; i++) {
+    const char *list = credentials_endpoints(retry->cli), *at = list;
+    for (size_t i = 0; i < retry->endpoint; i++) {
         at = strchr(at, ',');
         if (at == NULL) {
-            s->endpoint = 0;
+            retry->endpoint = 0;
             return list;
         }
         at++;
@@ -101,16 +101,16 @@ static uint64_t clamp_timeout(uint64_t deadline_us, uint64_t max_us)
     return left_us < max_us ? left_us : max_us;
 }
 
-static enum err connect_endpoint(struct retry *s, uint64_t deadline_us, struct errmsg *errmsg)
+static enum err connect_endpoint(struct retry *retry, uint64_t deadline_us, struct errmsg *errmsg)
 {
     char text[ADDRESS_TEXT_MAX];
     credentials_reload_token();
-    const char *at = current_endpoint(s);
+    const char *at = current_endpoint(retry);
     snprintf(text, sizeof text, "%.*s", (int)strcspn(at, ","), at);
-    enum err e =
-        client_open(s->cli, text, clamp_timeout(deadline_us, CONNECT_US), -1, &s->client, errmsg);
+    enum err e = client_open(retry->cli, text, clamp_timeout(deadline_us, CONNECT_US), -1,
+                             &retry->client, errmsg);
     if (e == ERR_OK) {
-        rpc_client_set_cancel_fd(s->client, s->cancel_fd);
+        rpc_client_set_cancel_fd(retry->client, retry->cancel_fd);
     }
     return e;
 }
@@ -125,40 +125,41 @@ struct attempt {
 };
 
 /* Makes one attempt. Sets *replied if the error came from a node. */
-static enum err send_request(struct retry *s, const struct attempt *a, struct buffer *out,
+static enum err send_request(struct retry *retry, const struct attempt *a, struct buffer *out,
                              bool *replied, struct errmsg *errmsg)
 {
-    enum err e = s->client != NULL ? ERR_OK : connect_endpoint(s, a->deadline_us, errmsg);
+    enum err e = retry->client != NULL ? ERR_OK : connect_endpoint(retry, a->deadline_us, errmsg);
     struct rpc_outcome outcome = {0};
     if (e == ERR_OK) {
         e = rpc_client_call(
-            s->client, a->method, a->params,
+            retry->client, a->method, a->params,
             clamp_timeout(a->deadline_us, a->is_long_poll ? UINT64_MAX : RETRY_ATTEMPT_US),
             &outcome, errmsg);
     }
     *replied = outcome.error.message.size > 0;
+    const bool is_poll_timeout = a->is_long_poll && e == ERR_TIMEOUT;
     if (e == ERR_OK) {
         buffer_add_bytes(out, outcome.result);
-    } else if (!*replied || (retry_is_transient(e) && !(a->is_long_poll && e == ERR_TIMEOUT))) {
-        advance_endpoint(s); /* The connection failed, or another node may succeed. */
+    } else if (!*replied || (retry_is_transient(e) && !is_poll_timeout)) {
+        advance_endpoint(retry); /* The connection failed, or another node may succeed. */
     }
     return e;
 }
 
 /* Makes one attempt, and logs in again if a token rotation has revoked the connection's access. */
-static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out, bool *replied,
-                        struct errmsg *errmsg)
+static enum err attempt(struct retry *retry, const struct attempt *a, struct buffer *out,
+                        bool *replied, struct errmsg *errmsg)
 {
-    enum err e = send_request(s, a, out, replied, errmsg);
-    if (e == ERR_DENIED && s->client != NULL && credentials_has_token_file()) {
-        rpc_client_close(s->client);
-        s->client = NULL;
-        e = send_request(s, a, out, replied, errmsg);
+    enum err e = send_request(retry, a, out, replied, errmsg);
+    if (e == ERR_DENIED && retry->client != NULL && credentials_has_token_file()) {
+        rpc_client_close(retry->client);
+        retry->client = NULL;
+        e = send_request(retry, a, out, replied, errmsg);
     }
     return e;
 }
 
-enum err retry_wait(struct retry *s, const char *method, struct bytes params, uint64_t wait_us,
+enum err retry_wait(struct retry *retry, const char *method, struct bytes params, uint64_t wait_us,
                     struct buffer *out, struct errmsg *errmsg)
 {
     const struct attempt a = {.method = method,
@@ -166,7 +167,7 @@ enum err retry_wait(struct retry *s, const char *method, struct bytes params, ui
                               .deadline_us = retry_now_us() + wait_us,
                               .is_long_poll = true};
     bool replied;
-    return attempt(s, &a, out, &replied, errmsg);
+    return attempt(retry, &a, out, &replied, errmsg);
 }
 
 bool retry_is_transient(enum err e)
@@ -176,8 +177,9 @@ bool retry_is_transient(enum err e)
            e == ERR_SHUTDOWN;
 }
 
-enum err retry_call(struct retry *s, const char *method, struct bytes params, uint64_t deadline_us,
-                    struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg)
+enum err retry_call(struct retry *retry, const char *method, struct bytes params,
+                    uint64_t deadline_us, struct buffer *out, uint64_t *sent_us,
+                    struct errmsg *errmsg)
 {
     const struct attempt a = {.method = method, .params = params, .deadline_us = deadline_us};
     enum err e, node_error = ERR_OK; /* last transient error from a node */
@@ -188,7 +190,7 @@ enum err retry_call(struct retry *s, const char *method, struct bytes params, ui
         if (sent_us != NULL) {
             *sent_us = now_us;
         }
-        e = attempt(s, &a, out, &replied, errmsg);
+        e = attempt(retry, &a, out, &replied, errmsg);
         if (!retry_is_transient(e)) {
             return e;
         }
@@ -196,7 +198,7 @@ enum err retry_call(struct retry *s, const char *method, struct bytes params, ui
             node_error = e;
             node_errmsg = *errmsg;
         }
-        if (!retry_sleep(s, now_us + clamp_timeout(deadline_us, PAUSE_US))) {
+        if (!retry_sleep(retry, now_us + clamp_timeout(deadline_us, PAUSE_US))) {
             return err_format(errmsg, ERR_CANCELED, "canceled");
         }
     } while (retry_now_us() < deadline_us);

@@ -1,4 +1,4 @@
-/* A persistent RPC connection that retries and fails over between endpoints, used by lock and run.
+/* A persistent RPC connection that retries and fails over between endpoints.
  *
  * Requests are resent when no reply arrives, so they must be idempotent. */
 #ifndef MK_CLI_CLIENT_RETRY_H
@@ -20,29 +20,31 @@ enum { RETRY_ATTEMPT_US = 2000000 };
  * must already be validated. */
 struct retry *retry_new(const struct cli *cli, int cancel_fd);
 /* Returns the borrowed cancel_fd, or -1. */
-int retry_cancel_fd(const struct retry *s);
+int retry_cancel_fd(const struct retry *retry);
 /* Makes subsequent waits ignore cancel_fd. */
-void retry_disable_cancel(struct retry *s);
+void retry_disable_cancel(struct retry *retry);
 /* Accepts NULL. */
-void retry_free(struct retry *s);
+void retry_free(struct retry *retry);
 
 /* Retries a request until it gets a reply or deadline_us (CLOCK_BOOTTIME) passes. Appends the
  * encoded result to out and stores the last send time in the optional *sent_us. Errors: CANCELED,
  * the cluster's error, or the last transient error at the deadline. */
-enum err retry_call(struct retry *s, const char *method, struct bytes params, uint64_t deadline_us,
-                    struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg);
+enum err retry_call(struct retry *retry, const char *method, struct bytes params,
+                    uint64_t deadline_us, struct buffer *out, uint64_t *sent_us,
+                    struct errmsg *errmsg);
 
 /* Sends one long-poll request and waits up to wait_us, without retrying. Errors: TIMEOUT if nothing
  * changed, or any error from retry_call(). */
-enum err retry_wait(struct retry *s, const char *method, struct bytes params, uint64_t wait_us,
+enum err retry_wait(struct retry *retry, const char *method, struct bytes params, uint64_t wait_us,
                     struct buffer *out, struct errmsg *errmsg);
 
 /* Returns true if a retry may succeed. */
 bool retry_is_transient(enum err e);
 
 /* Sleeps until until_us. Returns false if canceled. */
-bool retry_sleep(struct retry *s, uint64_t until_us);
+bool retry_sleep(struct retry *retry, uint64_t until_us);
 
+/* Returns the time on the clock that the deadlines above refer to. */
 uint64_t retry_now_us(void);
 
 #endif
