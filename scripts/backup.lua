@@ -83,11 +83,14 @@ local function run(label, argv, user, stdin_file)
   return nil, mk.unstable.private_output.describe(failure, output)
 end
 
--- The command has timeout_ms, by default an hour, and cannot tell that its directory hangs. A file call of
--- this app that blocks there is reported in `status`.
+-- Lists the backup directory, and returns true unless that blocks. The backup command has timeout_ms, by
+-- default an hour, and cannot tell that its directory hangs. `status`, however, reports a file call of this
+-- app that blocks there.
 local function probe_directory()
   local path = settings.directory:gsub("/+", "/"):gsub("(.)/$", "%1")
-  if path:find "^/" and not (path .. "/"):find "/%.%.?/" then
+  local is_absolute = path:find "^/"
+  local has_dot_component = (path .. "/"):find "/%.%.?/"
+  if is_absolute and not has_dot_component then
     mk.fs.list(path)
   end
   return true

@@ -28,6 +28,7 @@ local config = mk.config.declare {
 
 -- Each client of a fleet keeps about 30 KiB in the heap. etcd.capacity reads the limit when it is loaded.
 require("moonkeeper.core").double_heap_limit()
+-- The actions of this app are the requests of its clients, so its trace has only errors.
 require("moonkeeper.core").trace_only_errors()
 
 local cluster = require "etcd.cluster"

@@ -69,45 +69,61 @@ local settings = mk.config.declare({
   },
 })
 
--- Runs the worker's check at each interval. The worker has two states:
---
---   starting   No check has passed yet. The worker fails if a regular check fails after start_ms, not
---              counting the time for which the node itself was paused. Until then, there are extra attempts.
---   running    The worker fails over after `fall` consecutive failed checks.
-local function monitor_health(worker, singleton, process)
-  local start_deadline_ms = mk.time.now_ms() + worker.start_ms
-  local failures = 0
-  local is_starting = true
+-- Runs the check until it passes, with extra attempts between the regular ones. Returns the time of the next
+-- regular check. If a regular check fails after start_ms, returns nil and its failure. The time for which
+-- the node itself was paused does not count toward start_ms.
+local function wait_until_healthy(worker, singleton)
+  local deadline_ms = mk.time.now_ms() + worker.start_ms
   while true do
     local next_ms = mk.time.now_ms() + worker.interval_ms
     local failure, paused_ms = probe.find_failure(worker)
-    start_deadline_ms = start_deadline_ms + paused_ms
     if not failure then
-      if is_starting then
-        singleton:set_starting(false)
-      end
-      is_starting = false
-      failures = 0
-    elseif not is_starting then
+      return next_ms
+    end
+    deadline_ms = deadline_ms + paused_ms
+    if mk.time.now_ms() >= deadline_ms then
+      return nil, failure
+    end
+    singleton:set_starting(true, failure)
+    local has_passed, retry_paused_ms = probe.retry(worker, probe.run, next_ms, deadline_ms)
+    if has_passed then
+      return next_ms
+    end
+    deadline_ms = deadline_ms + retry_paused_ms + probe.wait(next_ms)
+  end
+end
+
+-- Runs the check at each interval, beginning at next_ms. Returns the last of `fall` consecutive failures.
+local function wait_until_unhealthy(worker, next_ms)
+  local failures = 0
+  while true do
+    probe.wait(next_ms)
+    next_ms = mk.time.now_ms() + worker.interval_ms
+    local failure = probe.find_failure(worker)
+    if failure then
       failures = failures + 1
       if failures >= worker.fall then
-        mk.unstable.job.save_output(process)
-        return mk.unstable.singleton.fail_over(singleton, failure)
+        return failure
       end
-    elseif mk.time.now_ms() >= start_deadline_ms then
-      mk.unstable.job.save_output(process)
-      return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else
-      singleton:set_starting(true, failure)
-      local has_passed, retry_paused_ms = probe.retry(worker, probe.run, next_ms, start_deadline_ms)
-      start_deadline_ms = start_deadline_ms + retry_paused_ms
-      if has_passed then
-        is_starting = false
-        singleton:set_starting(false)
-      end
+      failures = 0
     end
-    start_deadline_ms = start_deadline_ms + probe.wait(next_ms)
   end
+end
+
+-- Fails the worker if its check does not pass in time, and fails it over if the check later keeps failing.
+local function monitor_health(worker, singleton, process)
+  local next_ms, start_failure = wait_until_healthy(worker, singleton)
+  if start_failure then
+    mk.unstable.job.save_output(process)
+    return singleton:fail(
+      start_failure .. " (raise start_ms if the worker needs longer to warm up)"
+    )
+  end
+  singleton:set_starting(false)
+  local failure = wait_until_unhealthy(worker, next_ms)
+  mk.unstable.job.save_output(process)
+  return mk.unstable.singleton.fail_over(singleton, failure)
 end
 
 -- The cleanup command is registered first, because the node can crash as soon as the program has started.

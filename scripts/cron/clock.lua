@@ -90,7 +90,7 @@ function clock.stamp()
 end
 
 -- Dates a stamp by the current wall clock instead of the doubtful one with which it was taken. Cluster time
--- stands still between leaders, so the result can be late by that much, but is never early.
+-- does not advance without a leader, so the result can be late by such periods, but is never early.
 function clock.correct(stamp)
   local age_ms = mk.time.cluster_time_ms() - stamp.cluster_ms
   return { wall_ms = mk.time.wall_ms() - age_ms, cluster_ms = stamp.cluster_ms, term = stamp.term }

@@ -61,7 +61,6 @@ end
 ---@field schedule table The parsed schedule, which also formats times in the job's time zone.
 ---@field state table Result of view.job(), or the job's settings if they come from a file.
 ---@field is_unparsed boolean? Whether `schedule` is a substitute that serves only to format times.
----@field is_overdue boolean? Set when the job's row is formatted.
 
 -- Returns a cron.ListedJob, plus an error message if the schedule is invalid.
 local function read_job(name, value)
@@ -204,26 +203,55 @@ local function describe_state(state)
   return { label, style }
 end
 
+-- Returns the time of the first slot that the leader has not processed, or nil if none is scheduled.
+local function find_next_slot(job)
+  local state = job.state
+  if state.removed == true or state.paused_by or job.is_unparsed then
+    return nil
+  end
+  return job.schedule:next(state.considered_ms or cli.now_ms())
+end
+
 -- Returns true if the next slot is in the past and the leader has not processed it.
-local function is_overdue(job, next_ms)
-  return next_ms and classify_state(job.state) == "waiting" and cli.now_ms() - next_ms > OVERDUE_MS
+local function is_overdue(job)
+  if classify_state(job.state) ~= "waiting" then
+    return false
+  end
+  local next_ms = find_next_slot(job)
+  return next_ms and cli.now_ms() - next_ms > OVERDUE_MS
 end
 
 local function format_row(job)
   local state = job.state
-  local last = stored.table(job.state.last)
-  local is_scheduled = state.removed ~= true and not state.paused_by and not job.is_unparsed
-  local next_ms
-  if is_scheduled then
-    next_ms = job.schedule:next(state.considered_ms or cli.now_ms())
-  end
-  job.is_overdue = is_overdue(job, next_ms)
+  local last = stored.table(state.last)
+  local next_ms = find_next_slot(job)
   local next_cell = next_ms and job.schedule:text(next_ms) or EMPTY_CELL
   local last_cell = EMPTY_CELL
   if last.state then
     last_cell = { last.state .. " " .. job.schedule:text(last.slot_ms), choose_style(last.state) }
   end
   return { job.name, job.spec, job.tz, describe_state(state), next_cell, last_cell }
+end
+
+local function list_overdue_names(jobs)
+  local overdue = {}
+  for _, job in ipairs(jobs) do
+    if is_overdue(job) then
+      overdue[#overdue + 1] = job.name
+    end
+  end
+  return overdue
+end
+
+local function note_overdue(overdue)
+  if not overdue[1] then
+    return
+  end
+  local subject = overdue[1] .. " is"
+  if overdue[2] then
+    subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job"))
+  end
+  cli.note(subject .. " overdue; to see if the leader runs cron, run moonkeeper apps hooks")
 end
 
 local function list_jobs(_, flags)
@@ -238,24 +266,11 @@ local function list_jobs(_, flags)
   if not jobs[1] then
     return cli.note "no jobs found; to add some, run moonkeeper apps deploy cron bundled:cron --config FILE"
   end
+  local overdue = list_overdue_names(jobs) -- Printing can block, which would make jobs look overdue.
   cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", format_row)
-  if cli.output ~= "table" then
-    return
+  if cli.output == "table" then
+    note_overdue(overdue)
   end
-  local overdue = {}
-  for _, job in ipairs(jobs) do
-    if job.is_overdue then
-      overdue[#overdue + 1] = job.name
-    end
-  end
-  if not overdue[1] then
-    return
-  end
-  local subject = overdue[1] .. " is"
-  if overdue[2] then
-    subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job"))
-  end
-  cli.note(subject .. " overdue; to see if the leader runs cron, run moonkeeper apps hooks")
 end
 
 -- ---- history, run --------------------------------------------------------------------------------
@@ -343,6 +358,11 @@ local function show_history(args, flags)
   print_failure_output(runs)
 end
 
+-- Returns true if the text begins with a date, and lacks the suffix that the slot of a manual run has.
+local function is_plain_time(text)
+  return text:find "^%d+%-%d+%-%d+" and not text:find "Z%+"
+end
+
 -- Returns the run with this slot, or with this time, as in `cron history`. Without either, returns the
 -- run that started last.
 local function find_run(queue, job, slot)
@@ -352,8 +372,10 @@ local function find_run(queue, job, slot)
       return exact
     end
   end
-  local is_time = slot and slot:find "^%d+%-%d+%-%d+" and not slot:find "Z%+"
-  local slot_ms = is_time and job.schedule:parse(slot)
+  local slot_ms
+  if slot and is_plain_time(slot) then
+    slot_ms = job.schedule:parse(slot)
+  end
   local found
   for _, run in ipairs(list_runs(queue, job)) do
     local is_match = not slot or slot == run.id or slot_ms == run.slot_ms // 1000 * 1000

@@ -38,23 +38,13 @@ end
 
 -- ---- events and metrics --------------------------------------------------------------------------
 
--- Logs an outcome that this node has recorded. Any outcome but a success also enters the event history.
-function monitor.on_result(run)
+-- Adds any outcome but a success to the event history.
+local function record_event(run)
   local job = run.kind
   local outcome = run.outcome
   local function record(event, severity, format, ...)
     mk.history.record(event, format:format(...), { subject = job, severity = severity })
   end
-  local is_expected = outcome == "ok" or outcome == "canceled"
-  local level = is_expected and "info" or "warn"
-  mk.log[level]("cron: " .. outcome, {
-    job = job,
-    slot = run.slot,
-    attempt = run.attempt,
-    code = run.code,
-    signal = run.signal,
-    err = run.error,
-  })
   if outcome == "canceled" then
     record("run_canceled", "info", "the run %s of job %s was %s", run.slot, job, run.error)
   elseif outcome == "repeated" then
@@ -89,6 +79,21 @@ function monitor.on_result(run)
       describe_exit(run)
     )
   end
+end
+
+-- Reports an outcome that this node has recorded.
+function monitor.on_result(run)
+  local is_expected = run.outcome == "ok" or run.outcome == "canceled"
+  local level = is_expected and "info" or "warn"
+  mk.log[level]("cron: " .. run.outcome, {
+    job = run.kind,
+    slot = run.slot,
+    attempt = run.attempt,
+    code = run.code,
+    signal = run.signal,
+    err = run.error,
+  })
+  record_event(run)
 end
 
 -- Series outlive a restart of the app, so they must be opened before they can be removed.
@@ -131,10 +136,8 @@ end
 -- would excuse all failures until that time, so it counts only while the latest run has succeeded.
 local function find_last_success_ms(record)
   local succeeded_ms = record.succeeded_ms or 0
-  if
-    succeeded_ms > mk.unstable.cluster.median_wall_ms() + GRACE_MAX_MS
-    and record.last.outcome ~= "ok"
-  then
+  local is_far_ahead = succeeded_ms > mk.unstable.cluster.median_wall_ms() + GRACE_MAX_MS
+  if is_far_ahead and record.last.outcome ~= "ok" then
     return 0
   end
   return succeeded_ms

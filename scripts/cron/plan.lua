@@ -95,8 +95,10 @@ function plan.decide(options, due, now)
         slot_ms = slot_ms,
         after_ms = due.slots[i - 1] or due.after_ms,
       }
-      local is_delayed = now.delay ~= nil and slot_ms <= now.delay.until_ms
-      local window_ms = options.window_ms + (is_delayed and now.delay.ms or 0)
+      local window_ms = options.window_ms
+      if now.delay and slot_ms <= now.delay.until_ms then
+        window_ms = window_ms + now.delay.ms
+      end
       if plan.is_paused(now.pause, slot_ms) then
         slot.action = "skip"
         slot.reason = "the job was paused by " .. now.pause.user

@@ -110,9 +110,12 @@ end
 -- Returns the pause within which the due slots may have fallen, or nil. A pause that has ended counts until
 -- the cursor has recorded it, because no leader may have been scheduling the job while it lasted.
 local function find_pause(record, cursor)
-  local ended = record.ended_pause
-  if record.pause or not ended or ended.version == cursor.pause_version then
+  if record.pause then
     return record.pause
+  end
+  local ended = record.ended_pause
+  if not ended or ended.version == cursor.pause_version then
+    return nil
   end
   -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any voter.
   if cursor.resumed and cursor.resumed.version == ended.version then
@@ -180,9 +183,9 @@ end
 function Job:hold(options, record)
   local cursor = copy_cursor(record)
   local stored = encode(cursor)
-  if
-    not is_current(cursor, record, options) and not is_current(cursor.pending, record, options)
-  then
+  local is_schedule_recorded = is_current(cursor, record, options)
+    or is_current(cursor.pending, record, options)
+  if not is_schedule_recorded then
     cursor.pending = {
       schedule = options.schedule,
       tz = options.tz,
@@ -197,6 +200,25 @@ function Job:hold(options, record)
     self:commit({ cursor = cursor, slots = {} }, record)
   end
   self.was_paused = record.pause ~= nil
+end
+
+-- Adds decisions to a change, and moves its cursor past them. Commits the change whenever it is full. Returns
+-- the last change, which is not committed, and the record to which it applies.
+function Job:add_decisions(change, record, decisions)
+  local cursor = change.cursor
+  for _, slot in ipairs(decisions) do
+    if #change.slots == SLOTS_MAX then
+      record = self:commit(change, record)
+      change = { cursor = cursor, slots = {} }
+    end
+    change.slots[#change.slots + 1] = slot
+    cursor.considered_ms = slot.slot_ms
+    -- A slot may look missed only because the clock is ahead, so it can be decided again later.
+    if slot.action ~= "miss" then
+      spans.add(cursor.processed, slot.after_ms, slot.slot_ms)
+    end
+  end
+  return change, record
 end
 
 -- Records a decision for each slot that has become due, and returns the cursor.
@@ -221,18 +243,7 @@ function Job:advance(options, record, stranded, now_ms)
   end
   local now =
     { ms = now_ms, pause = pause, processed = cursor.processed, delay = find_delay(now_ms) }
-  for _, slot in ipairs(plan.decide(options, due, now)) do
-    if #change.slots == SLOTS_MAX then
-      record = self:commit(change, record)
-      change = { cursor = cursor, slots = {} }
-    end
-    change.slots[#change.slots + 1] = slot
-    cursor.considered_ms = slot.slot_ms
-    -- A slot may look missed only because the clock is ahead, so it can be decided again later.
-    if slot.action ~= "miss" then
-      spans.add(cursor.processed, slot.after_ms, slot.slot_ms)
-    end
-  end
+  change, record = self:add_decisions(change, record, plan.decide(options, due, now))
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
   cursor.resumed = nil
@@ -346,7 +357,7 @@ function Scheduler:run(lead)
   mk.timer.every(POLL_MS, function()
     self.clock:detect_step()
   end)
-  repeat
+  while true do
     self.added:clear()
     for name in pairs(self.configured) do
       if not self.jobs[name] then
@@ -355,7 +366,8 @@ function Scheduler:run(lead)
         mk.task.spawn(Job.run, self.jobs[name])
       end
     end
-  until not self.added:wait()
+    self.added:wait()
+  end
 end
 
 return Scheduler

@@ -51,18 +51,18 @@ function cluster.status()
   if not quota then
     messages.raise(err)
   end
-  local now = mk.raft.status()
+  local raft = mk.raft.status()
   return {
-    header = messages.header(now.last_applied),
+    header = messages.header(raft.last_applied),
     version = cluster.VERSION,
-    leader = now.leader_id and messages.id_of(now.leader_id),
-    raftTerm = now.term,
-    raftIndex = now.last_index,
-    raftAppliedIndex = now.last_applied,
+    leader = raft.leader_id and messages.id_of(raft.leader_id),
+    raftTerm = raft.term,
+    raftIndex = raft.last_index,
+    raftAppliedIndex = raft.last_applied,
     isLearner = is_learner(),
     dbSize = quota.used_bytes,
     dbSizeInUse = quota.used_bytes,
-    errors = not now.leader_id and { "etcdserver: no leader" },
+    errors = not raft.leader_id and { "etcdserver: no leader" },
   }
 end
 

@@ -112,14 +112,20 @@ local function read_change(observer, watch)
     if err.code ~= "timeout" then
       messages.raise(err)
     end
-  elseif change.type == "gap" then
-    watch:close()
-  elseif change.key == observer.key or not observer.key then
-    if change.type == "set" then
-      return report(observer, change, change.index)
-    end
-    watch:close()
+    return nil
   end
+  if change.type == "gap" then
+    watch:close()
+    return nil
+  end
+  if observer.key and change.key ~= observer.key then
+    return nil -- The key belongs to a candidate that is still waiting.
+  end
+  if change.type == "set" then
+    return report(observer, change, change.index)
+  end
+  watch:close()
+  return nil
 end
 
 -- Reports each value of one leader. Without a leader, the first key that is written becomes the leader.

@@ -122,6 +122,8 @@ end
 
 -- ---- responses ----------------------------------------------------------------------------------
 
+messages.RESPONSE_BYTES_MAX = 128 << 20
+
 local FNV_OFFSET_BASIS = 0xcbf29ce484222325
 local FNV_PRIME = 0x100000001b3
 
@@ -209,10 +211,8 @@ function messages.check_buffered(result, err)
   if err.code ~= "too_large" then
     messages.raise(err)
   end
-  messages.fail(
-    codes.RESOURCE_EXHAUSTED,
-    "cannot send the response: it exceeds 128 MiB; request fewer keys"
-  )
+  local message = "cannot send the response: it exceeds %d MiB; request fewer keys"
+  messages.fail(codes.RESOURCE_EXHAUSTED, message:format(messages.RESPONSE_BYTES_MAX >> 20))
 end
 
 -- Returns an empty list for a repeated field of a unary response. Its elements are encoded as they
@@ -245,8 +245,6 @@ function messages.add_records(list, items)
   end
   messages.check_buffered(done, err)
 end
-
-messages.RESPONSE_BYTES_MAX = 128 << 20
 
 -- Size of an encoded record, apart from its key and value.
 local JSON_RECORD_BYTES = 110

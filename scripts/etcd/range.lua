@@ -44,13 +44,12 @@ end
 
 -- Returns true if the kv operation "get" can answer the request.
 function range.is_get(request)
-  -- The bitwise OR is 0 only if none of the four filters is set.
-  local filters = (request.min_mod_revision or 0)
-    | (request.max_mod_revision or 0)
-    | (request.min_create_revision or 0)
-    | (request.max_create_revision or 0)
+  local has_filter = (request.min_mod_revision or 0) ~= 0
+    or (request.max_mod_revision or 0) ~= 0
+    or (request.min_create_revision or 0) ~= 0
+    or (request.max_create_revision or 0) ~= 0
   local is_latest = (request.revision or 0) <= 0
-  return filters == 0 and is_latest and range.is_single(request)
+  return not has_filter and is_latest and range.is_single(request)
 end
 
 -- Builds a RangeResponse, without its header, from the result of "get".

@@ -142,19 +142,20 @@ local function begin_call(method, req, decode, frame)
     request = decode(method.input, req.body)
   end
   req.body = nil -- The handler may wait for a long time.
-  local encoded, err = messages.try(run_unary, method, req, request, frame)
+  local result, err = messages.try(run_unary, method, req, request, frame)
   req.headers = nil -- The client may take a long time to read the response.
   if err and req.committed_at then
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(codes.UNAVAILABLE, message:format(req.committed_at, err.message))
   end
-  if type(encoded) == "table" then -- the waiting path: this is a method, and not a response
-    return nil, encoded
-  end
-  if not encoded then
+  if err then
     error(err, 0)
   end
-  return encoded
+  local is_waiting_method = type(result) == "table" -- An encoded response is a string or a function.
+  if is_waiting_method then
+    return nil, result
+  end
+  return result
 end
 
 -- ---- streams -------------------------------------------------------------------------------------
@@ -294,7 +295,8 @@ function transport.run_stream(method, req, receive, send, frame)
   }, Stream)
   stream.mutex = setmetatable({ stream = stream, slot = mk.task.channel(1) }, Mutex)
   req.headers = nil -- The headers can use more memory than the rest of the stream's state.
-  return (select(2, messages.try(run_handler, method, stream)))
+  local _, err = messages.try(run_handler, method, stream)
+  return err
 end
 
 --- Runs a streaming method to its end and returns all of its output, so that an error, which is raised, can

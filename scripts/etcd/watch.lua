@@ -332,7 +332,8 @@ local function encode_shared(session, watcher)
   if type(encoded) == "userdata" then
     encoded:clear()
   end
-  shared[watcher.variant] = type(encoded) == "string" and encoded
+  local fits = type(encoded) == "string"
+  shared[watcher.variant] = fits and encoded
   return shared[watcher.variant]
 end
 
@@ -559,6 +560,8 @@ local function report_quiet_watchers(session)
   end
 end
 
+-- Sends the requested and the periodic reports, until the client has closed its side of the stream and
+-- neither requests nor watches are left.
 local function report_progress(session)
   local due_ms = mk.time.now_ms() + session.progress_interval_ms
   repeat
@@ -618,8 +621,9 @@ local function choose_id(session, requested)
   while session.watchers[session.next_id] do
     session.next_id = session.next_id + 1
   end
-  session.next_id = session.next_id + 1
-  return session.next_id - 1
+  local id = session.next_id
+  session.next_id = id + 1
+  return id
 end
 
 local function new_watcher(session, request)
@@ -630,7 +634,10 @@ local function new_watcher(session, request)
   if has_end and request.key >= request.range_end then
     messages.fail(codes.INVALID_ARGUMENT, "mvcc: watcher range is empty")
   end
-  local compacted = start ~= 0 and range.compact_revision() or 0
+  local compacted = 0
+  if start ~= 0 then
+    compacted = range.compact_revision()
+  end
   capacity.check(session.stream.req.user)
   return {
     session = session,
@@ -644,6 +651,7 @@ local function new_watcher(session, request)
   }
 end
 
+-- Handles a WatchCreateRequest. An invalid one is answered with a canceled watch, and the stream continues.
 local function create(session, request)
   local stream = session.stream
   local watcher, err = messages.try(new_watcher, session, request)

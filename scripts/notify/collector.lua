@@ -36,6 +36,15 @@ local function write(keys, event)
   return not reason or reason.code == "conflict"
 end
 
+-- Returns a true value if another node is the leader and has recorded the event on request.
+local function ask_leader(event)
+  if mk.raft.is_leader() then
+    return false
+  end
+  local leader = mk.raft.status().leader_id
+  return leader and mk.cluster.call(leader, TOPIC, event, CALL_MS)
+end
+
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
 -- They then ask the leader, because a node with a full disk cannot write. The leader may not answer,
 -- so they also try themselves.
@@ -44,8 +53,7 @@ local function record(settings, keys, event, write_here)
     mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))
   end
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
-    local leader = not mk.raft.is_leader() and mk.raft.status().leader_id
-    if leader and mk.cluster.call(leader, TOPIC, event, CALL_MS) or write_here(event) then
+    if ask_leader(event) or write_here(event) then
       return
     end
     mk.task.sleep(settings.retry_ms)
@@ -88,21 +96,27 @@ function collector.start(settings, keys, is_wanted)
     queue:send { event = event, on_recorded = on_recorded }
   end
   for _, kind in ipairs(settings.events) do
+    local is_reported_with_loss = kind == "quorum_regained" and is_wanted.quorum_lost
     if kind == "health_change" then
       direct.report_problems(settings)
     elseif kind == "quorum_lost" then
       direct.report_quorum(settings, enqueue, is_wanted.quorum_regained)
     elseif kind == "leader_elected" and settings.events == events.default_kinds then
       collect_failovers(enqueue) -- A planned election is reported only if the settings list the event.
-    elseif kind ~= "quorum_regained" or not is_wanted.quorum_lost then
+    elseif not is_reported_with_loss then
       collect(kind, enqueue)
     end
   end
   local is_protected = settings.prefix == "notify"
   local function write_here(event)
     -- A prefix can be protected only while it is empty, so this must precede the first event.
-    is_protected = is_protected or mk.kv.protect(settings.prefix .. "/")
-    return is_protected and write(keys, event) or false
+    if not is_protected then
+      is_protected = mk.kv.protect(settings.prefix .. "/")
+    end
+    if not is_protected then
+      return false
+    end
+    return write(keys, event)
   end
   mk.cluster.handle(TOPIC, write_here)
   mk.task.spawn(function()

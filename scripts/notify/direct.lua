@@ -32,7 +32,10 @@ end
 -- Returns the event in a note, or nil.
 local function read_note(path)
   local event = mk.msgpack.decode(mk.fs.read(path) or "")
-  return type(event) == "table" and type(event.details) == "table" and event or nil
+  if type(event) ~= "table" or type(event.details) ~= "table" then
+    return nil
+  end
+  return event
 end
 
 local function remove_note(path)
@@ -162,25 +165,33 @@ function direct.report_problems(settings)
 
   local function report(event, has_ended)
     write_note(notes .. "/" .. event.details.code, event)
-    local is_sent = send(event, has_ended)
-    hand_over(event.details, not is_sent and event or nil)
+    if send(event, has_ended) then
+      hand_over(event.details)
+    else
+      hand_over(event.details, event)
+    end
   end
 
   mk.on("health_change", function(ev)
     if not problems.is_urgent(ev) then
       return
     end
+    if ev.resolved then
+      active[ev.code] = nil
+      if ended and next(active) == nil then
+        ended:set()
+      end
+      return
+    end
     local is_first = next(active) == nil
-    active[ev.code] = not ev.resolved or nil
-    if is_first and not ev.resolved then
+    active[ev.code] = true
+    if is_first then
       if reports[ev.code] then
         reports[ev.code]:cancel()
       end
       ended = mk.task.event()
       local event = events.describe_problem(ev, mk.info().id, UNRESOLVED)
       reports[ev.code] = mk.task.spawn_daemon(report, event, ended)
-    elseif ended and next(active) == nil then
-      ended:set()
     end
   end, HOOK)
 
@@ -195,7 +206,7 @@ function direct.report_problems(settings)
   end)
 end
 
--- Returns true if the event says that a condition has ended of which its node could send a direct message.
+-- Returns true if the event reports the end of a condition that its node announces with direct messages.
 local function is_recovery(event)
   if event.event == "health_change" then
     return event.details.resolved and problems.is_urgent(event.details)
@@ -214,11 +225,19 @@ local function fetch_problems(id)
   return {}
 end
 
+-- Returns true if a present problem of the node contradicts its recovery.
+local function is_relapse(recovery, problem)
+  if recovery.event == "health_change" then
+    return problems.is_urgent(problem)
+  end
+  return problems.lacks_quorum(problem)
+end
+
 --- Returns a function that tells whether an event in the outbox must wait. A direct message can overtake the
 --- outbox, so a recovery is delivered only while it is still true. The function asks each node at most once.
 ---@return fun(event: notify.Event): boolean
 function direct.new_recovery_check()
-  local problems_of = {}
+  local problems_of = {} -- by node ID, the result of fetch_problems()
   return function(event)
     if not is_recovery(event) then
       return false
@@ -230,10 +249,8 @@ function direct.new_recovery_check()
     if not problems_of[id] then
       return true
     end
-    local is_relapse = event.event == "health_change" and problems.is_urgent
-      or problems.lacks_quorum
     for _, problem in ipairs(problems_of[id]) do
-      if is_relapse(problem) then
+      if is_relapse(event, problem) then
         return true
       end
     end

@@ -206,7 +206,7 @@ local function build_ops(keys, name, version, incident, ...)
   return ops
 end
 
--- If the command fails, the next survey comes to the same conclusion.
+-- Applies build_ops(). If the command fails, the next survey leads to the same transition again.
 function Tracker:commit(name, incident, ...)
   local ops = build_ops(self.keys, name, self.versions[name] or 0, incident, ...)
   local _, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
@@ -297,7 +297,8 @@ function Tracker:on_unreported(name, incident, survey)
     return
   end
   local now_ms = mk.time.cluster_time_ms()
-  if now_ms - (incident.quiet_ms or now_ms) >= self.settings.resolve_ms then
+  local quiet_since_ms = incident.quiet_ms or now_ms
+  if now_ms - quiet_since_ms >= self.settings.resolve_ms then
     self:resolve(name, incident)
   elseif not incident.quiet_ms then
     incident.quiet_ms = now_ms

@@ -191,7 +191,8 @@ end
 -- Runs forever. While an interface had no carrier, a network manager may have removed its addresses, and the
 -- switch may have forgotten them. The next renewal of the lease can be an election away.
 local function restore_addresses(group, held)
-  while group.carrier_loss_ended:wait() do
+  while true do
+    group.carrier_loss_ended:wait()
     group.carrier_loss_ended:clear()
     extend_addresses(group, held)
     for _, vip in ipairs(group.addresses) do
@@ -226,11 +227,11 @@ end
 -- Renews the lifetime of the units if that gains enough time, or if this is the final call of keep_alive().
 local function extend_units(group, held, coprocesses)
   local timer = group.timer
-  local lifetime_ms = usable_ms(held)
-  local is_final = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
   if not timer then
     return
   end
+  local lifetime_ms = usable_ms(held)
+  local is_final = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
   if not is_final then
     local gain_ms = mk.time.now_ms() + lifetime_ms - timer.expires_ms
     if gain_ms < GAIN_MIN_MS then
@@ -282,7 +283,8 @@ local function stop_units(group, held)
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(keep_alive, extend, group, held)
   end
-  group.may_be_mounted = stop_or_kill(group) ~= nil
+  local stop_error = stop_or_kill(group)
+  group.may_be_mounted = stop_error ~= nil
   for _, keeper in ipairs(keepers) do
     keeper:cancel()
   end
@@ -693,6 +695,33 @@ local function register_cleanup(group, held)
   end
 end
 
+-- Waits until the orders of the operator are known, and the group may start.
+local function wait_until_startable(group)
+  if group.kind.has_units then
+    orders.loaded:wait()
+  end
+  -- Units must not start if the nodes that are shutting down are about to end the quorum. The lease could
+  -- not be renewed then, and systemd would kill the units.
+  while group.has_units and group.kind.quorum_guard:is_suspended() do
+    mk.task.sleep(RESUME_POLL_MS)
+  end
+end
+
+-- Alternates between managing the group and leaving it unmanaged. Does not return.
+local function follow_orders(group, held)
+  -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of the
+  -- previous tenure may have stopped the parts, so they are started first.
+  local pin = orders.get_pin(group)
+  if pin and pin.is_complete and orders.is_unmanaged(group) then
+    check_step(group, maintenance.mark(group))
+    run_unmanaged(group, held)
+  end
+  while true do
+    mk.task.scope(run_managed, group, held)
+    run_unmanaged(group, held)
+  end
+end
+
 --- Starts the group and keeps it running for one tenure.
 function holder.run(group, held)
   mk.unstable.task.set_urgent()
@@ -706,14 +735,7 @@ function holder.run(group, held)
       mk.task.scope(keep_if_mounted, group)
     end
   end)
-  if group.kind.has_units then
-    orders.loaded:wait()
-  end
-  -- No units start while so many nodes are shutting down that the quorum is about to end. The lease could not
-  -- be renewed then, and systemd would kill them.
-  while group.has_units and group.kind.quorum_guard:is_suspended() do
-    mk.task.sleep(RESUME_POLL_MS)
-  end
+  wait_until_startable(group)
   group.tenure = held
   local is_locked = parts.lock(group, held, function()
     phases.set(group, "waiting")
@@ -729,17 +751,7 @@ function holder.run(group, held)
   end
   rollout.wait_if_rejected(group) -- A version that is being rolled back must start nothing.
   register_cleanup(group, held)
-  -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of the
-  -- previous tenure may have stopped the parts, so they are started first.
-  local pin = orders.get_pin(group)
-  if pin and pin.is_complete and orders.is_unmanaged(group) then
-    check_step(group, maintenance.mark(group))
-    run_unmanaged(group, held)
-  end
-  while true do
-    mk.task.scope(run_managed, group, held)
-    run_unmanaged(group, held)
-  end
+  follow_orders(group, held)
 end
 
 return holder

@@ -347,7 +347,11 @@ local function evict(group)
   if ok then
     ok, reason = remove_file(group)
   end
-  group.eviction_error = not ok and reason or nil
+  if ok then
+    group.eviction_error = nil
+  else
+    group.eviction_error = reason
+  end
   group.is_evicting = false
 end
 

@@ -113,12 +113,30 @@ local function has_kept_mount(group)
   end
   for _, kept in pairs(parts.list_kept()) do
     for _, mount in ipairs(kept.remains) do
-      if parts.covers(group.units, { units = { mount } }) then
+      if parts.covers(group.units, { mount }) then
         return true
       end
     end
   end
   return false
+end
+
+-- Tries once to take all locks. Returns the results of mk.kv.txn, which reports a conflict if a lock is in
+-- use or the orders have changed.
+local function try_lock(group, held, locks)
+  local ops = {}
+  local compare = orders.compare(group)
+  local pin = orders.get_pin(group)
+  for key, value in pairs(locks) do
+    local op = { op = "set", key = key, value = value }
+    local is_pinned = pin and pin.locks[key]
+    if not is_pinned then
+      op.lease = held.lease.id
+      table.insert(compare, { key = key, version = 0 })
+    end
+    table.insert(ops, op)
+  end
+  return mk.kv.txn(ops, { compare = compare, reserve = true })
 end
 
 --- Locks all parts under the singleton's lease, except those that are pinned to this host, and calls
@@ -137,21 +155,12 @@ function parts.lock(group, held, on_wait)
     if orders.find_obstacle(group) then
       return false
     end
-    local ops = {}
-    local compare = orders.compare(group)
-    local pin = orders.get_pin(group)
-    for key, value in pairs(locks) do
-      local op = { op = "set", key = key, value = value }
-      local is_pinned = pin and pin.locks[key]
-      if not is_pinned then
-        op.lease = held.lease.id
-        table.insert(compare, { key = key, version = 0 })
-      end
-      table.insert(ops, op)
+    local locked, err = try_lock(group, held, locks)
+    if locked then
+      return not has_kept_mount(group) -- The previous owner may just have kept it.
     end
-    local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
-    if locked or err.code ~= "conflict" then
-      return locked ~= nil and not has_kept_mount(group) -- The previous owner may just have kept it.
+    if err.code ~= "conflict" then
+      return false
     end
     on_wait()
     mk.task.sleep(mk.unstable.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
@@ -190,8 +199,11 @@ function parts.remove_stale_address(vip, group)
     return true
   end
   local description, err = interface.describe_address(vip)
-  if not description or description == "" then
-    return description, err
+  if not description then
+    return nil, err
+  end
+  if description == "" then
+    return true -- The host does not have the address.
   end
   local has_lifetime = description:find " dynamic "
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
@@ -309,13 +321,13 @@ local function is_new(group)
   return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS
 end
 
---- Returns true if the list has all units of the group.
-function parts.covers(units, group)
+--- Returns true if the list `units` has all elements of the list `wanted`.
+function parts.covers(units, wanted)
   local listed = {}
   for _, unit in ipairs(units) do
     listed[unit] = true
   end
-  for _, unit in ipairs(group.units) do
+  for _, unit in ipairs(wanted) do
     if not listed[unit] then
       return false
     end
@@ -326,7 +338,7 @@ end
 -- Returns true if the answer comes from a node whose settings lack the group or one of its units.
 local function lacks_units(answer, group)
   if type(answer) == "table" then
-    return not parts.covers(answer, group)
+    return not parts.covers(answer, group.units)
   end
   return answer == "unknown"
 end

@@ -102,10 +102,15 @@ end
 
 -- ---- stage 1: checking the entries -----------------------------------------------------------------
 
+-- Returns true if the `nodes` and `labels` of an entry allow the node.
+local function is_placed_on(entry, node)
+  return mk.unstable.job.allows({ nodes = entry.nodes, labels = entry.labels }, node)
+end
+
 -- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or false.
 local function find_error(entries)
   for _, entry in ipairs(entries) do
-    if mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels } then
+    if is_placed_on(entry, me) then
       local states = systemd.observe(entry)
       local reason = check.find_setup_error(entry, states)
       if reason then
@@ -206,13 +211,11 @@ end
 -- mounts. This also applies to a deployment with --trial 0.
 local function find_abandoned_mount(name, kept, entry)
   local units = {}
-  if
-    entry and mk.unstable.job.allows({ nodes = entry.nodes, labels = entry.labels }, kept.node)
-  then
+  if entry and is_placed_on(entry, kept.node) then
     units = entry.units or {}
   end
   for i = #kept.remains, 1, -1 do
-    if not parts.covers(units, { units = { kept.remains[i] } }) then
+    if not parts.covers(units, { kept.remains[i] }) then
       return describe_failed_stop(name, kept.node, kept.remains[i])
     end
   end
@@ -238,7 +241,7 @@ local function are_all_valid(wanted)
       return false
     end
   end
-  return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted)
+  return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted.units)
 end
 
 -- Waits until every online host has validated the version. Gives up when parts.is_rolling_out() turns false,

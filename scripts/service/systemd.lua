@@ -359,14 +359,21 @@ function systemd.check_watchdogs()
     { "systemctl", "show", "-P", "ServiceWatchdogs" },
     { user = USER, timeout_ms = SHOW_TIMEOUT_MS }
   )
-  if not value or value:find "^yes" then
-    return value, err
+  if not value then
+    return nil, err
   end
-  return nil, "systemd ignores watchdog timers; run systemctl service-watchdogs yes"
+  if not value:find "^yes" then
+    return nil, "systemd ignores watchdog timers; run systemctl service-watchdogs yes"
+  end
+  return true
 end
 
 function systemd.start(unit)
   return run("starting " .. unit, { "systemctl", "start", unit }, { user = USER })
+end
+
+local function starts_after(state, unit)
+  return (" " .. state.After .. " "):find(" " .. unit .. " ", 1, true) ~= nil
 end
 
 -- Returns the units that the lease unit can be ordered after, so that a reboot stops them after the node. The
@@ -374,11 +381,9 @@ end
 local function list_earlier_units(group)
   local units = {}
   for i, state in ipairs(group.states) do
-    local after = " " .. state.After .. " "
-    if
-      not after:find(" moonkeeper.service ", 1, true)
-      and not after:find(" multi-user.target ", 1, true)
-    then
+    local starts_after_node = starts_after(state, "moonkeeper.service")
+      or starts_after(state, "multi-user.target")
+    if not starts_after_node then
       table.insert(units, group.units[i])
     end
   end

@@ -21,6 +21,29 @@ local function translate_tag(kind, code)
   return code
 end
 
+-- Parses the tag whose "<%" is at `open`, and whose "%>" is at `close`. Returns its code, the number of
+-- blanks before it that disappear, and the last position of the source that it takes.
+--
+-- A tag that inserts nothing and is alone on its line disappears with that line. Any tag that ends in "-%>"
+-- takes the following line break with it.
+local function parse_tag(source, preceding_text, kind, open, close)
+  local code, dash = source:sub(open + #"<%" + #kind, close - 1):match "^(.-)(%-?)$"
+  local last = close + 1
+  local rest_of_line = source:match("^[ \t]*\r?\n", last + 1)
+  if not rest_of_line then
+    return code, 0, last
+  end
+  local indent = #preceding_text:reverse():match "^[ \t]*"
+  local starts_line = open - indent == 1 or source:find("^\n", open - indent - 1)
+  if kind ~= "=" and starts_line then
+    return code, indent, last + #rest_of_line
+  end
+  if dash == "-" then
+    return code, 0, last + #rest_of_line
+  end
+  return code, 0, last
+end
+
 -- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an open tag.
 -- For example, `port <%= n %>` becomes the statements `__write("port ");` and `__write((n));`.
 local function translate(source)
@@ -55,21 +78,8 @@ local function translate(source)
     elseif not close then
       error(("line %d: <%% has no matching %%>"):format(line + count_newlines(text)), 0)
     else
-      -- A tag that inserts nothing and is alone on its line disappears with that line. Any tag that ends in
-      -- "-%>" takes the following line break with it.
-      local code, dash = source:sub(inside + 1, close - 1):match "^(.-)(%-?)$"
-      local rest_of_line = source:match("^[ \t]*\r?\n", close + 2)
-      local indent = #text:reverse():match "^[ \t]*"
-      local starts_line = open - indent == 1 or source:find("^\n", open - indent - 1)
-      local is_alone = kind ~= "=" and starts_line and rest_of_line
-      if is_alone then
-        text = text:sub(1, #text - indent)
-      end
-      local last = close + 1
-      if is_alone or dash == "-" then
-        last = last + #(rest_of_line or "")
-      end
-      add_text(text, open - 1)
+      local code, indent, last = parse_tag(source, text, kind, open, close)
+      add_text(text:sub(1, #text - indent), open - 1)
       add(translate_tag(kind, code), last)
     end
   end
@@ -187,7 +197,7 @@ function language.compile(source)
       parts[#parts + 1] = tostring(value)
       size_bytes = size_bytes + #parts[#parts]
       if size_bytes > BYTES_MAX then
-        error("the rendering exceeds 4 MB", 2)
+        error(("the rendering exceeds %d MB"):format(BYTES_MAX // 1000000), 2)
       end
     end
     local ok, message = xpcall(chunk, locate, new_environment(variables), write)

@@ -140,7 +140,8 @@ end
 local function reload_unit(definition, set, before)
   files.add_note(set, "reload")
   local ok, err = mk.task.try(run_reload_commands, definition, set)
-  local has_survived = stays_up(definition, before.restarts, ok and count_polls(set) or 1)
+  local polls = ok and count_polls(set) or 1
+  local has_survived = stays_up(definition, before.restarts, polls)
   if has_survived then
     files.remove_note(set, "reload")
   end

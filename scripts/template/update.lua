@@ -254,17 +254,17 @@ local function is_unfinished(set)
   return false
 end
 
--- Runs in a task of its own. If a repair fails, the next update finds the undo files.
+-- Installs the new files and reloads the service, or tries to return to the old files and raises an error.
+-- Runs in a separate task. If a repair fails, the next update finds the undo files.
 ---@param self template.Update
 local function try_new_files(self, set)
   local needs_reload = is_unfinished(set)
-  local is_accepted = false
-  local is_interrupted = true
+  local state = "undecided" ---@type "undecided"|"accepted"|"finished"
   -- If the app is being removed, no later update will take the last step.
   mk.task.defer(function()
-    if is_interrupted and is_accepted then
+    if state == "accepted" then
       pcall(mk.task.with_timeout, UNWIND_MS, files.commit, set)
-    elseif is_interrupted then
+    elseif state == "undecided" then
       pcall(mk.task.with_timeout, UNWIND_MS, abandon, self, set, needs_reload)
     end
   end)
@@ -272,7 +272,7 @@ local function try_new_files(self, set)
   local is_staged, write_error = mk.task.try(files.stage, set)
   if not is_staged then
     mk.task.try(abandon, self, set, needs_reload)
-    is_interrupted = false
+    state = "finished"
     if needs_reload then
       record_rejection(self, write_error, NO_OUTAGE)
     end
@@ -285,17 +285,18 @@ local function try_new_files(self, set)
     -- This marker on disk is written before the reload of a unit, and removed once the unit has survived it.
     local is_unit_down = files.has_note(set, "reload")
     local ok, has_recovered = mk.task.try(fall_back, self, set)
-    is_interrupted = false
-    record_rejection(self, reason, is_unit_down and ok and has_recovered)
+    state = "finished"
+    local causes_outage = is_unit_down and ok and has_recovered
+    record_rejection(self, reason, causes_outage)
     if is_unit_down and programs.is_stopped(self.definition, set) then
       self.progress.rejection = nil -- The unit has moved away, so a repetition disturbs nothing.
     end
     error(reason, 0)
   end
 
-  is_accepted = true
+  state = "accepted"
   files.commit(set)
-  is_interrupted = false
+  state = "finished"
   log_installed(set)
 end
 
