@@ -106,7 +106,7 @@ function dns.decode(message)
   }
 end
 
--- The signature of a response also covers that of the request.
+-- The signature of a response also covers the signature of the request.
 local function compute_mac(key, message, time_s, fudge_s, request_mac)
   return mk.crypto.hmac(
     "sha256",

@@ -18,6 +18,8 @@ local TIMEOUT_MS = 1000 -- for a Redis command or a program
 local REPLICA_WAIT_MS = 1000
 local BLOCK_MS = 2000
 local REFUSED_RETRY_MS = 200
+local DEMOTE_MS = 300 -- time limits of the two cleanup commands
+local REMOVE_ADDRESS_MS = 200
 
 local PRIMARY = "redis/primary" -- the host of the primary, for as long as there is one
 local SAFE_EPOCH = "redis/epoch" -- the latest epoch that has reached a replica
@@ -70,6 +72,7 @@ end
 
 -- ---- the primary ---------------------------------------------------------------------------------
 
+-- Makes this host's server the primary, and gives it the address. Returns true, or nil and an error.
 local function promote(redis, held)
   local safe_epoch, failure = mk.kv.get(SAFE_EPOCH)
   if failure then
@@ -77,20 +80,23 @@ local function promote(redis, held)
   end
   ---@type any, any
   local ok, err = has_current_data(redis, safe_epoch)
-  if ok then
-    ok, err = redis:call("REPLICAOF", "NO", "ONE")
+  if not ok then
+    return nil, err
   end
-  if ok then
-    redis:call("SET", EPOCH, held.token) -- If Redis refuses writes, supervise() tries again.
-    ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease })
+  ok, err = redis:call("REPLICAOF", "NO", "ONE")
+  if not ok then
+    return nil, err
   end
-  if ok then
-    ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface }
+  redis:call("SET", EPOCH, held.token) -- If Redis refuses writes, supervise() tries again.
+  ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease })
+  if not ok then
+    return nil, err
   end
-  if ok then
-    ok, err = run(ANNOUNCE)
+  ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface }
+  if not ok then
+    return nil, err
   end
-  return ok, err
+  return run(ANNOUNCE)
 end
 
 -- Returns the reason why the server is no longer a primary. Refusing commands, as it does when its memory is
@@ -121,8 +127,8 @@ end
 
 local function lead(held, singleton)
   -- The cleanup runs in reverse order, so clients lose the address before the server is demoted.
-  mk.exec.defer(DEMOTE, { env = { REDISCLI_AUTH = config.password }, timeout_ms = 300 })
-  mk.exec.defer(REMOVE_ADDRESS, { timeout_ms = 200 })
+  mk.exec.defer(DEMOTE, { env = { REDISCLI_AUTH = config.password }, timeout_ms = DEMOTE_MS })
+  mk.exec.defer(REMOVE_ADDRESS, { timeout_ms = REMOVE_ADDRESS_MS })
   local redis = connect(BLOCK_MS + config.ttl_ms)
   local ok, err = promote(redis, held)
   if ok then

@@ -85,7 +85,7 @@ local function attempt(step, context)
   })
   local result = step.run(context)
   if #assert(mk.msgpack.encode { result }) > RESULT_BYTES_MAX then
-    error("the result exceeds 16 KiB", 0)
+    error(("the result exceeds %d KiB"):format(RESULT_BYTES_MAX // 1024), 0)
   end
   return result
 end
@@ -144,7 +144,7 @@ local function advance(job, progress, version)
   return save(job, version, { id = job.id, results = progress.results }, job.name .. "/last")
 end
 
--- Each transition starts from the stored progress, so resuming needs no code of its own.
+-- Each transition starts from the stored progress, so the same code also resumes a job.
 local function run_job(job)
   while true do
     local progress, err, record = mk.kv.get(job.key)
