@@ -16,12 +16,12 @@
 
 uint64_t raft_cluster_time_us(const struct raft *r, uint64_t now_us)
 {
-    const struct cluster_time *e = &r->cluster_time;
+    const struct cluster_time *ct = &r->cluster_time;
     if (r->role != RAFT_LEADER) {
-        return e->known_us;
+        return ct->known_us;
     }
-    uint64_t to_us = min_u64(now_us, e->until_us);
-    return to_us > e->counted_us ? e->known_us + (to_us - e->counted_us) : e->known_us;
+    uint64_t to_us = min_u64(now_us, ct->until_us);
+    return to_us > ct->counted_us ? ct->known_us + (to_us - ct->counted_us) : ct->known_us;
 }
 
 bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us)
@@ -33,13 +33,13 @@ bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us)
 
 void cluster_time_follow(struct raft *r, uint64_t leader_time_us)
 {
-    struct cluster_time *e = &r->cluster_time;
+    struct cluster_time *ct = &r->cluster_time;
     /* Within a term, a lower value comes from a reordered message. A new leader's value replaces
      * the known one even if it is lower. */
-    e->known_us = e->term == r->term ? max_u64(e->known_us, leader_time_us) : leader_time_us;
-    e->term = r->term;
+    ct->known_us = ct->term == r->term ? max_u64(ct->known_us, leader_time_us) : leader_time_us;
+    ct->term = r->term;
     if (trail_last(&r->trail).term == r->term) { /* The log is a prefix of the leader's log. */
-        e->resume_us = max_u64(e->resume_us, e->known_us);
+        ct->resume_us = max_u64(ct->resume_us, ct->known_us);
     }
 }
 
@@ -70,22 +70,22 @@ void cluster_time_start(struct raft *r)
 
 void cluster_time_advance(struct raft *r)
 {
-    struct cluster_time *e = &r->cluster_time;
+    struct cluster_time *ct = &r->cluster_time;
     if (r->role != RAFT_LEADER) {
         return;
     }
-    e->known_us = raft_cluster_time_us(r, r->now_us);
-    e->resume_us = e->known_us;
-    uint64_t to_us = min_u64(r->now_us, e->until_us);
-    e->counted_us = to_us > e->counted_us ? to_us : e->counted_us;
-    if (r->now_us + r->options.election_min_us / 2 < e->until_us) {
+    ct->known_us = raft_cluster_time_us(r, r->now_us);
+    ct->resume_us = ct->known_us;
+    uint64_t to_us = min_u64(r->now_us, ct->until_us);
+    ct->counted_us = max_u64(ct->counted_us, to_us);
+    if (r->now_us + r->options.election_min_us / 2 < ct->until_us) {
         return; /* Fast path: the limit does not need extending yet. */
     }
     uint64_t until_us = leader_quorum_ack_us(r) + r->options.election_min_us;
-    if (until_us > e->until_us) {
+    if (until_us > ct->until_us) {
         /* If the clock was paused, resume without a jump, because entries may carry the paused
          * value. */
-        e->counted_us = r->now_us;
-        e->until_us = until_us;
+        ct->counted_us = r->now_us;
+        ct->until_us = until_us;
     }
 }

@@ -57,7 +57,9 @@ void election_schedule_staggered(struct raft *r)
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
         bool has_priority = peer->id > r->options.self && peer->id != r->exit_proof.node_id;
-        wait_us += peer->voter && has_priority ? STAGGER_US : 0;
+        if (peer->voter && has_priority) {
+            wait_us += STAGGER_US;
+        }
     }
     r->is_due_early = true;
     schedule_campaign(r, r->now_us + wait_us);
@@ -128,7 +130,9 @@ static bool majority_granted(const struct raft *r)
 {
     uint32_t granted = r->self_voter;
     for (uint32_t i = 0; i < r->peers_count; i++) {
-        granted += r->peers[i].voter && r->peers[i].granted;
+        if (r->peers[i].voter && r->peers[i].granted) {
+            granted++;
+        }
     }
     return granted > membership_voters(r) / 2;
 }
@@ -140,7 +144,9 @@ static bool is_election_lost(const struct raft *r)
     uint32_t left = r->self_voter;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        left += peer->voter && !peer->rejected && peer->id != r->exit_proof.node_id;
+        if (peer->voter && !peer->rejected && peer->id != r->exit_proof.node_id) {
+            left++;
+        }
     }
     return left <= membership_voters(r) / 2;
 }
@@ -153,7 +159,7 @@ static void request_votes(struct raft *r, bool prevote)
         }
         struct raft_message *m = outbox_send(r, RAFT_MESSAGE_VOTE, r->peers[i].id);
         /* A pre-vote asks about the next term without entering it. */
-        m->term = r->term + prevote;
+        m->term = prevote ? r->term + 1 : r->term;
         m->vote = (struct raft_vote){
             .last = trail_last(&r->trail),
             .prevote = prevote,
@@ -190,7 +196,7 @@ void election_after_quorum_loss(struct raft *r)
         return;
     }
     /* The former leader may be the only node that can win when the outage ends. It has the longest
-     * log, and its delayed heartbeats can renew the promises to it. A pre-vote disturbs nobody. */
+     * log, and its delayed heartbeats can renew the promises to it. A pre-vote changes no term. */
     if (r->options.prevote) {
         r->urgent_until_us = r->now_us + r->options.election_min_us;
         election_schedule(r, 0);
@@ -248,7 +254,9 @@ void election_campaign(struct raft *r, bool prevote)
     ASSERT(membership_can_campaign(r));
     /* A pre-vote and the election that follows it count as one attempt. */
     bool follows_prevote = r->role == RAFT_PRE_CANDIDATE && !prevote;
-    r->attempt += !follows_prevote;
+    if (!follows_prevote) {
+        r->attempt++;
+    }
     for (uint32_t i = 0; i < r->peers_count; i++) {
         r->peers[i].granted = false;
         r->peers[i].rejected = false;

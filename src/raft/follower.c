@@ -103,12 +103,16 @@ bool follower_detect_conflict(struct raft *r, struct raft_pos pos)
 static bool detect_append_conflict(struct raft *r, const struct raft_append *a)
 {
     const raft_index committed = raft_protected_index(r);
-    bool conflict = follower_detect_conflict(r, a->prev);
-    for (uint32_t i = 0; !conflict && i < a->count && a->prev.index + i < committed; i++) {
-        struct raft_pos pos = {.index = a->prev.index + 1 + i, .term = a->entries[i].term};
-        conflict = follower_detect_conflict(r, pos);
+    if (follower_detect_conflict(r, a->prev)) {
+        return true;
     }
-    return conflict;
+    for (uint32_t i = 0; i < a->count && a->prev.index + i < committed; i++) {
+        struct raft_pos pos = {.index = a->prev.index + 1 + i, .term = a->entries[i].term};
+        if (follower_detect_conflict(r, pos)) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static void truncate_log(struct raft *r, raft_index from)

@@ -92,10 +92,10 @@ static void check_role(const struct raft *r)
 
 static void check_cluster_time(const struct raft *r)
 {
-    const struct cluster_time *e = &r->cluster_time;
+    const struct cluster_time *ct = &r->cluster_time;
     if (r->role == RAFT_LEADER) {
-        ASSERT(e->counted_us <= r->now_us);
-        ASSERT(e->until_us <= r->now_us + r->options.election_min_us);
+        ASSERT(ct->counted_us <= r->now_us);
+        ASSERT(ct->until_us <= r->now_us + r->options.election_min_us);
     }
 }
 

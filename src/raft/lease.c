@@ -44,29 +44,29 @@ static bool is_incarnation_known(const struct raft_incarnation *incarnation)
 }
 
 /* Returns true if the exit proof identifies the process that holds this node's promise. */
-static bool matches_promise(const struct raft *r, const struct raft_exit_proof *c)
+static bool matches_promise(const struct raft *r, const struct raft_exit_proof *proof)
 {
-    return c->node_id != 0 && r->promise.leader == c->node_id &&
-           is_incarnation_known(&c->incarnation) &&
-           memcmp(&r->promise.incarnation, &c->incarnation, sizeof c->incarnation) == 0;
+    return proof->node_id != 0 && r->promise.leader == proof->node_id &&
+           is_incarnation_known(&proof->incarnation) &&
+           memcmp(&r->promise.incarnation, &proof->incarnation, sizeof proof->incarnation) == 0;
 }
 
 /* Messages from an exited process can arrive after its exit proof and must not renew the
  * promise. */
 bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender)
 {
-    const struct raft_exit_proof *c = &r->exit_proof;
-    return c->node_id != 0 && memcmp(&c->incarnation, sender, sizeof *sender) == 0;
+    const struct raft_exit_proof *proof = &r->exit_proof;
+    return proof->node_id != 0 && memcmp(&proof->incarnation, sender, sizeof *sender) == 0;
 }
 
-void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
+void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *proof)
 {
-    if (!r->options.fast_failover || !matches_promise(r, c)) {
+    if (!r->options.fast_failover || !matches_promise(r, proof)) {
         return;
     }
     lease_void_promise(r);
-    r->exit_proof = *c;
-    if (r->role == RAFT_LEADER || (r->leader != 0 && r->leader != c->node_id)) {
+    r->exit_proof = *proof;
+    if (r->role == RAFT_LEADER || (r->leader != 0 && r->leader != proof->node_id)) {
         return; /* A new leader has already been elected. */
     }
     raft_clear_leader(r, RAFT_LOST_EXIT_PROOF);

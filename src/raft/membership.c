@@ -46,10 +46,14 @@ static uint32_t count_changes(const struct raft_members *from, const struct raft
     uint32_t changes = 0;
     for (uint32_t i = 0; i < from->count; i++) {
         const struct raft_member *kept = find_member(to, from->at[i].id);
-        changes += kept == NULL || kept->voter != from->at[i].voter;
+        if (kept == NULL || kept->voter != from->at[i].voter) {
+            changes++;
+        }
     }
     for (uint32_t i = 0; i < to->count; i++) {
-        changes += find_member(from, to->at[i].id) == NULL;
+        if (find_member(from, to->at[i].id) == NULL) {
+            changes++;
+        }
     }
     return changes;
 }
@@ -168,9 +172,10 @@ static bool promotes_lagging_learner(const struct raft *r, const struct raft_mem
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
         const struct raft_member *after = find_member(to, peer->id);
-        if (!peer->voter && after != NULL && after->voter &&
-            (peer->progress.mode != RAFT_REPLICATE ||
-             peer->progress.match + r->options.window_entries < r->trail.last)) {
+        bool is_promoted = !peer->voter && after != NULL && after->voter;
+        bool is_lagging = peer->progress.mode != RAFT_REPLICATE ||
+                          peer->progress.match + r->options.window_entries < r->trail.last;
+        if (is_promoted && is_lagging) {
             return true;
         }
     }

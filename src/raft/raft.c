@@ -301,11 +301,14 @@ static void receive_reply(struct raft *r, const struct raft_message *m)
 
 bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
 {
-    uint64_t lease_us = m->type == RAFT_MESSAGE_APPEND             ? m->append.lease_us
-                        : m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT ? m->install_snapshot.lease_us
-                                                                   : 0;
-    raft_index snapshot =
-        m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT ? m->install_snapshot.last.index : 0;
+    uint64_t lease_us = 0;
+    raft_index snapshot = 0;
+    if (m->type == RAFT_MESSAGE_APPEND) {
+        lease_us = m->append.lease_us;
+    } else if (m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT) {
+        lease_us = m->install_snapshot.lease_us;
+        snapshot = m->install_snapshot.last.index;
+    }
     return m->term <= r->term + AHEAD_MAX && m->term <= RAFT_PLAUSIBLE_MAX &&
            cluster_time_is_plausible(r, m->cluster_time_us) && lease_us <= LEASE_MAX_US &&
            snapshot <= INDEX_MAX;

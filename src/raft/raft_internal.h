@@ -179,7 +179,7 @@ void election_schedule_staggered(struct raft *r);
 /* Schedules the campaign of a leader that has stepped down for lack of a quorum. It starts a pre-vote
  * at once if it has committed in its term, and otherwise lets the others campaign first. */
 void election_after_quorum_loss(struct raft *r);
-/* Schedules the first election of a new cluster when a peer connects. */
+/* When a peer connects, schedules the first election of a new cluster, or repeats a pre-vote. */
 void election_peer_reachable(struct raft *r);
 /* Schedules a campaign in wait_us, or later if a promise requires it. */
 void election_schedule(struct raft *r, uint64_t wait_us);
@@ -211,7 +211,7 @@ bool lease_promise_blocks(const struct raft *r, raft_id candidate);
 void lease_promise(struct raft *r, raft_id leader, uint64_t lease_us,
                    const struct raft_incarnation *incarnation);
 void lease_void_promise(struct raft *r);
-void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c);
+void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *proof);
 /* Returns true if sender matches the exit proof that triggered the current election. */
 bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender);
 /* Returns the lease expiration, assuming worst-case clock drift. */

@@ -1,16 +1,22 @@
 /* Leadership transfer: thesis §3.10. */
 #include "raft/raft_internal.h"
 
-/* Returns the voter with the highest match index. In a tie, prefers the voter that was heard from
- * most recently. */
+/* Prefers the higher match index and, in a tie, the peer that was heard from most recently. */
+static bool is_better_target(const struct peer *peer, const struct peer *other)
+{
+    if (peer->progress.match != other->progress.match) {
+        return peer->progress.match > other->progress.match;
+    }
+    return peer->last_contact_us > other->last_contact_us;
+}
+
+/* Returns the best voter other than this node, or 0. */
 static raft_id pick_transfer_target(const struct raft *r)
 {
     const struct peer *best = NULL;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        if (peer->voter && (best == NULL || peer->progress.match > best->progress.match ||
-                            (peer->progress.match == best->progress.match &&
-                             peer->last_contact_us > best->last_contact_us))) {
+        if (peer->voter && (best == NULL || is_better_target(peer, best))) {
             best = peer;
         }
     }
