@@ -134,11 +134,14 @@ uint64_t wal_index_first(const struct wal *w)
 uint64_t wal_index_condemned(const struct wal *w)
 {
     uint64_t last = 0;
-    for (size_t i = 0;
-         i + 1 < w->segments_count && w->segments[i].header.sequence <= w->condemned_sequence;
-         i++) {
+    for (size_t i = 0; i + 1 < w->segments_count; i++) {
         const struct wal_segment *s = &w->segments[i];
-        last = s->count > 0 ? s->first_index + s->count - 1 : last;
+        if (s->header.sequence > w->condemned_sequence) {
+            break;
+        }
+        if (s->count > 0) {
+            last = s->first_index + s->count - 1;
+        }
     }
     return last;
 }

@@ -80,13 +80,13 @@ enum err inspect_open(const struct fs_port *fs, bool running, struct inspection 
     struct inspection *i = NEW(struct inspection);
     i->fs = fs;
     enum err err = identity_read(fs, &i->found.identity, errmsg);
+    if (err == ERR_NOT_FOUND) {
+        err_format(errmsg, err, "%s is not a data directory: the identity file is missing",
+                   fs->v->path(fs->ctx));
+    }
     if (err != ERR_OK) {
         inspect_close(i);
-        return err != ERR_NOT_FOUND
-                   ? err
-                   : err_format(errmsg, err,
-                                "%s is not a data directory: the identity file is missing",
-                                fs->v->path(fs->ctx));
+        return err;
     }
     if (running) {
         scan_live_log(i);

@@ -95,21 +95,33 @@ static enum err replay_entries(const struct store *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-static enum err recover(struct store *s, struct store_recovered *recovered, struct errmsg *errmsg)
+/* Recovers the log and the snapshots of a directory whose identity has been read. */
+static enum err recover_files(struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
+    wal_init(&s->wal, &s->options, s->identity.uuid);
+    enum err err = wal_recover(&s->wal, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = snapshots_recover(s, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fs->v->sync_dir(fs->ctx, ".");
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot sync the data directory %s", fs->v->path(fs->ctx));
+    }
+    return ERR_OK;
+}
+
+static enum err recover(struct store *s, struct store_recovered *recovered, struct errmsg *errmsg)
+{
     enum err err = identity_check(&s->options, &s->identity, errmsg);
     if (err == ERR_NOT_FOUND) {
         err = init_directory(s, recovered, errmsg);
     } else if (err == ERR_OK) {
-        wal_init(&s->wal, &s->options, s->identity.uuid);
-        err = wal_recover(&s->wal, errmsg);
-        if (err == ERR_OK) {
-            err = snapshots_recover(s, errmsg);
-        }
-        if (err == ERR_OK && (err = fs->v->sync_dir(fs->ctx, ".")) != ERR_OK) {
-            err_format(errmsg, err, "cannot sync the data directory %s", fs->v->path(fs->ctx));
-        }
+        err = recover_files(s, errmsg);
     }
     if (err == ERR_OK) { /* Otherwise, the first vote or entry would wait for this sync. */
         err = wal_mark_segment(&s->wal, errmsg);

@@ -10,11 +10,13 @@ static enum err check_paths(struct store *s, struct errmsg *errmsg)
         return ERR_OK;
     }
     const char *const names[] = {"", "snapshot", "wal"};
-    enum err err = ERR_OK;
-    for (size_t i = 0; i < sizeof names / sizeof names[0] && err == ERR_OK; i++) {
-        err = fs->v->check_writable(fs->ctx, names[i], errmsg);
+    for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
+        enum err err = fs->v->check_writable(fs->ctx, names[i], errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
     }
-    return err;
+    return ERR_OK;
 }
 
 void store_detect_lost_directory(struct store *s, struct store_job_outcome *outcome)
@@ -54,17 +56,17 @@ static enum err check_snapshot(struct probe_job *p)
 {
     const struct fs_port *fs = p->store->options.fs;
     char name[SNAPSHOT_NAME_BYTES];
-    struct file_window v;
+    struct file_window window;
     snapshot_name(p->snapshot.last, name);
-    enum err err = window_open(&v, fs, name, FS_READ);
+    enum err err = window_open(&window, fs, name, FS_READ);
     if (err != ERR_OK) {
         err_format(&p->snapshot.errmsg, err, "cannot open %s/%s: %s", fs->v->path(fs->ctx), name,
                    err_message(err));
-    } else if (v.file_bytes < p->snapshot.bytes) {
+    } else if (window.file_bytes < p->snapshot.bytes) {
         err = err_format(&p->snapshot.errmsg, ERR_CORRUPT, "%s/%s is truncated",
                          fs->v->path(fs->ctx), name);
     }
-    window_close(&v);
+    window_close(&window);
     return err;
 }
 

@@ -160,38 +160,42 @@ enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_ma
 
 /* ---- Verification ---------------------------------------------------------------------------- */
 
-/* Opens a segment and checks its size. The caller must close v, even on failure. */
+/* Opens a segment and checks its size. The caller must close the window, even on failure. */
 static enum err open_segment(const struct wal *w, const struct wal_segment *s, const char *name,
-                             struct file_window *v, struct errmsg *errmsg)
+                             struct file_window *window, struct errmsg *errmsg)
 {
-    enum err err = window_open(v, w->fs, name, FS_READ | FS_UNCACHED);
+    enum err err = window_open(window, w->fs, name, FS_READ | FS_UNCACHED);
     if (err != ERR_OK) {
         return access_error(w, err, name, errmsg);
     }
-    if (v->file_bytes < s->size_bytes) {
+    if (window->file_bytes < s->size_bytes) {
         return err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", w->fs->v->path(w->fs->ctx),
                           name);
     }
-    v->file_bytes = s->end_bytes; /* The pages that later writes will fill must stay cached. */
+    window->file_bytes = s->end_bytes; /* The pages that later writes will fill must stay cached. */
     return ERR_OK;
 }
 
 /* Verifies the segment header or the record at *at, and advances *at if it is valid. */
-static enum err verify_next(const struct wal_segment *s, struct file_window *v, uint64_t *at,
+static enum err verify_next(const struct wal_segment *s, struct file_window *window, uint64_t *at,
                             bool *valid)
 {
     if (*at > 0) {
         struct segment_record r;
-        enum err err = window_record(v, s->header.salt, *at, &r, valid);
-        *at += *valid ? record_bytes(r.body_bytes) : 0;
+        enum err err = window_record(window, s->header.salt, *at, &r, valid);
+        if (*valid) {
+            *at += record_bytes(r.body_bytes);
+        }
         return err;
     }
     uint8_t expected[SEGMENT_HEADER_BYTES];
     const uint8_t *found;
     segment_header_encode(&s->header, expected);
-    enum err err = window_peek(v, 0, sizeof expected, &found);
+    enum err err = window_peek(window, 0, sizeof expected, &found);
     *valid = found != NULL && memcmp(found, expected, sizeof expected) == 0;
-    *at += *valid ? sizeof expected : 0;
+    if (*valid) {
+        *at += sizeof expected;
+    }
     return err;
 }
 
@@ -207,19 +211,19 @@ enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *by
     const uint64_t start = cursor->offset_bytes;
     const uint64_t limit = min_u64(s->end_bytes, start + VERIFY_STEP_BYTES);
     char name[SEGMENT_NAME_BYTES];
-    struct file_window v;
+    struct file_window window;
     segment_name(cursor->sequence, name);
-    enum err err = open_segment(w, s, name, &v, errmsg);
+    enum err err = open_segment(w, s, name, &window, errmsg);
     while (err == ERR_OK && cursor->offset_bytes < limit) {
         bool valid;
-        err = verify_next(s, &v, &cursor->offset_bytes, &valid);
+        err = verify_next(s, &window, &cursor->offset_bytes, &valid);
         if (err != ERR_OK) {
             err = access_error(w, err, name, errmsg);
         } else if (!valid) {
             err = corruption_error(w, name, cursor->offset_bytes, errmsg);
         }
     }
-    window_close(&v);
+    window_close(&window);
     *bytes = cursor->offset_bytes - start;
     *is_end = cursor->offset_bytes == s->end_bytes;
     return err;
@@ -228,9 +232,9 @@ enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *by
 enum err wal_check_active(struct wal *w, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
-    struct file_window v;
+    struct file_window window;
     segment_name(wal_active(w)->header.sequence, name);
-    enum err err = open_segment(w, wal_active(w), name, &v, errmsg);
-    window_close(&v);
+    enum err err = open_segment(w, wal_active(w), name, &window, errmsg);
+    window_close(&window);
     return err;
 }

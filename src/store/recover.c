@@ -87,7 +87,7 @@ static bool in_sequence(const struct wal *w, const struct scan *scan,
     return r->batch == (scan->in_batch ? w->batch : w->batch + 1);
 }
 
-static enum err scan_records(struct wal *w, struct file_window *v, uint64_t limit,
+static enum err scan_records(struct wal *w, struct file_window *window, uint64_t limit,
                              struct scan *scan, struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
@@ -97,7 +97,7 @@ static enum err scan_records(struct wal *w, struct file_window *v, uint64_t limi
     while (scan->at < limit) {
         struct segment_record r;
         bool valid;
-        enum err err = window_record(v, s->header.salt, scan->at, &r, &valid);
+        enum err err = window_record(window, s->header.salt, scan->at, &r, &valid);
         if (err != ERR_OK) {
             return read_error(w, err, name, errmsg);
         }
@@ -122,18 +122,19 @@ static enum err scan_records(struct wal *w, struct file_window *v, uint64_t limi
 
 /* Searches past the end of the scan for valid record headers. Sets *batch to the highest batch
  * number found, or 0, and *where to its offset. */
-static enum err find_later_batch(const struct wal *w, struct file_window *v,
+static enum err find_later_batch(const struct wal *w, struct file_window *window,
                                  const struct scan *scan, uint64_t salt, uint64_t *batch,
                                  uint64_t *where)
 {
     static const uint8_t zeros[4096];
     *batch = 0;
-    for (uint64_t at = scan->at; at + RECORD_HEADER_BYTES <= v->file_bytes;
+    for (uint64_t at = scan->at; at + RECORD_HEADER_BYTES <= window->file_bytes;
          at += RECORD_ALIGNMENT) {
         const uint8_t *data;
         struct segment_record r;
-        bool is_block = at % sizeof zeros == 0 && at + sizeof zeros <= v->file_bytes;
-        enum err err = window_peek(v, at, is_block ? sizeof zeros : RECORD_HEADER_BYTES, &data);
+        bool is_block = at % sizeof zeros == 0 && at + sizeof zeros <= window->file_bytes;
+        enum err err =
+            window_peek(window, at, is_block ? sizeof zeros : RECORD_HEADER_BYTES, &data);
         if (err != ERR_OK) {
             return err;
         }
@@ -152,10 +153,34 @@ static enum err find_later_batch(const struct wal *w, struct file_window *v,
 /* ---- one segment ---------------------------------------------------------------------------- */
 
 static enum err open_window(const struct wal *w, const char *name, unsigned flags,
-                            struct file_window *v, struct errmsg *errmsg)
+                            struct file_window *window, struct errmsg *errmsg)
 {
-    enum err err = window_open(v, w->fs, name, flags);
+    enum err err = window_open(window, w->fs, name, flags);
     return err == ERR_OK ? ERR_OK : read_error(w, err, name, errmsg);
+}
+
+static enum err decode_header(const struct wal *w, const char *name, struct file_window *window,
+                              struct segment_header *header, struct errmsg *errmsg)
+{
+    const char *path = w->fs->v->path(w->fs->ctx);
+    const uint8_t *data;
+    enum err err = window_peek(window, 0, SEGMENT_HEADER_BYTES, &data);
+    if (err != ERR_OK) {
+        return read_error(w, err, name, errmsg);
+    }
+    if (data == NULL) {
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", path, name);
+    }
+    err = segment_header_decode(data, header);
+    if (err == ERR_VERSION) {
+        return err_format(errmsg, err,
+                          "%s/%s was written by another version of moonkeeper: start that version",
+                          path, name);
+    }
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "%s/%s has a corrupt header", path, name);
+    }
+    return ERR_OK;
 }
 
 static enum err read_header(const struct wal *w, uint64_t sequence, struct segment_header *header,
@@ -163,25 +188,15 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
 {
     char name[SEGMENT_NAME_BYTES];
     const char *path = w->fs->v->path(w->fs->ctx);
-    struct file_window v;
-    const uint8_t *data = NULL;
+    struct file_window window;
     *header = (struct segment_header){0};
     segment_name(sequence, name);
-    enum err err = open_window(w, name, FS_READ, &v, errmsg);
-    if (err == ERR_OK && (err = window_peek(&v, 0, SEGMENT_HEADER_BYTES, &data)) != ERR_OK) {
-        read_error(w, err, name, errmsg);
+    enum err err = open_window(w, name, FS_READ, &window, errmsg);
+    if (err == ERR_OK) {
+        err = decode_header(w, name, &window, header, errmsg);
     }
-    if (err == ERR_OK && data == NULL) {
-        err = err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", path, name);
-    } else if (err == ERR_OK && (err = segment_header_decode(data, header)) != ERR_OK) {
-        err_format(errmsg, err,
-                   err == ERR_VERSION ? "%s/%s was written by another version of moonkeeper: start "
-                                        "that version"
-                                      : "%s/%s has a corrupt header",
-                   path, name);
-    }
-    *file_bytes = v.file_bytes;
-    window_close(&v);
+    *file_bytes = window.file_bytes;
+    window_close(&window);
     if (err != ERR_OK) {
         return err;
     }
@@ -253,13 +268,13 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
 {
     char name[SEGMENT_NAME_BYTES];
     segment_name(wal_active(w)->header.sequence, name);
-    struct file_window v;
+    struct file_window window;
     struct scan scan;
-    enum err err = open_window(w, name, FS_READ, &v, errmsg);
+    enum err err = open_window(w, name, FS_READ, &window, errmsg);
     if (err == ERR_OK) {
-        err = scan_records(w, &v, end_bytes, &scan, errmsg);
+        err = scan_records(w, &window, end_bytes, &scan, errmsg);
     }
-    window_close(&v);
+    window_close(&window);
     if (err == ERR_OK && scan.at != end_bytes) {
         return err_format(errmsg, ERR_CORRUPT,
                           "%s/%s is corrupt at byte %" PRIu64 ", and later segments exist",
@@ -270,13 +285,14 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
 
 /* ---- The last segment ------------------------------------------------------------------------ */
 
-static enum err rewrite(struct wal *w, struct file_window *v, uint64_t at, struct bytes content)
+static enum err rewrite(struct wal *w, struct file_window *window, uint64_t at,
+                        struct bytes content)
 {
-    enum err err = w->fs->v->write(v->file, at, &content, 1);
+    enum err err = w->fs->v->write(window->file, at, &content, 1);
     if (err != ERR_OK) {
         return err;
     }
-    return w->fs->v->sync(v->file);
+    return w->fs->v->sync(window->file);
 }
 
 /* After a failed sync, the kernel may mark unwritten pages as clean. The last batch is therefore
@@ -284,7 +300,7 @@ static enum err rewrite(struct wal *w, struct file_window *v, uint64_t at, struc
  *
  * A start marker with an unused batch number then invalidates the rest of any torn batch. Like any
  * batch, the marker implies that earlier data is durable, so it must follow the sync. */
-static enum err make_durable(struct wal *w, struct file_window *v, const struct scan *scan,
+static enum err make_durable(struct wal *w, struct file_window *window, const struct scan *scan,
                              struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
@@ -296,15 +312,15 @@ static enum err make_durable(struct wal *w, struct file_window *v, const struct 
     record_encode(s->header.salt, &r, (struct bytes){0}, mark);
     uint64_t size = scan->at - scan->last_batch_at;
     const uint8_t *data = NULL;
-    enum err err = window_peek(v, scan->last_batch_at, size, &data);
+    enum err err = window_peek(window, scan->last_batch_at, size, &data);
     if (err != ERR_OK || data == NULL) {
         return read_error(w, err != ERR_OK ? err : ERR_IO, name, errmsg);
     }
-    err = rewrite(w, v, scan->last_batch_at, bytes_of(data, (size_t)size));
+    err = rewrite(w, window, scan->last_batch_at, bytes_of(data, (size_t)size));
     /* If the marker does not fit, no other record can fit either. The next segment's header will
      * record the end offset. */
-    if (err == ERR_OK && v->file_bytes - scan->at >= sizeof mark) {
-        err = rewrite(w, v, scan->at, bytes_of(mark, sizeof mark));
+    if (err == ERR_OK && window->file_bytes - scan->at >= sizeof mark) {
+        err = rewrite(w, window, scan->at, bytes_of(mark, sizeof mark));
         s->end_bytes += sizeof mark;
     }
     if (err == ERR_OK) {
@@ -315,8 +331,8 @@ static enum err make_durable(struct wal *w, struct file_window *v, const struct 
                           w->fs->v->path(w->fs->ctx), name);
     }
     w->batch = r.batch;
-    w->file = v->file;
-    v->file = NULL;
+    w->file = window->file;
+    window->file = NULL;
     return ERR_OK;
 }
 
@@ -368,15 +384,15 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
-    struct file_window v;
+    struct file_window window;
     struct scan scan;
     uint64_t later = 0, where = 0;
-    enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &v, errmsg);
+    enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &window, errmsg);
     if (err == ERR_OK) {
-        err = scan_records(w, &v, v.file_bytes, &scan, errmsg);
+        err = scan_records(w, &window, window.file_bytes, &scan, errmsg);
     }
     if (err == ERR_OK) {
-        err = find_later_batch(w, &v, &scan, s->header.salt, &later, &where);
+        err = find_later_batch(w, &window, &scan, s->header.salt, &later, &where);
         if (err != ERR_OK) {
             read_error(w, err, name, errmsg);
         }
@@ -397,7 +413,7 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
         torn->found = scan.in_batch || later > 0;
         torn->sequence = s->header.sequence;
         torn->offset = scan.at;
-        window_close(&v);
+        window_close(&window);
         return ERR_OK;
     }
     if (err == ERR_OK && (scan.in_batch || later > 0)) {
@@ -405,9 +421,9 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
                  log_u64("offset", scan.at), log_u64("last_index", w->last.index));
     }
     if (err == ERR_OK) {
-        err = make_durable(w, &v, &scan, errmsg);
+        err = make_durable(w, &window, &scan, errmsg);
     }
-    window_close(&v);
+    window_close(&window);
     return err;
 }
 
@@ -553,18 +569,39 @@ static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struc
 {
     char name[SEGMENT_NAME_BYTES];
     struct segment_header header;
-    struct file_window v;
+    struct file_window window;
     uint64_t bytes, batch, where;
     segment_name(sequence, name);
     enum err err = read_header(w, sequence, &header, &bytes, errmsg);
-    if (err != ERR_OK || (err = open_window(w, name, FS_READ, &v, errmsg)) != ERR_OK) {
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = open_window(w, name, FS_READ, &window, errmsg);
+    if (err != ERR_OK) {
         return err;
     }
     const struct scan all = {.at = SEGMENT_HEADER_BYTES};
-    err = find_later_batch(w, &v, &all, header.salt, &batch, &where);
-    window_close(&v);
+    err = find_later_batch(w, &window, &all, header.salt, &batch, &where);
+    window_close(&window);
     *found = batch > 0;
     return err == ERR_OK ? ERR_OK : read_error(w, err, name, errmsg);
+}
+
+static enum err remove_listed_files(struct wal *w, const struct listing *l, struct errmsg *errmsg)
+{
+    for (size_t i = 0; i < l->segments_count + l->spares_count; i++) {
+        char name[SEGMENT_NAME_BYTES];
+        if (i < l->segments_count) {
+            segment_name(l->segments[i], name);
+        } else {
+            spare_name(l->spares[i - l->segments_count], name);
+        }
+        enum err err = w->fs->v->remove(w->fs->ctx, name);
+        if (err != ERR_OK) {
+            return err_format(errmsg, err, "cannot remove %s/%s", w->fs->v->path(w->fs->ctx), name);
+        }
+    }
+    return ERR_OK;
 }
 
 enum err wal_discard_unused(struct wal *w, bool *used, struct errmsg *errmsg)
@@ -575,18 +612,11 @@ enum err wal_discard_unused(struct wal *w, bool *used, struct errmsg *errmsg)
     if (err == ERR_OK && l.segments_count == 1) {
         err = has_records(w, l.segments[0], used, errmsg);
     }
-    *used = *used || l.segments_count > 1;
-    char name[SEGMENT_NAME_BYTES];
-    for (size_t i = 0; err == ERR_OK && !*used && i < l.segments_count + l.spares_count; i++) {
-        if (i < l.segments_count) {
-            segment_name(l.segments[i], name);
-        } else {
-            spare_name(l.spares[i - l.segments_count], name);
-        }
-        err = w->fs->v->remove(w->fs->ctx, name);
-        if (err != ERR_OK) {
-            err_format(errmsg, err, "cannot remove %s/%s", w->fs->v->path(w->fs->ctx), name);
-        }
+    if (l.segments_count > 1) {
+        *used = true;
+    }
+    if (err == ERR_OK && !*used) {
+        err = remove_listed_files(w, &l, errmsg);
     }
     listing_close(&l);
     return err;

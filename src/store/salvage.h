@@ -1,8 +1,8 @@
 /* Extracts what is intact from a data directory that store_open() rejects as corrupt: the newest
  * valid snapshot, and the entries that provably follow it without a gap.
  *
- * The result may lack votes and acknowledged entries, so it must never take part in the old cluster
- * again. All functions block. */
+ * The result may lack votes and acknowledged entries, so the node must never rejoin the old cluster
+ * with it. All functions block. */
 #ifndef MK_STORE_SALVAGE_H
 #define MK_STORE_SALVAGE_H
 

@@ -78,6 +78,7 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
 /* Record header layout: header checksum, body checksum, batch, index, term, and one word for body
  * size, kind and flags. */
 enum { RECORD_FIELDS_AT = 8, RECORD_WORD_AT = 40 };
+enum { KIND_SHIFT = 32, FLAGS_SHIFT = 40 }; /* Bit positions in that word. */
 
 static uint64_t header_checksum(uint64_t salt, const uint8_t *header)
 {
@@ -96,7 +97,7 @@ void record_encode(uint64_t salt, struct segment_record *r, struct bytes body,
     to = put_u64(to, r->batch);
     to = put_u64(to, r->index);
     to = put_u64(to, r->term);
-    put_u64(to, r->body_bytes | (uint64_t)r->kind << 32 | flags << 40);
+    put_u64(to, r->body_bytes | (uint64_t)r->kind << KIND_SHIFT | flags << FLAGS_SHIFT);
     put_u64(out, header_checksum(salt, out));
 }
 
@@ -104,9 +105,10 @@ bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct 
 {
     uint64_t word, check;
     get_u64(in + RECORD_WORD_AT, &word);
-    uint64_t kind = word >> 32 & 0xff;
+    uint64_t kind = word >> KIND_SHIFT & 0xff;
+    uint64_t flags = word >> FLAGS_SHIFT;
     /* Do the cheap checks first, because recovery probes every aligned offset. */
-    if (kind == 0 || kind >= RECORD_KIND_END || word >> 41 != 0 ||
+    if (kind == 0 || kind >= RECORD_KIND_END || (flags & ~(uint64_t)RECORD_ENDS_BATCH) != 0 ||
         (uint32_t)word > STORE_ENTRY_BYTES_MAX) {
         return false;
     }
@@ -120,7 +122,7 @@ bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct 
     get_u64(from, &out->term);
     out->body_bytes = (uint32_t)word;
     out->kind = (enum record_kind)kind;
-    out->ends_batch = (word >> 40 & RECORD_ENDS_BATCH) != 0;
+    out->ends_batch = (flags & RECORD_ENDS_BATCH) != 0;
     return true;
 }
 

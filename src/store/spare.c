@@ -83,8 +83,8 @@ static enum err zero_next_chunk(struct wal *w, struct wal_spare *spare, struct e
     uint64_t left = w->segment_bytes - spare->zeroed_bytes;
     struct bytes chunk = bytes_of(zeroes, left < sizeof zeroes ? (size_t)left : sizeof zeroes);
     err = w->fs->v->write(file, spare->zeroed_bytes, &chunk, 1);
-    if (err == ERR_OK) {
-        err = w->fs->v->sync(file) == ERR_OK ? ERR_OK : ERR_IO;
+    if (err == ERR_OK && w->fs->v->sync(file) != ERR_OK) {
+        err = ERR_IO;
     }
     w->fs->v->close(file);
     if (err != ERR_OK) {

@@ -333,27 +333,27 @@ void store_install(struct store *s, struct store_install *install)
 
 static void maintenance_run(struct executor_job *job)
 {
-    struct maintenance_job *u = (struct maintenance_job *)job;
-    struct wal *w = &u->store->wal;
+    struct maintenance_job *m = (struct maintenance_job *)job;
+    struct wal *w = &m->store->wal;
     bool more;
-    w->compaction = u->compaction;
-    w->reserve_bytes = u->reserve_bytes;
-    w->condemned_sequence = u->condemned_sequence;
-    u->outcome.err = wal_maintenance(w, &more, &u->outcome.errmsg);
-    u->free_bytes = w->fs->v->free_bytes(w->fs->ctx);
-    store_detect_lost_directory(u->store, &u->outcome);
-    store_summarize(w, &u->outcome.wal);
+    w->compaction = m->compaction;
+    w->reserve_bytes = m->reserve_bytes;
+    w->condemned_sequence = m->condemned_sequence;
+    m->outcome.err = wal_maintenance(w, &more, &m->outcome.errmsg);
+    m->free_bytes = w->fs->v->free_bytes(w->fs->ctx);
+    store_detect_lost_directory(m->store, &m->outcome);
+    store_summarize(w, &m->outcome.wal);
 }
 
 static void maintenance_done(struct executor_job *job)
 {
-    struct maintenance_job *u = (struct maintenance_job *)job;
-    struct store *s = u->store;
-    u->running = false;
-    store_apply_summary(s, &u->outcome.wal);
-    s->status.free_bytes = u->free_bytes;
-    if (u->outcome.err != ERR_OK) {
-        handle_error(s, &u->outcome);
+    struct maintenance_job *m = (struct maintenance_job *)job;
+    struct store *s = m->store;
+    m->running = false;
+    store_apply_summary(s, &m->outcome.wal);
+    s->status.free_bytes = m->free_bytes;
+    if (m->outcome.err != ERR_OK) {
+        handle_error(s, &m->outcome);
         return;
     }
     if (s->status.spares > 0) {

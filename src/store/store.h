@@ -9,8 +9,8 @@
  *
  * After a write or sync fails, options.failed is called once and no more writes complete. A failed
  * sync is never retried, because the retry could succeed despite data loss. A full disk or a
- * missing data directory is not fatal; see store_accepts_entries(). Neither is a lack of file descriptors or memory, which defers
- * the write until store_poll().
+ * missing data directory is not fatal; see store_accepts_entries(). Neither is a lack of file
+ * descriptors or memory, which defers the write until store_poll().
  *
  * Call all functions from the event loop. Only store_open() invokes callbacks synchronously.
  * Callbacks may call any store function except store_close(). */

@@ -267,7 +267,7 @@ void damage_on_segment_read(struct store *s, uint64_t sequence, enum err err,
  * on the disk thread. */
 void store_detect_lost_directory(struct store *s, struct store_job_outcome *outcome);
 
-/* ---- files.c ----------------------------------------------------------------------- */
+/* ---- snapshot/files.c ----------------------------------------------------------------------- */
 
 void snapshots_init(struct store *s);
 void snapshots_close(struct store *s);
@@ -281,7 +281,7 @@ void snapshots_release(struct store *s, struct snapshot_file *file);
 /* Queues a file for background removal. */
 void snapshots_remove(struct store *s, const char *name);
 
-/* ---- save.c, receive.c ---------------------------------------------------- */
+/* ---- snapshot/save.c, snapshot/receive.c ---------------------------------------------------- */
 
 void snapshot_save_init(struct store *s);
 void snapshot_save_close(struct store *s);
@@ -297,7 +297,7 @@ void snapshot_drop_superseded(struct store *s, struct store_pos saved);
 /* Completes an installation. Runs on the event loop. */
 void snapshot_install_done(struct store *s, enum err err, const struct errmsg *errmsg);
 
-/* ---- open.c ------------------------------------------------------------------------ */
+/* ---- snapshot/open.c ------------------------------------------------------------------------ */
 
 /* Checks whether the directory contains a snapshot. */
 enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg);
@@ -307,7 +307,7 @@ enum err snapshots_recover(struct store *s, struct errmsg *errmsg);
 /* Passes the current snapshot to the recovery callbacks. */
 enum err snapshots_deliver(struct store *s, struct errmsg *errmsg);
 
-/* ---- resume.c ---------------------------------------------------------------------- */
+/* ---- snapshot/resume.c ---------------------------------------------------------------------- */
 
 /* Recovers a partial transfer that is still needed and records it in receiver.last. Errors: same as
  * store_open(). */

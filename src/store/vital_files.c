@@ -32,7 +32,9 @@ enum err vital_file_read(const struct fs_port *fs, enum vital_file file, struct 
     enum err err = small_file_read(fs, names[file][ORIGINAL], text, &cause);
     if (err == ERR_NOT_FOUND || err == ERR_CORRUPT || err == ERR_IO) {
         erase(text);
-        err = small_file_read(fs, names[file][COPY], text, NULL) == ERR_OK ? ERR_OK : err;
+        if (small_file_read(fs, names[file][COPY], text, NULL) == ERR_OK) {
+            return ERR_OK;
+        }
     }
     if (err == ERR_CORRUPT) {
         return err_format(errmsg, err,
@@ -90,25 +92,36 @@ static enum err check_file(const struct fs_port *fs, const char *name, struct er
 enum err vital_files_check(const struct vital_files *v, const struct fs_port *fs,
                            struct errmsg *errmsg)
 {
-    enum err err = ERR_OK;
     for (enum vital_file file = 0; file < VITAL_FILES; file++) {
-        for (int i = 0; i < NAMES && err == ERR_OK && v->text[file].size > 0; i++) {
-            err = check_file(fs, names[file][i], errmsg);
+        if (v->text[file].size == 0) {
+            continue;
+        }
+        for (int i = 0; i < NAMES; i++) {
+            enum err err = check_file(fs, names[file][i], errmsg);
+            if (err != ERR_OK) {
+                return err;
+            }
         }
     }
-    return err;
+    return ERR_OK;
 }
 
 enum err vital_files_repair(const struct vital_files *v, const struct fs_port *fs,
                             struct errmsg *errmsg)
 {
-    enum err err = ERR_OK;
     for (enum vital_file file = 0; file < VITAL_FILES; file++) {
-        for (int i = 0; i < NAMES && err == ERR_OK && v->text[file].size > 0; i++) {
-            if (check_file(fs, names[file][i], NULL) != ERR_OK) {
-                err = write_file(fs, names[file][i], &v->text[file], errmsg);
+        if (v->text[file].size == 0) {
+            continue;
+        }
+        for (int i = 0; i < NAMES; i++) {
+            if (check_file(fs, names[file][i], NULL) == ERR_OK) {
+                continue;
+            }
+            enum err err = write_file(fs, names[file][i], &v->text[file], errmsg);
+            if (err != ERR_OK) {
+                return err;
             }
         }
     }
-    return err;
+    return ERR_OK;
 }

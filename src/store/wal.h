@@ -189,13 +189,14 @@ enum err wal_create(struct wal *w, struct errmsg *errmsg);
 /* Recovers the log, discards a torn final write, and syncs the result. Errors: ERR_CORRUPT,
  * ERR_VERSION, ERR_IO, ERR_NO_SPACE. */
 enum err wal_recover(struct wal *w, struct errmsg *errmsg);
-/* wal_examine() is a read-only wal_recover(). On error, w describes the valid prefix, which ends at
- * the last segment's end_bytes. */
 struct wal_torn {
     bool found; /* The last batch is torn at this position. */
     uint64_t sequence;
     uint64_t offset;
 };
+
+/* Like wal_recover(), but changes no file. On error, w describes the valid prefix, which ends at
+ * the last segment's end_bytes. */
 enum err wal_examine(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg);
 /* Removes the files left by an interrupted initialization. If the log contains records, sets *used
  * and changes nothing. */

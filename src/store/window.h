@@ -19,17 +19,17 @@ struct file_window {
     size_t capacity;
 };
 
-/* Opens a file, closing v on failure. See fs_vtable.open() for flags and errors. */
-enum err window_open(struct file_window *v, const struct fs_port *fs, const char *name,
+/* Opens a file, closing the window on failure. See fs_vtable.open() for flags and errors. */
+enum err window_open(struct file_window *window, const struct fs_port *fs, const char *name,
                      unsigned flags);
 /* Accepts a zeroed object. */
-void window_close(struct file_window *v);
+void window_close(struct file_window *window);
 
 /* Gets the bytes [at, at + size), which are valid until the next call. Sets *out to NULL if the
  * range extends past the end of the file. */
-enum err window_peek(struct file_window *v, uint64_t at, uint64_t size, const uint8_t **out);
+enum err window_peek(struct file_window *window, uint64_t at, uint64_t size, const uint8_t **out);
 /* Reads the record at an offset. Sets *valid if both of its checksums match. */
-enum err window_record(struct file_window *v, uint64_t salt, uint64_t at, struct segment_record *r,
-                       bool *valid);
+enum err window_record(struct file_window *window, uint64_t salt, uint64_t at,
+                       struct segment_record *r, bool *valid);
 
 #endif

@@ -137,21 +137,27 @@ void changes_writer_discard(struct changes_writer *w)
 /* ---- Reading --------------------------------------------------------------------------------- */
 
 /* Reads the frame at *at and advances *at. */
-static enum err read_frame(struct file_window *v, uint64_t *at, struct bytes *body)
+static enum err read_frame(struct file_window *window, uint64_t *at, struct bytes *body)
 {
     const uint8_t *data;
     uint64_t check, size;
-    enum err err = window_peek(v, *at, FRAME_BYTES, &data);
-    if (err != ERR_OK || data == NULL) {
-        return err != ERR_OK ? err : ERR_CORRUPT;
+    enum err err = window_peek(window, *at, FRAME_BYTES, &data);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (data == NULL) {
+        return ERR_CORRUPT;
     }
     get_u64(get_u64(data, &check), &size);
     if (size > STORE_ENTRY_BYTES_MAX) {
         return ERR_CORRUPT;
     }
-    err = window_peek(v, *at + FRAME_BYTES, size, &data);
-    if (err != ERR_OK || data == NULL || check != XXH3_64bits_withSeed(data, size, *at)) {
-        return err != ERR_OK ? err : ERR_CORRUPT;
+    err = window_peek(window, *at + FRAME_BYTES, size, &data);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (data == NULL || check != XXH3_64bits_withSeed(data, size, *at)) {
+        return ERR_CORRUPT;
     }
     *body = bytes_of(data, size);
     *at += FRAME_BYTES + size;
@@ -175,26 +181,26 @@ enum err store_read_changes(struct store *s, enum err (*piece)(void *ctx, struct
                             void *ctx, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
-    struct file_window v;
+    struct file_window window;
     struct bytes body = {0};
     uint64_t at = 0, count = 0;
-    enum err err = window_open(&v, fs, NAME, FS_READ);
+    enum err err = window_open(&window, fs, NAME, FS_READ);
     if (err != ERR_OK) {
         goto done;
     }
-    err = read_frame(&v, &at, &body);
+    err = read_frame(&window, &at, &body);
     if (err != ERR_OK) {
         goto done;
     }
     err = read_header(s, body, &count);
     for (uint64_t i = 0; i < count && err == ERR_OK; i++) {
-        err = read_frame(&v, &at, &body);
+        err = read_frame(&window, &at, &body);
         if (err == ERR_OK) {
             err = piece(ctx, body);
         }
     }
 done:
-    window_close(&v);
+    window_close(&window);
     return err == ERR_OK ? ERR_OK
                          : err_format(errmsg, err, "cannot read %s/" NAME ": %s",
                                       fs->v->path(fs->ctx), err_message(err));

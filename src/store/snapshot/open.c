@@ -134,6 +134,9 @@ static enum err reconcile(struct store *s, struct errmsg *errmsg)
 
 /* ---- Cleanup --------------------------------------------------------------------------------- */
 
+/* Removes the snapshots before the selected one, and sets aside the corrupt snapshots after it.
+ * Also removes the temporary files, except that of a resumed transfer. valid_count is the result of
+ * select_snapshot(). */
 static enum err remove_stale_files(const struct store *s, const struct listing *l,
                                    size_t valid_count, struct errmsg *errmsg)
 {
@@ -143,7 +146,9 @@ static enum err remove_stale_files(const struct store *s, const struct listing *
     for (size_t i = 0; err == ERR_OK && i < l->temporary_count; i++) {
         bool resumed = s->snapshots.receiver.last.index != 0 &&
                        strcmp(l->temporary[i], SNAPSHOT_INCOMING) == 0;
-        err = resumed ? ERR_OK : fs->v->remove(fs->ctx, l->temporary[i]);
+        if (!resumed) {
+            err = fs->v->remove(fs->ctx, l->temporary[i]);
+        }
     }
     for (size_t i = 0; err == ERR_OK && i < l->snapshots_count; i++) {
         snapshot_name(l->snapshots[i], name);

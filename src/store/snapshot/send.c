@@ -9,52 +9,53 @@ static struct store_read_chunk *request_from_job(struct executor_job *job)
     return (struct store_read_chunk *)((char *)job - offsetof(struct store_read_chunk, job));
 }
 
-static enum err read_chunk(struct store_read_chunk *p, struct fs_file *file, const char *name)
+static enum err read_chunk(struct store_read_chunk *chunk, struct fs_file *file, const char *name)
 {
-    const struct fs_port *fs = p->store->options.fs;
-    uint64_t left = p->held->bytes - p->offset_bytes;
-    size_t size = left < p->bytes_max ? (size_t)left : p->bytes_max;
+    const struct fs_port *fs = chunk->store->options.fs;
+    uint64_t left = chunk->held->bytes - chunk->offset_bytes;
+    size_t size = left < chunk->bytes_max ? (size_t)left : chunk->bytes_max;
     struct blob *block = blob_new(size);
     size_t got;
-    enum err err = fs->v->read(file, p->offset_bytes, block->data, size, &got);
+    enum err err = fs->v->read(file, chunk->offset_bytes, block->data, size, &got);
     if (err != ERR_OK) {
-        err_format(&p->errmsg, err, "cannot read %s/%s; check the disk", fs->v->path(fs->ctx),
+        err_format(&chunk->errmsg, err, "cannot read %s/%s; check the disk", fs->v->path(fs->ctx),
                    name);
     } else if (got < size) {
-        err = err_format(&p->errmsg, ERR_CORRUPT, "%s/%s is truncated", fs->v->path(fs->ctx), name);
+        err = err_format(&chunk->errmsg, ERR_CORRUPT, "%s/%s is truncated", fs->v->path(fs->ctx),
+                         name);
     }
     if (err != ERR_OK) {
         blob_unref(block);
         return err;
     }
-    p->bytes = slice_of_take(block);
-    p->end = p->offset_bytes + size == p->held->bytes;
+    chunk->bytes = slice_of_take(block);
+    chunk->end = chunk->offset_bytes + size == chunk->held->bytes;
     return ERR_OK;
 }
 
 static void chunk_run(struct executor_job *job)
 {
-    struct store_read_chunk *p = request_from_job(job);
-    const struct fs_port *fs = p->store->options.fs;
+    struct store_read_chunk *chunk = request_from_job(job);
+    const struct fs_port *fs = chunk->store->options.fs;
     char name[SNAPSHOT_NAME_BYTES];
-    snapshot_name(p->held->last, name);
+    snapshot_name(chunk->held->last, name);
     struct fs_file *file;
-    p->err = fs->v->open(fs->ctx, name, FS_READ, &file);
-    if (p->err != ERR_OK) {
-        err_format(&p->errmsg, p->err, "cannot open %s/%s; check the disk", fs->v->path(fs->ctx),
-                   name);
+    chunk->err = fs->v->open(fs->ctx, name, FS_READ, &file);
+    if (chunk->err != ERR_OK) {
+        err_format(&chunk->errmsg, chunk->err, "cannot open %s/%s; check the disk",
+                   fs->v->path(fs->ctx), name);
         return;
     }
-    p->err = read_chunk(p, file, name);
+    chunk->err = read_chunk(chunk, file, name);
     fs->v->close(file);
 }
 
 static void chunk_done(struct executor_job *job)
 {
-    struct store_read_chunk *p = request_from_job(job);
-    p->store->snapshots.reads_running--;
-    damage_on_snapshot_read(p->store, p->held, p->err, &p->errmsg);
-    p->done(p);
+    struct store_read_chunk *chunk = request_from_job(job);
+    chunk->store->snapshots.reads_running--;
+    damage_on_snapshot_read(chunk->store, chunk->held, chunk->err, &chunk->errmsg);
+    chunk->done(chunk);
 }
 
 void store_read_chunk(struct store *s, struct store_read_chunk *chunk)
