@@ -51,9 +51,13 @@ export function call(method, ...params) {
 
 /** Resolves to an error that the server reports instead of rejecting, so that one panel can fail. */
 export function attempt(promise) {
-  return promise.catch((error) => (failed(error) && error.code !== "offline" ? error : Promise.reject(error)));
+  return promise.catch((error) => {
+    if (!failed(error) || error.code === "offline") throw error;
+    return error;
+  });
 }
 
+/** Returns true if a result of attempt() is an error. */
 export const failed = (result) => result instanceof ApiError;
 
 /** Queries the node's local state, which is available without a quorum. */
@@ -76,13 +80,14 @@ export const queryJobs = (name, args) =>
 /** Returns the kinds, runs or IDs of all pages of a query to the job engine. */
 export async function listJobs(name, args = {}) {
   const rows = [];
-  let page = { next: args.after };
-  for (let pages = 0; pages === 0 || page.next; pages++) {
-    if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
-    page = await queryJobs(name, { ...args, after: page.next });
+  let { after } = args;
+  for (let pages = 0; pages < PAGES_MAX; pages++) {
+    const page = await queryJobs(name, { ...args, after });
     rows.push(...(page.kinds ?? page.runs ?? page.ids ?? []));
+    if (!page.next) return rows;
+    after = page.next;
   }
-  return rows;
+  throw new ApiError("too_large", "there are too many records; use the CLI");
 }
 
 /** Returns { name, kind, oldest_ms } by name for the kinds of a queue that are defined or have runs. */

@@ -11,11 +11,15 @@ function collectRows(events, nowMs) {
   for (const event of events) {
     if (event.source !== "leader" && event.source !== "singleton") continue;
     const title = event.source === "leader" ? "Leader" : `Singleton ${event.subject}`;
-    const spans = rows.get(title) ?? rows.set(title, []).get(title);
+    if (!rows.has(title)) rows.set(title, []);
+    const spans = rows.get(title);
     const [node] = event.nodes;
     const isStart = event.kind === "leader_elected" || event.kind === "singleton_acquired";
     const last = spans.at(-1);
-    if (last?.isOpen && (isStart || last.node === node)) Object.assign(last, { to: event.time_ms, isOpen: false });
+    if (last?.isOpen && (isStart || last.node === node)) {
+      last.to = event.time_ms;
+      last.isOpen = false;
+    }
     if (isStart) spans.push({ node, from: event.time_ms, to: nowMs, isOpen: true, reason: event.message });
   }
   return rows;
@@ -34,7 +38,10 @@ function collectOutages(events, membersCount, nowMs) {
     } else if (event.code === "peer_unreachable") {
       if (!states.has(event.subject)) states.set(event.subject, { reporters: new Set() });
       const { reporters } = states.get(event.subject);
-      for (const reporter of event.nodes) reporters[event.kind === "problem" ? "add" : "delete"](reporter);
+      for (const reporter of event.nodes) {
+        if (event.kind === "problem") reporters.add(reporter);
+        else reporters.delete(reporter);
+      }
     }
     for (const [node, state] of states) {
       const isUnreachable = state.reporters.size > (membersCount - 1) / 2;
@@ -62,9 +69,9 @@ function findGaps(spans, outages) {
 function isConfirmed(title, span, cluster) {
   if (!span.isOpen) return true;
   if (title === "Leader") return cluster.leader?.id === span.node;
-  return cluster.statuses.some((status) => status.id === span.node && status.apps.some((app) =>
-    app.singletons.some(({ name, state }) => `Singleton ${name}` === title &&
-      ["starting", "running"].includes(state))));
+  const isHeld = ({ name, state }) => `Singleton ${name}` === title && ["starting", "running"].includes(state);
+  return cluster.statuses.some((status) =>
+    status.id === span.node && status.apps.some((app) => app.singletons.some(isHeld)));
 }
 
 /** Draws the period of `rangeMs` up to the present, or less if the history is shorter. */

@@ -32,9 +32,10 @@ function groupReplies(replies) {
   const groups = new Map();
   for (const [id, reply] of replies) {
     const key = JSON.stringify([reply.message, reply.result]);
-    groups.set(key, [[...(groups.get(key)?.[0] ?? []), id], reply]);
+    if (!groups.has(key)) groups.set(key, { ids: [], reply });
+    groups.get(key).ids.push(id);
   }
-  return [...groups.values()].map(([ids, reply]) => [ids.join(", "), reply]);
+  return [...groups.values()].map(({ ids, reply }) => [ids.join(", "), reply]);
 }
 
 function resultTable(groups, declaredColumns) {
@@ -42,8 +43,11 @@ function resultTable(groups, declaredColumns) {
   const found = [...new Set(shown.flatMap(([, row]) => Object.keys(row)))].sort();
   const isDeclared = Array.isArray(declaredColumns) && declaredColumns.some((name) => found.includes(name));
   const columns = isDeclared ? declaredColumns : found;
-  const toTitle = (name) => (shown.some(([, row]) => typeof row[name] === "number") ? ">" : "") +
-    name.replace(/[|>_]/g, " ").replace(/^./, (letter) => letter.toUpperCase());
+  const toTitle = (name) => {
+    const title = name.replace(/[|>_]/g, " ").replace(/^./, (letter) => letter.toUpperCase());
+    const isNumeric = shown.some(([, row]) => typeof row[name] === "number");
+    return isNumeric ? `>${title}` : title;
+  };
   const toCells = (row) => columns.map((name) => (Object.hasOwn(row, name) ? toText(row[name]) : null));
   return [
     table(["Node", ...columns.map(toTitle)].join("|"), shown.map(([nodes, row]) => [nodes, ...toCells(row)]),

@@ -167,7 +167,12 @@ let position = {};
 async function loadRuns(queue, kind) {
   const after = position.queue === queue && position.kind === kind ? position.after : undefined;
   const runs = await listJobs("runs", { queue, kind, after });
-  position = runs.length < RUNS_SHOWN ? {} : { queue, kind, after: runs.at(-RUNS_SHOWN - 1)?.id ?? after };
+  if (runs.length < RUNS_SHOWN) {
+    position = {};
+  } else {
+    const lastHidden = runs.at(-RUNS_SHOWN - 1);
+    position = { queue, kind, after: lastHidden?.id ?? after };
+  }
   return runs.slice(-RUNS_SHOWN).reverse().map(toRun);
 }
 

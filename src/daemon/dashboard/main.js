@@ -16,19 +16,24 @@ import { work } from "./work.js";
 const REFRESH_MS = 2000;
 const DELAYED_MS = 3500; // After this time, the header shows the age of the data instead of "live".
 const STALE_MS = 7000; // Data is stale after this time even if no request has failed yet.
+const TICK_MS = 500; // Interval at which the age of the data is updated.
 const VIEWS = new Map(Object.entries({ overview, work, job, tasks, apps, app, keys, key, events }));
 const TABS = ["Overview", "Work", "Apps", "Keys", "Events"];
 
 const element = (id) => document.getElementById(id);
 
 let route; // { view, params, data }; data is undefined until it has been loaded
-let cluster, updatedMs, failure, timer;
+let cluster; // Result of the latest successful survey.
+let updatedMs; // Time of the latest successful refresh.
+let failure; // Error of the latest refresh, or undefined.
+let timer; // Starts the next refresh.
 let generation = 0; // Identifies the latest refresh.
 
 function isStale() {
   return failure !== undefined || Date.now() - updatedMs > STALE_MS;
 }
 
+// Returns [tone, headline, explanation], or null if the data is current.
 function describeBanner() {
   if (failure?.code === "denied") return ["bad", "Access denied.", failure.message];
   if (isStale()) {
@@ -50,11 +55,14 @@ function freshnessBadge() {
   return ageMs > DELAYED_MS ? badge(`${Math.floor(ageMs / 1000)} s old`, "warn") : badge("live", "good");
 }
 
+const toBanner = ([tone, headline, explanation]) =>
+  h("p", { class: tone }, h("strong", {}, headline), " ", explanation);
+
 function renderFrame() {
   const banner = describeBanner();
   document.title = [route.view.tab, cluster?.contacted.cluster, "moonkeeper"].filter(Boolean).join(" · ");
   document.body.classList.toggle("stale", isStale());
-  patch(element("banner"), banner && h("p", { class: banner[0] }, h("strong", {}, banner[1]), " ", banner[2]));
+  patch(element("banner"), banner && toBanner(banner));
   patch(element("tabs"), TABS.map((tab) =>
     h("a", { href: hrefOf(tab.toLowerCase()), "aria-current": tab === route.view.tab && "page" }, tab)));
   patch(element("connection"), cluster && [
@@ -84,7 +92,10 @@ async function refresh() {
     const fresh = await survey();
     const data = await route.view.load(route.params, fresh);
     if (current !== generation) return;
-    [cluster, route.data, updatedMs, failure] = [fresh, data, Date.now(), undefined];
+    cluster = fresh;
+    route.data = data;
+    updatedMs = Date.now();
+    failure = undefined;
   } catch (error) {
     if (current !== generation) return;
     if (!(error instanceof ApiError)) console.error(error);
@@ -116,13 +127,21 @@ document.addEventListener("submit", (event) => {
   event.preventDefault();
   location.hash = hrefOf(event.target.dataset.view, Object.fromEntries(new FormData(event.target)));
 });
-document.addEventListener("change", ({ target }) => target.matches("select") && target.form.requestSubmit());
+document.addEventListener("change", ({ target }) => {
+  if (target.matches("select")) target.form.requestSubmit();
+});
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   await navigator.clipboard.writeText(target.previousSibling.textContent);
   target.textContent = "Copied"; // The next refresh restores the label.
 });
-document.addEventListener("visibilitychange", () => document.hidden || refresh());
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden) refresh();
+});
 addEventListener("hashchange", navigate);
-setInterval(() => route && (isStale() ? render() : renderFrame()), 500);
+setInterval(() => {
+  if (!route) return;
+  if (isStale()) render();
+  else renderFrame();
+}, TICK_MS);
 navigate();

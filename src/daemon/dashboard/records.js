@@ -4,14 +4,23 @@ import { toText } from "./dom.js";
 import { details, quote } from "./widgets.js";
 
 export const prefixOf = (params, script) => params[script] || script;
-export const prefixFlag = (params, script) =>
-  params[script] ? [script === "tasks" ? "--queue" : "--prefix", params[script]] : [];
+
+/** Returns the arguments that make a CLI command use the same queue as the view. */
+export function prefixFlag(params, script) {
+  if (!params[script]) return [];
+  return [script === "tasks" ? "--queue" : "--prefix", params[script]];
+}
+
 export const commandLine = (argv) => (Array.isArray(argv) ? argv.map(toText).map(quote).join(" ") : null);
+
+function describeExit(signal, code) {
+  if (signal) return `signal ${toText(signal)}`;
+  return Number.isFinite(code) ? `exit code ${code}` : null;
+}
 
 // Shows how a process ended, and its output on request.
 export function describeResult({ reason, err, error, signal, code, output }) {
-  const text = reason ?? err ?? error ??
-    (signal ? `signal ${toText(signal)}` : Number.isFinite(code) ? `exit code ${code}` : null);
+  const text = reason ?? err ?? error ?? describeExit(signal, code);
   return output ? details(text ?? "output", output) : text;
 }
 

@@ -54,7 +54,11 @@ const withQueue = (params, queues) =>
   (params.tasks || queues.includes("tasks") ? params : { ...params, tasks: queues[0] });
 
 // An ID is a log index in hexadecimal without padding, so the order of the state is not that of age.
-const newestFirst = (a, b) => b.length - a.length || (a < b) - (a > b);
+function newestFirst(a, b) {
+  if (a.length !== b.length) return b.length - a.length;
+  if (a === b) return 0;
+  return a < b ? 1 : -1;
+}
 
 // Resolves to { runs, first, total, next }. `first` is the number of matches on earlier pages.
 async function loadTasks(queue, { kind, state, id, after }) {

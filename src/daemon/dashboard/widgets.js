@@ -4,6 +4,11 @@ import { escapeBytes, h, toText } from "./dom.js";
 
 export const NONE = "–";
 
+const SECOND_MS = 1000;
+const MINUTE_MS = 60 * SECOND_MS;
+const HOUR_MS = 60 * MINUTE_MS;
+const DAY_MS = 24 * HOUR_MS;
+
 const TONES = new Map(Object.entries({
   good: "ok done running leader current on healthy",
   warn: "warning queued assigned skipped missed backoff starting trial candidate pre_candidate " +
@@ -19,10 +24,11 @@ export const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"
 
 export function formatDuration(ms) {
   if (!Number.isFinite(ms)) return NONE;
-  if (ms < 1000) return `${Math.round(ms)} ms`;
-  if (ms < 60e3) return `${(ms / 1000).toFixed(ms < 10e3 ? 1 : 0)} s`;
-  if (ms < 7200e3) return `${Math.floor(ms / 60e3)} min`;
-  return ms < 172800e3 ? `${Math.floor(ms / 3600e3)} h` : `${Math.floor(ms / 86400e3)} d`;
+  if (ms < SECOND_MS) return `${Math.round(ms)} ms`;
+  if (ms < MINUTE_MS) return `${(ms / SECOND_MS).toFixed(ms < 10 * SECOND_MS ? 1 : 0)} s`;
+  if (ms < 2 * HOUR_MS) return `${Math.floor(ms / MINUTE_MS)} min`;
+  if (ms < 2 * DAY_MS) return `${Math.floor(ms / HOUR_MS)} h`;
+  return `${Math.floor(ms / DAY_MS)} d`;
 }
 
 export function formatBytes(bytes) {

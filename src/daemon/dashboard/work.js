@@ -34,23 +34,32 @@ function leaderWorkPanel(hooks, { leader }) {
       leader ? "There is no leader-only work." : "There is no leader, so none of it is running.")));
 }
 
+// `latest` is the candidate that has seen the highest token, and `holding` the one that runs the singleton.
+function stateOfSingleton(latest, holding) {
+  if (holding) return holding.state;
+  if (latest.holder) return "unconfirmed";
+  return latest.state === "stopped" ? "stopped" : "vacant";
+}
+
+// `candidates` has each node's view of the singleton.
+function singletonRow(name, candidates) {
+  const [latest] = [...candidates].sort((a, b) => (b.token ?? 0) - (a.token ?? 0));
+  const holding = candidates.find((entry) => ["starting", "running", "stopping"].includes(entry.state));
+  const others = candidates.filter((entry) => entry !== holding && entry.state !== "running");
+  const [lastFailed] = candidates.filter((entry) => entry.failure)
+    .sort((a, b) => b.failure.token - a.failure.token);
+  return [
+    name, link(latest.app, "app", { name: latest.app }), badge(stateOfSingleton(latest, holding)), latest.holder,
+    others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token, holding?.pid,
+    lastFailed && h("span", { class: "prose" }, `${lastFailed.node}: ${lastFailed.failure.reason}`),
+  ];
+}
+
 function singletonPanel(cluster) {
   const all = cluster.statuses.flatMap((status) =>
     status.apps.flatMap((app) => app.singletons.map((entry) => ({ ...entry, node: status.id, app: app.app }))));
-  const rows = [...new Set(all.map((entry) => entry.name))].sort().map((name) => {
-    const candidates = all.filter((entry) => entry.name === name);
-    const [latest] = [...candidates].sort((a, b) => (b.token ?? 0) - (a.token ?? 0));
-    const holding = candidates.find((entry) => ["starting", "running", "stopping"].includes(entry.state));
-    const others = candidates.filter((entry) => entry !== holding && entry.state !== "running");
-    const [failed] = candidates.filter((entry) => entry.failure).sort((a, b) => b.failure.token - a.failure.token);
-    const vacancy = latest.state === "stopped" ? "stopped" : "vacant";
-    return [
-      name, link(latest.app, "app", { name: latest.app }),
-      badge(holding?.state ?? (latest.holder ? "unconfirmed" : vacancy)), latest.holder,
-      others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token, holding?.pid,
-      failed && h("span", { class: "prose" }, `${failed.node}: ${failed.failure.reason}`),
-    ];
-  });
+  const names = [...new Set(all.map((entry) => entry.name))].sort();
+  const rows = names.map((name) => singletonRow(name, all.filter((entry) => entry.name === name)));
   return panel("Singletons", table("Singleton|App|State|Holder|Other candidates|>Token|>PID|Last failure", rows,
     cluster.isStale ? "The state of the singletons is unknown." : "There are no singletons."));
 }
