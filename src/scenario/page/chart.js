@@ -8,16 +8,20 @@ const LANE_PADDING = 5;
 // The number of tracks of a row. Further simultaneous items are drawn on top of each other.
 const TRACKS_MAX = { Outages: 4, Faults: 3, Leases: 4, Programs: 4, HTTP: 3, Writes: 2, Reads: 2 };
 const TICK_SPACING = 150;
+const TICK_MARGIN = 30; // A label this close to an edge is not centered on its tick.
 const IDLE_US_MIN = 50000; // Shorter gaps are not labeled.
 const FONT = "12px system-ui, sans-serif";
 const SMALL_FONT = "11px system-ui, sans-serif";
 
 // Sizes a canvas for the screen's resolution, and returns its context with the colors of style.css.
 function preparePainter(canvas, height) {
-  const [width, ratio] = [canvas.clientWidth, window.devicePixelRatio];
+  const width = canvas.clientWidth;
+  const ratio = window.devicePixelRatio;
   Object.assign(canvas, { width: width * ratio, height: height * ratio });
   canvas.style.height = `${height}px`;
-  const [context, style, colors] = [canvas.getContext("2d"), getComputedStyle(canvas), {}];
+  const context = canvas.getContext("2d");
+  const style = getComputedStyle(canvas);
+  const colors = {};
   const color = (name) => (colors[name] ??= style.getPropertyValue(`--${name}`));
   context.scale(ratio, ratio);
   context.textBaseline = "middle";
@@ -47,9 +51,10 @@ function preparePainter(canvas, height) {
 function packTracks(items, tracksMax = 1) {
   const tracks = [];
   for (const item of items) {
-    let track = tracks.find((candidate) => candidate.at(-1).end <= item.start);
-    if (!track && tracks.length < tracksMax) tracks.push((track = []));
-    (track ?? tracks.at(-1)).push(item);
+    const track = tracks.find((candidate) => candidate.at(-1).end <= item.start);
+    if (track) track.push(item);
+    else if (tracks.length < tracksMax) tracks.push([item]);
+    else tracks.at(-1).push(item);
   }
   return tracks;
 }
@@ -61,8 +66,12 @@ class Chart {
   // `faults` is the result of Model.locateFaults().
   constructor(model, items, faults, isCompressed) {
     Object.assign(this, { model, items, faults, scale: new Scale(model, items, isCompressed) });
-    for (const item of items) [item.from, item.to] = [item.start, item.end].map((time) => this.scale.position(time));
-    [this.from, this.to] = [0, this.scale.length];
+    for (const item of items) {
+      item.from = this.scale.position(item.start);
+      item.to = this.scale.position(item.end);
+    }
+    this.from = 0;
+    this.to = this.scale.length;
     this.rows = groupBy(items, (item) => `${item.node} ${item.row}`);
   }
 
@@ -88,7 +97,8 @@ class Chart {
 
   // Zooms by a factor while keeping the point at a fraction of the width in place.
   zoom(factor, fraction = 0.5) {
-    const [fixed, width] = [this.from + fraction * (this.to - this.from), (this.to - this.from) / factor];
+    const fixed = this.from + fraction * (this.to - this.from);
+    const width = (this.to - this.from) / factor;
     this.setView(fixed - fraction * width, fixed + (1 - fraction) * width);
   }
 
@@ -137,9 +147,11 @@ class Chart {
   }
 
   draw(canvas) {
-    const { lanes, height } = (this.layout ??= this.layOut());
+    this.layout ??= this.layOut();
+    const { lanes, height } = this.layout;
     const painter = preparePainter(canvas, height);
-    Object.assign(this, { width: painter.width, boxes: [] });
+    this.width = painter.width;
+    this.boxes = [];
     for (const lane of lanes) {
       painter.fill("border", 1, 0, lane.top, this.width, 1);
       const middle = (row) => row.top + TRACK_HEIGHT / 2;
@@ -152,6 +164,7 @@ class Chart {
     painter.context.rect(GUTTER, 0, this.width - GUTTER, height);
     painter.context.clip();
     this.drawAxis(painter, height);
+    if (this.scale.isCompressed) this.drawGaps(painter);
     for (const lane of lanes) this.drawOutages(painter, lane);
     this.drawFaults(painter, height);
     for (const row of lanes.flatMap((lane) => lane.rows)) {
@@ -164,11 +177,18 @@ class Chart {
     for (const time of this.scale.ticks(this.from, this.to, count)) {
       const x = Math.round(this.xOfTime(time));
       painter.fill("border", 0.7, x, 18, 1, height - 18);
-      const align = x < GUTTER + 30 ? "left" : x > this.width - 30 ? "right" : "center";
+      let align = "center";
+      if (x < GUTTER + TICK_MARGIN) align = "left";
+      else if (x > this.width - TICK_MARGIN) align = "right";
       painter.text("muted", formatTime(time).replace(/\.?0+$/, ""), x, 9, { align });
     }
-    for (const [start, end] of this.scale.isCompressed ? this.scale.gaps(this.from, this.to) : []) {
-      const [left, right] = [Math.max(this.xOfTime(start), GUTTER), Math.min(this.xOfTime(end), this.width)];
+  }
+
+  // Labels the idle periods of a compressed scale with their durations.
+  drawGaps(painter) {
+    for (const [start, end] of this.scale.gaps(this.from, this.to)) {
+      const left = Math.max(this.xOfTime(start), GUTTER);
+      const right = Math.min(this.xOfTime(end), this.width);
       if (end - start < IDLE_US_MIN || right - left < 48) continue;
       painter.fill("muted", 0.1, left + 1, 21, right - left - 2, 16, 8);
       const center = (left + right) / 2;
@@ -180,7 +200,8 @@ class Chart {
   drawOutages(painter, lane) {
     for (const item of lane.rows.slice(0, 2).flatMap((row) => row.tracks.flat())) {
       if (item.kind !== "down" && item.kind !== "paused") continue;
-      const [left, right] = [Math.max(this.x(item.from), 0), Math.min(this.x(item.to), this.width)];
+      const left = Math.max(this.x(item.from), 0);
+      const right = Math.min(this.x(item.to), this.width);
       if (left < right) painter.fill(item.kind, 0.1, left, lane.top + 1, right - left, lane.height - 1);
     }
   }
@@ -265,7 +286,8 @@ class Chart {
     const drawn = new Set();
     for (const item of this.items) {
       const isState = item.row === "Raft" || item.row === "Faults";
-      const [left, top] = [Math.floor(x(item.start)), 3 + (item.node - 1) * laneHeight];
+      const left = Math.floor(x(item.start));
+      const top = 3 + (item.node - 1) * laneHeight;
       const key = `${item.kind} ${top} ${left}`;
       if (!isState && drawn.has(key)) continue;
       drawn.add(key);

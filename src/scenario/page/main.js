@@ -12,7 +12,10 @@ const LIST_NAMES = {
 
 const $ = (id) => document.getElementById(id);
 
-let run, model, faults, chart;
+let run; // the selected element of data.runs
+let model; // of the selected cluster, if there is one
+let faults; // result of model.locateFaults()
+let chart;
 
 function element(tag, properties, ...children) {
   const created = Object.assign(document.createElement(tag), properties);
@@ -75,7 +78,8 @@ function showRun(index) {
 }
 
 function showTrace() {
-  [model, faults] = [new Model(data.cluster), []];
+  model = new Model(data.cluster);
+  faults = [];
   document.title = `${data.app} – moonkeeper apps trace`;
   document.querySelector(".brand").textContent = "moonkeeper apps trace";
   const unused = "#runs, #outcome, .columns, .replay, #more, #clusters, #show-failure, label:has(#background)";
@@ -123,8 +127,11 @@ function rebuildChart() {
   const filter = $("filter").value.toLowerCase();
   const matches = (item) => [item.label, item.source, item.outcome, ...item.details.map(([, text]) => text)]
     .some((text) => text?.toLowerCase().includes(filter));
-  const items = model.items.filter((item) => ["Raft", "Faults", "Outages"].includes(item.row) ||
-    ((!item.isBackground || $("background").checked) && matches(item)));
+  const items = model.items.filter((item) => {
+    if (["Raft", "Faults", "Outages"].includes(item.row)) return true;
+    if (item.isBackground && !$("background").checked) return false;
+    return matches(item);
+  });
   const previous = chart;
   chart = new Chart(model, items, faults, $("compress").checked);
   chart.selected = previous?.selected;
@@ -140,10 +147,12 @@ function showAll() {
 // Shows a period that includes the given times, a few items before them and `following` items after them.
 function showAround(times, following) {
   const starts = chart.items.map((item) => item.start);
-  const [first, last] = [Math.min(...times), Math.max(...times)];
+  const first = Math.min(...times);
+  const last = Math.max(...times);
   const start = starts.filter((time) => time < first).at(-CONTEXT_ITEMS) ?? model.start;
   const end = starts.filter((time) => time > last).at(following) ?? model.end;
-  const [from, to] = [chart.scale.position(start), chart.scale.position(end)];
+  const from = chart.scale.position(start);
+  const to = chart.scale.position(end);
   chart.setView(from - 0.02 * (to - from), to + 0.02 * (to - from));
 }
 
@@ -234,7 +243,8 @@ function onDrag(canvas, move, click) {
 }
 
 function showTooltip(event) {
-  const [tooltip, item] = [$("tooltip"), event.buttons === 0 && chart.itemAt(event.offsetX, event.offsetY)];
+  const tooltip = $("tooltip");
+  const item = event.buttons === 0 && chart.itemAt(event.offsetX, event.offsetY);
   tooltip.hidden = !item;
   if (!item) return;
   tooltip.replaceChildren(...describe(item));

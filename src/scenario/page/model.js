@@ -39,6 +39,7 @@ const CALL_FAULTS = {
 const formatTime = (us) => (isTrace ? new Date(us / 1000).toJSON().slice(11, -1) : (us / 1e6).toFixed(6));
 
 function formatDuration(us) {
+  // Each unit is [shortest duration that uses it, size, name].
   const units = [[7200e6, 3600e6, "h"], [120e6, 60e6, "min"], [1e6, 1e6, "s"], [0, 1e3, "ms"]];
   const [, size, unit] = units.find(([min]) => us >= min);
   return `${Number((us / size).toPrecision(3))} ${unit}`;
@@ -155,26 +156,41 @@ class Model {
 
   // ---- the test ----
 
+  // Begins or ends a pause. `pauses` has the item of each paused node.
+  setPaused(pauses, place, isPaused) {
+    const { node, start } = place;
+    const pause = pauses.get(node);
+    const wasPaused = pause && pause.end >= start; // The exit of the node also ends a pause.
+    if (!isPaused) {
+      if (wasPaused) pause.end = start;
+      pauses.delete(node);
+    } else if (!wasPaused) {
+      pauses.set(node, this.add({ ...place, kind: "paused", end: this.exitAfter(node, start), label: "paused" }));
+    }
+  }
+
+  // Begins or ends a period that the test has marked. `periods` has the items by node and label.
+  markPeriod(periods, place, [label, isStart, ms]) {
+    const key = `${place.node} ${label}`;
+    const time = Math.round(ms * 1000);
+    if (isStart) {
+      const outage = place.node === 0 && { row: "Outages", effect: time };
+      periods.set(key, this.begin({ ...place, ...outage, start: time, label }));
+    } else if (periods.has(key)) {
+      periods.get(key).end = time;
+    }
+  }
+
   addFaults(requests) {
-    const [pauses, periods] = [new Map(), new Map()];
+    const pauses = new Map();
+    const periods = new Map();
     const links = new Links(this);
     for (const [index, [start, method, [, node, ...args]]] of requests.entries()) {
       const place = { node, row: "Faults", kind: "fault", start };
       if (method === "cluster_pause") {
-        const pause = pauses.get(node);
-        if (pause && pause.end >= start) {
-          if (!args[0]) pause.end = start;
-        } else if (args[0]) {
-          const end = this.exitAfter(node, start);
-          pauses.set(node, this.add({ ...place, kind: "paused", end, label: "paused" }));
-        }
-        if (!args[0]) pauses.delete(node);
+        this.setPaused(pauses, place, args[0]);
       } else if (method === "cluster_mark") {
-        const [label, isStart, ms] = args;
-        const [key, time] = [`${node} ${label}`, Math.round(ms * 1000)];
-        const outage = node === 0 && { row: "Outages", effect: time };
-        if (isStart) periods.set(key, this.begin({ ...place, ...outage, start: time, label }));
-        else if (periods.has(key)) periods.get(key).end = time;
+        this.markPeriod(periods, place, args);
       } else if (method === "cluster_cut") {
         links.set(node, args[0], args[1]);
       } else if (method === "cluster_heal") {
@@ -183,8 +199,9 @@ class Model {
         this.add({ ...place, label: describeFault(method, args) });
       }
       // A partition consists of many requests. On real processes, they have different times.
-      const next = requests[index + 1];
-      if (!next || next[1] !== "cluster_cut" || next[0] - start > 1000) links.update(start);
+      const [nextStart, nextMethod] = requests[index + 1] ?? [];
+      const isPartitionIncomplete = nextMethod === "cluster_cut" && nextStart - start <= 1000;
+      if (!isPartitionIncomplete) links.update(start);
     }
   }
 
@@ -239,13 +256,14 @@ class Model {
 
   // A cleanup command has no call. For other programs, the bar ends with the process instead of the call.
   addProgram(run, takeCall) {
-    const [node, start] = [run.node, Math.round(run.started_ms * 1000)];
+    const node = run.node;
+    const start = Math.round(run.started_ms * 1000);
     const label = `${run.name} ${run.arguments}`;
     const item = takeCall("Programs", node, start) ??
       this.add({ node, row: "Programs", kind: "program", start, effect: start, label });
     const hasEnded = run.ended_ms !== undefined;
     item.end = hasEnded ? Math.round(run.ended_ms * 1000) : this.end;
-    item.outcome = !hasEnded ? "running" : run.signal ? `SIG${run.signal}` : `exit ${run.code}`;
+    item.outcome = hasEnded ? describeExit(run) : "running";
     item.isError = hasEnded && run.code !== 0;
     item.details.push(["Environment", formatPairs(Object.entries(run.env), "=")], ["Input", run.stdin]);
   }
@@ -297,13 +315,15 @@ class Links {
   }
 
   set(from, to, isCut) {
-    this.cut[isCut ? "add" : "delete"](`${from} ${to}`);
+    if (isCut) this.cut.add(`${from} ${to}`);
+    else this.cut.delete(`${from} ${to}`);
   }
 
   heal() {
     this.cut.clear();
   }
 
+  // Returns the nodes for which isCut(out, back) is true. Its arguments tell which directions are cut.
   peers(node, isCut) {
     const all = Array.from({ length: this.model.nodes }, (_, i) => i + 1);
     return all.filter((peer) => isCut(this.cut.has(`${node} ${peer}`), this.cut.has(`${peer} ${node}`)));
@@ -314,13 +334,15 @@ class Links {
     if (this.model.nodes > 1 && isIsolated(node)) return "isolated";
     // The lane of an isolated peer already shows these cuts.
     const list = (isCut) => this.peers(node, isCut).filter((id) => !isIsolated(id)).map((id) => `n${id}`).join(", ");
-    const [both, outward] = [list((out, back) => out && back), list((out, back) => out && !back)];
+    const both = list((out, back) => out && back);
+    const outward = list((out, back) => out && !back);
     return [both && `cut off from ${both}`, outward && `cannot send to ${outward}`].filter(Boolean).join("; ");
   }
 
   update(time) {
     for (let node = 1; node <= this.model.nodes; node++) {
-      const [label, previous] = [this.describe(node), this.open.get(node)];
+      const label = this.describe(node);
+      const previous = this.open.get(node);
       if (label === (previous?.label ?? "")) continue;
       if (previous) previous.end = time;
       const fields = { node, row: "Faults", kind: "fault", start: time, label };
@@ -343,6 +365,12 @@ function parseAction([node, kind, call, subject, app, line, callers, called, eff
   return { node, kind, call, subject, app, line, callers, called, effect, returned, error, fault };
 }
 
+function describeExit({ signal, code }) {
+  return signal ? `SIG${signal}` : `exit ${code}`;
+}
+
+// Returns the `source` and `details` of an action. If the call was made in another file than its outermost
+// caller's, `source` also has the innermost line of that caller's file.
 function describeSite(action) {
   const lines = [action.line, ...action.callers.split("\t").filter(Boolean)];
   const fileOf = (line) => line.replace(/:\d+$/, "");

@@ -8,7 +8,8 @@ const SHORT_GAP_US = 250;
 
 // Returns the index of the segment of a sorted array that contains a value, or else of the nearest segment.
 function findSegment(values, value) {
-  let [low, high] = [0, values.length - 2];
+  let low = 0;
+  let high = values.length - 2;
   while (low < high) {
     const middle = (low + high + 1) >> 1;
     if (values[middle] <= value) low = middle;
@@ -46,7 +47,8 @@ class Scale {
 
   // Returns [start, end] for each gap between events that is visible between two positions.
   gaps(from, to) {
-    const [first, last] = [findSegment(this.positions, from), findSegment(this.positions, to)];
+    const first = findSegment(this.positions, from);
+    const last = findSegment(this.positions, to);
     return this.times.slice(first, last + 1).map((time, i) => [time, this.times[first + i + 1]]);
   }
 
@@ -54,14 +56,16 @@ class Scale {
   ticks(from, to, count) {
     const width = (to - from) / count;
     if (!this.isCompressed) {
-      const [start, end] = [this.time(from), this.time(to)];
+      const start = this.time(from);
+      const end = this.time(to);
       const step = roundSteps().findLast((size) => size >= (end - start) / count) ?? end - start;
       const first = Math.ceil(start / step);
       return Array.from({ length: Math.floor(end / step) - first + 1 }, (_, i) => (first + i) * step);
     }
     const slots = Array.from({ length: count }, (_, i) => from + i * width);
     return slots.flatMap((slot) => {
-      const [start, end] = [this.time(slot + 0.3 * width), this.time(slot + 0.7 * width)];
+      const start = this.time(slot + 0.3 * width);
+      const end = this.time(slot + 0.7 * width);
       const step = roundSteps().find((size) => Math.ceil(start / size) * size <= end);
       return step ? [Math.ceil(start / step) * step] : [];
     });
