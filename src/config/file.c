@@ -215,6 +215,12 @@ static enum err read_list(const struct config_parser *p, const struct setting *s
     char **elements = setting_member(s, object);
     uint32_t *total = (uint32_t *)(void *)((char *)object + s->count_offset);
     const uint32_t before = *total;
+    if (before + count > s->max) {
+        return err_format(p->errmsg, ERR_INVALID,
+                          "%s: %s has %u elements together with the earlier files; it must have "
+                          "at most %u",
+                          p->file, path, before + count, (uint32_t)s->max);
+    }
     *total += count;
     *elements = alloc_resize(*elements, *total, s->size);
     memset(*elements + before * s->size, 0, count * s->size);

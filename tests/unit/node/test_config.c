@@ -395,6 +395,29 @@ static void overlay_overrides_settings_and_adds_apps(void **state)
     config_close(&c);
 }
 
+static void overlay_cannot_exceed_the_limit_on_apps(void **state)
+{
+    (void)state;
+    struct buffer half = {0};
+    buffer_add_format(&half, "return {apps = {");
+    for (int i = 0; i < CONFIG_APPS_MAX / 2; i++) {
+        buffer_add_format(&half, "{script = 'a.lua'},");
+    }
+    buffer_add_format(&half, "}}");
+    struct config c;
+    struct errmsg errmsg = {""};
+    config_defaults("node.lua", &c);
+    assert_int_equal(config_overlay_text("1.lua", buffer_bytes(&half), &c, &errmsg), ERR_OK);
+    assert_int_equal(config_overlay_text("2.lua", buffer_bytes(&half), &c, &errmsg), ERR_OK);
+    const struct bytes one = bytes_of_string("return {apps = {{script = 'a.lua'}}}");
+    assert_int_equal(config_overlay_text("3.lua", one, &c, &errmsg), ERR_INVALID);
+    assert_string_equal(errmsg.text, "3.lua: apps has 65 elements together with the earlier "
+                                     "files; it must have at most 64");
+    assert_int_equal(c.apps_count, CONFIG_APPS_MAX);
+    config_close(&c);
+    buffer_close(&half);
+}
+
 static void missing_file_is_reported(void **state)
 {
     (void)state;
@@ -424,6 +447,7 @@ int main(void)
         cmocka_unit_test(lua_path_is_a_list_of_templates),
         cmocka_unit_test(unknown_bundled_script_gets_suggestion),
         cmocka_unit_test(overlay_overrides_settings_and_adds_apps),
+        cmocka_unit_test(overlay_cannot_exceed_the_limit_on_apps),
         cmocka_unit_test(missing_file_is_reported),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
