@@ -204,8 +204,8 @@ static void keep_invitations(const struct restore_plan *plan, struct membership 
 static enum err create_cluster(const struct restore_env *env, struct restore_plan *plan,
                                struct errmsg *errmsg)
 {
-    struct store_identity now = {.node_id = entropy_u64(env->entropy) | 1,
-                                 .cluster_id = entropy_u64(env->entropy) | 1};
+    struct store_identity now = {.node_id = entropy_u64(env->entropy) | 1};
+    now.cluster_id = entropy_u64(env->entropy) | 1;
     struct membership *members = &plan->meta.members;
     memcpy(now.uuid, plan->before->uuid, sizeof now.uuid);
     snprintf(now.cluster_name, sizeof now.cluster_name, "%s", plan->self->cluster);

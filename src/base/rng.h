@@ -1,5 +1,8 @@
 /* Deterministic pseudorandom number generator (xoshiro256**, seeded by splitmix64). Not
- * cryptographically secure; use port/entropy.h for secrets. */
+ * cryptographically secure; use port/entropy.h for secrets.
+ *
+ * C does not specify the order of operands, arguments and initializers. To get the same values from
+ * every compiler, draw each in its own statement. */
 #ifndef MK_BASE_RNG_H
 #define MK_BASE_RNG_H
 

@@ -106,6 +106,8 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
     ASSERT(kv.size > 0);
     struct rng rng;
     rng_seed(&rng, world_next_seed(c->world));
+    const uint64_t boot_us = rng_range(&rng, 1000 * MS, 1000000 * (uint64_t)MS);
+    const int64_t wall_ms = (int64_t)rng_range(&rng, 1700000000000, 1700000010000);
     struct sim_process_options options = {
         .host = i,
         .ids = c->ids,
@@ -135,12 +137,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
                 .kv_source = o->kv_source != NULL ? o->kv_source : (const char *)kv.data,
                 .kv_source_size = o->kv_source != NULL ? o->kv_source_size : kv.size,
             },
-        .clock =
-            {
-                .rate_ppm = o->rate_ppm[i],
-                .boot_us = rng_range(&rng, 1000 * MS, 1000000 * (uint64_t)MS),
-                .wall_ms = (int64_t)rng_range(&rng, 1700000000000, 1700000010000),
-            },
+        .clock = {.rate_ppm = o->rate_ppm[i], .boot_us = boot_us, .wall_ms = wall_ms},
         .disk = o->disk,
         .start_time = {.min_us = 1 * MS, .max_us = 10 * MS},
         .reap_time = {.min_us = 100, .max_us = 2 * MS},

@@ -100,11 +100,9 @@ static void begin_operation(struct client *c)
 {
     struct sim_clients *all = c->all;
     struct operation *o = &c->operation;
-    *o = (struct operation){
-        .key = (uint32_t)rng_range(&all->rng, 0, all->options.registers),
-        .is_get = rng_chance(&all->rng, all->options.gets),
-        .invoked_us = world_now_us(all->world),
-    };
+    *o = (struct operation){.invoked_us = world_now_us(all->world)};
+    o->key = (uint32_t)rng_range(&all->rng, 0, all->options.registers);
+    o->is_get = rng_chance(&all->rng, all->options.gets);
     o->floor = all->newest[o->key];
     c->busy = true;
     c->attempts = 0;

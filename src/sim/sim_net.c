@@ -321,7 +321,8 @@ static void schedule_connect(struct sim_net *net, uint32_t link, uint64_t delay_
 /* Samples one round-trip time for connection setup. */
 static uint64_t sample_connect_time(struct sim_net *net, uint32_t link)
 {
-    return sample_latency(net, &net->links[link].rule) +
+    const uint64_t outbound_us = sample_latency(net, &net->links[link].rule);
+    return outbound_us +
            sample_latency(net, &net->links[link_index(link_to(link), link_from(link))].rule);
 }
 

@@ -156,9 +156,8 @@ static void apply_path_rule(struct faults *f, uint32_t host, const struct sim_ne
 
 bool fault_drop_type(struct faults *f, uint32_t host)
 {
-    const struct sim_net_drop drop = {.types = pick_frame_types(f),
-                                      .probability = 0.3 + 0.7 * rng_unit(&f->rng),
-                                      .count = UINT64_MAX};
+    struct sim_net_drop drop = {.types = pick_frame_types(f), .count = UINT64_MAX};
+    drop.probability = 0.3 + 0.7 * rng_unit(&f->rng);
     cluster_note(f->cluster, host, "fault: dropping frames of types %#x", drop.types);
     apply_path_rule(f, host, &drop, NULL);
     return true;
@@ -166,9 +165,9 @@ bool fault_drop_type(struct faults *f, uint32_t host)
 
 bool fault_delay_type(struct faults *f, uint32_t host)
 {
-    const struct sim_net_late late = {.types = pick_frame_types(f),
-                                      .probability = 0.1 + 0.9 * rng_unit(&f->rng),
-                                      .latency = {.max_us = faults_random_duration(f) + 1}};
+    struct sim_net_late late = {.types = pick_frame_types(f)};
+    late.probability = 0.1 + 0.9 * rng_unit(&f->rng);
+    late.latency.max_us = faults_random_duration(f) + 1;
     cluster_note(f->cluster, host, "fault: delaying frames of types %#x", late.types);
     apply_path_rule(f, host, NULL, &late);
     return true;
