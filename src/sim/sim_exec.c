@@ -330,7 +330,7 @@ static void on_spawn(void *ctx, uint64_t key)
     struct sim_process *p = exec->process;
     if (is_overdue(c)) {
         c->state = CHILD_EXITED;
-        bool leased = world_now_us(p->world) < c->lease_until_us;
+        bool leased = sim_clock_now_us(&p->clock) < c->lease_until_us;
         reply_error(exec, c->start_call, leased ? ERR_FENCED : ERR_NOT_LEADER,
                     leased ? "the required lock was lost" : "the lease has expired");
         return;
