@@ -32,7 +32,7 @@ static uint64_t get_duration_option(lua_State *L, int index, const char *key, ui
         if (lua_getfield(L, index, key) != LUA_TNIL) {
             int ok;
             lua_Number value = lua_tonumberx(L, -1, &ok);
-            if (!ok || value < 0 || value > 1e12) {
+            if (!ok || !(value >= 0 && value <= 1e12)) { /* also rejects NaN */
                 luaL_error(L, "option %s must be a duration in ms", key);
             }
             ms = (uint64_t)value;

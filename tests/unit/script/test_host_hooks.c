@@ -525,6 +525,16 @@ static void unknown_event_or_option_is_rejected(void **state)
     fixture_close(&f);
 }
 
+static void duration_option_rejects_nan(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "log(select(2, pcall(mk.on, 'leader_elected', print, {timeout_ms = 0/0})))\n");
+    assert_logged(&f, "option timeout_ms must be a duration in ms");
+    fixture_close(&f);
+}
+
 static void script_that_does_not_compile_is_rejected(void **state)
 {
     (void)state;
@@ -787,6 +797,7 @@ int main(void)
         cmocka_unit_test(full_queues_keep_one_demotion),
         cmocka_unit_test(hook_can_be_removed),
         cmocka_unit_test(unknown_event_or_option_is_rejected),
+        cmocka_unit_test(duration_option_rejects_nan),
         cmocka_unit_test(script_that_does_not_compile_is_rejected),
         cmocka_unit_test(bundled_script_is_loaded_by_name),
         cmocka_unit_test(bundled_script_modules_are_private),
