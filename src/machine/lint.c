@@ -37,6 +37,15 @@ static bool is_name_byte(uint8_t c)
     return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || c == '_';
 }
 
+/* Returns true if the name at this offset follows "." or ":", but not the token ".." or "::". */
+static bool is_field_at(struct bytes source, size_t at)
+{
+    if (at == 0 || (source.data[at - 1] != '.' && source.data[at - 1] != ':')) {
+        return false;
+    }
+    return at == 1 || source.data[at - 2] != source.data[at - 1];
+}
+
 /* Reads the identifier at *at and advances past it. Returns false if it is invalid or too long. */
 static bool read_identifier(struct bytes source, size_t *at, char out[WORD_MAX])
 {
@@ -107,7 +116,7 @@ static enum err find_words(lua_State *L, void *ctx)
         if (!is_name_byte(source.data[at]) || !read_identifier(source, &at, word.name)) {
             continue;
         }
-        bool is_field = word.at > 0 && strchr(".:", source.data[word.at - 1]) != NULL;
+        bool is_field = is_field_at(source, word.at);
         size_t next = at + 1;
         if (at < source.size && source.data[at] == '.' && next < source.size &&
             read_identifier(source, &next, word.field)) {
@@ -189,7 +198,7 @@ static bool occurs_at(const struct lint *lint, const struct word *word, size_t a
     const uint8_t *data = lint->source.data;
     size_t end = at + (size_t)size;
     return end <= lint->source.size && memcmp(data + at, text, (size_t)size) == 0 &&
-           (at == 0 || (!is_name_byte(data[at - 1]) && strchr(".:", data[at - 1]) == NULL)) &&
+           (at == 0 || !is_name_byte(data[at - 1])) && !is_field_at(lint->source, at) &&
            (end == lint->source.size || !is_name_byte(data[end]));
 }
 

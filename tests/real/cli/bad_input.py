@@ -576,6 +576,10 @@ class Offline(unittest.TestCase):
                     "st.a = 1\nreturn os.time()",
                     "line 5: os is not available in state machines; available:",
                 ),
+                ("return 't'..os.time()", "line 4: os is not available"),
+                ("return 't'..math.random(3)", "line 4: math.random is not available"),
+                ("::again::os.exit()", "line 4: os is not available"),
+                ("return 't'..args.os..args:next()..math.floor(1)", None),
                 (
                     "local next = args.next return next, args.next, 'math.random', meta.random(3)",
                     None,
