@@ -208,13 +208,32 @@ static bool add_fence(struct http_call *call, const struct http_request *request
     return true;
 }
 
+/* Parses an optional flag, which is off by default. On failure, sends an error response and returns
+ * false. */
+static bool parse_flag(struct http_call *call, const struct http_request *request, const char *name,
+                       bool *is_on)
+{
+    char text[HTTP_VALUE_BYTES_MAX] = "0";
+    http_query(request, name, text, sizeof text);
+    *is_on = strcmp(text, "1") == 0 || strcmp(text, "true") == 0;
+    if (*is_on || strcmp(text, "0") == 0 || strcmp(text, "false") == 0) {
+        return true;
+    }
+    struct errmsg errmsg;
+    err_format(&errmsg, ERR_INVALID, "%s must be 1, 0, true or false", name);
+    http_fail(call, 400, ERR_INVALID, errmsg.text);
+    return false;
+}
+
 /* Handles ?redirect=1 on a non-leader. Returns true if a response was sent. */
 static bool maybe_redirect(struct daemon_http *h, struct http_call *call,
                            const struct http_request *request)
 {
-    char text[8];
-    if (!http_query(request, "redirect", text, sizeof text) ||
-        raft_role(node_raft(h->node)) == RAFT_LEADER) {
+    bool redirects;
+    if (!parse_flag(call, request, "redirect", &redirects)) {
+        return true;
+    }
+    if (!redirects || raft_role(node_raft(h->node)) == RAFT_LEADER) {
         return false;
     }
     const char *leader = node_leader_http_address(h->node);
@@ -389,7 +408,9 @@ static void call_kv(struct daemon_http *h, struct http_call *call,
 {
     const char *known[PARAMETERS_MAX];
     list_parameters(m, known);
-    if (!daemon_http_check_parameters(call, request, known)) {
+    bool is_raw;
+    if (!daemon_http_check_parameters(call, request, known) ||
+        !parse_flag(call, request, "raw", &is_raw)) {
         return;
     }
     struct pairs args = {0}, options = {0};
@@ -397,13 +418,11 @@ static void call_kv(struct daemon_http *h, struct http_call *call,
     const bool is_valid = reads ? parse_read(call, request, m, &args, &options)
                                 : parse_write(h, call, request, m, &args, &options);
     if (is_valid) {
-        char raw[8] = "0";
         struct buffer params = {0};
-        http_query(request, "raw", raw, sizeof raw);
         add_group(call, m->name, &args);
         write_kv_params(m, request->body, &args, &options, &params);
         daemon_http_call_node(h, call, reads ? "query" : "propose", &params,
-                              strcmp(raw, "0") == 0 ? m->reply : reply_kv_raw);
+                              is_raw ? reply_kv_raw : m->reply);
     }
     buffer_close(&args.encoded);
     buffer_close(&options.encoded);
