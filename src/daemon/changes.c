@@ -302,8 +302,11 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         http_fail(call, 400, ERR_INVALID, "prefix exceeds the maximum key length");
         return;
     }
-    if (last != NULL) {
-        from = strtoull(last, NULL, 10) + 1;
+    if (last != NULL && *last != 0) { /* A client that has seen no event has an empty ID. */
+        if (!daemon_http_parse_number(call, "Last-Event-ID", last, &from)) {
+            return;
+        }
+        from++;
     }
     bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
     if (from == NO_START) {

@@ -349,14 +349,11 @@ bool daemon_http_check_parameters(struct http_call *call, const struct http_requ
     return false;
 }
 
-bool daemon_http_number(struct http_call *call, const struct http_request *request,
-                        const char *name, uint64_t *value)
+bool daemon_http_parse_number(struct http_call *call, const char *name, const char *text,
+                              uint64_t *value)
 {
-    char text[HTTP_VALUE_BYTES_MAX], *end;
+    char *end;
     struct errmsg errmsg;
-    if (!http_query(request, name, text, sizeof text)) {
-        return true;
-    }
     errno = 0;
     uint64_t number = strtoull(text, &end, 10);
     if (text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0) {
@@ -366,6 +363,14 @@ bool daemon_http_number(struct http_call *call, const struct http_request *reque
     err_format(&errmsg, ERR_INVALID, "%s must be a non-negative integer", name);
     http_fail(call, 400, ERR_INVALID, errmsg.text);
     return false;
+}
+
+bool daemon_http_number(struct http_call *call, const struct http_request *request,
+                        const char *name, uint64_t *value)
+{
+    char text[HTTP_VALUE_BYTES_MAX];
+    return !http_query(request, name, text, sizeof text) ||
+           daemon_http_parse_number(call, name, text, value);
 }
 
 /* ---- routes --------------------------------------------------------------------------------- */

@@ -23,7 +23,7 @@ class EventSource:
         self.connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=20)
         test.addCleanup(self.connection.close)
         self.connection.request(
-            "GET", "/changes" + query, headers={"Last-Event-ID": last_id} if last_id else {}
+            "GET", "/changes" + query, headers={} if last_id is None else {"Last-Event-ID": last_id}
         )
         self.response = self.connection.getresponse()
         test.assertEqual(
@@ -173,6 +173,21 @@ class Changes(unittest.TestCase):
             self.assertEqual(
                 (response.status, json.load(response)["error"]["code"]), (400, "invalid")
             )
+
+    def test_invalid_event_id_is_rejected(self):
+        connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
+        self.addCleanup(connection.close)
+        for last_id in "abc", "7x", "-1", "1" * 40:
+            connection.request("GET", "/changes", headers={"Last-Event-ID": last_id})
+            response = connection.getresponse()
+            self.assertEqual(response.status, 400)
+            self.assertIn("Last-Event-ID", json.load(response)["error"]["message"])
+
+    def test_empty_event_id_is_ignored(self):
+        self.put("old")
+        source = EventSource(self, self.node, last_id="")
+        self.put("new")
+        self.assertEqual(source.next()[1]["key"], "new")
 
     def test_head_response_terminates(self):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
