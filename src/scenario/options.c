@@ -341,10 +341,12 @@ static enum err validate_options(struct parser *p)
         return err_format(p->errmsg, ERR_INVALID,
                           "t.cluster: n plus spares must be between 1 and %d", TARGET_NODES_MAX);
     }
-    for (uint32_t i = o->nodes + o->spares; i < TARGET_NODES_MAX; i++) {
+    for (uint32_t i = o->nodes; i < TARGET_NODES_MAX; i++) {
         if (o->logs[i].terms != NULL) {
-            return err_format(p->errmsg, ERR_INVALID, "t.cluster: logs: node %u does not exist",
-                              i + 1);
+            const bool is_spare = i < o->nodes + o->spares;
+            return err_format(p->errmsg, ERR_INVALID, "t.cluster: logs: node %u %s", i + 1,
+                              is_spare ? "is a spare, which starts without a log"
+                                       : "does not exist");
         }
     }
     return ERR_OK;
@@ -392,7 +394,7 @@ static enum err parse_options(struct parser *p, const struct option *table, size
 {
     uint32_t count = 0;
     if (reader_peek(&p->r) == WIRE_ARRAY) {
-        read_array(&p->r); /* An array has no named options. */
+        read_array_of(&p->r, 0); /* An empty table may be encoded as an array. */
     } else {
         count = read_map(&p->r);
     }

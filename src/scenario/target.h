@@ -108,12 +108,12 @@ struct target_delay { /* replaces the latency of the link */
 /* ---- simulation-only faults ------------------------------------------------------------------ */
 
 struct target_disk {
-    const char *kind; /* "ok", "slow", "stall", "fsync_fail", ...: sim/fs/disk.h */
-    double ms;        /* slow: extra latency per job; 0 for the default */
-    uint64_t bytes;   /* full: free bytes left */
-    const char *file; /* flip: name within the data directory; NULL: the newest segment */
-    uint64_t offset;  /* flip */
-    bool script_disk; /* target the script disk instead of the log disk */
+    const char *kind;   /* "ok", "slow", "stall", "fsync_fail", ...: sim/fs/disk.h */
+    uint64_t slower_us; /* slow: extra latency per job; 0 for the default */
+    uint64_t bytes;     /* full: free bytes left */
+    const char *file;   /* flip: name within the data directory; NULL: the newest segment */
+    uint64_t offset;    /* flip */
+    bool script_disk;   /* target the script disk instead of the log disk */
 };
 
 /* A mock program that scripts can run with mk.exec. */

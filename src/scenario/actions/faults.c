@@ -390,7 +390,7 @@ static bool parse_disk_option(struct reader *r, struct bytes key, void *ctx)
 {
     struct disk_options *o = ctx;
     if (bytes_is(key, "ms")) {
-        o->fault.ms = read_f64(r);
+        o->fault.slower_us = read_ms_as_us(r);
     } else if (bytes_is(key, "bytes")) {
         o->fault.bytes = read_u64(r);
     } else if (bytes_is(key, "offset")) {

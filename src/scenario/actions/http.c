@@ -44,10 +44,11 @@ static void parse_latency(struct reader *r, struct sim_span *latency)
 static void parse_headers(struct reader *r, struct buffer *out)
 {
     uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : read_map(r);
-    write_array(out, 2 * count);
     if (count > FIELDS_MAX) {
+        reader_fail(r, ERR_INVALID);
         return;
     }
+    write_array(out, 2 * count);
     for (uint32_t i = 0; i < 2 * count; i++) {
         write_str(out, read_str_or_bin(r, TEST_REQUEST_NAME_MAX * 16));
     }
@@ -99,7 +100,7 @@ void action_http_server(struct test_request *request)
     test_request_next_text(request, text, sizeof text);
     if (test_request_next_fields(
             request, parse_server_option, &o,
-            "status, body, headers, latency_ms, failure_rate, down, blocked_nodes")) {
+            "status, body, headers (at most 64), latency_ms, failure_rate, down, blocked_nodes")) {
         if (url_parse(text, &url, &errmsg) != ERR_OK) {
             test_request_fail(request, ERR_INVALID, "http_server(url, { ... }): %s", errmsg.text);
         } else {
@@ -121,7 +122,8 @@ void action_http_response(struct test_request *request)
     struct target *t = request->cluster->target;
     struct server_options o = {.rule.statuses = {200}};
     uint64_t number = read_u64(&request->params);
-    if (test_request_next_fields(request, parse_server_option, &o, "status, body, headers")) {
+    if (test_request_next_fields(request, parse_server_option, &o,
+                                 "status, body, headers (at most 64)")) {
         const struct http_reply response = {
             .status = o.rule.statuses[0], .fields = buffer_bytes(&o.fields), .body = o.rule.body};
         if (http_servers_resolve(t->vtable->http_servers(t), number, &response)) {

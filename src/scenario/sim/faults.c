@@ -157,7 +157,7 @@ enum err target_sim_disk(struct target *target, uint32_t node, const struct targ
     struct sim_disk_fault f = {
         .kind = sim_disk_kind_by_name(fault->kind),
         .script_disk = fault->script_disk,
-        .slower_us = (uint64_t)(fault->ms * (double)US_PER_MS),
+        .slower_us = fault->slower_us,
         .free_bytes = fault->bytes,
         .file = fault->file,
         .offset_bytes = fault->offset,

@@ -73,6 +73,24 @@ static void unknown_option_is_rejected_with_nearest_name(void **state)
     assert_rejected("zzz", &value, "t.cluster: unknown option \"zzz\"");
 }
 
+static void list_is_rejected_unless_it_is_empty(void **state)
+{
+    (void)state;
+    struct buffer list = {0};
+    struct target_options o;
+    struct errmsg errmsg = {""};
+    write_array(&list, 0);
+    assert_int_equal(options_read(buffer_bytes(&list), 7, &o, &errmsg), ERR_OK);
+    target_options_close(&o);
+    buffer_clear(&list);
+    write_array(&list, 1);
+    write_u64(&list, 5);
+    assert_int_equal(options_read(buffer_bytes(&list), 7, &o, &errmsg), ERR_INVALID);
+    assert_string_equal(errmsg.text, "t.cluster expects a table of named options");
+    target_options_close(&o);
+    buffer_close(&list);
+}
+
 static void invalid_values_have_specific_errors(void **state)
 {
     (void)state;
@@ -206,6 +224,7 @@ int main(void)
         cmocka_unit_test(omitted_options_have_defaults),
         cmocka_unit_test(single_number_sets_both_range_bounds),
         cmocka_unit_test(unknown_option_is_rejected_with_nearest_name),
+        cmocka_unit_test(list_is_rejected_unless_it_is_empty),
         cmocka_unit_test(invalid_values_have_specific_errors),
         cmocka_unit_test(node_settings_are_accepted_as_options),
         cmocka_unit_test(preset_logs_are_validated),
