@@ -181,15 +181,16 @@ function kv.delete_range(keys, opts)
   return raft.propose("kv", "delete_range", split_options(opts, add_range(keys, {})))
 end
 
--- Returns a copy of the operations with lease objects replaced by their IDs.
-local function normalize_ops(ops)
+-- Returns a copy of the operations with lease objects replaced by their IDs. `level` is the stack level
+-- of the script's call, for errors.
+local function normalize_ops(ops, level)
   local normalized = {}
   for i, op in ipairs(ops) do
     if type(op) ~= "table" then
-      error(("txn: operation %d must be a table, got %s"):format(i, type(op)), 3)
+      error(("txn: operation %d must be a table, got %s"):format(i, type(op)), level)
     end
     if op.fence ~= nil then
-      error("txn: a fence applies to the whole transaction: txn(ops, { fence = holder })", 3)
+      error("txn: a fence applies to the whole transaction: txn(ops, { fence = holder })", level)
     end
     if type(op.lease) == "table" or op.op == "txn" then
       local copy = {}
@@ -202,10 +203,10 @@ local function normalize_ops(ops)
         copy.lease = op.lease
       end
       if op.ops then
-        copy.ops = normalize_ops(op.ops)
+        copy.ops = normalize_ops(op.ops, level + 1)
       end
       if op.otherwise then
-        copy.otherwise = normalize_ops(op.otherwise)
+        copy.otherwise = normalize_ops(op.otherwise, level + 1)
       end
       op = copy
     end
@@ -213,7 +214,10 @@ local function normalize_ops(ops)
   end
   for key in pairs(ops) do
     if normalized[key] == nil then
-      error(("txn: the operations must be a list, but have the key '%s'"):format(tostring(key)), 3)
+      error(
+        ("txn: the operations must be a list, but have the key '%s'"):format(tostring(key)),
+        level
+      )
     end
   end
   return core.array(normalized)
@@ -226,9 +230,9 @@ function kv.txn(ops, opts)
     error("txn(ops): ops must be a list of operations", 2)
   end
   names.check_options(opts, txn_options, 2)
-  local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops) })
+  local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops, 3) })
   if args.otherwise then
-    args.otherwise = normalize_ops(args.otherwise)
+    args.otherwise = normalize_ops(args.otherwise, 3)
   end
   local result, err = raft.propose("kv", "txn", args, proposal)
   if not result then

@@ -218,6 +218,12 @@ raises test:1: unknown option 'lease'; expected one of batchable, fence, forward
 raises test:1: txn(ops): ops must be a list of operations
 > mk.kv.txn { 7 }
 raises test:1: txn: operation 1 must be a table, got number
+> mk.kv.txn { { op = "txn", ops = { 7 } } }
+raises test:1: txn: operation 1 must be a table, got number
+> mk.kv.txn { { op = "txn", ops = { { op = "txn", otherwise = { key = "a" } } } } }
+raises test:1: txn: the operations must be a list, but have the key 'key'
+> mk.kv.txn { { op = "txn", otherwise = { { fence = 1 } } } }
+raises test:1: txn: a fence applies to the whole transaction: txn(ops, { fence = holder })
 > mk.kv.txn({}, { compares = {} })
 raises test:1: unknown option 'compares'; did you mean 'compare'?
 > mk.kv.txn({}, { compare = { { key = "a", version = 1 } } })
