@@ -320,7 +320,7 @@ local function list()
   cli.print_list(fetch_users(), "USER|SINCE|PERMISSIONS", function(user)
     return {
       user.name,
-      os.date("%Y-%m-%d", user.added_ms // 1000),
+      os.date("!%Y-%m-%d", user.added_ms // 1000),
       table.concat(user.permissions, ", "),
     }
   end)

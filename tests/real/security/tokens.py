@@ -71,6 +71,18 @@ class Rotation(TokenTest):
         self.assertEqual(done.returncode, 1)
         self.assertIn("no such user: app", done.stderr)
 
+    def test_dates_of_users_do_not_depend_on_the_time_zone(self):
+        self.cli("users", "add", "app", "--observe")
+        tables = [
+            moonkeeper(
+                *("users", "list", "--output=table"),
+                env={"MOONKEEPER_DATA_DIR": self.node.data, "TZ": zone},
+            ).stdout
+            for zone in ("EAST-12", "WEST+12")  # Their dates always differ.
+        ]
+        self.assertIn("SINCE", tables[0])
+        self.assertEqual(tables[0], tables[1])
+
     def test_old_token_is_valid_only_during_the_grace_period(self):
         first = self.cli("users", "add", "app", "--write", "a/")
         second = self.cli("users", "rotate", "app")
