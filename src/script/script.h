@@ -242,7 +242,6 @@ struct script_app {
     struct bytes secret_values; /* their text, as concatenated MessagePack strings */
     const char *lua_path;       /* package.path; NULL to search the script's directory */
     const char *lua_path_extra; /* appended to lua_path; may be NULL */
-    const char *lua_cpath;      /* package.cpath; NULL: no C modules. Ignored in simulation */
 };
 
 /* Compiles a script in a new Lua state. Its main chunk starts in the next script_host_run(). On

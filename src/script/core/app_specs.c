@@ -30,7 +30,6 @@ void app_specs_init(struct app_specs *specs, const struct script_app *apps, uint
         app->secrets = copy_optional_string(app->secrets);
         app->lua_path = copy_optional_string(app->lua_path);
         app->lua_path_extra = copy_optional_string(app->lua_path_extra);
-        app->lua_cpath = copy_optional_string(app->lua_cpath);
         app->secret_values = copy_bytes(app->secret_values);
         app->files = copy_bytes(app->files);
         app->config = copy_bytes(app->config);
@@ -47,7 +46,6 @@ void app_specs_close(struct app_specs *specs)
         free((char *)app->secrets);
         free((char *)app->lua_path);
         free((char *)app->lua_path_extra);
-        free((char *)app->lua_cpath);
         free((void *)app->secret_values.data);
         free((void *)app->files.data);
         free((void *)app->config.data);

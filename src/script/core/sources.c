@@ -33,8 +33,9 @@ struct source_file {
 
 static uint64_t hash_spec(const struct script_app *spec)
 {
+    /* The NULL keeps the hash equal to that of release 0.9, which shows it and saves it to disk. */
     const char *const texts[] = {spec->path, spec->source, spec->lua_path, spec->lua_path_extra,
-                                 spec->lua_cpath};
+                                 NULL};
     uint64_t hash = XXH3_64bits_withSeed(spec->files.data, spec->files.size, spec->kind);
     for (size_t i = 0; i < sizeof texts / sizeof texts[0]; i++) {
         hash = XXH3_64bits_withSeed(texts[i], texts[i] != NULL ? strlen(texts[i]) + 1 : 0, hash);

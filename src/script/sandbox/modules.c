@@ -221,11 +221,11 @@ static void push_default_path(lua_State *L, const char *script)
     lua_remove(L, -2);
 }
 
-/* package.searchers = { preload, embedded, bundled, path [, C, C with a common root] } */
-static void set_searchers(lua_State *L, bool c_modules)
+/* package.searchers = { preload, embedded, bundled, path } */
+static void set_searchers(lua_State *L)
 {
     lua_getfield(L, -1, "searchers");
-    lua_createtable(L, 6, 0);
+    lua_createtable(L, 4, 0);
     lua_rawgeti(L, -2, 1);
     lua_rawseti(L, -2, 1);
     lua_pushcfunction(L, search_embedded);
@@ -234,10 +234,6 @@ static void set_searchers(lua_State *L, bool c_modules)
     lua_rawseti(L, -2, 3);
     lua_pushcfunction(L, search_path);
     lua_rawseti(L, -2, 4);
-    for (int i = 3; c_modules && i <= 4; i++) {
-        lua_rawgeti(L, -2, i);
-        lua_rawseti(L, -2, i + 2);
-    }
     /* require looks up this field in its upvalue, which is the package table itself. */
     lua_setfield(L, -3, "searchers");
     lua_pop(L, 1);
@@ -254,7 +250,6 @@ int modules_compile(lua_State *L, const char *path, struct bytes text)
 
 void modules_open(lua_State *L, const struct script_app *app)
 {
-    bool c_modules = app->lua_cpath != NULL && !thread_app(L)->host->options.simulated;
     luaL_requiref(L, LUA_LOADLIBNAME, luaopen_package, 1);
     lua_getglobal(L, "require");
     lua_setfield(L, LUA_REGISTRYINDEX, REQUIRE_KEY);
@@ -271,9 +266,9 @@ void modules_open(lua_State *L, const struct script_app *app)
         lua_remove(L, -2);
     }
     lua_setfield(L, -2, "path");
-    lua_pushstring(L, c_modules ? app->lua_cpath : "");
+    lua_pushliteral(L, "");
     lua_setfield(L, -2, "cpath");
-    set_searchers(L, c_modules);
+    set_searchers(L);
     lua_pop(L, 1);
 }
 
