@@ -287,14 +287,14 @@ static enum err inspect_kv(const struct user *u, const struct machine_request *q
     }
     if (in.has_invalid_record) {
         return err_format(errmsg, ERR_INVALID,
-                          "cannot write a control record or cron request with a lease, with "
-                          "keep_value or with more than %d bytes",
+                          "cannot write a control record with a lease, with keep_value or with "
+                          "more than %d bytes",
                           RECORD_BYTES_MAX);
     }
     if (in.has_hidden_record) {
         return err_format(errmsg, ERR_INVALID,
-                          "cannot audit a transaction on control records or cron requests whose "
-                          "keys exceed %d bytes in total. Split it.",
+                          "cannot audit a transaction on control records whose keys exceed %d "
+                          "bytes in total. Split it.",
                           ADMIN_ACTION_SUBJECT_BYTES_MAX);
     }
     if (in.has_records) {
