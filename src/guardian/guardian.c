@@ -358,8 +358,9 @@ static void schedule_restart(struct guardian *g, int status)
     uint64_t delay_us = backoff_next(&g->delay_us, now - g->started_us);
     g->start_due_us = now + delay_us;
     if (WIFSIGNALED(status)) {
+        const char *name = sigabbrev_np(WTERMSIG(status)); /* NULL for a real-time signal */
         log_warn(g->options->log, "node was killed; restarting",
-                 log_text("signal", sigabbrev_np(WTERMSIG(status))),
+                 log_text("signal", name != NULL ? name : "RT"),
                  log_u64("delay_ms", delay_us / 1000));
     } else {
         log_warn(g->options->log, "node exited; restarting", log_i64("status", WEXITSTATUS(status)),

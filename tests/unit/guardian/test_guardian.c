@@ -38,6 +38,7 @@ struct shared {
     bool new_guardian[8];
     bool manual_restart;
     int proxy_status; /* see crash_with_proxy() */
+    char log[1024];   /* lines that the guardian has logged, as far as they fit */
 };
 
 static struct shared *shared;
@@ -63,12 +64,27 @@ static int tear_down(void **state)
     return 0;
 }
 
+static int64_t fixed_wall_ms(void *clock)
+{
+    (void)clock;
+    return 0;
+}
+
+static void keep_line(void *sink, const char *line, size_t size_bytes)
+{
+    (void)sink;
+    size_t used = strlen(shared->log);
+    snprintf(shared->log + used, sizeof shared->log - used, "%.*s", (int)size_bytes, line);
+}
+
 static pid_t run(int (*node)(void *ctx, const struct guardian_host *host))
 {
     pid_t pid = fork();
     if (pid == 0) {
-        const struct guardian_options options = {.node = node,
-                                                 .manual_restart = shared->manual_restart};
+        const struct log log = {
+            .level = LOG_LEVEL_WARN, .wall_ms = fixed_wall_ms, .write = keep_line};
+        const struct guardian_options options = {
+            .node = node, .log = &log, .manual_restart = shared->manual_restart};
         _exit(guardian_run(&options));
     }
     assert_true(pid > 0);
@@ -175,6 +191,15 @@ static int crash_twice(void *ctx, const struct guardian_host *host)
     (void)ctx;
     if (record_start(host) < 3) {
         raise(SIGKILL);
+    }
+    return 0;
+}
+
+static int die_of_real_time_signal(void *ctx, const struct guardian_host *host)
+{
+    (void)ctx;
+    if (record_start(host) == 1) {
+        raise(SIGRTMIN);
     }
     return 0;
 }
@@ -358,6 +383,13 @@ static void killed_node_restarts_with_new_incarnation(void **state)
     assert_memory_not_equal(shared->incarnations[1], shared->incarnations[2], 16);
     assert_true(shared->new_guardian[0]);
     assert_false(shared->new_guardian[1] || shared->new_guardian[2]);
+}
+
+static void real_time_signal_is_named_in_the_log(void **state)
+{
+    (void)state;
+    assert_int_equal(wait_for_exit(run(die_of_real_time_signal)), 0);
+    assert_non_null(strstr(shared->log, "signal=RT "));
 }
 
 static void startup_failure_is_not_retried(void **state)
@@ -561,6 +593,7 @@ int main(void)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
         TEST(killed_node_restarts_with_new_incarnation),
+        TEST(real_time_signal_is_named_in_the_log),
         TEST(startup_failure_is_not_retried),
         TEST(node_is_not_restarted_after_disk_failure),
         TEST(node_is_restarted_after_runtime_failure),
