@@ -63,7 +63,8 @@ end
 ---@field tolerance_ms integer? The stall_tolerance_ms of the work. Default: the node's setting.
 ---@field outage_ms integer? Time to survive without a renewal. By default, it follows from the tolerance.
 
---- Returns the terms of a lease with the given needs.
+--- Returns the terms with the shortest TTL that has room for the needs. A TTL that is too short can seem
+--- to survive the outage, because budget.grace_ms() shortens the grace period, so that is checked as well.
 ---@param needs lease.Needs
 ---@return lease.Terms
 function defaults.fit(needs)
@@ -80,7 +81,8 @@ function defaults.fit(needs)
   }
 end
 
-local lock_terms, lock_tolerance_ms -- the result and the argument of the last call of for_lock()
+-- The result and the argument of the last call of for_lock(). They spare each lock the search in fit().
+local lock_terms, lock_tolerance_ms
 
 --- Returns the terms for a lock. It has no grace period, so its cleanup commands get that time too.
 ---@return lease.Terms
@@ -98,6 +100,7 @@ function defaults.for_lock(tolerance_ms)
   return lock_terms
 end
 
+--- Returns the terms for a worker whose cleanup commands have cleanup_ms in total.
 ---@return lease.Terms
 function defaults.for_worker(cleanup_ms, tolerance_ms)
   return defaults.fit {

@@ -28,6 +28,8 @@ local contexts = setmetatable({}, { __mode = "k" }) ---@type table<mk.Task, fenc
 
 -- ---- contexts ------------------------------------------------------------------------------------
 
+-- Returns the context of the current task. Leader-only work is started by the node and has no entry in
+-- `contexts`, so its context is built here.
 ---@return fence.Context
 local function find_context()
   local context = next(contexts) and core.lookup_inherited(contexts)
@@ -38,7 +40,8 @@ local function find_context()
   return lead and { holder = lead, lead = lead, work = lead } or NO_WORK
 end
 
---- Declares that a new child of the current task runs under a lease.
+--- Declares that a new child of the current task runs under a lease. Unless that lease has an exclusive
+--- holder, the child has no default fence, not even that of the enclosing work.
 function fence.enter_lease(task, lease)
   local outer = find_context()
   local context = { lead = outer.lead, work = outer.work }
@@ -95,7 +98,8 @@ local function find_loss(context)
   return nil
 end
 
--- The script has not asked for the condition that has failed, and may not check the result.
+-- Logs that a default fence or `forward` has rejected a write, and returns nil and the error with a remedy.
+-- The script has not asked for that condition, and so may not check the result.
 local function report_rejection(err)
   err.message = ("%s. %s"):format(err.message, REMEDY)
   core.log("warn", "late write was rejected", { line = core.locate(), err = err })
@@ -116,12 +120,15 @@ function fence.propose(opts, send)
   end
   local context = find_context()
   local is_in_promotion, is_superseded = core.is_in_promotion()
-  if is_superseded and not opts.forward then -- The node would accept the write if it leads again.
+  -- The hook is handling a leadership that has ended. The write is rejected here, because the node would
+  -- accept it if it had become the leader again.
+  if is_superseded and not opts.forward then
     return report_rejection(
       core.error("not_leader", "the leadership of the hook's event has ended")
     )
   end
-  local is_for_leader = is_in_promotion or (context.lead and context.lease)
+  local is_under_lease_on_leader = context.lead and context.lease
+  local is_for_leader = is_in_promotion or is_under_lease_on_leader
   local adds_fence = opts.fence == nil and context.holder
   local adds_forward = opts.forward == nil and is_for_leader
   if not opts.fence and not adds_fence and not adds_forward then
@@ -133,7 +140,7 @@ function fence.propose(opts, send)
   end
   local loss = adds_fence and find_loss(context)
   if loss then
-    core.check() -- Only a deferred function may continue after the loss.
+    core.check() -- This raises in canceled work, so that only its deferred functions get the error.
     return report_rejection(loss)
   end
   local result, err = send(resolved)

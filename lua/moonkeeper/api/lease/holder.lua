@@ -51,7 +51,7 @@ function holder.set_before_release(lease, fn)
   lease.before_release = fn
 end
 
--- Cancels the work gracefully, so that run() returns err. Sets `lease.stop_error`.
+-- Has the guard task cancel the work, so that run() returns err. The error of the first call counts.
 function holder.stop(lease, err)
   lease.stop_error = lease.stop_error or err
   lease.changed:set()
@@ -63,8 +63,8 @@ function holder.cancel(lease)
   lease.work:cancel(lease.stop_error.message)
 end
 
--- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes. Returns
--- false if the work has finished first.
+-- Waits until remaining_ms() reaches zero or the lease becomes invalid, and returns true. Returns false if
+-- the work has finished first. remaining_ms() is called again whenever the lease changes.
 local function wait_while_valid(lease, remaining_ms)
   while not lease.is_work_finished do
     lease.changed:clear()
@@ -89,7 +89,8 @@ local function wait_for_grace(lease)
   if not wait(DEFERRED_RESERVE_MS) then
     return false
   end
-  -- The deferred functions of the work may get extra time, up to another grace period.
+  -- If child tasks have used up the grace period, this call kills them, and returns the extra time that the
+  -- deferred functions of the work need. They get at most another grace period.
   end_ms = end_ms + math.min(core.extend_for_deferred(lease.work), lease.grace_ms)
   return wait(0)
 end
@@ -138,11 +139,23 @@ local function wait_for_inner_leases(lease)
   end
 end
 
+-- Revokes the lease after its cleanup. After a planned stop or with cleanup commands, the release is
+-- complete only once the cluster has answered. After a loss, the cluster is probably out of reach.
+local function revoke(lease, is_lost)
+  local needs_confirmation = lease.stop_error or lease.proof
+  if needs_confirmation and not is_lost then
+    lease:await_revocation()
+  else
+    lease:send_revocation()
+  end
+end
+
 -- Runs as `lease.releaser`. The order is: the work, the inner leases, the cleanup, the revocation.
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
-  -- A canceled guard would be reported as overdue if the node were paused before the guard ran again.
+  -- The guard is told to return instead of being canceled. If the node were paused before a canceled guard
+  -- ran again, that task would be reported as overdue.
   lease.is_work_finished = true
   lease.changed:set()
   stop_if_expired(lease)
@@ -154,13 +167,9 @@ local function release(lease)
     lease.before_release()
   end
   if is_clean then
-    local needs_confirmation = lease.stop_error or lease.proof
-    if needs_confirmation and not is_lost then
-      lease:await_revocation()
-    else
-      lease:send_revocation()
-    end
+    revoke(lease, is_lost)
   else
+    -- Something of the work may be left, so the next holder has to wait for the expiry.
     core.sleep_until(lease:expiry_ms())
   end
   running[lease.id] = nil
@@ -171,6 +180,7 @@ local function release(lease)
   core.wait_task(guard_task) -- Returning would cancel it.
 end
 
+-- Runs as `lease.work`. Calls fn(...), and records how it has ended for get_outcome().
 local function work(lease, fn, ...)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
@@ -183,9 +193,12 @@ local function work(lease, fn, ...)
   if not has_returned then
     error(results[2], 0)
   end
-  return results[2], results[3] -- A returned error cancels the children.
+  -- A task that returns nil and an error has its children canceled, so these two results are passed on.
+  return results[2], results[3]
 end
 
+-- Starts the work and the releaser. Must be called inside core.call_atomic(), so that there is never work
+-- without a releaser.
 local function start(lease, fn, ...)
   lease.work = core.spawn_as("lease", work, lease, fn, ...)
   by_task[lease.work] = lease
@@ -203,8 +216,9 @@ local function start(lease, fn, ...)
   lease:update_deadlines()
 end
 
--- Returns the result of propose(), which attaches `key` to a lease that has no work yet. A proposal that
--- fails, or that a shutdown interrupts, can still be committed and would block the next holder.
+-- Returns the first result of propose(), which attaches `key` to a lease that has no work yet. A proposal
+-- that fails, or that a shutdown interrupts, can still be committed and would block the next holder. In
+-- those cases, the lease is revoked. Only a conflict proves that the key has not been attached.
 function holder.claim(lease, key, propose)
   lease.key = key
   claiming[lease.id] = lease
@@ -269,7 +283,9 @@ function holder.run(lease, fn, ...)
   local results = lease.results
   local was_stop_too_late = lease.has_returned_in_time and not core.failed(lease.work)
   lease.has_ended_by_itself = was_stop_too_late or not lease.stop_error
-  if not core.failed(lease.work) then -- The cleanup can outlast a lock that fn has returned.
+  if not core.failed(lease.work) then
+    -- A lock that fn has returned is renewed only while it has a running owner. The caller takes it over
+    -- before it waits for the cleanup, during which the lock could otherwise expire.
     holds.pass(lease.work, core.current(), fn, table.unpack(results, 2, results.n))
   end
   core.wait_task(lease.releaser)
@@ -292,6 +308,7 @@ function holder.stop_all(err, is_restart)
   for _, lease in pairs(claiming) do
     lease:ensure_revocation()
   end
+  -- The waits below yield, and each releaser removes its lease from `running`, so they use a copy.
   local leases = {}
   for _, lease in pairs(running) do
     leases[#leases + 1] = lease

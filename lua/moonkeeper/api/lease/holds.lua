@@ -17,14 +17,17 @@ local core = require "moonkeeper.core"
 
 local POLL_MS = 20 -- interval at which a closed lock checks whether its programs have ended
 local SEARCH_DEPTH = 2 -- finds the lock in { { lock = lock } }, a typical result of mk.task.map
+local MESSAGE_SEARCH_DEPTH <const> = 1 -- finds a lock that is a channel's message, or a field of it
 local WEAK_KEYS = { __mode = "k" }
 local NONE = {}
 
 local holds = {}
 
 local open = setmetatable({}, WEAK_KEYS) -- the open holds, by lock
-local by_task = setmetatable({}, WEAK_KEYS) -- the holds that cover a task, or did so, by lock name
-local observer = {} -- see core.observe_task()
+-- For each task, its holds by lock name. An entry stays after the hold has dropped the task from its `roles`,
+-- until holds.list() removes it.
+local by_task = setmetatable({}, WEAK_KEYS)
+local observer = {} -- The node calls its on_spawn() and on_join() for the covered tasks.
 
 ---@class lease.Hold
 ---@field lock lock.Lock
@@ -57,6 +60,7 @@ function holds.list(task)
   return list
 end
 
+-- Puts a task under a hold, in the role "owner" or "heir".
 local function cover(hold, task, role)
   by_task[task] = by_task[task] or {}
   -- A loop may acquire a lost lock again without having released it. The later one counts.
@@ -142,6 +146,7 @@ local function search(value, depth, found)
   return found
 end
 
+-- Makes a task an owner, unless the hold covers it already.
 local function give(hold, task)
   if not hold.roles[task] then
     cover(hold, task, "owner")
@@ -176,7 +181,7 @@ end
 --- Notes the locks that a message contains. Their receiver may release them while the sender waits.
 function holds.send(message)
   if next(open) and type(message) == "table" then
-    for _, hold in pairs(search(message, 1, {})) do
+    for _, hold in pairs(search(message, MESSAGE_SEARCH_DEPTH, {})) do
       hold.was_sent = true
     end
   end
@@ -185,14 +190,17 @@ end
 --- Gives the current task the locks that a message contains.
 function holds.receive(message)
   if next(open) and type(message) == "table" then
-    for _, hold in pairs(search(message, 1, {})) do
+    for _, hold in pairs(search(message, MESSAGE_SEARCH_DEPTH, {})) do
       give(hold, core.current())
     end
   end
 end
 
+-- Receives the results of a covered task that the current task has joined, and returns the results of the
+-- join. The joining task gets the locks among them, or an error if the first result is a lost lock.
 function observer.on_join(task, ...)
-  local hold = open[(...)]
+  local first_result = ...
+  local hold = open[first_result]
   if hold and not hold.lease:is_valid() then
     local text = " was lost before the task that returned it was joined"
     return nil, core.error("fenced", hold.lease.description .. text)
@@ -246,7 +254,8 @@ function Hold:is_done()
   return not has_running_task(self) and not has_running_program(self)
 end
 
---- Returns true if the task that is to release the lock is the current one, or is waiting for it.
+--- Returns true if the task that is to release the lock is the current one, or is waiting for it. Once the
+--- lock has been sent through a channel, another task may release it, so the result is false.
 function Hold:awaits_current_task()
   local JOINS_ONLY <const> = true -- An owner that has returned may have left the release to a child.
   for task, role in next, self.roles do
@@ -257,6 +266,7 @@ function Hold:awaits_current_task()
   return false
 end
 
+--- Returns true if all tasks and programs have ended without closing or releasing the lock.
 function Hold:is_abandoned()
   return open[self.lock] ~= nil and self:is_done()
 end
@@ -275,6 +285,7 @@ local function wait_for_programs(hold)
   end
 end
 
+-- Revokes the lease of a closed lock whose programs have ended, or whose lease has been lost.
 local function finish_closing(hold)
   if hold.lease:is_valid() then
     hold:release()

@@ -42,7 +42,8 @@ function Tenure:expiry_ms()
   return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger
 end
 
--- The node extends the supervisors' deadlines whenever it renews the leader lease.
+-- These two methods have nothing to do, because the node itself extends the deadlines of the commands'
+-- supervisors whenever it renews the leader lease.
 function Tenure.cleanup_deadline_ms()
   return nil
 end
@@ -54,6 +55,7 @@ function Tenure:finish()
   core.restart_tenure(self.cleaner, "a cleanup command has ended")
 end
 
+-- Runs as `tenure.cleaner`. The node wakes it from core.park() when the tenure has ended.
 local function clean(tenure, key)
   while core.has_tenure(tenure.cleaner) do
     core.park()
@@ -62,7 +64,8 @@ local function clean(tenure, key)
   tenures[key] = nil
   tenure.ended_ms = core.now_ms()
   local commands = core.spawn(cleanup.run_all, tenure)
-  -- Only a process that cannot be killed takes longer, and it must not prevent a transfer.
+  -- Only a process that cannot be killed exceeds the limit, and it must not prevent a transfer. Once the
+  -- cleaner is abandoned, only the next tenure waits for it.
   commands:join(tenure:limit_ms())
   if not commands:is_done() then
     core.abandon_cleaner(tenure.cleaner)
@@ -71,6 +74,7 @@ local function clean(tenure, key)
   tenure.released:set()
 end
 
+-- Adds a command to the current tenure. The first command creates the tenure's record and its cleaner.
 local function add(lead, proof, command)
   local tenure = tenures[lead.key]
   if not tenure then
@@ -87,6 +91,7 @@ local function add(lead, proof, command)
     core.set_urgent(tenure.cleaner, URGENT)
     tenures[lead.key] = tenure
   end
+  -- The call also tells the node how long to wait for the cleaner, now including the new command.
   tenure.scope = core.set_cleaner(tenure.cleaner, tenure:limit_ms() + command.timeout_ms)
   cleanup.add(tenure, command)
 end
@@ -100,7 +105,8 @@ function leader_tenure.register(lead, command)
   cleanup.wait_until_armed(command)
 end
 
--- Adds the variables that the tenure's other programs receive, because a daemon task starts the supervisor.
+-- Returns `env` with the variables that the tenure's other programs receive automatically. A cleanup command
+-- would lack them, because it is started by a daemon task outside the tenure.
 function leader_tenure.environment(lead, env)
   local merged = {
     MOONKEEPER_TERM = tostring(lead.term),

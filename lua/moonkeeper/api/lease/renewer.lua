@@ -45,13 +45,14 @@ local can_combine = false -- true once the cluster has COMBINING_KV_VERSION
 ---@class Renewer
 ---@field renewals table<integer, Renewal> Records by lease ID.
 ---@field count integer Number of those records.
----@field start_task function
+---@field start_task function Starts `task`.
 ---@field task mk.Task? Task that sends the renewals. It exists while there are leases.
 ---@field wake_ms integer Time until which the task sleeps.
 ---@field changed mk.Event Wakes the task earlier.
 local Renewer = {}
 Renewer.__index = Renewer
 
+-- Makes a lease due delay_ms after from_ms. From half of that delay on, it joins the renewal of another.
 ---@param self Renewer
 local function schedule(self, renewal, from_ms, delay_ms)
   -- An attempt at the end of the lease notices the expiry, and wakes the tasks that wait for it.
@@ -85,6 +86,7 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
+-- Extends a lease after a successful request, which was sent at sent_ms and has asked for ttl_ms.
 ---@param self Renewer
 local function record_success(self, renewal, method, sent_ms, ttl_ms)
   local lease = renewal.lease
@@ -99,6 +101,8 @@ local function record_success(self, renewal, method, sent_ms, ttl_ms)
   schedule_next(self, renewal, sent_ms)
 end
 
+-- Sends the command for a batch, which is a list of Renewal records, and returns its results. The command
+-- gets the longest timeout of any lease, and may wait for a shared disk write only if all are relaxed.
 local function propose(method, batch, args)
   local opts = { timeout_ms = 0, batchable = true }
   for _, renewal in ipairs(batch) do
@@ -163,6 +167,7 @@ local function request_combined(self, method, batch)
   end
 end
 
+-- Returns one batch for each command to send. The combined command has no field for a proof.
 local function divide_into_batches(renewals)
   local batches = {}
   local combined = nil
@@ -179,6 +184,7 @@ local function divide_into_batches(renewals)
   return batches
 end
 
+-- Runs as a task of its own for each command.
 ---@param self Renewer
 local function request(self, method, batch)
   local sent_ms = core.now_ms()
@@ -187,7 +193,9 @@ local function request(self, method, batch)
   else
     request_combined(self, method, batch)
   end
-  -- A proposal that has timed out is replaced at once, so that one is waiting when an outage ends.
+  -- A success clears `proposal`, so a lease that still names this task has not been renewed. Its retry counts
+  -- from the time of sending. A proposal that has timed out is thus replaced at once, and one is always
+  -- waiting when an outage ends.
   for _, renewal in ipairs(batch) do
     if renewal.proposal == core.current() and not renewal.goes_alone then
       schedule_retry(self, renewal, sent_ms)
@@ -200,7 +208,8 @@ local function send(self, method, renewals)
   for _, batch in ipairs(divide_into_batches(renewals)) do
     -- If the app has reached its limit of tasks, the leases wait for their retry.
     local is_started, sender = pcall(core.spawn, request, self, method, batch)
-    if is_started and method == "propose" then
+    local is_ordinary = method == "propose"
+    if is_started and is_ordinary then
       for _, renewal in ipairs(batch) do
         renewal.proposal = sender
       end
@@ -210,6 +219,8 @@ end
 
 -- ---- the loop ------------------------------------------------------------------------------------
 
+-- Starts the requests for the leases that are due or can join them. Each of those leases is scheduled for a
+-- retry in advance, which a success replaces. A lease has at most one ordinary proposal in flight.
 ---@param self Renewer
 local function attempt_renewals(self, now_ms)
   local ordinary = {}

@@ -13,12 +13,14 @@ local request_timeout = {}
 
 local ttls_ms = setmetatable({}, { __mode = "k" }) -- by task; see set_ttl()
 
---- Declares that the current task and its descendants depend on a lease that never stops them.
+--- Makes default_ms() treat the current task and its descendants as if they had a lease with ttl_ms left.
+--- This serves tasks that depend on a lease, but do not run under it because its loss must not stop them.
 function request_timeout.set_ttl(ttl_ms)
   ttls_ms[core.current()] = ttl_ms
 end
 
--- The check spares the apps without leases a walk through the ancestors.
+-- Returns the value of the current task or of its nearest ancestor that has one, or nil. The test for an
+-- empty table spares the apps without leases a walk through the ancestors.
 local function lookup(values_by_task)
   return next(values_by_task) and core.lookup_inherited(values_by_task)
 end
@@ -28,7 +30,8 @@ function request_timeout.default_ms()
   local left_ms = lookup(ttls_ms) or math.huge
   local lease = lookup(by_task)
   while lease do
-    left_ms = math.min(left_ms, lease:remaining_ms(), lease.ttl_ms) -- A nonexclusive lease has no end.
+    -- The remaining time of a nonexclusive lease is unlimited, so the TTL is a limit too.
+    left_ms = math.min(left_ms, lease:remaining_ms(), lease.ttl_ms)
     lease = lease.outer
   end
   for _, hold in ipairs(holds.list()) do
@@ -40,12 +43,12 @@ function request_timeout.default_ms()
   return nil
 end
 
---- Returns the longer of that timeout and `ms`, or nil if `ms` is nil.
+--- Returns the longer of the default timeout and `ms`, or nil if `ms` is nil.
 function request_timeout.at_least(ms)
   return ms and math.max(ms, request_timeout.default_ms() or NODE_DEFAULT_MS)
 end
 
---- Returns the options of a request with that timeout, unless they have their own. Does not modify `opts`.
+--- Returns the options of a request with default_ms(), unless they have a timeout. Does not modify `opts`.
 function request_timeout.apply(opts)
   opts = opts or {}
   -- For a query that waits for a change, the timeout is an ordinary result.

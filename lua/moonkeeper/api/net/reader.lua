@@ -57,7 +57,8 @@ local function rewind(self)
   end
 end
 
--- Fetches a chunk, and moves all but the last `overlap` bytes of the current one to the parts.
+-- Fetches a chunk, and moves all but the last `overlap` unread bytes of the current one to the parts.
+-- Returns true, or the results of a failed fetch().
 ---@param self net.Reader
 local function refill(self, overlap, ...)
   local data, err, is_end = self.fetch(...)
@@ -79,6 +80,7 @@ local function count_buffered(self)
   return self.size + #self.chunk - self.from + 1
 end
 
+-- Returns the results of a failed read, which consumes all buffered bytes.
 ---@param self net.Reader
 local function fail(self, err)
   return nil, err, take(self, #self.chunk)
@@ -113,6 +115,7 @@ function Reader:read_exactly(size, ...)
   return take(self, self.from + size - self.size - 1)
 end
 
+-- Returns between 1 and `size` bytes. Waits only if none are buffered.
 function Reader:read_some(size, ...)
   rewind(self)
   if self:is_empty() then
@@ -124,6 +127,7 @@ function Reader:read_some(size, ...)
   return take(self, self.from + math.min(size, count_buffered(self)) - 1)
 end
 
+-- Returns the bytes before the next delimiter, and consumes the delimiter too.
 function Reader:read_until(delimiter, ...)
   rewind(self)
   while true do
@@ -132,6 +136,7 @@ function Reader:read_until(delimiter, ...)
     if at and self.size + at - self.from <= self.max_bytes then
       return take(self, at - 1, at + #delimiter)
     end
+    -- Any delimiter that begins within the limit would have arrived completely by now.
     if count_buffered(self) >= self.max_bytes + #delimiter then
       return fail_too_large(self)
     end

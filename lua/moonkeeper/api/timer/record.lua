@@ -10,13 +10,13 @@ local kv = require "moonkeeper.api.kv"
 local lease = require "moonkeeper.api.lease"
 
 local RETRY_MS = 1000
-local CLOCK_LEASE_MS = 3600000
+local CLOCK_LEASE_MS = 3600000 -- The lease only has to exist, so a long TTL saves renewals.
 
 ---@class timer.Record
 ---@field key string
 ---@field fn function The timer's function, at whose line a failure is reported.
 ---@field holder mk.Holder The work of the timer.
----@field clock_lease lease.Lease?
+---@field clock_lease lease.Lease? See preserve_cluster_time().
 local Record = {}
 Record.__index = Record
 
@@ -38,6 +38,7 @@ end
 --- Stores the cluster time from which the next interval counts.
 function Record:store(time_ms)
   repeat_request(self, function()
+    -- `reserve` lets the write use the part of the quota that is set aside for bookkeeping.
     return kv.set(self.key, time_ms, { fence = self.holder, reserve = true })
   end)
 end

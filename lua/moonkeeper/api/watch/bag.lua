@@ -14,7 +14,7 @@ function bags.remove(bag, item)
   bag[position] = last
   last[bag] = position
   bag[#bag] = nil
-  item[bag] = nil
+  item[bag] = nil -- This comes last, because `last` may be the item itself.
 end
 
 --- Adds an item to the bag map[key], which is created if necessary.

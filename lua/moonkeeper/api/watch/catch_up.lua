@@ -20,7 +20,7 @@ local behind = {} -- bag of watches
 
 --- Returns the size of the batch that a watch that is behind may request.
 function catch_up.get_batch_bytes()
-  return BATCHES_BYTES // #behind + 1
+  return BATCHES_BYTES // #behind + 1 -- The share is never 0.
 end
 
 --- Makes a watch read the history from `index` on. Its reader has already received the first `skip`
@@ -80,6 +80,7 @@ end
 function catch_up.fall_behind(watch, first, last)
   local queue = watch.queue
   if not watch.history_index then
+    -- The history starts at the oldest discarded change. The reader may have taken a part of its log entry.
     local index = first
     if queue.first <= queue.last then
       index = queue[queue.first].index

@@ -9,7 +9,8 @@
 -- *parts*, and its readers are woken after the last one. If a queue is full, or if all queues together
 -- use too much memory, a watch *falls behind*: it loses its queue and reads the key history instead.
 --
--- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+-- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic(). The
+-- loops call core.reset_budget(), which can yield, so that a large batch does not exceed the CPU budget.
 local bags = require "moonkeeper.api.watch.bag"
 local catch_up = require "moonkeeper.api.watch.catch_up"
 local core = require "moonkeeper.core"
@@ -20,6 +21,7 @@ local push_change = queues.push
 
 local QUEUES_BYTES_MAX = 16 << 20 -- memory of all queues and their changes
 local QUEUES_BYTES_TRIMMED = 12 << 20 -- target size after that limit was exceeded
+-- A part ends with the change that reaches either of these limits.
 local PART_CHANGES_MAX = 16
 local PART_BYTES = 64 << 10
 
@@ -52,9 +54,8 @@ end
 
 -- ---- queuing -------------------------------------------------------------------------------------
 
--- Returns the first index that a watch's queue accepts. A watch without a start index ignores the
--- entries that the node replays after a restart.
--- `has_start` is true if the script gave a start index. `from` is the lower bound in either case.
+-- Returns the first index that a watch's queue accepts. Unless the script has given a start index
+-- (`has_start`), the watch also ignores the entries that the node replays after a restart.
 local function first_wanted_index(watch)
   if watch.has_start then
     return watch.from
@@ -91,21 +92,23 @@ local function trim_queues(index)
 end
 
 -- Queues a change, unless the queue is full or the reader must still fetch earlier changes from the
--- history. fall_behind(watch, first, last) then leaves the entries `first` through `last` to the history.
+-- history. The watch then falls behind, and reads the change's whole log entry from the history.
 ---@param change QueuedChange
 local function enqueue(watch, change)
   if watch.closed or watch.failure or change.index < first_wanted_index(watch) then
     return
   end
   local queue = watch.queue
-  if has_unfetched_changes(watch) or queue.last - queue.first >= watch.capacity then
+  local length = queue.last - queue.first + 1
+  if has_unfetched_changes(watch) or length > watch.capacity then
     catch_up.fall_behind(watch, change.index, change.index)
   else
     push_change(queue, change)
   end
 end
 
--- Queues the changes of one part. `is_held` is true for the outcome "held", which is described below.
+-- Queues the changes of one part. `is_held` is true if offer_changes() has returned "held". No later change
+-- is offered until the reader is idle again, because it would overtake these.
 local function enqueue_all(watch, changes, is_held)
   watch.idle_from = false
   for i = 1, #changes do
@@ -231,6 +234,7 @@ function dispatcher.dispatch_batch(batch)
       partial_index = index
       dispatch_part(part, index, to_wake)
     else
+      -- After earlier parts, `partial_index` keeps the entry unreadable until this last one is queued.
       dispatch_part(part, index, to_wake)
       partial_index = nil
       wake_readers(to_wake)

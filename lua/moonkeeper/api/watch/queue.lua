@@ -75,7 +75,7 @@ end
 
 --- Releases the changes of a queue, and returns an empty queue to use in its place.
 function queues.discard(queue)
-  if queue.last == 0 then
+  if queue.last == 0 then -- The queue has never been used.
     return queue
   end
   local empty = queues.new() -- This can run out of memory, so it precedes the releases.
