@@ -16,10 +16,11 @@ local mistimed_leader = require "moonkeeper.apps.leadership.mistimed_leader"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local witness_leader = require "moonkeeper.apps.leadership.witness_leader"
 
-local POLL_MS = 250
-local RETRY_MS = 1000
-local WARNING_POLL_MS = 10000
+local POLL_MS = 250 -- while this node is a leading witness, or follows failing or handed-over work
+local RETRY_MS = 1000 -- between the attempts of a draining or mistimed leader to hand over
+local WARNING_POLL_MS = 10000 -- while the warning of frequent elections has yet to expire
 
+-- Lets the module that is in charge act. Returns the maximum delay in ms until the next step.
 local function step_as_leader(status)
   failing_leader.update_rotation()
   if nodes.is_witness() then

@@ -13,7 +13,7 @@ local BACKOFF_RESET_MS = 30000
 local loop = {
   RETRY_MS = 250, -- Delay after a failed request.
   BACKOFF_MAX_MS = BACKOFF_MAX_MS,
-  STOP = {},
+  STOP = {}, -- A step returns this value to end its loop.
 }
 
 -- Returns the result of step(), or nil and a description of the error that it has raised.

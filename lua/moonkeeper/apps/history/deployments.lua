@@ -6,7 +6,8 @@
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.apps.history.store"
 
--- All nodes observe the same deployments, so most record IDs are derived from the app version.
+-- Records an event of the app `name`. All nodes observe the same deployments, so the record's ID is derived
+-- from the log index at which `version` was deployed (`id`) or last restored after a removal (`restored`).
 local function record(name, kind, version, message, fields)
   fields = fields or {}
   fields.source = "deployment"
@@ -19,6 +20,7 @@ local function record(name, kind, version, message, fields)
   store.record(fields)
 end
 
+-- Records how the rollout of `candidate` has ended, which only the query "history" tells.
 local function record_outcome(name, candidate)
   local history = core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
   if not history then
@@ -66,6 +68,8 @@ local function is_restored(old, new)
   return not old.current and new.current and new.current.restored
 end
 
+-- Compares two states of an app. Each has the accepted version in `current`, and the one on trial in
+-- `candidate`.
 local function record_changes(name, old, new)
   if id_of(old.candidate) ~= id_of(new.candidate) then
     if old.candidate then
@@ -89,6 +93,7 @@ return function(apps)
   for name, app in pairs(apps) do
     local old = previous[name] or {}
     record_changes(name, old, app)
+    -- `restored` stays set, so the first query would mistake an old restoration for a new one.
     if not is_first_query and is_restored(old, app) then
       local message = ("version %d of %s was restored"):format(app.current.version, name)
       record(name, "rollback", app.current, message)

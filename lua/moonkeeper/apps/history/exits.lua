@@ -18,7 +18,8 @@ local exits = {}
 
 local is_stopping = false
 
--- Returns a partial record, or nil after a graceful shutdown.
+-- Returns a partial record, or nil after a graceful shutdown. `process` is the reply to the request
+-- "diagnostics", and `previous_boot_id` the contents of FILE, if it exists.
 local function explain(process, previous_boot_id)
   local exit = process.last_exit
   if exit then
@@ -89,7 +90,8 @@ function exits.record_previous(started_ms)
     record.time_ms = record.time_ms or started_ms - 1
     store.record(record)
   end
-  -- An error is ignored: saving the journal then fails too, and store.lua reports that.
+  -- The calls above yield, so mark_shutdown() may have run already, and the file must not return then. A
+  -- failed write is ignored: saving the journal then fails too, and store.lua reports that.
   if not is_stopping then
     core.fs.write(FILE, process.boot_id)
   end

@@ -114,13 +114,15 @@ end
 -- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt, because the
 -- timeline needs consecutive terms.
 local function find_noisy_subject(stream)
-  if stream.entries[1].record.source == "leader" then
+  local source = stream.entries[1].record.source -- All records of a stream have the same one.
+  if source == "leader" then
     return nil
   end
   local noisy
   local most = 0
   for subject in pairs(stream.noisy) do
     local count = #stream.subjects[subject]
+    -- The name breaks a tie, so that the result does not depend on the order of pairs().
     if count > most or (count == most and subject < noisy) then
       noisy = subject
       most = count
@@ -169,7 +171,8 @@ local function add(self, record)
   return true
 end
 
---- Adds a record or replaces an older version of it. Returns true if the journal has changed.
+--- Adds a record or replaces an older version of it, and then discards records until the journal fits in
+--- BYTES_MAX. Returns true if the journal has changed.
 function Journal:add(record)
   return core.call_atomic(add, self, record)
 end

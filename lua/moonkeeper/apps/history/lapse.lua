@@ -25,7 +25,8 @@ local UNKNOWN = "its lease was revoked or could not be renewed in time"
 
 local lapse = {}
 
--- Returns the durations of the stalls that have lasted beyond a monotonic time, by cause.
+-- Returns the durations of the stalls that have lasted beyond a monotonic time, by cause. `measured` is the
+-- reply to the request "stalls", which has the latest stall of each cause.
 local function select_stalls(measured, since_ms)
   local durations_ms = {}
   for name, stall in pairs(measured.latest) do
@@ -51,6 +52,7 @@ local function find_cause(durations_ms)
   end
 end
 
+-- Appends the likely cause to the record's message, with the advice to raise `settings`.
 local function add_cause(record, durations_ms, settings)
   local cause = find_cause(durations_ms)
   if not cause then

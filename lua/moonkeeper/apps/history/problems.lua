@@ -24,7 +24,7 @@ local function record(ev)
     message = ev.cause,
   }
   if core.health.is_about_app(ev.code) then
-    fields.app = ev.subject:match "^[^/]*"
+    fields.app = ev.subject:match "^[^/]*" -- The subject is "APP" or "APP/NAME".
   end
   if ev.resolved then
     fields.kind = "problem_resolved"
@@ -34,7 +34,8 @@ local function record(ev)
   store.record(fields)
 end
 
--- The node announces some problems only if they last, so its events would not show every successor.
+-- Records the resolutions that have no active successor. The node is asked for its problems, because it
+-- announces some of them only if they last, so that its events would not show every successor.
 local function record_resolutions()
   local health = core.request "health"
   if not health then
@@ -43,7 +44,8 @@ local function record_resolutions()
   local active = successors.index(health.problems)
   for _, key in ipairs(names.sorted_keys(unrecorded)) do
     local ev = unrecorded[key] -- Nil if the problem has returned while this loop was yielding.
-    if ev and successors.find(ev, active)[1] then
+    local has_successor = ev and successors.find(ev, active)[1] ~= nil
+    if has_successor then
       ev.time_ms = nil -- The record gets the time at which the successors have ended.
     elseif ev then
       unrecorded[key] = nil
@@ -65,7 +67,7 @@ function problems.on_change(ev)
   end
 end
 
---- Runs forever.
+--- Records the resolutions as they become due. Never returns.
 function problems.run()
   while true do
     changed:wait(next(unrecorded) and RECHECK_MS)

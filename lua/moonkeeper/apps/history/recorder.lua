@@ -29,7 +29,7 @@ local MEMBER_CHANGES = {
 local terms = {}
 
 local first_term -- The first term in which this process has seen a leader.
-local is_stopping -- True during a shutdown, and otherwise nil.
+local is_stopping -- True during a shutdown. Otherwise nil, so that records omit the field `stopped`.
 
 -- Records that this process exists, or that it is shutting down. From these records, the timeline can tell
 -- whether a lost leader has crashed.
@@ -66,7 +66,8 @@ local function on_leader_elected(ev)
   store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
--- Records the end of a leadership. There is a `reason` only if this node has stepped down itself.
+-- Records the end of a leadership. `cause` is one of the CAUSES of timeline.lua. `reason` is that of the
+-- step_down event, so there is one only if this node has stepped down itself.
 local function record_loss(ev, leader, cause, reason)
   local term = terms[leader]
   if not term then
@@ -83,7 +84,7 @@ local function record_loss(ev, leader, cause, reason)
     reason = reason,
     message = "",
   }
-  -- If this node has handed over because work or an app has failed, the order names it in `work`.
+  -- If this node has handed over because work or an app has failed, its transfer.Order names that work.
   local order = transfer.find_order(term)
   if cause == "transfer" and order and order.work then
     record.work = order.work
@@ -177,6 +178,7 @@ local function on_snapshot(ev)
   end
 end
 
+-- Records that a local app has changed. deployments.lua records the changes of deployed apps.
 local function record_local_change(ev, kind, format)
   local app = host.app(ev.app)
   if not app or app.kind == "deployed" or app.state == "failed" then
@@ -229,7 +231,7 @@ local function record_control_deletion(name, deleted_version)
   }
 end
 
--- Follows the control records. A deleted one has no version.
+-- Receives each control record and its changes. A deleted one has neither a value nor a version.
 local function on_control(name, value, version)
   if not name then
     return -- This call marks the end of the initial listing.
@@ -243,6 +245,8 @@ local function on_control(name, value, version)
       { name = name, field = omitted }
     )
   end
+  -- A record that names its action or its user describes an operator's command. A deletion names neither,
+  -- and is worth recording only if the record was in effect, that is, if it had a `state`.
   local previous_version = active_versions[name]
   active_versions[name] = control.state and version or nil
   if control.action or control.user then
@@ -254,7 +258,7 @@ end
 
 local PAGED_METHODS =
   { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
-local PAGE_MS = 2000
+local PAGE_MS = 2000 -- An identical request within this time counts as the next page.
 
 local request_count = 0 -- number of audited requests
 local last_request = {} -- { message, at_ms }
@@ -267,7 +271,8 @@ local function is_next_page(ev, message, previous)
     and core.now_ms() - previous.at_ms < PAGE_MS
 end
 
--- Returns the kind and the message of the record for an audited request.
+-- Returns the kind and the message of the record for an audited request. Its `action` describes the request
+-- in words. That field and `subject` are empty strings if the request has none.
 local function describe_request(ev)
   local message = ("%s requested %s"):format(ev.user, ev.method)
   if ev.subject ~= "" then
@@ -310,10 +315,11 @@ end
 
 local is_flush_queued = false
 
--- Receives the records of api/history/submit.lua.
+-- Receives the records of api/history/submit.lua, and its own requests { is_flush = true }.
 --
--- During a shutdown, the node waits for this hook. The request to flush goes to the end of the hook's queue,
--- so that one flush covers a burst of events.
+-- A record that arrives during a shutdown may have missed the flush of on_shutdown(), so it needs another.
+-- The node waits for this hook. The request goes to the end of the hook's queue, so that one flush covers a
+-- burst of records.
 local function on_submitted(ev)
   if ev.payload.is_flush then
     is_flush_queued = false

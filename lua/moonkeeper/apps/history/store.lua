@@ -28,10 +28,10 @@ local SAVE_DELAY_MS = 1000
 local RELAY_DELAY_MS = 5000
 local CALL_MS = 2000
 local RETRY_MS = 5000
-local SHUTDOWN_MS = 500
+local SHUTDOWN_MS = 500 -- limit for flush()
 
 local NODE = core.info().id
-local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff)
+local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff) -- identifies this process
 
 local store = { journal = Journal.new(), INCARNATION = INCARNATION }
 
@@ -65,6 +65,7 @@ local function load()
   end
 end
 
+-- Writes the journal, and returns true on success. A failure is reported, and wakes save_loop() again.
 local function save()
   unsaved:clear()
   local saved, err = core.fs.write(
@@ -107,6 +108,7 @@ local function send(id)
   local incarnation = peer.incarnation
   local sent = peer.sent
   local records, revision = journal:list(sent)
+  -- Even an empty first message is sent, because it tells the member that this process is new.
   if sent > 0 and #records == 0 then
     return true
   end
@@ -121,6 +123,8 @@ local function send(id)
   return true
 end
 
+-- Runs as one task per member. A failed call is repeated after RETRY_MS, or sooner if the task is woken,
+-- for as long as the node is a member.
 local function send_loop(id)
   local peer = peers[id]
   loaded:wait()
@@ -135,6 +139,7 @@ local function send_loop(id)
   end
 end
 
+-- Wakes the task that sends to a member, and returns the member's history.Peer. Creates both if necessary.
 local function wake_sender(id)
   if not peers[id] then
     peers[id] = { sent = 0, unsent = task.event() }
@@ -171,7 +176,8 @@ local function relay_loop()
   end
 end
 
--- A member that has restarted may have lost unsaved records, so all records are sent to that member again.
+-- Handles a message of send() from another member. A member that has restarted may have lost unsaved
+-- records, so all records are sent to that member again.
 local function receive(message, from)
   if not peers[from] or peers[from].incarnation ~= message.incarnation then
     local peer = core.call_atomic(wake_sender, from)
@@ -193,6 +199,8 @@ end
 
 -- ---- recording -----------------------------------------------------------------------------------
 
+-- Returns true if `new` is a further occurrence of the event in `old`. Only the records that may be merged
+-- have an `ordinal`.
 local function is_repetition(new, old)
   return old.subject == new.subject
     and old.kind == new.kind
@@ -204,9 +212,11 @@ local function is_repetition(new, old)
     and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
 end
 
--- Returns true if `old` is a merged record in which a singleton's holder has itself reported the event that
--- this node has inferred. Normally, both records have the same ID, and the journal prefers the holder's. A
--- merged record keeps the ID of its first occurrence, so the later ones are recognized by their tokens.
+-- A node can *infer* an event of a singleton's holder on another node, such as the release after a crash.
+-- If the holder has reported that event too, both records normally have the same ID, and the journal prefers
+-- the holder's. A merged record, however, keeps the ID of its first occurrence.
+--
+-- Returns true if `old` is such a merged record, and its fencing token shows that it includes the event.
 local function covers_inference(inferred, old)
   return old.subject == inferred.subject
     and old.kind == inferred.kind
@@ -232,7 +242,7 @@ local function count_occurrence(record)
   end
 end
 
--- Returns true if the journal has changed.
+-- Adds a record of this node, after merging it with its repetitions. Returns true if the journal has changed.
 local function complete_and_add(record)
   if record.is_inferred and journal:find_latest(record, covers_inference) then
     return false

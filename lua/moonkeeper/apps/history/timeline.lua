@@ -30,6 +30,7 @@ local IS_PLANNED = { transfer = true, shutdown = true }
 
 local timeline = {}
 
+-- Returns a copy of a record without the internal fields, and with a list of `nodes` in place of `node`.
 local function to_event(record)
   local event = { nodes = core.array { record.node } }
   for name, value in pairs(record) do
@@ -45,9 +46,9 @@ end
 
 -- ---- leadership ----------------------------------------------------------------------------------
 
--- Returns an { elected, lost } pair of records for each term, in term order. The cause that the leader itself
--- reported takes precedence over an exit proof, because an exit proof is also sent after a shutdown or a disk
--- failure.
+-- Returns an { elected, lost } pair of records for each term, in term order. A `term` below is such a pair.
+-- The cause that the leader itself reported takes precedence over an exit proof, because an exit proof is
+-- also sent after a shutdown or a disk failure.
 local function list_terms(records)
   local terms = {}
   local by_number = {}
@@ -102,7 +103,8 @@ end
 
 -- Returns why the leadership of a term has ended.
 local function find_cause(term, processes)
-  if term.lost and term.lost.reason then
+  local is_reported_by_leader = term.lost and term.lost.reason
+  if is_reported_by_leader then
     return term.lost.cause
   end
   local process, has_restarted = find_process(term.elected, processes)

@@ -34,7 +34,7 @@ local PENDING_PATTERN = "^leader%-only work (.*) has yet to keep running"
 
 ---@class draining_leader.Handover
 ---@field work string[] The healthy work that this node has given up.
----@field since_ms integer Since when another node has been the leader.
+---@field since_ms integer Since when another node has been the leader. Set by report_handover().
 
 ---@class draining_leader.Agreement This node's agreement to lead despite its drain.
 ---@field version integer Identifies the command that has started the drain.
@@ -117,6 +117,7 @@ function draining_leader.hand_over()
   if not successor or not nodes.is_draining() then
     return
   end
+  -- A repeated attempt keeps the first list, because a failed transfer interrupts the work too.
   handover = handover or { work = failing_work.list_proven() }
   local has_other_leader <const> = false
   report_handover(has_other_leader)

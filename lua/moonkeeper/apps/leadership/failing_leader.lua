@@ -47,6 +47,7 @@ local function compare_apps(running, voters)
   end
 end
 
+-- Returns the leadership.Failure records of the work and of the missing apps.
 local function list_failures(deployed, running, awaited)
   local failures = failing_work.list_failures()
   missing_apps.add_failures(running, failures)
@@ -62,8 +63,9 @@ local function list_failures(deployed, running, awaited)
   return failures
 end
 
--- Returns a leadership.Cluster, or nil if there is nothing to decide at present.
-local function describe_cluster()
+-- Asks the voters for their state, and updates the missing apps and the rotation from their replies. Returns
+-- a leadership.Cluster, or nil if there is nothing to decide at present.
+local function survey_cluster()
   local deployed, running = transfer.fetch_apps()
   if not deployed then
     return nil
@@ -71,12 +73,12 @@ local function describe_cluster()
   -- The rule compares the apps itself. An app that fails everywhere must not disqualify every voter.
   local voters = transfer.list_voters(deployed, { failed_app = true })
   local fallbacks, awaited = draining_leader.fetch_fallbacks()
-  if not core.is_leader() then
+  if not core.is_leader() then -- The requests above have yielded.
     return nil
   end
   compare_apps(running, voters)
   failing_leader.update_rotation()
-  if not rotation.get() then
+  if not rotation.get() then -- Nothing has failed recently.
     return nil
   end
   -- The work is examined last, because a retry may have begun while the voters were asked.
@@ -112,7 +114,8 @@ local function is_urgent(failure)
   return failure.deployed_index ~= nil or host.app(failure.app) ~= nil
 end
 
--- Returns false if this node has kept the leadership.
+-- Performs a leadership.Move. Returns false if this node has kept the leadership. The move is recorded first,
+-- so that the rotation that the other nodes receive includes it.
 local function carry_out(move, now_ms)
   local failure = move.failure
   local cancel_move = rotation.record_move(move, now_ms)
@@ -132,12 +135,14 @@ local function carry_out(move, now_ms)
 end
 
 local function review()
-  local cluster = describe_cluster()
+  local cluster = survey_cluster()
   local move = cluster and rule.decide(cluster)
   if not move then
     return
   end
   local has_moved = carry_out(move, cluster.now_ms)
+  -- Work that steps down moves at once to a voter that has not asked to leave. Without this record, a voter
+  -- that does not take over would be chosen again in every review.
   if not has_moved and move.successor and move.failure.steps_down then
     rotation.record_unwilling(move.successor)
   end
@@ -171,7 +176,7 @@ function failing_leader.step(term)
   if current ~= situation then
     situation = current
     backoff = loop.backoff(REVIEW_MAX_MS)
-    backoff:postpone()
+    backoff:postpone() -- The first review follows after the shortest delay.
   end
   if needs_prompt_review() and core.now_ms() >= review_due_ms then
     review_due_ms = core.now_ms() + REVIEW_MS

@@ -12,15 +12,18 @@
 --   has_released   the work has given up the leadership itself, which counts as a failure
 --   has_stopped    the work is not retried on this node
 --   steps_down     the work asks that its failure move the leadership
+--
+-- Work that `is_interruptible` loses nothing by moving to another node.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.util.names"
 local restart_loops = require "moonkeeper.apps.leadership.restart_loops"
 local stability = require "moonkeeper.work.stability"
 
-local REPORT_OVERLAP_MS = 1000
-local ERROR_MS = 10000
--- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
+local REPORT_OVERLAP_MS = 1000 -- see adopt()
+local ERROR_MS = 10000 -- A streak of this length is an error.
+-- A node that does not lead keeps the streaks for this time after it has led or has received them. They thus
+-- survive an election, but a much later leadership starts without them.
 local HANDOVER_MS = 15000
 local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try another node, run "
   .. "moonkeeper transfer, which also restarts all other leader-only work. To let this work move "
@@ -37,14 +40,14 @@ local IN_PLACE_REMEDY = "See moonkeeper apps logs %s, and fix the cause. To try 
 ---@class failing_work.Tenure A tenure that has failed on this node.
 ---@field failed_ms integer
 ---@field worked_ms integer
----@field streak failing_work.Streak
+---@field streak failing_work.Streak The streak to which it belongs, which may have ended or been replaced.
 
 local failing_work = {}
 
 -- The key of work is "APP/NAME".
 local streaks = {} ---@type table<string, failing_work.Streak>
 local last_tenures = {} ---@type table<string, failing_work.Tenure>
-local revision = 0
+local revision = 0 -- see get_revision()
 local reported_ms = 0 -- the last time at which this node reported an error
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
 
@@ -71,16 +74,19 @@ local function has_failed_here(key)
   return last_tenures[key] ~= nil and last_tenures[key].streak == streaks[key]
 end
 
+-- Returns true if the work has failed here, and that was not the failure with which its streak began.
 local function has_retry_failed_here(key)
   return has_failed_here(key) and last_tenures[key].failed_ms > streaks[key].since_ms
 end
 
--- A streak outlasts planned stops and deployments, after which the work has no `failed_ms`.
+-- Returns true if the work has failed here and has yet to be started again. The streak alone does not show
+-- that, because it outlasts planned stops and deployments, after which the work has no `failed_ms`.
 local function awaits_retry(key, work)
   return has_failed_here(key) and work.failed_ms and not work.running_ms and not work.has_stopped
 end
 
--- Work that has yet to start also loses by moving, because each transfer would delay it again.
+-- Returns true if a transfer would set the work back. That includes work that has yet to start, because each
+-- transfer would delay it again.
 local function loses_by_moving(work)
   if work.is_interruptible or work.done_ms or work.has_stopped then
     return false
@@ -191,6 +197,7 @@ local function report_failing(key, streak, neighbor)
   host.set_problem("leader_work_stopped", key, nil)
 end
 
+-- Reports a streak that is an error. Work that asks for a move is not held back by any healthy neighbor.
 local function report_on_leader(key, streak, work)
   if work.has_stopped then
     report_stopped(key, streak)
@@ -212,8 +219,10 @@ end
 
 local function begin_streak(key, work, was_futile)
   local since_ms = work.failed_ms
+  -- A tenure this long looked like a recovery while it ran. As it has turned out to be futile, the streak
+  -- counts from its start.
   if was_futile and work.worked_ms >= stability.LONG_MS then
-    since_ms = since_ms - work.worked_ms -- The tenure was mistaken for a recovery.
+    since_ms = since_ms - work.worked_ms
   end
   streaks[key] = { since_ms = since_ms }
 end
@@ -230,6 +239,7 @@ end
 -- futile if it was shorter than stability.LONG_MS (10 s), or if it mostly waited and failed after about the
 -- same time as the one before. `required_ms` is then how long the next must last: 16 s after one of 8 s.
 local function count_failure(key, work)
+  -- Either record has the length of the previous failed tenure. The streak's may come from another node.
   local previous = streaks[key] or last_tenures[key]
   local required_ms = stability.required_ms(work, previous and previous.worked_ms)
   local was_futile = required_ms ~= nil
@@ -267,6 +277,7 @@ local function has_recovered(work, streak)
   return work.done_ms or running_ms >= streak.stable_ms
 end
 
+-- Ends the streak if its work has recovered or no longer exists. Otherwise, reports it once it is an error.
 local function update_streak(key, streak, work)
   if not work or has_recovered(work, streak) then
     end_streak(key)

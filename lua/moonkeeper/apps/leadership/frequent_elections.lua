@@ -29,6 +29,7 @@ local function forget_old_endings()
   end
 end
 
+-- Returns the number of endings, not counting the first of each member.
 local function count_repetitions()
   local has_led = {}
   local count = 0
@@ -67,6 +68,8 @@ local function fetch_endings()
   end
 end
 
+-- Records the end of the previous leadership once a later term has a leader. The first leader that this
+-- process sees starts the fetch of the history instead, unless the cluster is in its first term.
 local function follow_leader(status)
   if not status.leader_id or status.term == current.term then
     return

@@ -12,7 +12,7 @@ local mistimed_leader = {}
 
 local since_ms -- since when this node has led with a wrong wall clock
 
---- Reports a mistimed node that remains the leader.
+--- Notes whether this node leads with a wrong clock, and reports that once it has lasted for ERROR_MS.
 function mistimed_leader.update(leader_id)
   -- How far this clock is ahead of the majority's, or 0 if it is not known to be wrong.
   local error_ms = core.clock_error_ms(core.wall_ms())
@@ -37,11 +37,13 @@ function mistimed_leader.must_hand_over()
   return since_ms ~= nil
 end
 
+--- Makes one attempt to transfer the leadership.
 function mistimed_leader.hand_over()
   local successor = transfer.find_successor()
   -- If all clocks have just been stepped, the voters' new times may have arrived in the meantime.
   if successor and core.clock_error_ms(core.wall_ms()) ~= 0 then
-    rotation.record_unwilling(core.info().id) -- A script may try to return the leadership.
+    -- A script may try to return the leadership to this node. The successor must make such requests back off.
+    rotation.record_unwilling(core.info().id)
     sharing.send(successor)
     transfer.hand_over {
       successor = successor,

@@ -83,15 +83,18 @@ local function merge_departures(recorded)
   return times
 end
 
--- Returns the reply to a request. `is_own` is true if it comes from an app on this node.
+-- Returns the reply to a request, and records an approved move in the rotation. `is_own` is true if the
+-- request comes from an app on this node.
 --
--- Nothing yields between the decision and its record, so concurrent requests cannot share a turn.
+-- Nothing yields between the decision and its record, so concurrent requests cannot both be approved
+-- after the same wait.
 local function decide(request, candidates, is_own)
   local now_ms = core.cluster_time_ms()
   local recorded = rotation.refresh(now_ms)
   waits.refresh(recorded, request.app, request.version, now_ms)
   local history = recorded
   if not is_own then
+    -- The rule backs off from the voters in `left`. For this request, the displaced ones count as well.
     history = { waits = recorded.waits, left = merge_departures(recorded) }
   end
   local successor, wait_ms = rule.choose_for_request(history, request.app, candidates, now_ms)
@@ -136,7 +139,7 @@ local function handle(request, sender)
   elseif #candidates == 0 then
     return refuse("not_found", "no other voter can take over; see moonkeeper status")
   end
-  host.notify()
+  host.notify() -- The control loop shares the rotation, and shows the warning after a refusal.
   return decide(request, candidates, sender == core.info().id)
 end
 

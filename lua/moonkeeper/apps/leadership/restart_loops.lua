@@ -17,6 +17,7 @@ local restart_loops = {}
 
 local loops = {} ---@type table<string, restart_loops.Loop> By "APP/NAME".
 
+-- Returns a string that changes when the work's app is restarted or replaced.
 local function describe_version(work)
   local app = host.app(work.app)
   return ("%s/%s"):format(app.generation, app.version)

@@ -15,7 +15,7 @@ local WORK_THAT_NEEDS_A_MOVE <const> = false
 local rotation = {}
 
 local current ---@type leadership.Rotation?
-local revision = 0
+local revision = 0 -- see get_revision()
 
 --- Returns the rotation, which the caller must not change, or nil if there is none.
 ---@return leadership.Rotation?
@@ -23,6 +23,7 @@ function rotation.get()
   return current
 end
 
+-- Forgets the whole rotation, or else its parts, once they are older than waits.FORGET_MS.
 local function expire(now_ms)
   if current and now_ms - current.failed_ms >= waits.FORGET_MS then
     current = nil
@@ -82,7 +83,7 @@ end
 function rotation.record_move(move, now_ms)
   local recorded = current -- A message from another leader can replace `current` before the refusal.
   local previous_move_ms = recorded.moved_ms
-  local previous_waits = recorded.waits
+  local previous_waits = recorded.waits -- waits.count_move() replaces this table, and does not modify it.
   if move.resets_rotation then
     recorded.tried = {}
   end
@@ -93,8 +94,10 @@ function rotation.record_move(move, now_ms)
     recorded.tried[move.successor] = now_ms
   end
   recorded.movers[move.failure.app] = now_ms
-  -- If an app is down here, a script that returns the leadership at once would cause endless elections.
-  if move.failure.steps_down or not move.failure.work then
+  -- An entry in `left` delays a script's request to return the leadership. A leader on which an app is down
+  -- gets one too, because it would hand over again, which would cause endless elections.
+  local is_app_down = not move.failure.work
+  if move.failure.steps_down or is_app_down then
     recorded.left[core.info().id] = now_ms
   end
   if move.backs_off then

@@ -27,6 +27,7 @@ end
 --- While there is a rotation, informs the followers of each change. Also repeats the message regularly, for
 --- followers that restart.
 function sharing.share()
+  -- Both revisions only grow, so their sum changes whenever either does.
   local revision = failing_work.get_revision() + rotation.get_revision()
   local is_due = revision ~= shared_revision or core.now_ms() >= due_ms
   if not is_due or not rotation.get() then
@@ -41,6 +42,7 @@ function sharing.share()
   end
 end
 
+-- Handles the message of sharing.send(). A node that leads by now keeps its own state.
 core.handle(TOPIC, function(message)
   if core.is_leader() then
     return false

@@ -142,6 +142,7 @@ function transfer.hand_over(order)
     "transferring leadership",
     { to = order.successor, reason = order.reason }
   )
+  -- The order is stored first, because the event history looks for it as soon as this node steps down.
   latest = { term = core.status().term, order = order }
   local _, err = request_transfer(order)
   if err then

@@ -15,7 +15,8 @@ local NEVER = -math.huge
 
 local waits = { FORGET_MS = 600000 }
 
---- Creates a wait, or keeps it from being forgotten. A newer version of the app starts it again.
+--- Creates a wait, or keeps it from being forgotten. A new wait does not delay the first move. A newer
+--- version of the app returns to the shortest delay, which counts from now.
 function waits.refresh(rotation, key, version, now_ms)
   local wait = rotation.waits[key]
   if not wait then

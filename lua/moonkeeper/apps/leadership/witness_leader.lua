@@ -31,6 +31,7 @@ function witness_leader.update(leader_id)
   return since_ms ~= nil
 end
 
+--- Makes one attempt to transfer the leadership.
 function witness_leader.hand_over()
   local deployed_apps = {} -- It does not matter here which apps the voters run.
   local voters = transfer.list_voters(deployed_apps, NO_DEFECTS)
