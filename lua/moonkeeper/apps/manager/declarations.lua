@@ -6,7 +6,8 @@
 -- The key-value store has one succession.Record per app and node, with one declaration per version. Each node
 -- writes its own records, and any node deletes the records of a former member.
 --
--- A record is *final* if it needs no further update when old work ends.
+-- A record is *final* if it needs no further update when old work ends. A *title* names one piece of work,
+-- and an `instance` is an apps.Instance.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local kv = require "moonkeeper.api.kv"
@@ -29,7 +30,8 @@ local function identify_load(instance)
   return ("%s %d %d"):format(instance.loaded_id, app.serial, app.content)
 end
 
--- Returns whether each piece of an app's exclusive work is declared, by title, or nil if that is unknown.
+-- Returns the exclusive work of the running app by title, or nil if it is unknown. The value is false for
+-- work that exists but is not declared, and so does not belong in the record.
 local function list_work(instance)
   local load = identify_load(instance)
   local work, err = core.cluster_call(me, succession.LIST_TOPIC .. instance.name, nil, ASK_MS)
@@ -48,6 +50,7 @@ local function list_work(instance)
   return work
 end
 
+-- Returns true if the record's node may still run the work. Only that node knows of its leader-only work.
 local function may_be_running(record, title)
   if record.node == me then
     local name = succession.parse_title(title, succession.LEADER_WORK)
@@ -58,7 +61,8 @@ local function may_be_running(record, title)
   return succession.may_hold(record.node, title)
 end
 
--- Returns true if no work of the declaration is running on the record's node, except for the keys of `kept`.
+-- Returns true if no work of the declaration is running on the record's node. The work that has its title in
+-- `kept`, even with the value false, belongs to the running version too, and does not count.
 local function has_ended(record, declaration, kept)
   if declaration.has_ended then
     return true
@@ -154,7 +158,7 @@ local function describe_situation(instances)
   return core.msgpack.encode { loads, list_members(), refreshes }
 end
 
--- Returns false if the call must be repeated.
+-- Updates this node's records, and deletes obsolete ones. Returns false if the call must be repeated.
 local function update_all(instances)
   local records = succession.list_records()
   if not records then
@@ -175,6 +179,7 @@ local function update_all(instances)
   end
   for _, name in ipairs(names.sorted_keys(instances)) do
     if identify_load(instances[name]) then
+      -- A `key_version` of 0 makes the write require that the key does not exist.
       local record = own[name] or { app = name, node = me, declarations = {}, key_version = 0 }
       if not update_record(record, instances[name]) then
         is_final = false
@@ -192,7 +197,7 @@ core.handle(succession.REFRESH_TOPIC, function()
   return true
 end)
 
---- Performs one step of the control loop.
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 ---@param instances table<string, table> The apps that this node runs, is going to run, or is still stopping.
 return function(instances)
   local situation = describe_situation(instances)

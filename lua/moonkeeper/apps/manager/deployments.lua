@@ -24,7 +24,9 @@ local WITNESS_FILE = ".mk-witness"
 local WITNESS_STOP_MS = 300000 -- A witness does not know the stop_ms of the services.
 
 local desired = {} -- The result of the "list" query: { current, candidate, rollout } by app name.
-local deployments_seen = 0 -- The change counter host.state().deployments at the time of that query.
+-- The change counter host.state().deployments at the time of that query. It is 0 until this node has seen a
+-- deployment.
+local deployments_seen = 0
 local was_witness -- The result of nodes.is_witness() at the time of that query.
 local instances = {} -- Apps with a running control loop, indexed by name.
 local participants = {} -- Indexed like instances.
@@ -67,6 +69,7 @@ local function serve_restart(instance)
   end)
 end
 
+-- Starts the control loop of an app, and returns its apps.Instance.
 local function spawn_app_loop(name)
   local instance = require("moonkeeper.apps.manager.instance").new(name)
   local participant = require("moonkeeper.apps.manager.participant").new(instance)
@@ -84,6 +87,7 @@ local function spawn_app_loop(name)
     if app or instance:app() then
       return delay_ms
     end
+    -- The app has been removed and has stopped.
     instances[name] = nil
     participants[name] = nil
     host.notify() -- The app may have been deployed again in the meantime.
@@ -103,7 +107,8 @@ local function get_generation(instance)
   return app.generation or 0
 end
 
--- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
+-- Waits until an app has followed the node's reloads `after` + 1 to `reloads`, and returns the outcome.
+-- Returns nil if this node does not have to run the app.
 local function await_reload(name, after, reloads, deadline_ms)
   while desired[name] and instances[name] and host.state().deployed_apps do
     local instance = instances[name]
@@ -188,7 +193,8 @@ local function restore_role()
   host.set_witness(was_witness)
 end
 
--- Tells the script host whether this node is a witness. Returns false if that cannot be read.
+-- Tells the script host whether this node is a witness, and saves that in WITNESS_FILE. Returns false if the
+-- role cannot be read.
 --
 -- nodes.is_witness() can lag behind the list of apps, and a witness must not load an app even briefly, so the
 -- control record is read directly.
@@ -202,7 +208,7 @@ local function update_role()
   local is_witness = record.state ~= nil
   host.set_witness(is_witness)
   if is_witness then
-    -- Lets a shutdown of this witness wait for the systemd units of those apps to stop.
+    -- The node may have run the deployed apps until now, so a shutdown must wait for their systemd units.
     require("moonkeeper.unstable.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps)
   end
   if is_witness ~= is_saved_as_witness and core.fs.write(WITNESS_FILE, tostring(is_witness)) then
@@ -213,8 +219,10 @@ end
 
 -- ---- the main loop -------------------------------------------------------------------------------
 
--- Updates `desired`. Returns nil on success, or else the delay in ms until the next attempt.
-local function read_desired(deployments, is_witness)
+-- Reads the list of apps into `desired`. Before the loops see that list, this updates the witness role and
+-- the event history, and applies the delay after crashes. The arguments are the values that have prompted
+-- the call. Returns nil on success, or else the delay in ms until the next attempt.
+local function update_desired(deployments, is_witness)
   -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
   local apps, err = core.request("query", "mk.apps", "list")
   if err and err.reason == "unknown_machine" then
@@ -276,7 +284,7 @@ return function()
   local deployments = host.state().deployments
   local is_witness = nodes.is_witness()
   if deployments ~= deployments_seen or is_witness ~= was_witness then
-    local retry_ms = read_desired(deployments, is_witness)
+    local retry_ms = update_desired(deployments, is_witness)
     if retry_ms then
       return retry_ms
     end
@@ -286,7 +294,7 @@ return function()
     return loop.RETRY_MS
   end
   if deployments > 0 then
-    host.mark_caught_up()
+    host.mark_caught_up() -- Each deployed app has now had its chance to start and register its routes.
   end
   if has_rollout then
     return loop.RETRY_MS

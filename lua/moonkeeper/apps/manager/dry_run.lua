@@ -30,14 +30,15 @@ local PROGRAMS_MS = 2000 -- time limit for looking for programs
 ---@field conflicts table[]? See list_conflicts().
 ---@field missing_programs table[]? See apps.manager.missing_programs.
 ---@field filters table[]? See list_filters().
----@field policy table? Set if the running version can be reconfigured. If the app is not loaded, it describes
---- the new version.
----@field checked_policy table? The same for the new version.
+---@field policy table? How the running version can be reconfigured in place (see core.on_reconfigure()), or
+--- nil if it cannot. If the app is not loaded, this equals `checked_policy`.
+---@field checked_policy table? How the new version can be reconfigured.
 
 local function mask(text)
   return core.mask_secrets(text, references.list_values(SECRETS_OWNER))
 end
 
+-- Runs `moonkeeper lint` on a bundle, and returns the results of exec.run().
 local function run_check(request, bundle)
   return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
     -- After an upgrade of the package, the installed binary is not the one that would load the app.
@@ -48,8 +49,8 @@ local function run_check(request, bundle)
   })
 end
 
--- Returns what may leave the node of the error of an app with secrets. An error can quote a part of a secret,
--- so that is normally just its location.
+-- Logs the error of an app with secrets, and returns the text to put in the reply. An error can quote a part
+-- of a secret, which masking would miss, so that text normally has only the error's location.
 local function withhold_error(request, bundle, text)
   core.log("warn", "a dry run has failed", { name = request.app, err = mask(text) })
   -- A deployment publishes some errors in the configuration despite the secrets. A second check, which knows
@@ -96,7 +97,8 @@ local function list_obstacles(app, declared)
 end
 
 -- Returns { reason, remedy, can_share, is_held } for each claim of the new version that another app holds.
--- `is_held` is true if the running version holds it too.
+-- `is_held` is true if the running version holds it too. A claim is a resource that an app reserves for
+-- itself; see work/claims.lua.
 local function list_conflicts(app, declared)
   local conflicts = core.array {}
   local status = declared[1] and core.request "status"
@@ -139,7 +141,8 @@ local function list_singleton_conflicts(app, names)
   return conflicts
 end
 
--- Looks for the programs whose paths may leave the node, which excludes those made from a secret.
+-- Returns the programs that are missing on this node. A path that contains a secret must not appear in the
+-- reply, so it is not checked.
 local function check_programs(declared, deadline_ms)
   local public = {}
   for _, program in ipairs(declared) do
@@ -221,6 +224,7 @@ local function check_bundle(request, reply)
     return nil
   end
   bundle.name = request.app
+  -- The child process has no node to ask, so the bundle carries the environment.
   for key, value in pairs(reply.environment) do
     bundle[key] = value
   end

@@ -17,6 +17,7 @@ local saved_purges = 0
 local loaded = task.event()
 local unsaved = task.event()
 
+-- Reads the file, and returns its lines to the apps' logs. Expired failures are left out of the next save.
 local function load()
   local data, err = core.fs.read(FILE)
   if not data then
@@ -39,7 +40,7 @@ local function load()
 end
 
 local function save()
-  local purges_at_start = purges
+  local purges_at_start = purges -- A purge during the write needs another save.
   unsaved:clear()
   local _, err = core.fs.write(FILE, core.msgpack.encode(failures), { mode = "0600" })
   host.set_problem(
@@ -66,6 +67,7 @@ core.spawn_work(function()
   end
 end)
 
+-- A new failure replaces the previous one of the same worker.
 core.on("moonkeeper.failure_output", function(ev)
   loaded:wait()
   local new = ev.payload

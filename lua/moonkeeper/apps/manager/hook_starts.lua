@@ -52,7 +52,7 @@ function hook_starts.load()
       "cannot read a file; new commit hooks may receive earlier entries",
       { path = FILE, err = tostring(err) }
     )
-    state.joined = 0
+    state.joined = 0 -- The true index is lost, and an early start is safer than missing entries.
   end
   return true
 end
@@ -62,7 +62,7 @@ function hook_starts.save()
   if not hook_starts.load() or not is_changed then
     return nil
   end
-  is_changed = false
+  is_changed = false -- This precedes the write, during which the state can change again.
   local _, err = kept_files.write(FILE, core.msgpack.encode(state))
   if err then
     is_changed = true
@@ -118,8 +118,8 @@ local function find_first_missed(record, history, version)
       break
     end
     if not stored[number] then
-      -- The state machine has deleted this version. If the node has never seen it, its index is only known to
-      -- follow the last deployment that the node has seen.
+      -- The state machine has deleted this version, so its index is unknown. If the node has never seen the
+      -- version, the last deployment that it has seen is a safe lower bound.
       if number > record.latest then
         return record.latest_id
       end
@@ -139,7 +139,8 @@ local function find_first_missed(record, history, version)
 end
 
 --- Returns the log index after which the new hooks of a version start, 0 for the present, or nil if that
---- cannot be determined yet.
+--- cannot be determined yet. Also creates the app's record. If the existing record belongs to a purged app of
+--- the same name, it first deletes what that app has left on this node.
 ---@param version table Version record from the mk.apps state machine.
 function hook_starts.find(name, version)
   if not hook_starts.load() then
@@ -155,6 +156,7 @@ function hook_starts.find(name, version)
     state.apps[name] = nil
   end
   if not state.apps[name] then
+    -- Until mark_run() sets them, `latest` and `latest_id` have values that precede every deployment.
     state.apps[name] =
       { ran = {}, latest = 0, latest_id = 1, first = version.version, first_id = version.id }
     is_changed = true

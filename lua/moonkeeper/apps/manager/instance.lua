@@ -35,7 +35,7 @@ local READ_TIMEOUT_MS = 10000 -- A file on a hung mount must not block a rollbac
 ---@field is_loading boolean? True while the host replaces the app, including the old version's grace periods.
 ---@field loaded_id integer? ID of the version that was last loaded successfully.
 ---@field reloads integer? The node's count of reloads at that load.
----@field restarts integer? The node's count of forced reloads at that load.
+---@field restarts integer? The same for forced reloads, which restart even unchanged apps.
 ---@field change { reloads: integer, outcome: string }? The latest reload that has had an effect.
 ---@field has_tried boolean? True after the first attempt to load an accepted version.
 ---@field failed { reloads: integer, error: string }? The latest such attempt, if it has failed.
@@ -101,6 +101,7 @@ local function build_spec(name, version, bundle, is_running)
     name
   )
   local values = references.list_values(name)
+  -- The host takes the values as one string of concatenated MessagePack values.
   for i, value in ipairs(values) do
     values[i] = core.msgpack.encode(value)
   end
@@ -128,7 +129,8 @@ function Instance:replace(spec)
   return host.load(self.name, spec)
 end
 
--- Compares two results of Instance:app(). `serial` identifies a load, and `content` the source and settings.
+-- Returns the outcome of a reload, given the results of Instance:app() before and after it, or nil if it had
+-- no effect. `serial` identifies a load, and `content` the source and settings.
 local function describe_change(old, new)
   if not old or not new then
     return "started"
@@ -149,6 +151,7 @@ end
 
 -- Records a successful load. `state` and `old` are the results of host.state() and Instance:app() before it.
 function Instance:record_load(version, state, old)
+  -- Only a load that follows a reload of the node has an outcome for find_reload_outcome().
   if self.reloads ~= state.reloads then
     local outcome = describe_change(old, self:app())
     if outcome then
@@ -240,7 +243,10 @@ end
 function Instance:load(version)
   local app = self:app()
   local outgoing_id = self.loaded_id
+  -- The ID of a version is the log index of its deployment, so a lower ID means an earlier version.
   local is_rollback = app and outgoing_id and outgoing_id > version.id
+  -- A version that is rolled back after an error must be restarted, and not reconfigured in place. With
+  -- `reload_failed`, the error belongs to a version that never replaced the running one.
   local has_outgoing_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
   local loaded, failure, role = self:try_load(version, { restart = has_outgoing_failed })
   if not failure then
@@ -284,7 +290,7 @@ end
 -- Loads an accepted version and reports the outcome. Returns the same as converge().
 function Instance:load_accepted(version, state)
   local loaded, failure, role = self:load(version)
-  if not loaded and not failure then
+  if not loaded and not failure then -- The attempt could not be made.
     return loop.RETRY_MS
   end
   self.has_tried = true
@@ -295,7 +301,8 @@ function Instance:load_accepted(version, state)
     return nil
   end
   if failure then
-    self.failed = { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
+    local message = failure:gsub("\nstack traceback:.*", "")
+    self.failed = { reloads = state.reloads, error = message }
     self:report_failure(version, failure)
   else
     self.failed = nil
@@ -316,7 +323,7 @@ function Instance:converge(version)
     self:unload()
     return nil
   end
-  if self.is_waiting and self.wanted_id == version.id then
+  if self.is_waiting and self.wanted_id == version.id then -- Only another version can help.
     self:unload()
     return nil
   end

@@ -14,6 +14,7 @@ local STOP_POLL_MS = 250
 local FIELDS =
   { queue = "string", kind = "string", id = "string", token = "integer", offset = "integer" }
 
+-- Returns true if the request has exactly the FIELDS, and optionally an `owner` of any type.
 local function is_valid(request)
   if type(request) ~= "table" then
     return false
@@ -60,7 +61,8 @@ local function is_purged(name)
   return err ~= nil and err.code == "not_found"
 end
 
--- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this node.
+-- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this node. The
+-- marker is the path of a file beside the queue's directory, which contains the name of the app.
 local function visit_queues(visit)
   for _, file in ipairs(core.fs.list(DIR) or {}) do
     local queue = file:match "^(%x+)%.app$"
@@ -85,6 +87,7 @@ local function discard_queue(name, dir, marker)
   core.discard_file(marker)
 end
 
+-- Deletes the output of a queue if its app has been purged, after waiting for that app to stop.
 local function discard_if_purged(name, dir, marker)
   while is_purged(name) do
     local app = host.app(name)
@@ -104,7 +107,8 @@ local function query_jobs(name, args)
 end
 
 -- Finds the first page of a queue's kinds that has any left to remove, or else the last page. Returns the
--- page and an empty definition for each of those kinds, or nil if a read fails or the queue has a new app.
+-- page and an empty definition for each of those kinds, which is how the command "define" removes a kind.
+-- Returns nil if a read fails or the queue has a new app.
 local function find_remaining_kinds(owner)
   local after
   while true do
@@ -155,6 +159,7 @@ local function remove_page_of_kinds(owner)
   return not is_last_page
 end
 
+-- Removes the kinds of all queues that belong to a purged app.
 local function abandon_queues()
   for _, owner in ipairs(query_jobs("owners", {}) or {}) do
     if not host.app(owner.app) and is_purged(owner.app) then

@@ -19,7 +19,7 @@ local kept_files = {}
 ---@field is_uncertain boolean? True if a later write has failed or was canceled, so the disk may differ.
 ---@field damaged string? Path of a damaged copy that has yet to be replaced.
 ---@field repaired_ms integer? Time of the last repair.
----@field unlocked table Event that is set while no task uses the file.
+---@field unlocked table Event that is set while no task uses the file. Closing the record sets it.
 local File = {
   __close = function(file)
     file.unlocked:set()
@@ -38,6 +38,7 @@ end
 -- Waits for exclusive access to a file, which lasts until the returned record is closed.
 local function lock(path)
   if not files[path] then
+    -- A new event is not set, so the record starts out locked.
     files[path] = setmetatable({ path = path, unlocked = task.event() }, File)
   else
     while not files[path].unlocked.is_set do
@@ -48,6 +49,7 @@ local function lock(path)
   return files[path]
 end
 
+-- Reports the outcome of a write that was to replace a damaged copy. A success clears `file.damaged`.
 local function report_repair(file, err)
   local name = "files/" .. file.damaged
   host.set_problem("storage_damaged", file.path, err and ("cannot repair %s: %s"):format(name, err))
@@ -106,7 +108,8 @@ function kept_files.write(path, data)
   return store(file, nil_if_empty(data))
 end
 
--- Returns true if the file has been repaired, or nil and an error.
+-- Verifies a file, and ends the warning of an old repair. Returns true if the file has been repaired, false
+-- if it needed no repair, or nil and an error.
 local function scrub_file(path)
   local file <close> = lock(path)
   if file.repaired_ms and core.now_ms() - file.repaired_ms >= WARNING_MS then
@@ -127,6 +130,7 @@ local function scrub_file(path)
   return store(file, file.data)
 end
 
+-- Scrubs all files. Returns { repaired }, a list of paths, or nil and the last error.
 local function scrub()
   local repaired = core.array {}
   local failure

@@ -41,7 +41,7 @@ local function read_saved_copy(name)
   return saved
 end
 
--- Returns the delay in ms until the next attempt, or nil after success.
+-- Writes `record.saved` if an attempt is due. Returns the delay in ms until the next one, or nil on success.
 local function write_saved_copy(name, record)
   if record.rewrite:remaining_ms() > 0 then
     return record.rewrite:remaining_ms()
@@ -197,6 +197,7 @@ end
 --- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 return function()
   local specs = host.configured()
+  -- This precedes update_records(), so that the problem of an app that has been removed can be cleared.
   for name, record in pairs(records or {}) do
     report_fallback(name, record)
   end

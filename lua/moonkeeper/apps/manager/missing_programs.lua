@@ -9,11 +9,12 @@ local names = require "moonkeeper.util.names"
 local nodes = require "moonkeeper.api.cluster.nodes"
 local task = require "moonkeeper.api.task"
 
-local GROUPS_MAX = 16
+local GROUPS_MAX = 16 -- processes that examine paths at the same time
 local PATH_BYTES_MAX = 1024
 local PATHS_MAX = 1000
 local MISSING_MAX = 100
--- A program with `user` runs outside the systemd sandbox, in which the node has its own such directories.
+-- In its systemd sandbox, the node has private versions of these directories. A program with `user` runs
+-- outside that sandbox, and so sees other files in them.
 local PRIVATE_DIRECTORIES = { "/tmp/", "/var/tmp/", "/dev/" }
 
 -- Each argument has one path per line, and is examined by its own process. Prints the missing paths.
@@ -51,7 +52,8 @@ local function is_checkable(program)
   return not account.find_problem(program.user)
 end
 
--- Separates the directories as far as possible, so that a hung one does not hide the results for the others.
+-- Returns the arguments that run SCRIPT. The directories are dealt out to the groups in turn, so that a hung
+-- one hides the results for as few others as possible.
 local function build_command(paths)
   local groups = {}
   local group_by_directory = {}
@@ -73,8 +75,8 @@ local function build_command(paths)
   return argv
 end
 
--- Returns the lines that the command prints in time. A process that waits for a mount can be unkillable, so
--- this function does not wait for its end.
+-- Returns the set of the lines that the command prints in time. A process that waits for a mount can be
+-- unkillable, so this function does not wait for its end.
 local function read_output(argv, timeout_ms)
   local chunks = {}
   local ended = task.event()

@@ -1,6 +1,6 @@
--- Implements the RPC methods app_read, app_call, app_console, app_restart and hook_skip. The node that
--- received the request has validated it; see src/node/api/app_methods.c. A request names its app in `app`.
--- Its `text` is the name of the command or the hook, or the input for the console.
+-- Implements the RPC methods app_read, app_call, app_check, app_console, app_restart and hook_skip. The node
+-- that received the request has validated it; see src/node/api/app_methods.c. A request names its app in
+-- `app`. Its `text` is the name of the command or the hook, or the input for the console.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.deploy.references"
@@ -14,8 +14,8 @@ local function fail_unknown_app(request)
   return fail("not_found", '%s runs no app named "%s"', core.info().id, request.app)
 end
 
--- Calls a topic of an app. The app may have acted before it was canceled or killed, so such a failure
--- becomes a successful reply, which is audited.
+-- Calls a topic of an app. If its handler was canceled or killed, or has returned too much, it may already
+-- have acted. Such a failure becomes the reply { error }, so that the request is audited like a success.
 local function ask_app(prefix, request, payload)
   local reply, err =
     core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
@@ -26,7 +26,7 @@ local function ask_app(prefix, request, payload)
   return reply, err
 end
 
-local methods = {}
+local methods = {} -- the RPC methods that address a running app, by name
 
 -- Runs an operator command of an app. The secrets in the reply are concealed here and not in the app, because
 -- the manager also knows the secrets of the app's earlier versions.
@@ -36,7 +36,7 @@ local function run_command(request, is_read)
   -- The whole request is also the payload that the app receives.
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
   if reply and reply.error then
-    if request.is_check then
+    if request.is_check then -- A check has no effect, so there is nothing to audit.
       return fail("busy", "the app has not checked the command: %s", reply.error)
     end
     reply.error = core.mask_secrets(reply.error, references.list_values(request.app))
@@ -89,6 +89,7 @@ function methods.hook_skip(request)
   return { hooks = hooks }
 end
 
+-- app_check is not in `methods`, because its app need not exist yet.
 core.handle(host.INSPECT_PREFIX .. "app_check", function(params)
   local dry_run = require "moonkeeper.apps.manager.dry_run"
   return dry_run(params[2])

@@ -52,7 +52,7 @@ local INCARNATION = ("%016x"):format(math.random(0)) -- identifies this process 
 ---@class participant.Evidence The input of the checks in one step. observe_work() sets the optional fields.
 ---@field instance apps.Instance
 ---@field trial participant.Trial
----@field rollout table
+---@field rollout table The rollout, as described in machines/apps.sm.lua.
 ---@field node table This node's entry in the rollout.
 ---@field conflict succession.Obstacle? Set while added work waits for the work of the previous version.
 ---@field is_extended boolean? True until a whole trial period has passed without a conflict.
@@ -161,6 +161,7 @@ local function has_missed_rollout(rollout, id)
   return member ~= nil and member.online
 end
 
+-- Waits until the app's singletons, jobs and leader-only work have had their whole trial period.
 local function check_work_has_been_tried(evidence)
   local conflict = evidence.conflict
   if conflict then
@@ -269,7 +270,8 @@ function Participant:send(rollout, command, args)
   return core.request("propose", "mk.apps", command, args) ~= nil
 end
 
--- Like send(), but does nothing if a command has already been applied since the rollout was last read.
+-- Like send(), but does nothing if a command has already been applied since the rollout was last read. The
+-- mark `is_answered` is local to this copy of the rollout, and so disappears with the next read.
 function Participant:send_once(rollout, command, args)
   if not rollout.is_answered then
     rollout.is_answered = self:send(rollout, command, args)
@@ -392,7 +394,7 @@ end
 -- Returns the time in ms for which this node still has to report "loading". Zero or less means none.
 function Participant:measure_remaining_soak(rollout)
   local loaded_ms = self.trial.loaded_ms
-  if not loaded_ms then
+  if not loaded_ms then -- The load could not be attempted, and the next step repeats it.
     return loop.RETRY_MS
   end
   local soak_ms = loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
@@ -458,6 +460,7 @@ function Participant:step(app)
     return loop.RETRY_MS
   end
   local trial = self:enter_trial(rollout)
+  -- The claim of an earlier process does not allow a load. check_node_has_not_restarted() rejects it below.
   if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then
     self:switch(app)
   end

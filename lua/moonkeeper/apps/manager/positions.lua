@@ -14,7 +14,7 @@ local kept_files = require "moonkeeper.apps.manager.kept_files"
 local names = require "moonkeeper.util.names"
 
 local FILE = ".mk-hook-positions"
-local SAVE_MS = 1000
+local SAVE_MS = 1000 -- interval between saves, and between retries
 -- The interval between exact saves, which also record the progress past entries that no hook receives.
 local EXACT_MS = 600000
 -- A shutdown waits this long for the calls of hooks. A longer call is interrupted, and will be repeated.
@@ -32,7 +32,8 @@ local UNREADABLE_REMEDY = "Check the permissions of DATA_DIR/files. If the file 
 ---@class positions.Review
 ---@field serial integer? Identifies the load of the app. Nil if the app is absent.
 ---@field since_ms integer When that load was first seen.
----@field inputs string? The circumstances of the last complete review.
+---@field inputs string? The circumstances of the last complete review: the counts of deployments, reloads and
+--- idle positions, and the running version. The review is repeated when they change.
 
 local reviews = {} ---@type table<string, positions.Review> By app that is deployed or has idle positions.
 
@@ -40,6 +41,7 @@ local function report(cause, remedy)
   host.set_problem("hook_positions_failed", "", cause, remedy)
 end
 
+-- Passes the contents of the file to the host, and sets `saved`. Returns true, or nil and an error.
 local function import(contents)
   local err = host.import_positions(contents)
   if err then
@@ -49,7 +51,8 @@ local function import(contents)
   return true
 end
 
--- Until this succeeds, the hooks wait. Starting them at the present would lose entries silently.
+-- Reads the file, and sets `saved` on success. Until then, the hooks wait, because starting them at the
+-- present would lose entries silently.
 local function load()
   local _, err = kept_files.read(FILE, import)
   if err and err.code == "not_found" then
@@ -64,7 +67,7 @@ local function describe_write_error(path, err)
   return err and ("cannot write %s, so a restart can repeat or miss entries: %s"):format(path, err)
 end
 
--- Returns the cause of a failure, or nil.
+-- Writes the positions if they have changed. Returns the cause of a failure, or nil.
 local function save(is_exact)
   if is_exact then
     exact_due_ms = core.now_ms() + EXACT_MS
@@ -121,7 +124,7 @@ local function review_app(name, serial)
     return false
   end
   if app.kind == "local" then
-    return host.retire_positions(name)
+    return host.retire_positions(name) -- Without a version, this deletes all idle positions.
   end
   if runs_final_version(app, history) then
     local oldest_version = history.versions[1].version
@@ -148,6 +151,7 @@ end
 -- Reviews each app whose circumstances have changed. Returns the time until one may be due, or nil.
 local function review_all()
   local state = host.state()
+  -- A review needs the current history, and a deployed app that has yet to start would seem to be absent.
   if state.is_catching_up then
     if next(hook_starts.list_apps()) then
       return SAVE_MS
@@ -166,7 +170,7 @@ local function review_all()
       record = { serial = serial, since_ms = core.now_ms() }
     end
     reviews[name] = record
-    local version = app and app.version
+    local version = app and app.version -- It is last in the list below, because it can be nil.
     local inputs =
       table.concat({ state.deployments, state.reloads, idle_counts[name], version }, " ")
     local may_add_hooks = app and not app.main_ended and core.now_ms() - record.since_ms < SETTLE_MS
@@ -214,7 +218,7 @@ return function()
   local delay_ms = review_all()
   local err = hook_starts.save()
   local has_positions = saved ~= ""
-  if err and has_positions then
+  if err and has_positions then -- Otherwise, there is no commit hook that the failure could harm.
     report(describe_write_error(hook_starts.FILE, err))
   else
     report(nil)

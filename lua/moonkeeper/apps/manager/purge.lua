@@ -18,8 +18,9 @@ return function(name)
     local is_output_gone = require("moonkeeper.apps.manager.failure_output").discard(name)
     is_complete = is_complete and is_trace_gone and is_output_gone
   end
-  host.discard_logs(name) -- Until now, failure_output may have been restoring lines.
-  -- An app that was once local has left a copy of its source and settings.
+  -- This follows failure_output.discard(), which waits until the saved lines have been restored to the logs.
+  host.discard_logs(name)
+  -- An app that was once local has left a copy of its source and settings. Writing no data removes the file.
   if not kept_files.write(host.SAVED_APPS_DIR .. name, "") then
     is_complete = false
   end

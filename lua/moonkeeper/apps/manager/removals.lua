@@ -10,9 +10,10 @@ local nodes = require "moonkeeper.api.cluster.nodes"
 
 local POLL_MS = 1000
 
+-- Returns true if the command's lease has ended. The reply for such a lease has no `ttl_ms`.
 local function is_abandoned(removal)
   if not removal.lease then
-    return false -- An operator had drained the member before.
+    return false -- An operator had drained the member before, and that drain must outlast the command.
   end
   local lease = core.request("query", "kv", "lease", { id = removal.lease })
   return lease ~= nil and lease.ttl_ms == nil
@@ -20,6 +21,7 @@ end
 
 nodes.watch(host.notify)
 
+--- Performs one step of the control loop. Returns the maximum delay in ms until the next one, or nil.
 return function()
   local removals = nodes.get_removals()
   for _, id in ipairs(names.sorted_keys(removals)) do

@@ -10,8 +10,8 @@ local restarts = {}
 
 local pending = {} -- { is_fresh, done, failure } by app name
 
--- The host switches to a main chunk that is still running after a few seconds, but that chunk can yet fail.
--- Returns its error, or nil.
+-- Waits for the end of the app's main chunk, and returns its error, or nil. A load succeeds after a few
+-- seconds even if that chunk is still running, so the chunk can fail afterward.
 local function await_main_chunk(name)
   while true do
     local revision = host.state().revision

@@ -39,6 +39,7 @@ end
 
 -- ---- file ----------------------------------------------------------------------------------------
 
+-- Adds the saved leases to `pending`. Raises an error if the file is unreadable or malformed.
 local function load()
   local leases, err = kept_files.read(FILE, core.msgpack.decode)
   if not leases then
@@ -67,7 +68,7 @@ local function save()
   host.set_problem("history_not_saved", "revocations", cause)
 end
 
-local is_dirty = false
+local is_dirty = false -- True if `pending` has changed since the last save began.
 
 -- The request goes to the end of the hook's queue, so that one write covers a burst of changes. During a
 -- shutdown, the node waits for that hook.
@@ -113,8 +114,12 @@ local function revoke(lease)
   -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
   -- assumes that the lease does not end and get granted again between the two requests.
   local found = core.request("query", "kv", "lease", { id = lease.id, keys = true }, {})
-  -- A claim whose proposal has timed out can still attach the key, until the lease expires.
-  if not found or found.count == 0 then
+  if not found then
+    return
+  end
+  -- A lease that exists but has no keys stays pending, because a claim whose proposal has timed out can still
+  -- attach the key. The reply for a lease that has ended has neither `count` nor `keys`.
+  if found.count == 0 then
     return
   end
   if has_key_with_prefix(found.keys or {}, lease.key) then

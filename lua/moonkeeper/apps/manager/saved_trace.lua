@@ -89,6 +89,8 @@ local function restore_pending(last_page)
   host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
 end
 
+-- Restores the valid journal, and sets `valid_number`. The names are listed in order, so the oldest journal
+-- comes first, and each journal starts with its lowest part.
 local function load()
   local last_page
   for _, name in ipairs(list_files()) do
@@ -103,6 +105,7 @@ local function load()
   restore_pending(last_page)
 end
 
+-- Appends the records that a journal lacks. Raises an error on failure.
 local function append(journal)
   for _ = 1, PAGES_MAX do
     local page, after, has_more = host.read_trace(journal.after)
@@ -119,8 +122,9 @@ local function append(journal)
   end
 end
 
+-- Appends to the current journal, or replaces it if it is too large or has records of a purged app.
 local function save()
-  local purges_at_start = purges
+  local purges_at_start = purges -- A purge during the save needs another journal.
   if current and current.bytes < current.bytes_max and saved_purges == purges then
     return append(current)
   end
@@ -147,7 +151,7 @@ local function save_with_retries()
     end
     current = nil -- Its last page may be incomplete.
     pcall(delete_other_journals) -- A partial copy must not keep the disk full.
-    idle:set()
+    idle:set() -- A shutdown does not wait for the retry.
     failures = failures + 1
     core.sleep(backoff.delay_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
   end
@@ -161,10 +165,11 @@ core.spawn_work(function()
   loaded:set()
   while true do
     idle:set()
-    if saved_purges == purges then
+    if saved_purges == purges then -- A purge needs a save even without new records.
       host.wait_trace()
     end
     idle:clear()
+    -- The delay lets records accumulate, and a shutdown cuts it short.
     stopping:wait(math.max(SAVE_MS, next_save_ms - core.now_ms()))
     save_with_retries()
   end
