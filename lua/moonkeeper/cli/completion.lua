@@ -82,6 +82,7 @@ fi]=]
 
 local TEMPLATES = { bash = BASH, zsh = ZSH }
 
+-- Returns the text as a single-quoted shell word.
 local function quote(text)
   return "'" .. text:gsub("'", [['\'']]) .. "'"
 end
@@ -118,6 +119,8 @@ local function format_case(command, words_next, flags)
   )
 end
 
+-- Returns the branches of the `case` statement in _moonkeeper_select(): one for the program itself, and
+-- one for each subcommand and action.
 local function list_cases(subcommands)
   local names = join_names(subcommands)
   local cases = { format_case("moonkeeper", names, { { name = "version" } }) }
@@ -148,6 +151,7 @@ local function run(args)
   for i, subcommand in ipairs(subcommands) do
     summaries[i] = quote(subcommand.name .. ":" .. subcommand.summary)
   end
+  -- Every subcommand lists the same global flags.
   local global_flags, global_value_flags = join_flags(subcommands[1].global_flags)
   local script = template:gsub("@([%a_]+)@", {
     cases = table.concat(list_cases(subcommands), "\n    "),

@@ -40,8 +40,8 @@ function control.try_set(kind, name, record, if_version)
   return result and result.version, err
 end
 
---- Like try_set(), but exits on failure.
----@param if_version integer? If the key has another version, the function returns nil. 0 means absent.
+--- Like try_set(), but returns nil after a version conflict, and exits on any other failure.
+---@param if_version integer? The version that the record must have. 0 means that it must not exist.
 function control.set(kind, name, record, if_version)
   local version, err = control.try_set(kind, name, record, if_version)
   if err and err.code == "conflict" then
@@ -95,9 +95,12 @@ function control.list(kind, level)
   return cli.check(control.try_list(kind, level))
 end
 
---- Waits until a command has been carried out. Returns the first result of check() that is not nil, or nil
---- after timeout_ms. If the second result is true, work is stopping or starting, and the time limit starts
---- again, because the work has its own limits, such as its grace period.
+--- Waits until a command has been carried out, by calling check() every poll_ms. As soon as check() returns
+--- something other than nil, that value is returned. After timeout_ms, the result is nil. During a long wait,
+--- the nodes that do not apply the log are named on stderr.
+---
+--- check() returns `nil, true` while work is stopping or starting. The time limit then starts again, because
+--- the work has its own limits, such as its grace period.
 function control.wait(timeout_ms, poll_ms, check)
   local until_ms = cli.now_ms() + timeout_ms
   while true do
@@ -116,11 +119,13 @@ function control.wait(timeout_ms, poll_ms, check)
   end
 end
 
---- Returns the operand NODE, which defaults to the node on this host. Any other contacted node is arbitrary.
+--- Returns the operand NODE, which defaults to the node on this host. Exits if the operand is missing and the
+--- command does not use the local socket, because it could then have contacted any node.
 function control.read_node(operand)
   if operand then
     return operand
   end
+  -- The request comes first, because its retries may find a local socket that does not exist yet.
   local id = cli.call("status").id
   if not cli.local_socket() then
     cli.usage_error "NODE is required unless the command uses the local node's socket"

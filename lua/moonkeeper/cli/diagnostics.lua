@@ -5,7 +5,8 @@ local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 local track_changes = require "moonkeeper.cli.events.changes"
 
--- Returns a member's reply. A failure is added to report.missing, because a partial report is still useful.
+-- Returns a member's reply, or nil. A failure is added to report.missing, because a partial report is still
+-- useful. Only a lack of permission ends the command.
 local function ask(report, node, method)
   local reply, err = survey.ask(node, method)
   if reply then
@@ -24,6 +25,8 @@ local function ask(report, node, method)
   table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, reason))
 end
 
+-- Returns the element of report.nodes for a reachable survey.Node. Its metrics are a list of sample lines,
+-- without the comments of the Prometheus format.
 local function describe_node(report, node)
   local result = ask(report, node, "diagnostics") or {}
   local samples = mk.array {}
@@ -46,7 +49,8 @@ local function fetch_events(report, node)
   return reply.events or {}
 end
 
--- The histories of the nodes differ during a partition, so the report has their union.
+-- Fills report.events and report.crashes, oldest first. The histories of the nodes differ during a partition,
+-- so the report has their union.
 local function add_events(report, nodes)
   -- is_new(event) is true if the event is unknown so far, has recurred or has a new cause.
   local is_new = track_changes()
@@ -77,24 +81,29 @@ local function add_events(report, nodes)
   end
 end
 
--- Reduces each URL to its scheme and host. Messages quote the errors of scripts and programs, and any other
--- part of a URL can be a credential.
+-- Takes what follows "://" in a URL. Returns a replacement for "://" and that text which shows only the host,
+-- or nil if there is nothing to omit.
+local function shorten_url(rest)
+  local without_user = rest:gsub("^[^/]*@", "")
+  local host = without_user:match "^[^/?#]*"
+  -- With a later @, what looks like the host may be the start of a password that contains a slash.
+  if rest:find "/.*@" then
+    host = ""
+  end
+  if host == rest then
+    return nil
+  end
+  return ("://%s/(omitted)"):format(host)
+end
+
+-- Reduces each URL in a table and its subtables to its scheme and host. Messages quote the errors of scripts
+-- and programs, and any other part of a URL can be a credential.
 local function shorten_urls(fields)
   for key, value in pairs(fields) do
     if type(value) == "table" then
       shorten_urls(value)
     elseif type(value) == "string" then
-      fields[key] = value:gsub('://([^%s"]+)', function(rest)
-        local host = rest:gsub("^[^/]*@", ""):match "^[^/?#]*"
-        -- With a later @, what looks like the host may be the start of a password that contains a slash.
-        if rest:find "/.*@" then
-          host = ""
-        end
-        if host == rest then
-          return nil -- gsub() keeps the URL.
-        end
-        return ("://%s/(omitted)"):format(host)
-      end)
+      fields[key] = value:gsub('://([^%s"]+)', shorten_url)
     end
   end
 end

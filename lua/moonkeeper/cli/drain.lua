@@ -17,7 +17,8 @@ local REASONS_SHOWN = 10
 
 local has_noted_denial = false
 
--- The state machine does not exist before the first deployment. Only administrators may read it, but other
+-- Returns the deployed apps by name, or nil and an error. Two errors yield an empty table instead. The state
+-- machine does not exist before the first deployment. And only administrators may read it, but other
 -- operators must still be able to drain a node.
 local function list_apps()
   local apps, err = cli.request_machine("query", "mk.apps", "list")
@@ -63,7 +64,8 @@ local function fetch_cluster()
 end
 
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
--- The second result is true if the first reason is a failure that waiting does not resolve.
+-- The second result is true if the first reason is a failure that waiting does not resolve. Exits if the node
+-- has been undrained or removed.
 local function find_obstacles(id, check)
   local cluster, err = fetch_cluster()
   if not cluster then
@@ -91,7 +93,7 @@ end
 
 ---@class drain.Progress
 ---@field id string The draining node.
----@field check table Result of drain.new_check().
+---@field check drain.Check
 ---@field version integer Latest known version of the control record.
 ---@field started_ms integer
 ---@field timeout_ms integer Time limit, counted from started_ms.
@@ -117,6 +119,8 @@ local function write_completion(progress, now_ms)
   progress.shown_ms = now_ms
 end
 
+-- Returns true if the completion record has been in effect for its whole time limit. A check that has found
+-- no obstacle, and only needs to confirm that, may finish first.
 local function is_completion_overdue(progress, now_ms)
   if not progress.completed_ms then
     return false
@@ -125,7 +129,8 @@ local function is_completion_overdue(progress, now_ms)
     and not progress.check:is_confirming()
 end
 
--- The command has not reported that the node can be stopped, so the node must take failing work back again.
+-- Replaces the completion record with the one with which the command started. The command has not reported
+-- that the node can be stopped, so the node must take failing work back again.
 local function revoke_completion(progress, first_record)
   local version = control.set("node", progress.id .. "/drain", first_record, progress.version)
   progress.version = version or progress.version
@@ -203,7 +208,8 @@ local function run(args, flags)
   local timeout_ms = cli.duration("deadline", deadline)
   control.require_member("drain", id)
   local record, version = start_drain(id)
-  -- The record is pending, unless an earlier drain is complete: that node may be under maintenance.
+  -- If an earlier drain is already complete, start_drain() has written a completion record, which is not
+  -- pending.
   local was_drained = not record.is_pending
   local remaining = wait_for_drain(id, record, version, timeout_ms)
   if remaining then

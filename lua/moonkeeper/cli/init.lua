@@ -91,7 +91,8 @@ function cli.confirm_quietly(...)
 end
 
 -- Returns the longest time that the work of the contacted node may take to stop. A request that stops work
--- must wait for that much longer.
+-- must wait for that much longer, so a long time is announced on stderr. Returns 0 if the user may not read
+-- the node's status.
 function cli.fetch_grace_ms()
   local status, err = cli.request "status"
   if err and err.code == "denied" then
@@ -202,7 +203,8 @@ function cli.check(result, err)
   return result
 end
 
--- Like check(), for a request that deletes something. Returns nil if there was nothing to delete.
+-- Like check(), but returns nil for the error "not_found". That suits a deletion, which may find nothing to
+-- delete, and a query for something that may have been deleted.
 function cli.check_deletion(result, err)
   if err and err.code == "not_found" then
     return nil
@@ -216,7 +218,8 @@ function cli.call(method, ...)
 end
 
 -- Sends a "query" or "propose" request to a state machine. Returns the result, or nil and an error.
--- Every proposal carries a request ID, which makes retries safe.
+-- Every proposal carries a request ID, which makes retries safe. The ID and the default timeout are stored in
+-- `options`, so a caller that passes the same table again repeats the same proposal.
 function cli.request_machine(method, machine, name, args, options)
   options = options or {}
   options.timeout_ms = options.timeout_ms or cli.timeout_ms()
@@ -287,7 +290,8 @@ function cli.keywords(handlers)
   return table.concat(names, " ")
 end
 
--- Returns the definition of a subcommand, with the defaults of its actions filled in.
+-- Returns the definition of a subcommand, with the defaults of its actions filled in. A subcommand that is
+-- not in this directory belongs to the bundled script of the same name.
 function cli.load_command(name)
   local is_built_in = cli.embedded_file(("moonkeeper/cli/%s.lua"):format(name))
   local command = require(is_built_in and "moonkeeper.cli." .. name or name .. ".commands")

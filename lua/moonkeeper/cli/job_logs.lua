@@ -10,9 +10,10 @@
 local cli = require "moonkeeper.cli"
 
 local POLL_MS = 250
-local BUSY_MS = 50
-local BUSY_TRIES = 40
+local BUSY_MS = 50 -- pause after a node has answered "busy"
+local BUSY_TRIES = 40 -- number of such answers in a row after which the request fails
 local TAIL_BYTES_MAX = 4096
+local NOT_STORED_PATTERN = "^%(output not stored" -- replaces a tail that is too large or over the quota
 local CUT_MARK = "..." -- precedes a tail that is not the whole output
 
 local logs = {}
@@ -21,7 +22,8 @@ logs.ATTEMPT_FLAG = { "attempt", "N", "show this attempt instead of the latest" 
 logs.FOLLOW_FLAG =
   { "follow", false, "keep printing until the run or the selected attempt has ended", "f" }
 
--- Returns { attempt, node, token }, or nil.
+-- Returns { attempt, node, token } for the attempt with this number, or nil. The fields of the latest attempt
+-- are in the run itself.
 local function find_attempt(run, number)
   if run.attempt == number and run.node then
     return run
@@ -37,6 +39,18 @@ local function is_finished(run)
   return run.state ~= "queued" and run.state ~= "running"
 end
 
+-- Returns the state of a run after a short delay. A run can outlast an outage of the cluster, so the request
+-- is repeated until it has a definite result.
+local function poll_run(queue, run)
+  while true do
+    cli.sleep(POLL_MS)
+    local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
+    if latest or err.code == "not_found" or err.code == "denied" then
+      return queue:check(latest, err)
+    end
+  end
+end
+
 ---Prints one attempt.
 ---@class job_logs.Printer
 ---@field queue cli.Queue
@@ -46,6 +60,7 @@ end
 local Printer = {}
 Printer.__index = Printer
 
+-- Prints a remark in brackets, on a new line if the output so far does not end with a line feed.
 function Printer:note(format, ...)
   local is_within_line = self.recent:find("[^\n]", -1)
   cli.note((is_within_line and "\n" or "") .. "[" .. format:format(...) .. "]")
@@ -116,7 +131,7 @@ function Printer:find_tail(run)
   if not tail and run.state == "done" then
     return "", true
   end
-  if not tail or tail:find "^%(output not stored" then
+  if not tail or tail:find(NOT_STORED_PATTERN) then
     return nil
   end
   if run.is_output_cut then
@@ -132,6 +147,7 @@ function Printer:finish(run)
     return self:write(tail:sub(self.offset + 1))
   end
   local err = self:fetch(run)
+  -- For an attempt that has printed nothing, the node has no output to find, and that is not a failure.
   local was_silent = not run.output and not run.lost and run.token == self.attempt.token
   if err and err.code == "not_found" and was_silent then
     return nil
@@ -151,37 +167,25 @@ function Printer:finish(run)
   self:write(tail)
 end
 
--- Returns the latest state of the run, and an error if output is unavailable. refresh() waits for a newer
--- state, and is nil unless the attempt is being followed.
-function Printer:print(run, refresh)
+-- Prints the attempt's output so far or, if `is_following`, until the attempt has ended. Returns the latest
+-- state of the run, and an error if output is unavailable.
+function Printer:print(run, is_following)
   local last_err
   while run.state == "running" and run.token == self.attempt.token do
     local err = self:fetch(run)
     if err and err.code == "not_found" then
       err = nil -- The program has not printed anything yet.
     end
-    if not refresh then
+    if not is_following then
       return run, err
     end
     if err and not last_err then
       self:note("%s; retrying", self:describe(err))
     end
-    run = refresh()
+    run = poll_run(self.queue, run)
     last_err = err
   end
   return run, self:finish(run)
-end
-
--- Returns the state of a run after a short delay. A run can outlast an outage of the cluster, so the request
--- is repeated until it has a definite result.
-local function poll_run(queue, run)
-  while true do
-    cli.sleep(POLL_MS)
-    local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
-    if latest or err.code == "not_found" or err.code == "denied" then
-      return queue:check(latest, err)
-    end
-  end
 end
 
 -- Like find_attempt(), but exits if there is no such attempt.
@@ -223,14 +227,8 @@ function logs.show(queue, run, flags)
       printer:note("attempt %d on %s", number, attempt.node)
     end
     printer = setmetatable({ queue = queue, attempt = attempt, offset = 0, recent = "" }, Printer)
-    local refresh
-    if flags.follow then
-      refresh = function()
-        return poll_run(queue, run)
-      end
-    end
     local err
-    run, err = printer:print(run, refresh)
+    run, err = printer:print(run, flags.follow)
     if err and not follows_run then
       cli.fail(err.code, printer:describe(err))
     end

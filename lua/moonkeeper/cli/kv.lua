@@ -17,6 +17,8 @@ local FORCE_FLAG =
   { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
+-- Returns the record of a key, which has no `version` if the key does not exist. Only a range read can
+-- look at an earlier revision.
 local function read_record(key, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
   if not revision then
@@ -71,6 +73,7 @@ local function has_value(key, value)
   return cli.to_msgpack(record.value) == cli.to_msgpack(cli.decode(value))
 end
 
+-- Returns the operand VALUE. JSON null becomes mk.null, because nil would omit the value from the command.
 local function read_value(argument, is_json)
   local text = cli.read_argument(argument)
   if not is_json then
@@ -103,7 +106,8 @@ local function starts_with(text, prefix)
 end
 
 -- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events of
--- bundled:notify do not count, because it is the operator who deletes them.
+-- bundled:notify, which it stores under its own prefix followed by "dead/", do not count, because it is the
+-- operator who deletes them.
 local function covers_own_records(prefix, protected_prefixes)
   for _, protected in ipairs(protected_prefixes) do
     if starts_with(protected, prefix) then
@@ -116,6 +120,7 @@ local function covers_own_records(prefix, protected_prefixes)
   return cli.overlaps_reserved_keys(prefix) and not starts_with(prefix, "notify/dead/")
 end
 
+-- Exits if an action on all keys with the prefix is dangerous enough to require --force.
 local function check_prefix(action, prefix)
   if prefix == "" then
     cli.usage_error(
@@ -180,6 +185,7 @@ local function to_cell(value)
   if #text <= CELL_BYTES_MAX then
     return text
   end
+  -- With the count 0, utf8.offset() finds the start of the character that contains the first excess byte.
   return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
 end
 
@@ -266,7 +272,8 @@ end
 
 -- ---- restore -------------------------------------------------------------------------------------
 
--- Returns a list of { key, value }. A key with a lease is omitted, because it would outlive its owner.
+-- Returns a list of { key, value } from the source that --revision or --backup names. A key with a lease is
+-- omitted, because it would outlive its owner.
 local function read_former_items(prefix, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
   local items = {}
@@ -284,7 +291,7 @@ local function read_former_items(prefix, flags)
   return items
 end
 
--- Returns false if the key has been created in the meantime.
+-- Creates a key and returns true. Returns false if another client has created it in the meantime.
 local function create(item)
   local change = { key = item.key, value = item.value, if_version = 0 }
   if change.value == nil then
@@ -324,15 +331,16 @@ end
 
 -- ---- watch ---------------------------------------------------------------------------------------
 
--- Prints the changes contained in one watch reply. The changes made by a log entry are never split across
--- replies.
+-- Prints each change in a watch reply as JSON, with the added field `last`, which marks the final change of a
+-- log entry. The changes of an entry are never split across replies, so the final change of a reply has it.
 local function print_changes(changes)
-  local all = {}
+  local all = {} -- Indexing a view scans it from the start, so each element is looked up only once.
   for i, change in ipairs(changes) do
     all[i] = change
   end
   for i, change in ipairs(all) do
     local is_last = i == #all or all[i + 1].index ~= change.index
+    -- A change is a read-only view, so the field is appended to its text.
     local without_closing_brace = cli.to_json(change):sub(1, -2)
     cli.printf('%s,"last":%s}', without_closing_brace, is_last)
   end

@@ -8,7 +8,8 @@ local REMOVE <const> = false
 local LABELS_MAX = 256
 local LABEL_BYTES_MAX = 128
 
--- Ignores anything in a record that is not a label, so that a change repairs the record.
+-- Returns the labels in a control record, which may be nil. Anything that is not a label is ignored, so that
+-- a change repairs the record.
 local function labels_of(record)
   local labels = mk.array {}
   if not record or type(record.labels) ~= "table" then
@@ -54,7 +55,7 @@ local function check_label(label)
   )
 end
 
--- Returns the sorted labels that result from adding or removing `names`.
+-- Returns the sorted labels that result from adding or removing `names`. Exits if there are too many.
 local function apply(current, names, is_added)
   local set = {}
   local labels = mk.array {}
@@ -90,7 +91,8 @@ local function update_record(id, names, is_added)
     end
     local labels = apply(labels_of(record), names, is_added)
     local stored = record and record.labels
-    if cli.to_json(labels) == cli.to_json(stored or mk.array {}) then
+    local is_unchanged = cli.to_json(labels) == cli.to_json(stored or mk.array {})
+    if is_unchanged then
       return labels, false
     end
     -- The write returns nil if the record no longer has this version. 0 stands for no record.

@@ -18,7 +18,8 @@ local roff = { separator = "\n" }
 local function escape_roff(text)
   local escaped =
     text:gsub("[\\'`-]", { ["\\"] = "\\e", ["'"] = "\\(aq", ["`"] = "\\(ga", ["-"] = "\\-" })
-  return (escaped:gsub("%f[^\n\0]%.", "\\&.")) -- A line that starts with a period would be a request.
+  -- roff takes a line that starts with a period for a request. The frontier matches at the start of a line.
+  return (escaped:gsub("%f[^\n\0]%.", "\\&."))
 end
 
 function roff.heading(level, text)
@@ -51,6 +52,7 @@ local function wrap(first, text, indent)
   local lines = { first }
   for word in text:gmatch "%S+" do
     local line = lines[#lines]
+    -- At the start of a line, Markdown would take such a word for a list marker, a heading or a quotation.
     local would_start_block = word:find "^[-+#>]$" or word:find "^%d+%.$"
     if line == "" then
       lines[#lines] = word
@@ -89,6 +91,7 @@ local function new_page(format, header)
   return setmetatable({ format = format, header }, Page)
 end
 
+-- Adds a block. `kind` names the function of the format that receives the other arguments.
 function Page:add(kind, ...)
   self[#self + 1] = self.format[kind](...)
 end
@@ -117,6 +120,7 @@ function Page:add_description(text)
   end
 end
 
+-- Adds a list of definitions, unless it is empty. describe(element) returns a term and its text.
 function Page:add_list(list, describe)
   local items = {}
   for i, element in ipairs(list) do
@@ -164,7 +168,7 @@ function Page:add_commands()
   local group
   self:add("heading", 1, "Global flags")
   self:add("paragraph", INTRODUCTION)
-  self:add_list(subcommands[1].global_flags, describe_flag)
+  self:add_list(subcommands[1].global_flags, describe_flag) -- Every subcommand lists the same ones.
   for _, subcommand in ipairs(subcommands) do
     if subcommand.group ~= group then
       group = subcommand.group

@@ -108,6 +108,7 @@ local function count_roles(members)
 end
 
 -- Returns true if the cluster has a witness, and `id` is its only server, that is, a voter that runs work.
+-- `records` are the control records of the kind "node".
 local function is_last_server(id, records)
   if not next(records) then
     return false
@@ -179,7 +180,7 @@ local function remove(id, _, flags)
       "Add another member, or run moonkeeper witness remove first"
     )
   end
-  local report = prepare_report(id, "id")
+  local report = prepare_report(id, "id") -- The field becomes nil when the member is gone.
   -- The contacted node may be the one that is removed, so it cannot be asked afterward.
   local key = find_member(cli.request "members" or {}, id).key or ""
   local client_update = key ~= "" and describe_client_update(id)
@@ -210,6 +211,7 @@ local function replace(id)
   local next_step = "To replace it, start a node with the same address and a new data directory, "
     .. "and set `id` and `cluster` in its configuration."
   local invited = find_member(members, id).invited
+  -- The invitation has a join token only if the nodes authenticate each other with keys.
   local has_keys = invited and invited.hosts > 0
   if has_keys then
     -- The token lists the members after the change, so the new node does not trust the replaced one.
@@ -225,6 +227,8 @@ local function replace(id)
   end
 end
 
+-- run() receives the operands ID and ADDRESS, of which the action takes `count`, and the flags. `arguments`
+-- describes the operands in a usage error.
 local ACTIONS = {
   list = { run = list, count = 0, arguments = "no arguments" },
   add = { run = add, count = 2, arguments = "ID ADDRESS: the new node's name and peer address" },

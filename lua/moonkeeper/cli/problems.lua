@@ -10,7 +10,7 @@ local RANKS = { warning = 1, error = 2, critical = 3 }
 local problems = {}
 
 ---@class problems.Cause
----@field identity string
+---@field identity string Result of identify_cause().
 ---@field text string As the first of the nodes reports it.
 ---@field nodes string[]
 ---@field varies boolean? Whether the other nodes report other numbers.
@@ -19,7 +19,8 @@ local problems = {}
 ---@field problem table The most severe report.
 ---@field causes problems.Cause[]
 
--- A problem without a subject concerns the node itself, so only an identical one is the same problem.
+-- Returns a text that is equal for all reports of the same problem. A problem without a subject concerns the
+-- node itself, so its cause must be equal too.
 local function identify(problem)
   local subject = problem.subject or ""
   if subject == "" then
@@ -28,8 +29,9 @@ local function identify(problem)
   return ("%s\n%s\n%s"):format(problem.code, subject, problem.remedy)
 end
 
--- Each node has its own durations, backlogs and error counts, so these numbers do not make a different
--- cause. Any other number does, because it can be an exit code or an address.
+-- Returns a text that is equal for all reports of the same cause. Each node has its own durations, backlogs
+-- and error counts, so these numbers do not make a different cause. Any other number does, because it can be
+-- an exit code or an address.
 local function identify_cause(problem)
   local text = problem.cause:gsub(" [%d.]+ m?s%f[%W]", " DURATION")
   text = text:gsub("%d+ entries", "entries")
@@ -42,6 +44,7 @@ local function add_cause(entry, node, problem)
   local identity = identify_cause(problem)
   for _, cause in ipairs(entry.causes) do
     if cause.identity == identity then
+      -- The reports of a node are adjacent, so a node that is already listed is the last one.
       if cause.nodes[#cause.nodes] ~= node then
         table.insert(cause.nodes, node)
       end

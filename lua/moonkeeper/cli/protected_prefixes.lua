@@ -2,15 +2,19 @@
 local cli = require "moonkeeper.cli"
 
 return function()
+  -- The prefixes are read from a dump of the kv state machine that starts at their path.
   local path = cli.binary "\4protected\0\1" -- st.protected, as encoded by src/machine/st_path.h
   local page, err = cli.request_machine("query", "kv", "mk.dump", { from = path })
   if err and err.code == "denied" then
     return {}
   end
-  -- An entry is { keys, value }. If nothing is protected, the dump starts with a later entry.
   local entry = cli.check(page, err).entries[1]
-  if not entry or entry[1][1] ~= "protected" then
+  if not entry then
     return {}
   end
-  return cli.decode(entry[2])
+  local keys, value = entry[1], entry[2]
+  if keys[1] ~= "protected" then -- If nothing is protected, the dump starts with a later entry.
+    return {}
+  end
+  return cli.decode(value)
 end

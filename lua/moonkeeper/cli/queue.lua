@@ -10,6 +10,7 @@ local RETRY_MS = 250
 local NOTE_MS = 2000 -- A longer wait is explained.
 local EXPLAIN_TIMEOUT_MS = NOTE_MS // 2
 local BLOCKED_MS = NOTE_MS // 2 -- A query that takes this long has been waiting for the run.
+local UNFINISHED_VERSION = 1 -- `version` in the result of the query "run" until the run has finished
 local FOR_OWNERS = { run = true, runs = true, cancel = true } -- requests that can be limited to an owner
 
 -- Converts the arguments of a task, in place, to their stored form (pack) and back (unpack).
@@ -42,7 +43,8 @@ function Queue.open(script, flags)
 end
 
 --- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
---- denied, it is limited to the user's own runs, for which the permission `submit` suffices.
+--- denied, it and all later ones are limited to the user's own runs, for which the permission `submit`
+--- suffices. The function modifies `args`.
 function Queue:request(method, name, args, options)
   args.queue = self.name
   args.owner = FOR_OWNERS[name] and self.owner or nil
@@ -68,7 +70,8 @@ function Queue:request(method, name, args, options)
   return result
 end
 
-local function is_missing(err)
+-- The state machine does not exist either until an app has defined the first queue.
+local function is_queue_missing(err)
   if not err then
     return false
   end
@@ -77,7 +80,7 @@ end
 
 --- Returns the result, or explains the error and exits.
 function Queue:check(result, err)
-  if is_missing(err) then
+  if is_queue_missing(err) then
     local template = "Run moonkeeper apps deploy NAME bundled:NAME --config FILE. "
       .. "For a local test, run moonkeeper dev -c conf/examples/NAME.lua"
     local hint = template:gsub("NAME", self.script)
@@ -90,14 +93,15 @@ function Queue:query(name, args)
   return self:check(self:request("query", name, args, { read = self.read }))
 end
 
---- Sends an operator's command. It is repeated for each page of runs, and `count` is their total.
+--- Sends an operator's command, and exits on failure. A command for many runs handles one page of them at a
+--- time, so it is repeated. Returns the last reply, with the total of all pages in `count`, and `changed`.
 function Queue:command(name, args)
   local count = 0
   local reply
   args.user = control.identify_user()
   repeat
     local result, err = self:request("propose", name, args)
-    local is_absent = err and err.code == "not_found" and not is_missing(err)
+    local is_absent = err and err.code == "not_found" and not is_queue_missing(err)
     if is_absent and name == "purge" and args.id then
       reply = {} -- Purging a run that does not exist succeeds without a change.
     else
@@ -107,14 +111,15 @@ function Queue:command(name, args)
     args.after = reply.next
   until not reply.next
   reply.count = count
-  reply.notices = nil
+  reply.notices = nil -- The reply becomes the JSON output, and the notices are meant for the app.
   if reply.changed == nil then
     reply.changed = count > 0
   end
   return reply
 end
 
--- Returns true while a canceled run among { id } or { kind } is running. Exits if the run `id` has succeeded.
+-- Returns true while a canceled run is still running. `selection` is { id } for one run, or { kind } for all
+-- runs of a kind. Exits if the one run has succeeded.
 ---@param self cli.Queue
 local function is_stopping(self, selection)
   if selection.id then
@@ -132,7 +137,8 @@ local function is_stopping(self, selection)
   return false
 end
 
---- Waits until the canceled runs among { id } or { kind } have stopped. Exits if the run `id` succeeds first.
+--- Waits until canceled runs have stopped. `selection` is { id } for one run, or { kind } for all runs of a
+--- kind. Exits if the one run succeeds first, or after a timeout.
 function Queue:await_cancellation(selection)
   local function has_stopped()
     if is_stopping(self, selection) then
@@ -140,6 +146,7 @@ function Queue:await_cancellation(selection)
     end
     return true
   end
+  -- This check precedes fetch_grace_ms(), which may announce a long wait.
   if has_stopped() then
     return
   end
@@ -158,7 +165,7 @@ function Queue:list(name, args)
   local all = mk.array {}
   repeat
     local page, err = self:request("query", name, args, { read = self.read })
-    if is_missing(err) then
+    if is_queue_missing(err) then
       return all
     end
     self:check(page, err)
@@ -185,7 +192,7 @@ function Queue:list_kinds()
   return rows
 end
 
--- Returns why a run has not finished. A submitter may not read the record of the kind.
+-- Returns why a run has not finished.
 ---@param self cli.Queue
 local function explain(self, id)
   local run, err = self:request("query", "run", { id = id }, { timeout_ms = EXPLAIN_TIMEOUT_MS })
@@ -204,13 +211,14 @@ local function explain(self, id)
   end
   local reply = self:request("query", "kind", { kind = run.kind }, { read = "local" })
   local kind = reply and reply.kind
-  if not kind then
+  if not kind then -- The permission `submit` does not allow reading the record of a kind.
     return "it is queued"
   end
   if kind.is_removed then
     return "its kind has been removed"
   end
-  if kind.pause and not run.slot then
+  local is_task = not run.slot -- Only the runs of cron jobs have a slot in a schedule.
+  if kind.pause and is_task then
     return "its kind is paused"
   end
   if kind.current and kind.current.id ~= id then
@@ -226,7 +234,7 @@ end
 --- it is waiting for. Exits if an explicit --timeout has passed since the queue was opened.
 function Queue:wait(id)
   local deadline_ms = self.deadline_ms or math.huge
-  local reported
+  local reported -- the reason in the latest note
   while true do
     local start_ms = cli.now_ms()
     local left_ms = math.max(1, deadline_ms - start_ms)
@@ -238,7 +246,7 @@ function Queue:wait(id)
       "query",
       "run",
       { id = id, finished = true },
-      { changed_from = 1, timeout_ms = math.min(NOTE_MS, left_ms) }
+      { changed_from = UNFINISHED_VERSION, timeout_ms = math.min(NOTE_MS, left_ms) }
     )
     if run and run.id then
       return run
@@ -267,13 +275,14 @@ function Queue:wait(id)
     end
     reported = reason
     survey.note_lagging_nodes()
-    if code ~= "timeout" then
+    if code ~= "timeout" then -- A query that has timed out has already waited.
       cli.sleep(RETRY_MS)
     end
   end
 end
 
---- Returns the rows of the query "summary". The read is local, so that it works without a quorum.
+--- Returns the rows of the query "summary", which covers the kinds of all queues. The read is local, so that
+--- it works without a quorum. If a request fails, the result has only the rows that were read before.
 ---@param opts { all: boolean? }? `all` includes the kinds that have nothing to report.
 function Queue.summarize(opts)
   local rows = mk.array {}

@@ -42,7 +42,7 @@ local function print_quota(quota)
   end
 end
 
--- `former_bytes` is the limit before a change, or nil.
+-- Prints the quota and the node's warnings about it. `former_bytes` is the limit before a change, or nil.
 local function report(former_bytes)
   local status = cli.call "status"
   local quota = cli.decode(status.state.quota)
@@ -66,7 +66,7 @@ local function set(args)
   if not bytes then
     cli.usage_error(("invalid size %q: use a value such as 256MiB or 2GiB"):format(args[1]))
   end
-  cli.call("barrier", cli.timeout_ms())
+  cli.call("barrier", cli.timeout_ms()) -- The status is local, so the node must first catch up.
   local former_bytes = cli.call("status").state.quota.limit_bytes
   cli.propose("mk.quota", "set", { bytes = bytes })
   report(former_bytes)

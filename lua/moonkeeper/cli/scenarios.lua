@@ -1,8 +1,10 @@
 -- Finds the files that `moonkeeper test` runs, without running any of them.
 --
 -- A file below a directory is a scenario if it is named *_test.lua, or if it requires moonkeeper.test,
--- directly or through other modules. A file that defines tests counts as requiring it, because the way to its
--- helper may be computed or broken. A file of the second kind that a scenario requires is only a helper.
+-- directly or through other modules. A file that calls it() or describe() is a scenario too, because it may
+-- reach moonkeeper.test through a module that cannot be found without running it.
+--
+-- However, a file that a scenario requires is only a helper, unless it is named *_test.lua.
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.deploy.dependencies"
 local fs = require("moonkeeper.cli.apps.check").fs
@@ -13,6 +15,8 @@ local scenarios = {}
 
 local sources = {} -- { text, modules } by real path, because many scenarios share their helpers
 
+-- Returns { text, modules } for a file, where `modules` are the names that it requires. All paths of one file
+-- yield the same table, so the result identifies the file.
 local function read_source(path)
   local real_path = cli.real_path(path) or path
   if not sources[real_path] then
@@ -52,7 +56,7 @@ local function follow_requires(path)
   local queue = { read_source(path) }
   local is_queued = { [queue[1]] = true }
   local requires_test = false
-  for _, source in ipairs(queue) do
+  for _, source in ipairs(queue) do -- The loop also visits the sources that it appends.
     dependencies.add_templates(templates, source.text)
     for _, module in ipairs(source.modules) do
       if module == "moonkeeper.test" then
@@ -77,13 +81,16 @@ local function has_test_name(path)
   return path:find "_test%.lua$" ~= nil
 end
 
+-- Returns the paths that are scenarios. A helper can precede the scenario that requires it, so the helpers
+-- are known only after the first loop, and a second one removes them.
 local function select_scenarios(paths)
   local candidates = {}
   local is_helper = {} -- by source
   for _, path in ipairs(paths) do
     local requires_test, modules = follow_requires(path)
     local uses_tests = requires_test or defines_tests(read_source(path).text)
-    -- Ignoring the modules of a helper ensures that one of two files that require each other runs.
+    -- A known helper does not mark its own modules as helpers. Otherwise, two files that require each other
+    -- would both be helpers, and neither would run.
     if has_test_name(path) or (uses_tests and not is_helper[read_source(path)]) then
       table.insert(candidates, path)
       for _, source in ipairs(modules) do

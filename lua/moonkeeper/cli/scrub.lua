@@ -15,9 +15,9 @@ local function find_problem(status, code)
   end
 end
 
--- Returns the status once the scrub and any repair have ended. The node reports a repair that does not
--- succeed as an error, so this needs no timeout.
--- `scrubs` is the number of completed scrubs to wait for, and `previous` is an earlier status.
+-- Returns the status once the node has completed `scrubs` scrubs and repaired any damage. Exits if the node
+-- reports that the repair has failed or the disk has stalled, so the wait needs no timeout. `previous` is an
+-- earlier status, against which a restart is detected.
 local function await_result(scrubs, previous)
   while true do
     local status = fetch_status()

@@ -3,6 +3,9 @@
 --
 -- `unmanage` and `manage` write an order, and then wait for a goal: the state that the service must reach.
 -- `service` is its row in the listing (singleton_view.Item), and `cluster` has the status of every member.
+--
+-- The pin (service.Pin) is the record that keeps an unmanaged service on its host. That host writes it in
+-- response to `unmanage`, and confirms `manage` by deleting it.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local survey = require "moonkeeper.cli.survey"
@@ -27,7 +30,9 @@ local function is_candidate(cluster, name, node)
   return entry and entry.states[node] ~= nil
 end
 
--- A host that answers is never bypassed, because it may still be stopping the service.
+-- Writes the order to manage a service. If the service has a pin, waits until its host has confirmed the
+-- order, and exits if it does not. `is_forced` skips that wait for a silent host. A host that answers is
+-- never bypassed, because it may still be stopping the service.
 local function manage(name, pin, cluster, is_forced)
   local action = "resumed managing the service " .. name
   local function is_confirmed()
@@ -66,11 +71,14 @@ local function manage(name, pin, cluster, is_forced)
   )
 end
 
+-- Writes the order to unmanage a service. The order names the token of the holder for which it is meant.
+-- Exits unless the service is up or already unmanaged.
 local function unmanage(service, is_unmanaged)
   local name = service.name
+  local is_up = service.state == "running" or service.state == "starting"
   if service.stopped_by then
     refuse("unmanage", name, "it is stopped", "Run moonkeeper services start " .. name)
-  elseif service.state ~= "running" and service.state ~= "starting" and not is_unmanaged then
+  elseif not is_up and not is_unmanaged then
     refuse("unmanage", name, "it is " .. service.state)
   end
   control.set("service", name, {
@@ -82,10 +90,13 @@ local function unmanage(service, is_unmanaged)
   })
 end
 
--- Returns a singleton_view.Goal. A node that is just starting reports the failures of earlier holders only
--- later, so failures count only from the current token or, without a holder, the current log index. That node
--- may also have claimed the service already without showing it, so any holder after the latest failure counts
--- as a success.
+-- Returns a singleton_view.Goal. Its two tokens differ, because the status of a node that is just starting
+-- can be incomplete in two ways:
+--
+-- - The node may report the failure of an earlier holder only later. Failures therefore count only from the
+--   current holder's token or, without a holder, from the current log index. Tokens are log indexes.
+-- - The node may have claimed the service already without showing it. Any holder after the latest known
+--   failure therefore counts as a success.
 --
 -- For example, the holder with token 40 has failed, there is no holder now, and the log is at 90. A holder
 -- from 41 on then satisfies the goal (holder_token), and a failure from 90 on fails it (token).
@@ -104,11 +115,12 @@ end
 
 -- Carries out the verb "manage" or "unmanage".
 local function run_order(verb, name, flags)
-  local state = control.get_state("service", name) -- This read also brings the node up to date.
+  -- This linearizable read also brings the node up to date for the local reads of view:collect().
+  local ordered_state = control.get_state("service", name)
   local cluster = survey.collect()
   local pin = control.get("service-pin", name)
   local services = view:collect(cluster, flags)
-  local is_unmanaged = state == "unmanaged" or pin ~= nil
+  local is_unmanaged = ordered_state == "unmanaged" or pin ~= nil
   local service = cli.find_named(services, name)
   if pin and not service then
     refuse(
@@ -117,17 +129,18 @@ local function run_order(verb, name, flags)
       ("it is unmanaged on %s, but no running app has it"):format(pin.node),
       "Deploy the service again with the same parts: " .. tostring(pin.parts)
     )
-  elseif not service and verb == "manage" and state then -- The order has outlasted the service.
+  elseif not service and verb == "manage" and ordered_state then
+    -- The service has been removed, but its order remains. Withdrawing it leaves nothing to wait for.
     local NO_PIN <const> = nil
     local HAS_CHANGED <const> = true
     manage(name, NO_PIN, cluster)
     return view:report(verb, { { name = name, state = "removed" } }, HAS_CHANGED)
   end
-  service = view:find(verb, services, name)
+  service = view:find(verb, services, name) -- Exits in all other cases without a service.
   local goal, changed
   if verb == "unmanage" then
     unmanage(service, is_unmanaged)
-    changed = state ~= "unmanaged"
+    changed = ordered_state ~= "unmanaged"
     goal = new_goal("unmanaged", service, cluster)
     function goal.find_error()
       local order = control.get("service", name) or {}

@@ -26,9 +26,9 @@ local ALL = { "all", false, "apply the command to all of them", "a" }
 ---@field token integer? Fencing token of that holder. Tokens are log indexes.
 ---@field pid integer?
 ---@field has_stayed_up boolean? The holder's work has run for long enough to count as started.
----@field moved_by string?
+---@field moved_by string? Operator who has moved the singleton to its holder.
 ---@field has_preference boolean? The singleton has the option `prefer` or `rank`.
----@field is_stopped boolean?
+---@field is_stopped boolean? A candidate reports that an operator has stopped the singleton.
 ---@field failure { node: string, token: integer, reason: string }? Latest failure.
 ---@field stop_failure { version: integer, reason: string }? Order for which the holder has failed to stop.
 
@@ -74,6 +74,7 @@ local function merge_report(entry, id, singleton)
   if failure and failure.token > known_failure_token then
     entry.failure = { node = id, token = failure.token, reason = failure.reason }
   end
+  -- A node reports a singleton once for each of its apps that defines it, and only one of them can run it.
   if entry.states[id] ~= "running" then
     entry.states[id] = singleton.state
   end
@@ -113,15 +114,20 @@ function View.new(noun, script)
   return setmetatable({ noun = noun, script = script }, View)
 end
 
+--- Returns the name under which the nodes know a singleton of this view.
 function View:full_name(flags, name)
   return self.script and self.script.key(flags, name) or name
 end
 
 -- ---- listing -------------------------------------------------------------------------------------
 
--- Returns "starting", "running" or "stopping" as the holder reports it, "stopped" (by an order),
--- "not running", "unmanaged", or "unconfirmed" if the holder does not report the work or the pin is
--- incomplete.
+-- Returns the state of an item:
+--
+--   starting, running, stopping   as the holder reports it
+--   stopped                       no holder, and an order to stop is in effect
+--   not running                   no holder, and no such order
+--   unmanaged                     a service with a complete pin
+--   unconfirmed                   the pin is incomplete, or the holder does not report the work
 local function find_state(entry, is_stopped, pin)
   if pin then
     return pin.is_complete and "unmanaged" or "unconfirmed"
@@ -133,21 +139,30 @@ local function find_state(entry, is_stopped, pin)
   return is_stopped and "stopped" or "not running"
 end
 
---- Returns the singletons of the view, sorted by name. An order to stop outlasts the removal of a singleton,
---- and is listed so that it remains revocable.
+-- Returns the user who has stopped each singleton, by the singleton's full name.
+local function fetch_stops()
+  local stops = {}
+  for key, record in pairs(control.try_list("singleton", "local") or {}) do
+    local name = key:match "^(.*)/order$"
+    if name and record.state == "stopped" then
+      stops[name] = tostring(record.user)
+    end
+  end
+  return stops
+end
+
+--- Returns the singletons of the view, sorted by name. The control records are read locally, so that this
+--- works without a quorum.
 ---@return singleton_view.Item[]
 function View:collect(cluster, flags)
   local prefix = self:full_name(flags, "")
   local entries = View.merge(cluster.statuses)
   local pins = control.try_list("service-pin", "local") or {}
-  local stops = {} -- the user who has stopped a singleton, by its name
-  for key, record in pairs(control.try_list("singleton", "local") or {}) do
-    local name = key:match "^(.*)/order$"
-    if name and record.state == "stopped" then
-      stops[name] = tostring(record.user)
-      if not cli.find_named(entries, name) then
-        table.insert(entries, { name = name, states = {} })
-      end
+  local stops = fetch_stops()
+  -- An order to stop outlasts the removal of a singleton, and is listed so that it remains revocable.
+  for name in pairs(stops) do
+    if not cli.find_named(entries, name) then
+      table.insert(entries, { name = name, states = {} })
     end
   end
   local items = mk.array {}
@@ -208,7 +223,8 @@ end
 
 -- ---- orders --------------------------------------------------------------------------------------
 
--- A node may have claimed a singleton just before an order, and not show that in its status yet.
+-- Returns true if the singleton has no holder. It reads the holder's key, because a node may have claimed the
+-- singleton just before an order, and not show that in its status yet.
 local function is_vacant(name)
   return not cli.query("kv", "get", { key = ("lock/singleton/%s/holder"):format(name) }).value
 end
@@ -329,6 +345,7 @@ function View:report(verb, items, changed, is_list)
   end
 end
 
+-- A service counts as unmanaged from the operator's order until its host has deleted the pin.
 local function is_unmanaged(service)
   return control.get("service-pin", service) or control.get_state("service", service)
 end
@@ -344,13 +361,14 @@ local function find_refusal(self, verb, item, flags)
   end
 end
 
+--- Returns the subcommand that starts a singleton of this view.
 function View:format_start(flags, name)
   local command = ("%ss start %s"):format(self.noun, name)
   return self.script and self.script.format_command(flags, command) or command
 end
 
--- Gives an order if it has any effect. Returns its goal, and whether anything changes. A singleton that has
--- been removed has no goal, because no node will start it.
+-- Gives an order if it has any effect. Returns its goal, and whether anything changes. Starting a singleton
+-- that has been removed only lifts its stop, so it has no goal, and `item` is updated to show the outcome.
 ---@param self singleton_view.View
 local function give_order(self, verb, item, flags)
   local key = self:full_name(flags, item.name) .. "/order"
@@ -397,7 +415,8 @@ local function run_order(self, verb, name, flags)
     items = { self:find(verb, items, name) }
   end
   for _, item in ipairs(items) do
-    -- --all must not undo the decision of another operator.
+    -- A refusal protects the decision of another operator. It is an error for a named singleton, whereas
+    -- --all skips the item.
     local refusal, remedy = find_refusal(self, verb, item, flags)
     if refusal and name then
       cli.fail(

@@ -16,8 +16,7 @@ local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkee
 local READY_MS = 5000 -- time for a restarted node to start its apps and pass their checks
 local BALANCED_DIFFERENCE = 1 -- A move between nodes whose loads differ by this much would only swap them.
 local RESTART_TIMEOUT <const> = true
-local CAN_TAKE = { standby = true, failing = true }
-
+local CAN_TAKE = { standby = true, failing = true } -- states in which a candidate can be a target
 local IS_CHANGING = { starting = true, stopping = true }
 
 local singletons = {
@@ -97,6 +96,7 @@ local function refuse(name, format, ...)
   )
 end
 
+-- Exits unless the singleton is up, and the target can take it. Without a target, any candidate will do.
 local function check_movable(entry, target)
   local current = entry.states[entry.holder]
   if current ~= "running" and current ~= "starting" then
@@ -223,6 +223,7 @@ local function require_entry(verb, name)
   )
 end
 
+-- Returns the entry. Exits if there is a target, and another node holds the singleton.
 local function require_holder(entry, target)
   if target and entry.holder ~= target then
     refuse(entry.name, "%s has taken it instead", entry.holder)
@@ -230,7 +231,8 @@ local function require_holder(entry, target)
   return entry
 end
 
--- Returns the entry of the next holder, or fails the command.
+-- Orders a move to `target`, or to any other node if that is nil, and waits for it. Returns the entry of the
+-- next holder. Exits on failure.
 local function request_move(entry, target)
   check_movable(entry, target)
   local version = control.set("singleton", entry.name, {
@@ -276,8 +278,9 @@ local function count_loads(entries)
 end
 
 -- Returns the move { entry, target, difference } between the nodes that differ most in their numbers of
--- singletons, or nil if none would reduce a difference. accepts(state) selects the targets. No singleton is
--- moved twice, so the command ends even if work keeps changing.
+-- singletons, or nil if none would reduce a difference. accepts(state) selects the targets by their state as
+-- candidates, which is nil on a node that does not report the singleton. The singletons in the set `is_moved`
+-- are not moved again, so the command ends even if work keeps changing.
 local function find_best_move(statuses, is_moved, accepts)
   local entries = View.merge(statuses)
   local loads = count_loads(entries)
@@ -299,7 +302,8 @@ local function find_best_move(statuses, is_moved, accepts)
   return best
 end
 
--- Returns the best move to a standby, and any better move whose target has not become a standby in time.
+-- Returns the best move to a standby, or nil. If there is a better move whose target is not a standby yet,
+-- it waits up to wait_ms for that target. If the wait is in vain, the better move is the second result.
 local function choose_move(is_moved, wait_ms)
   -- `possible` considers the nodes that are ready now, and `ideal` also those that may become
   -- ready, such as a node that has just restarted. The wait ends when both moves are equally good.

@@ -18,8 +18,10 @@ local SETTLE_ATTEMPTS = 10
 local SETTLE_DELAY_MS = 100
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
+local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
 local ALL_RECORDS <const> = nil
 local NONE = { "-", "dim" }
+-- The subcommands that may be shown as the way to lift a state; see get_undo().
 local UNDO_COMMANDS = {
   ["undrain"] = true,
   ["cron resume"] = true,
@@ -56,13 +58,15 @@ local function costs_redundancy(problem)
   return problem.impact == "redundancy"
 end
 
--- Members learn the result of an election at different times, so this function waits briefly until all
--- members know the result.
+-- Returns a survey.Cluster. Members learn the result of an election, catch up and start their apps at
+-- different times. If there is a leader and all members reply, such problems are about to end, so the survey
+-- is repeated for a short time until they have.
 local function collect_settled()
   local cluster = survey.collect()
   for _ = 1, SETTLE_ATTEMPTS do
     local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
-    if not (is_complete and has_problem(cluster, is_transient)) then
+    local is_settling = is_complete and has_problem(cluster, is_transient)
+    if not is_settling then
       break
     end
     cli.sleep(SETTLE_DELAY_MS)
@@ -130,8 +134,8 @@ local function print_singletons(statuses)
 end
 
 -- Returns the command that lifts the state of a record, or nil unless it is a known command with plain
--- operands. An administrator may paste it into a shell, but its author may have only the permission
--- "operate".
+-- operands. A user with only the permission "operate" can write any text into a record, and an administrator
+-- may paste what is shown into a shell.
 local function get_undo(record)
   -- This removes a final --prefix or --queue with its value. Any other flag remains, and is refused below.
   local command = tostring(record.undo):gsub(" %-%-(%l+) [%w_./:@-]+$", { prefix = "", queue = "" })
@@ -146,7 +150,7 @@ end
 local function describe_pause(kind)
   local script = "tasks"
   local noun = "task kind "
-  if kind.is_serial then
+  if kind.is_serial then -- The serial kinds are the cron jobs.
     script = "cron"
     noun = "cron job "
   end
@@ -157,7 +161,7 @@ local function describe_pause(kind)
     at_ms = kind.pause.at_ms,
     undo = ("%s resume %s"):format(script, kind.kind),
   }
-  if kind.queue ~= script then
+  if kind.queue ~= script then -- The default queue of a script has the script's name.
     local flag = script == "tasks" and "queue" or "prefix"
     record.subject = ("%s (%s %s)"):format(record.subject, flag, kind.queue)
     record.undo = ("%s --%s %s"):format(record.undo, flag, kind.queue)
@@ -212,7 +216,8 @@ local function is_unattended(kind, is_reachable)
   return true
 end
 
--- The problems of a queue are reported by its app, which cannot report its own absence.
+-- Warns once about each queue whose waiting work no reachable node executes. The other problems of a queue
+-- are reported by its app, but the app cannot report its own absence.
 local function print_unattended_queues(cluster, kinds)
   local is_reachable = {}
   local reported_queue -- The kinds of a queue are adjacent.
@@ -275,8 +280,6 @@ local function print_operator_states(kinds)
     }
   end)
 end
-
-local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
 
 local function fetch_leader_hooks(cluster)
   for _, node in ipairs(cluster.nodes) do

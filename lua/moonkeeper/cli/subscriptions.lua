@@ -24,13 +24,14 @@ local function print_list(subscriptions)
 end
 
 local function list()
-  cli.call("barrier", cli.timeout_ms())
+  cli.call("barrier", cli.timeout_ms()) -- The status is local, so the node must first catch up.
   print_list(cli.call("status").subscriptions)
 end
 
 local function delete(args)
   local name = args[1]
   local changed = false
+  -- One command discards only a part of a large backlog. The last one deletes the subscription itself.
   repeat
     local reply =
       cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))

@@ -35,8 +35,8 @@ function survey.ask(node, method)
   return cli.request_node(node.client, timeout_ms, method)
 end
 
--- Behind a tunnel or a single published port, the members' client addresses lead nowhere, or to the
--- wrong node. The contacted node then relays the requests.
+-- Returns the survey.Node for a member. Behind a tunnel or a single published port, the members' client
+-- addresses lead nowhere, or to the wrong node. The contacted node then relays the requests.
 local function fetch_node(member, contacted)
   local node = { id = member.id, client = member.client, voter = member.voter }
   if member.id == contacted.id then
@@ -47,7 +47,7 @@ local function fetch_node(member, contacted)
   local status = survey.ask(node, "status")
   if status and status.id == node.id and status.cluster == contacted.cluster then
     node.status = status
-  elseif not cli.local_socket() then
+  elseif not cli.local_socket() then -- With the local socket, the first request was already relayed.
     node.endpoint = cli.last_endpoint()
     node.status = survey.ask(node, "status")
     node.is_relayed = node.status ~= nil
@@ -73,7 +73,7 @@ function survey.try_collect()
   if err then
     return nil, err
   end
-  cli.trust_members(contacted)
+  cli.trust_members(contacted) -- The client's token may lack the keys of members that have joined since.
   local nodes = {}
   for i, member in ipairs(contacted.members) do
     nodes[i] = fetch_node(member, contacted)
@@ -103,7 +103,7 @@ function survey.collect()
   return cli.check(survey.try_collect())
 end
 
-local next_search_ms
+local next_search_ms -- nil until the first call of note_lagging_nodes()
 local has_noted = {} -- by node ID
 
 --- To be called repeatedly while a command waits for the nodes. If the wait lasts, names each node that

@@ -50,7 +50,8 @@ local function fetch_users()
   return cli.check(user_list.fetch())
 end
 
-local function sort_permissions(user)
+-- Returns a user's permissions in sorted order and without duplicates, so that two lists can be compared.
+local function list_permissions(user)
   local set = {}
   for _, permission in ipairs(user.permissions) do
     set[permission] = true
@@ -58,11 +59,12 @@ local function sort_permissions(user)
   return names.sorted_keys(set)
 end
 
--- The token of an existing user is not stored, so nothing goes to stdout in its place.
+-- Ends `users add` for a user that already exists, and fails unless it has the wanted permissions. Its token
+-- is not stored, and stdout is usually redirected to a token file, so the message goes to stderr.
 local function confirm_existing(wanted)
   local granted =
-    sort_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
-  if cli.to_json(granted) ~= cli.to_json(sort_permissions(wanted)) then
+    list_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
+  if cli.to_json(granted) ~= cli.to_json(list_permissions(wanted)) then
     cli.fail(
       "exists",
       ("user %s already exists with other permissions: %s"):format(
@@ -83,7 +85,8 @@ local function confirm_existing(wanted)
   )
 end
 
--- Returns why a permission would allow nothing to a user who has all of `permissions`, or nil.
+-- Returns why a permission would allow nothing to a user who has all of `permissions`, or nil. In the
+-- permission "write deploy/", the word is "write" and the scope is "deploy/".
 local function explain_useless_grant(word, scope, permissions)
   if word == "write" or word == "lock" then
     local prefix = word == "lock" and "lock/" .. scope .. "/" or scope
@@ -103,7 +106,7 @@ end
 -- Returns { name, permissions } from the flags of add or update. Exits if a permission is invalid.
 local function read_user(action, name, flags)
   local permissions = {}
-  for i, flag in ipairs(flags) do
+  for i, flag in ipairs(flags) do -- The array part has each occurrence of a permission flag.
     if flag.name == "submit" and not flag.value:find "[^/]$" then
       cli.usage_error "--submit needs KIND or QUEUE/KIND; repeat the flag for each kind"
     end
@@ -194,8 +197,8 @@ end
 local function update(args, flags)
   local user = read_user("update", args[1], flags)
   local former = require_user(user.name)
-  local old = sort_permissions(former)
-  local new = sort_permissions(user)
+  local old = list_permissions(former)
+  local new = list_permissions(user)
   local result =
     { name = user.name, permissions = new, changed = cli.to_json(old) ~= cli.to_json(new) }
   if not result.changed then
@@ -232,8 +235,8 @@ end
 
 local function remove(args)
   local name = args[1]
-  -- These reads come first, because administrators can remove themselves. A failure must not
-  -- prevent the revocation.
+  -- These reads come first, because administrators who remove themselves could not make them afterward.
+  -- They only serve the note about invitations, so a failure must not prevent the revocation.
   local user = cli.find_named(user_list.fetch() or {}, name)
   local members = user and can_invite(user) and cli.request "members"
   local removed =
@@ -248,6 +251,8 @@ local function remove(args)
   end
 end
 
+-- Prints the caller's token with the current nodes. A local administrator has no token, and gets a command
+-- with which a user can reach those nodes and refresh a token.
 local function refresh()
   local members = cli.call "members"
   local secret = cli.own_secret()

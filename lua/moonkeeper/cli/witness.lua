@@ -10,6 +10,7 @@ local function is_witness(id)
   return control.get_state("node", id .. "/witness") ~= nil
 end
 
+-- Exits unless another voter would remain that is not a witness.
 local function check_addition(id)
   for _, member in ipairs(cli.call("status").members) do
     if member.voter and member.id ~= id and not is_witness(member.id) then
@@ -38,6 +39,7 @@ local function change(id, is_added)
       undo = "witness remove " .. id,
     })
   elseif was_witness and not is_added then
+    -- A record without a `state` ends the role.
     control.set("node", id .. "/witness", { action = ("let the witness %s run work"):format(id) })
   end
   cli.confirm(

@@ -30,6 +30,7 @@ end
 local function list_fields(rows)
   local fields = {}
   local count = 0
+  -- A table with N entries is a list if it has the keys 1 to N, in whatever order pairs() visits them.
   for _, row in pairs(rows) do
     count = count + 1
     if rows[count] == nil or not is_record(row) then
@@ -46,6 +47,7 @@ local function print_rows(rows, columns)
   local titles = {}
   for i, name in ipairs(columns) do
     local is_number = rows[1] and type(rows[1][name]) == "number"
+    -- "|" and ">" have a meaning in the titles of cli.print_list(), where ">" aligns a column to the right.
     titles[i] = (is_number and ">" or "") .. name:upper():gsub("[|>_%c]", " ")
   end
   cli.print_list(rows, table.concat(titles, "|"), function(row)
@@ -101,6 +103,8 @@ end
 -- Runs a command on the member `id`, or on the leader if that is nil. Returns { reply, command }, where
 -- `command` is the command's declaration, or nil and an error.
 local function call(id, app, name, arguments)
+  -- The listing tells whether the command only reads, which selects the method. The call then goes to the
+  -- node that has sent the listing, even if the leader changes in between.
   local listing, err = inspect.request_app("app_read", id, app, NO_COMMAND, NO_ARGUMENTS)
   if not listing then
     return nil, err

@@ -54,6 +54,7 @@ function check.read_directory(path)
   local name = bundle.name_directory(fs, directory)
   local app = bundle.collect(fs, name, path)
   check.note_missing_modules(name, app)
+  -- The keys of app.files and app.path start with the app's name, which is replaced with the directory.
   local files = {}
   for key, text in pairs(app.files) do
     files[directory .. key:sub(#name + 1)] = text
@@ -61,7 +62,8 @@ function check.read_directory(path)
   return { name = name, script = directory .. app.path:sub(#name + 1), files = files }
 end
 
---- Behaves like mk.fs.read. A secret that only the node's user may read counts as missing.
+--- Reads the file that a reference names, like mk.fs.read. Every failure counts as a missing file, because
+--- a secret may be readable only by the node's user. The error matters only if the text is nil.
 function check.read_reference(path)
   return fs.read(path), { code = "not_found" }
 end
@@ -71,6 +73,7 @@ end
 ---@field violates_schema boolean? True if mk.config.declare has raised that error.
 ---@field uncertain_error string? An error that a placeholder may have caused.
 
+-- Checks the state machines of a bundle, and then the app itself. find_error() describes the parameters.
 ---@return check.Findings
 local function lint_bundle(name, app, config, unchecked, environment)
   for path, text in pairs(app.files) do
@@ -84,7 +87,9 @@ local function lint_bundle(name, app, config, unchecked, environment)
   if not message then
     return {}
   end
-  -- Bundled scripts compare some settings outside their schema, but never the value of a reference.
+  -- A violation of the schema is certain, because mk.config checks only the type of a placeholder. Bundled
+  -- scripts also have rules for their settings outside the schema, but never apply them to the value of a
+  -- reference.
   local is_bundled_rule = app.path:find "^bundled:" and message:find "^config: "
   if #unchecked == 0 or violates_schema or is_bundled_rule then
     return { error = message, violates_schema = violates_schema }

@@ -29,14 +29,15 @@ end
 
 -- Returns true if the source compiles neither as an expression nor as a statement, but more input could help.
 local function is_incomplete(source)
-  if load("return " .. source, "=console", "t") then
+  local _, expression_error = load("return " .. source, "=console", "t")
+  if not expression_error then
     return false
   end
   local _, statement_error = load(source, "=console", "t")
   if not statement_error then
     return false
   end
-  local _, expression_error = load("return " .. source, "=console", "t")
+  -- The compiler's message ends with "near <eof>" if the source has ended too early.
   return statement_error:find "<eof>$" ~= nil or expression_error:find "<eof>$" ~= nil
 end
 
@@ -61,7 +62,7 @@ return function(args, flags)
   if args[2] then
     cli.exit(evaluate(flags.node, app, cli.read_argument(args[2])))
   end
-  -- The session stays on one node, even if the leader changes.
+  -- Evaluating an empty source finds the node. The session stays there, even if the leader changes.
   local id = cli.check(inspect.request_app("app_console", flags.node, app, "")).node
   local exit_code = 0
   if cli.is_interactive then

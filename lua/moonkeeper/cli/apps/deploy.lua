@@ -21,6 +21,7 @@ local POLL_MS = 100
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
 local MESSAGE_BYTES_MAX = 1024 -- enforced by the state machine
+-- The word that is printed for each state of a node in a rollout. The state "pending" is not shown.
 local NODE_STATES =
   { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
 
@@ -28,7 +29,8 @@ local commands = {}
 
 -- ---- preparation ---------------------------------------------------------------------------------
 
--- Returns nil if the app is not deployed.
+-- Returns the settings of the current version, and notes that they are kept. Returns nil if there is no
+-- current version.
 local function fetch_current_config(name)
   local history, err = cli.request_machine("query", MACHINE, "history", { name = name })
   if err and err.code == "not_found" then
@@ -44,6 +46,7 @@ local function fetch_current_config(name)
   return config
 end
 
+-- Returns the app at `origin` with its settings. They come from --config, or else from the current version.
 local function read_app(name, origin, flags)
   local app = check.read_app(name, origin)
   if flags.config then
@@ -51,6 +54,8 @@ local function read_app(name, origin, flags)
     return app
   end
   local current = fetch_current_config(name)
+  -- A file settings.lua in the app's directory is not used by itself, which may surprise the user.
+  -- fs.list() returns nil unless `origin` is a directory.
   if not current and app.files[name .. "/settings.lua"] and check.fs.list(origin) then
     local path = origin:gsub("/+$", "") .. "/settings.lua"
     cli.note(
@@ -124,7 +129,8 @@ end
 
 -- ---- rollout -------------------------------------------------------------------------------------
 
--- Prints the progress messages that are not yet in the set `printed`.
+-- Prints the progress messages that are not yet in the set `printed`, and adds them to it. `is_overdue` means
+-- that the nodes are slow to confirm the version.
 local function print_progress(rollout, printed, is_overdue)
   local function print_once(line)
     if not printed[line] then
@@ -145,6 +151,7 @@ local function print_progress(rollout, printed, is_overdue)
   end
 end
 
+-- Returns the app's history, which is empty if the app has been removed. Exits if it cannot be read.
 local function fetch_history(name)
   local history, err = versions.request("query", "history", { name = name })
   if err and err.code ~= "not_found" then
@@ -180,6 +187,7 @@ local function follow(name, id)
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
 end
 
+-- The codes of the health problems that a new version of an app can cause.
 local DEPLOYMENT_PROBLEMS = {
   app_report = true,
   hook_failing = true,
@@ -280,8 +288,9 @@ local function require_current(name, record, history)
   versions.require_applied(name, current)
 end
 
--- Prints the outcome of a successful deployment. `stored` is the result of the "deploy" command. `work` and
--- `compared_version` are the results of preview.list_added_and_removed().
+-- Prints the outcome of a successful deployment. `work` and `compared_version` are the results of
+-- preview.list_added_and_removed(). `stored` is the result of the "deploy" command. It has `unchanged` if the
+-- same bundle was already current, and `joined` if it was already being rolled out.
 local function report_success(name, record, stored, work, compared_version)
   record.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then

@@ -44,6 +44,7 @@ function differences.index_by(field, list)
   return entries
 end
 
+-- Appends { path, old, new } to `changes` for each setting at or below `path` that differs, and returns it.
 local function compare_values(path, old, new, changes)
   if type(old) == "table" and type(new) == "table" then
     -- Lists of named entries are compared by name. If they were compared by position, inserting a job would
@@ -66,6 +67,7 @@ end
 --- Returns true if two tables differ in a field that is not in the list `ignored`.
 function differences.exist(old, new, ignored)
   for _, key in ipairs(differences.list_keys(old, new)) do
+    -- Comparing the encodings also compares nested tables.
     local is_equal = cli.to_msgpack { old[key] } == cli.to_msgpack { new[key] }
     if not is_equal and not names.is_one_of(key, ignored) then
       return true
@@ -82,7 +84,8 @@ local function split_lines(text)
   return lines
 end
 
--- Returns the nearest positions from i and j at which the texts agree again or have both ended.
+-- Returns the nearest positions from old[i] and new[j] at which the lines are equal. The ends of both texts
+-- match too, because both elements are nil there. Without a match nearby, it returns the ends.
 local function find_match(old, new, i, j)
   -- `distance` lines are skipped in total: `skipped` in the old text, and the rest in the new one.
   for distance = 0, SEARCH_LINES do
@@ -95,6 +98,7 @@ local function find_match(old, new, i, j)
   return #old + 1, #new + 1
 end
 
+-- Returns the removed lines as "-NUMBER: TEXT" and the added ones as "+NUMBER: TEXT".
 local function compare_lines(old, new)
   local lines = mk.array {}
   local i = 1
@@ -107,6 +111,7 @@ local function compare_lines(old, new)
     for k = j, next_j - 1 do
       lines[#lines + 1] = ("+%d: %s"):format(k, new[k])
     end
+    -- The matching lines are not shown.
     i = next_i + 1
     j = next_j + 1
   end

@@ -75,7 +75,7 @@ function inspect.request_app(method, ...)
 end
 
 -- Returns the selected members that run an app or are unreachable, with the leader last, and the longest
--- time that their work may take to stop.
+-- time that their work may take to stop. Exits if there are none.
 function inspect.list_hosts(name, flags)
   local ids = {}
   local leaders = {}
@@ -100,7 +100,7 @@ function inspect.list_hosts(name, flags)
   return ids, grace_ms
 end
 
--- Exits if all members deny that they run the app.
+-- Exits if every one of the members answers that it does not run the app.
 function inspect.check_app(members, name)
   for _, id in ipairs(members) do
     -- Only the error matters, so the listing starts after the last possible task.

@@ -29,7 +29,9 @@ function inventory.find(status, name)
   end
 end
 
--- Returns, by name, whether each app that a node reports is deployed.
+-- Maps the name of each app that any node reports to true if it is deployed, and to false if it is local.
+-- The app that a node creates for `moonkeeper eval` is omitted. An outdated app is not loaded, so it appears
+-- only as a problem.
 local function index_apps(cluster)
   local deployed = {}
   for _, status in ipairs(cluster.statuses) do
@@ -64,7 +66,7 @@ local function explain_absence(status, name, is_deployed)
   if is_outdated(status, name) then
     return "outdated"
   end
-  if is_deployed and not status.deployed_apps then
+  if is_deployed and not status.deployed_apps then -- The field tells whether the node runs deployed apps.
     return "disabled"
   end
   return "missing"
@@ -114,14 +116,14 @@ end
 -- Returns a description such as "version 2 (1a2b3c4d) on n1, n2" for each variant of an app.
 local function list_variants(cluster, name, is_deployed)
   local labels = {}
-  local nodes = {}
+  local nodes = {} -- lists of IDs, by label
   for _, node in ipairs(cluster.nodes) do
     local label = format_variant(describe(node, name, is_deployed))
-    if label and not nodes[label] then
-      labels[#labels + 1] = label
-      nodes[label] = {}
-    end
     if label then
+      if not nodes[label] then
+        labels[#labels + 1] = label
+        nodes[label] = {}
+      end
       table.insert(nodes[label], node.id)
     end
   end
@@ -244,6 +246,7 @@ local function print_unsettled(deployments)
   end
 end
 
+--- Implements `apps list`. It includes the stored apps that no reachable node has loaded.
 function inventory.list()
   local cluster = survey.collect()
   local entries = mk.array {}
@@ -254,19 +257,20 @@ function inventory.list()
       deployed[name] = true
     end
   end
-  for _, name in ipairs(names.sorted_keys(deployed)) do
-    if cli.output == "simple" then
+  local app_names = names.sorted_keys(deployed)
+  if cli.output == "simple" then
+    for _, name in ipairs(app_names) do
       print(name)
     end
+    return
+  end
+  for _, name in ipairs(app_names) do
     for _, node in ipairs(cluster.nodes) do
       entries[#entries + 1] = describe(node, name, deployed[name])
     end
   end
   if cli.output == "json" then
-    cli.print(entries)
-  end
-  if cli.output ~= "table" then
-    return
+    return cli.print(entries)
   end
   if #entries == 0 then
     print "There are no apps. To add one, run moonkeeper apps deploy NAME FILE"
@@ -278,7 +282,7 @@ end
 
 -- Returns true if a node has nothing left to do. A nil version means that the app should be stopped, and a
 -- node that runs no deployed apps never has to start one.
-local function runs_version(status, name, version)
+local function has_node_switched(status, name, version)
   local app = inventory.find(status, name)
   if not app or app.kind ~= "deployed" then
     return not version or not status.deployed_apps
@@ -304,6 +308,7 @@ local function find_failure_reason(status, name, version)
   return nil
 end
 
+-- Exits if the version is no longer current. A failed query is ignored, because the caller asks again.
 local function check_not_replaced(name, version)
   local app = cli.request_machine("query", "mk.apps", "history", { name = name })
   if not app then
@@ -330,7 +335,7 @@ local function assess_switch(cluster, name, version)
   for _, node in ipairs(cluster.nodes) do
     if not node.status then
       table.insert(progress.notes, node.id .. ": unreachable; it will catch up when it returns")
-    elseif not runs_version(node.status, name, version) then
+    elseif not has_node_switched(node.status, name, version) then
       progress.has_switched = false
       local reason = find_failure_reason(node.status, name, version)
       if not reason then

@@ -88,6 +88,7 @@ end
 -- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or nil.
 local function read_member(reader, id, cursor, lines)
   for _ = 1, PAGES_MAX do
+    -- The first request asks for the latest lines, and the later ones continue from the cursor.
     local tail
     if not cursor.epoch then
       tail = reader.tail
@@ -137,6 +138,7 @@ return function(args, flags)
     exit_code = 0,
   }
   local lines = poll(reader)
+  -- An empty log may mean that the name is misspelled. With --follow, the app may be yet to start.
   if reader.app and #lines == 0 and not flags.follow then
     inspect.check_app(reader.members, reader.app)
   end

@@ -8,6 +8,7 @@ local mk = require "moonkeeper"
 local names = require "moonkeeper.util.names"
 
 local REMEDY = "To correct or undo the upgrade, deploy the state machine as version %d"
+-- The bundled state machines that a cluster lacks until they are first needed.
 local INSTALLED_ON_USE = { ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.users"] = true }
 
 local machines = {}
@@ -16,6 +17,8 @@ local function is_machine_file(path)
   return path:find "%.sm%.lua$" ~= nil
 end
 
+-- Warns if a newer version of the state machine in `source` is installed. `app_version` is the number of the
+-- app's version that contains the source.
 local function note_if_newer(app_version, source)
   local _, name, version = cli.lint_machine(source)
   local status = name and cli.request_machine("query", name, "mk.status", { source = source })
@@ -44,6 +47,7 @@ end
 
 --- Warns about each state machine that is newer than the source in this version of an app. Prints nothing
 --- if the cluster is unavailable.
+---@param version table? A version record of mk.apps.
 function machines.note_newer(version)
   if not version then
     return
@@ -78,7 +82,8 @@ function machines.note_reserved_names(files)
   end
 end
 
---- Warns about the state machines of an app whose first version has failed its trial.
+--- Warns about the state machines that remain installed after the first version of an app has failed its
+--- trial.
 function machines.note_installed(files)
   for _, path in ipairs(names.sorted_keys(files)) do
     local _, name, version
@@ -113,7 +118,8 @@ local function list_known(files)
   return known
 end
 
--- A node that does not answer the question causes no warning.
+-- Returns false only if a state machine from list_known() is known to lack the command. If the node does not
+-- tell, the command may exist, so that no false warning results.
 local function may_have_command(machine, command)
   if machine.source then
     return cli.machine_has_command(machine.source, command)

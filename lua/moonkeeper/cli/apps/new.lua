@@ -47,7 +47,7 @@ local function render(name)
       files[file_name] = text:gsub(EXAMPLE_NAME, name)
     elseif source:find "^moonkeeper/meta/" then
       files[TYPES_DIRECTORY .. "/" .. file_name] = text
-    else
+    else -- The only other source is the luacheck configuration.
       files[".luacheckrc"] = text
     end
   end
@@ -58,7 +58,7 @@ end
 local function write_file(path, text)
   local file, open_error = io.open(path, "wb")
   if not file then
-    return nil, open_error:sub(#path + #": " + 1)
+    return nil, open_error:sub(#path + #": " + 1) -- The message has the form "PATH: REASON".
   end
   local is_written, write_error = file:write(text)
   local is_closed, close_error = file:close()

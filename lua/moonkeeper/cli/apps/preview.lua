@@ -29,8 +29,10 @@ local preview = {}
 ---@field reason string
 
 ---@class preview.Findings
----@field nodes { node: string, outcome: string, error: string? }[] One element for each member.
----@field policy work_changes.Policy? Nil if any change of the settings restarts the app.
+---@field nodes { node: string, outcome: string, error: string? }[] One element for each member. The outcome
+--- is "valid", "references valid", "disabled" (the node runs no deployed apps), "unreachable" or "failed".
+---@field policy work_changes.Policy? The policy of the running version, or of the new one if the app is not
+--- loaded. Nil if any change of the settings restarts the app.
 ---@field checked_policy work_changes.Policy? The policy of the new version.
 ---@field changed_sources table<string, true> Referenced files and variables that have changed on any node.
 ---@field obstacles table<string, preview.Obstacle[]> By node ID.
@@ -87,7 +89,8 @@ local function check_on_nodes(name, app)
       "the app exceeds %d KiB, so the nodes do not look for missing programs or conflicting names"
     cli.note(note:format(BUNDLE_BYTES_MAX >> 10))
   end
-  if #encoded > BUNDLE_BYTES_MAX then -- Even the settings are too large for some nodes.
+  -- If even the settings are too large to send to another node, the policy needs a request of its own.
+  if #encoded > BUNDLE_BYTES_MAX then
     findings.policy = fetch_without_bundle(name).policy
   end
   for i, id in ipairs(inspect.members {}) do
@@ -166,7 +169,8 @@ local function report_conflicts(deployment, findings)
   local is_refused = {} -- by remedy, because one change of the settings can resolve many conflicts
   local exit_code
   for _, conflict in ipairs(findings.conflicts) do
-    -- An app that already shares the name must remain deployable.
+    -- If the running version already shares the name (is_held), the app must remain deployable. If both apps
+    -- can run despite the conflict (can_share), --trial 0 overrides the refusal.
     local is_allowed = conflict.is_held or (conflict.can_share and deployment.trial_ms == 0)
     if is_allowed and not is_warned[conflict.reason] then
       is_warned[conflict.reason] = true
@@ -180,7 +184,8 @@ local function report_conflicts(deployment, findings)
   return exit_code
 end
 
--- Reports the work that cannot run. Returns an exit code if that prevents the deployment.
+-- Reports the conflicting names, and then the work that no node may run, which is only a warning with
+-- --trial 0. Returns an exit code if either prevents the deployment.
 local function report_obstacles(deployment, findings)
   local obstacles = findings.obstacles
   local is_reported = {}
@@ -256,6 +261,22 @@ function preview.find_error(name, app)
   end
 end
 
+-- Returns true if a setting differs that the policy does not allow to change while the app runs.
+local function has_fixed_change(old_config, new_config, policy)
+  if policy.fixed then
+    for _, setting in ipairs(policy.fixed) do
+      if differences.exist({ old_config[setting] }, { new_config[setting] }, {}) then
+        return true
+      end
+    end
+    return false
+  end
+  if policy.setting then -- Without a list, all settings are fixed except the one with the entries.
+    return differences.exist(old_config, new_config, { policy.setting })
+  end
+  return false
+end
+
 -- Returns what replacing the bundle `old` would do to the app. `old` has no path before the first deployment.
 local function predict_effect(old, new, has_new_source, policy)
   -- Source code from release 0.4 cannot run, so in that case there is nothing to restart either.
@@ -271,16 +292,7 @@ local function predict_effect(old, new, has_new_source, policy)
   if not policy then
     return "restart"
   end
-  if policy.fixed then
-    for _, setting in ipairs(policy.fixed) do
-      if differences.exist({ old.config[setting] }, { new.config[setting] }, {}) then
-        return "restart"
-      end
-    end
-  elseif policy.setting and differences.exist(old.config, new.config, { policy.setting }) then
-    return "restart"
-  end
-  return "reconfigure"
+  return has_fixed_change(old.config, new.config, policy) and "restart" or "reconfigure"
 end
 
 local function print_lines(path, change, lines)
@@ -368,7 +380,8 @@ end
 
 -- Sets `effect` and `work` of the report. `old` is the bundle of the current version.
 local function add_prediction(report, deployment, old, findings)
-  -- mark_changed() modifies the settings, and the report shares tables with the caller's copy of them.
+  -- The bundle is decoded again, because mark_changed() modifies the settings, and report.config refers to
+  -- tables in the caller's copy.
   local new = cli.from_msgpack(deployment.bundle)
   if report.changed then
     -- A reference whose value has changed on a node must count as a changed setting.

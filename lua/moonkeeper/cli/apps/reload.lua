@@ -50,7 +50,8 @@ local function request_reload(flags)
   return reply, err
 end
 
--- Adds the node's reply to `report`, and exits if an app has failed.
+-- Reloads the contacted node, whose ID is `id`, and adds its reply to `report`. Prints the reply, unless it
+-- is part of a report for all nodes that reload_all() prints. Exits if the reload has failed for any app.
 local function reload_node(id, flags, report)
   local reply, err = request_reload(flags)
   reply.node = id

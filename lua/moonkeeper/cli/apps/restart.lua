@@ -12,18 +12,19 @@ return function(args, flags)
   local ids, grace_ms = inspect.list_hosts(app, flags)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS) + grace_ms)
   local is_changed = false
-  local has_failed = false
+  local skips_rest = false
   for _, id in ipairs(ids) do
     local outcome = { node = id, outcome = "skipped" }
     outcomes[#outcomes + 1] = outcome
-    if not has_failed then
+    if not skips_rest then
       local _, err = inspect.request_app("app_restart", id, app, flags.fresh == true)
       if err then
         outcome.outcome = "failed"
         outcome.error = err.message
         exit_code = inspect.report(id, err, ("restart %s on"):format(app))
         -- An app that cannot start again must not be taken down everywhere, so the other nodes are skipped.
-        has_failed = err.code ~= "unreachable"
+        -- An unreachable node says nothing about the app.
+        skips_rest = err.code ~= "unreachable"
       else
         outcome.outcome = "restarted"
         is_changed = true

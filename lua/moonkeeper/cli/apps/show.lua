@@ -9,7 +9,7 @@ local function sorted_keys(map)
   return differences.list_keys(map, {})
 end
 
--- Compiling the name excludes Lua's keywords.
+-- Returns true if a key needs no brackets in a table constructor. Compiling it excludes Lua's keywords.
 local function is_identifier(key)
   return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil
 end
@@ -19,6 +19,7 @@ local function format_value(value, indent)
   if value == mk.null then
     return "nil"
   end
+  -- %q writes a float in hexadecimal, so the decimal form is preferred if it loses no precision.
   if math.type(value) == "float" and tonumber(tostring(value)) == value then
     return tostring(value)
   end
@@ -31,7 +32,7 @@ local function format_value(value, indent)
     local label = ""
     if is_identifier(key) then
       label = key .. " = "
-    elseif key ~= i then
+    elseif key ~= i then -- Numeric keys sort first, so the elements of a list need no label.
       label = ("[%s] = "):format(format_value(key))
     end
     lines[i] = ("%s%s%s,\n"):format(inner, label, format_value(value[key], inner))
@@ -39,6 +40,7 @@ local function format_value(value, indent)
   return #lines == 0 and "{}" or ("{\n%s%s}"):format(table.concat(lines), indent)
 end
 
+-- Prints one file with line numbers. Its path may omit the leading directory, which is the app's name.
 local function print_numbered(app, name, path)
   local text = app.files[path] or app.files[name .. "/" .. path]
   if not text then
@@ -57,6 +59,8 @@ local function print_numbered(app, name, path)
   end
 end
 
+-- Prints the settings and all files of a version, or only `file` if that is given. `version` is a version
+-- record of mk.apps.
 return function(name, version, file)
   local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
   if file then

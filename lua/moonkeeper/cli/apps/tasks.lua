@@ -39,6 +39,7 @@ local function add_app(tasks, id, name)
   until not page.more
 end
 
+-- Like add_app(), for all apps of a member. An app that has stopped in the meantime is skipped.
 local function add_all_apps(tasks, id)
   local status, err = inspect.request(id, "status")
   if err then
@@ -76,7 +77,7 @@ local function to_row(task)
   }
 end
 
--- Prints each distinct traceback once. Tasks that run only library code are omitted.
+-- Prints each distinct traceback once. Tasks that run only library code have no location, and are omitted.
 local function print_tracebacks(tasks)
   local order = {}
   local names = {}
@@ -109,7 +110,7 @@ return function(args, flags)
   local name = args[1]
   local tasks = mk.array {}
   local exit_code = 0
-  local is_known = false
+  local is_known = false -- whether any member has listed the app's tasks
   for _, id in ipairs(inspect.members(flags)) do
     local err
     if name then

@@ -5,9 +5,8 @@
 -- The actions of a group have the same site and class. A site is a source line with its callers, node,
 -- version and outcome. A class is the rough form of the subject, which is a key, URL, program or name.
 --
--- For example, a line that writes "order/17", "order/18" and "config" has the classes "order/0" and
--- "". By default, the output has its latest 10 writes of orders and its latest 10 writes of
--- "config".
+-- For example, if a line writes "order/17", "order/18" and "config", the first two subjects have the same
+-- class. By default, the output has its latest 10 writes of orders and its latest 10 writes of "config".
 --
 -- Each poll reads the new records of every member in pages, keeps the ones that the flags select, and
 -- sorts them by time. The result is printed or, with --report, written as HTML. --follow repeats
@@ -87,7 +86,8 @@ local function is_failure(outcome)
 end
 
 -- Subjects have the same class if they agree in their first directory, and in whether they contain a digit.
--- A directory with a digit in its name is ignored.
+-- A directory with a digit in its name is ignored. The class of "order/17" is "order/0", and that of "config"
+-- is empty.
 local function classify_subject(subject)
   local directory = subject:match "^[^%d/]*/" or ""
   if subject:find "%d" then
@@ -152,7 +152,8 @@ local function is_earlier(a, b)
   return a.position < b.position
 end
 
--- Sorting is necessary because a node restores its saved records while apps already add new ones.
+-- Sorts a group, and returns a list of its latest `limit` items. The items do not arrive in order of time,
+-- because a node restores its saved records while apps already add new ones.
 local function keep_latest(items, limit)
   table.sort(items, is_earlier)
   return table.move(items, math.max(1, #items - limit + 1), #items, 1, {})
@@ -163,7 +164,7 @@ local function add_action(batch, action, site, class)
   if not batch.groups[key] then
     batch.class_counts[site] = (batch.class_counts[site] or 0) + 1
     if batch.class_counts[site] > CLASSES_MAX then
-      key = site
+      key = site -- the one group for all further classes
     end
   end
   local items = batch.groups[key] or {}
@@ -176,7 +177,7 @@ local function add_action(batch, action, site, class)
   batch.groups[key] = items
 end
 
--- Adds the selected records to a batch, which keeps the latest `limit` actions of each site and class.
+-- Adds the selected records to a batch, except those that ended before `ended_after_us`.
 local function add_records(reader, batch, id, records, ended_after_us)
   for _, record in ipairs(cli.decode(records)) do
     local action, site, class = to_action(id, record)
@@ -187,6 +188,7 @@ local function add_records(reader, batch, id, records, ended_after_us)
   end
 end
 
+-- Returns the actions that the groups of a batch keep, in order of time.
 local function sort_batch(batch)
   local list = {}
   for _, items in pairs(batch.groups) do
@@ -214,7 +216,8 @@ local function read_member(reader, id, cursor, batch)
     if page.epoch ~= cursor.epoch then
       table.insert(batch.starts, { id = id, time_us = page.epoch })
     end
-    -- After a restart, the member repeats the actions that it has saved.
+    -- After a restart, the member repeats the actions that it has saved. They have been read before, so only
+    -- the actions that end after the restart are added.
     if cursor.epoch and page.epoch ~= cursor.epoch then
       cursor.restarted_us = page.epoch
     end
@@ -369,6 +372,7 @@ local function print_action(action)
   end
 end
 
+-- Prints the actions to stdout, and then the reader's notes to stderr.
 local function print_batch(reader, actions)
   for _, action in ipairs(actions) do
     print_action(action)

@@ -13,8 +13,9 @@ local function fetch_events(add_note)
   return {}
 end
 
--- Returns the changes of the nodes' states as { time, lane, state, reason, term }. Earlier changes determine
--- the states at the start of the period.
+-- Returns the changes of the nodes' states as { time, lane, state, reason, term }. `lanes` has the number of
+-- each node's lane by its ID. A change before `start_us` is moved to that time, because it determines the
+-- node's state at the start of the period. moonkeeper/apps/history/README.md describes the events.
 local function list_states(events, lanes, start_us)
   local states = mk.array {}
   local current = {}
@@ -36,16 +37,16 @@ local function list_states(events, lanes, start_us)
     if event.source == "leader" and event.kind == "leader_elected" then
       depose(event, event.previous)
       set(event, event.subject, "leader", "")
-    elseif event.source == "leader" then
+    elseif event.source == "leader" then -- The subject has lost the leadership.
       depose(event, event.subject)
     elseif event.source == "node" and event.kind == "node_stopped" then
       set(event, event.subject, "down", "shut down")
-    elseif event.source == "node" then
+    elseif event.source == "node" then -- Any other event of a node counts as a restart.
       set(event, event.subject, "follower", "restart")
     elseif event.code == "peer_unreachable" and event.kind == "problem" then
       set(event, event.subject, "down", "unreachable")
     elseif event.code == "peer_unreachable" and current[event.subject] == "down" then
-      set(event, event.subject, "follower", "")
+      set(event, event.subject, "follower", "") -- The problem has ended.
     end
   end
   return states
@@ -56,7 +57,7 @@ end
 return function(reader, actions, describe, add_note)
   local lanes = {}
   local items = mk.array {}
-  local events = {}
+  local events = {} -- all events up to the end of the period, from which the states follow
   local end_us = math.min(reader.until_ms, cli.now_ms()) * 1000
   local start_us = math.max(actions[1] and actions[1].time_us or end_us, reader.since_ms * 1000)
   for i, id in ipairs(reader.members) do

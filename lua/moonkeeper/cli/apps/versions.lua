@@ -118,7 +118,8 @@ function versions.require_applied(name, number, add_details)
   end
 end
 
--- `add_details` is optional. It runs after the summary has been printed, and may add to the result.
+-- Waits until the nodes have applied a rollback or removal, and prints its result. `add_details` is optional.
+-- It runs after the summary and before the JSON output, so it may print lines or add to the result.
 local function finish(name, result, summary, add_details)
   versions.require_applied(name, result.version, add_details)
   result.changed = not result.unchanged
@@ -164,8 +165,10 @@ function versions.show(args, flags)
   )
 end
 
--- Returns true if a rollback may select this version. The history does not show which version of a removed
--- app was current.
+-- Returns true if a rollback to the version `number` may select this version. Without a number, a rollback
+-- only cancels the rollout in progress, if there is one, and otherwise selects the predecessor of the current
+-- version. A removed app gets its last current version back. The history does not show which one that was, so
+-- any accepted version may be it.
 local function may_select(history, number, version)
   if version.state ~= "accepted" then
     return false
@@ -210,7 +213,8 @@ end
 -- Reports the work that a rollback has added and removed. `history` is the state before the rollback.
 local function report_work(name, history, result)
   local old = history.current
-  local previous = old and old.version
+  local previous = old and old.version -- the version with which the user can undo the rollback
+  -- If the rollback has only canceled a rollout, it has replaced the version that was on trial.
   if result.canceled and previous == result.version then
     old = history.candidate
     previous = nil -- A canceled version cannot be restored.
@@ -252,7 +256,8 @@ function versions.rollback(args)
   end
   local result =
     cli.check(versions.request("propose", "rollback", { name = name, version = number }))
-  -- Version 1 of the state machine does not report `unchanged`, and a rollback must not depend on an upgrade.
+  -- Version 1 of the state machine does not report `unchanged`. A rollback must work without upgrading the
+  -- state machine, so the field is derived here.
   if former and former.version == number and not result.canceled then
     result.unchanged = true
   end

@@ -7,7 +7,8 @@ local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
 
-local LOOKUP_DIVISOR = 5 -- The requests that follow a rollback share this part of --timeout, by default 1 s.
+-- The requests of fetch_for_rollback() together get --timeout divided by this, which is 1 s by default.
+local LOOKUP_DIVISOR = 5
 
 local work_changes = {}
 
@@ -72,8 +73,10 @@ local function add_actions(work, old_entries, new_entries, effect, policy)
   end
 end
 
--- A version has no policy while it is not running, or if its check has ended at an earlier wait. The other
--- version's policy applies instead only if it has the same script.
+-- Returns the policy by which the entries of `version` are found, or an empty table. A version declares its
+-- policy in its main chunk. The policy is therefore unknown while the version is not running, or if its check
+-- has ended because the main chunk waited before that declaration. The other version's policy applies instead
+-- only if it has the same script.
 local function choose_policy(version, other)
   if work_changes.has_entries(version.policy) then
     return version.policy
@@ -105,14 +108,15 @@ function work_changes.predict(old, new, effect)
     add_actions(work, old_entries, new_entries, effect, old_policy)
   else
     -- Another script has replaced the app, and a worker is not the job of the same name.
+    -- Each entry is only stopped or started, so the effect and the policy are not needed.
     add_actions(work, old_entries, {})
     add_actions(work, {}, new_entries)
   end
   return work
 end
 
---- Like predict(), but returns only the added entries and then the removed ones, which thus cannot scroll
---- out of sight.
+--- Like predict(), but returns only the added and the removed entries, which do not depend on the effect. The
+--- removed ones come last, so that they do not scroll out of sight.
 function work_changes.list_added_and_removed(old, new)
   local all = work_changes.predict(old, new, "restart")
   if not all then
@@ -156,7 +160,9 @@ function work_changes.fetch_for_rollback(name, old, new)
   if not old_app or not new_app then
     return nil
   end
-  -- The replaced version may be faulty, so it is checked only if the running one has another script.
+  -- app_check returns the policy of the running version, which is the new one, and that of the bundle that it
+  -- is given. The replaced version may be faulty, so it is given only if it has another script, and thus may
+  -- have another policy.
   local checked = old_app.path == new_app.path and { config = {} } or old_app
   local LEADER <const> = nil
   local reply = ask("app_check", LEADER, name, cli.binary(cli.to_msgpack(checked)), limit_ms)
@@ -175,7 +181,8 @@ function work_changes.format(entry)
   return ("  %s %s"):format(entry.action, entry.name)
 end
 
---- Prints what a command has added and removed, or adds it to the command's result for JSON output.
+--- Prints what a command has added and removed, unless the output is JSON. Also sets the fields `work` and
+--- `undo` of the command's result.
 ---@param work work_changes.List?
 ---@param previous integer? The version that a rollback can restore.
 function work_changes.report(name, work, previous, result)
