@@ -15,6 +15,9 @@
 -- If a value has the field `uses`, the walker counts in it the mentions of variables with that value.
 -- In `local a, b = f()`, `b` has the value in the field `second` of the call's value, if there is one.
 --
+-- A use of a variable can precede an assignment to it in the text, and yet run after it. A caller that needs
+-- exact values therefore walks a file twice, and gives the second walk the assignments that the first found.
+--
 -- A method that is named after a part of the grammar consumes that part.
 --
 -- The rules are the caller's functions (lint.Rules). For `local x = a.b(1)`, the walker calls
@@ -77,11 +80,15 @@ local read_token = require "moonkeeper.runtime.lint.lexer"
 ---@field condition table The value of the conditions under which the function reaches this point.
 ---@field is_conditional boolean? True inside a branch or a loop of that function.
 
+--- Identifies a variable or one of its fields in every walk of a file. The key of a local variable is the
+--- position of its declaration, that of a global one is its name, and that of a field is "KEY.FIELD".
+---@alias lint.Key integer|string
+
 ---@class lint.Assignments The targets of the assignments in a file.
----@field variables table<integer|string, true> Locals by the position of their declaration, globals by name.
+---@field variables table<lint.Key, true>
 ---@field fields table<string, true> By name, regardless of the table.
----@field functions table<integer|string, integer|false> By the key of a variable, or by "KEY.FIELD": the
---- position of the function that is assigned to it, or false if anything else is assigned too.
+---@field functions table<lint.Key, integer> For each target that is assigned only once, and receives a
+--- function, the position of that function.
 
 local DEFAULT_PARAMETERS <const> = nil
 local NOT_A_METHOD <const> = false
@@ -89,6 +96,18 @@ local NOT_A_METHOD <const> = false
 local UNKNOWN = {}
 local TRUE = { boolean = true }
 local FALSE = { boolean = false }
+
+-- A variable that has no attribute and is never assigned; see find_function.
+---@type lint.Variable
+local CONSTANT_VARIABLE = { name = "", at = 0 }
+
+local function is_function(value)
+  return value.returns ~= nil
+end
+
+local function is_record(value)
+  return value.reads ~= nil
+end
 
 local function set_of(words)
   local set = {}
@@ -137,6 +156,8 @@ local UNARY_PRECEDENCE = PRECEDENCE["*"] -- Only ^ binds more tightly than a una
 ---@field functions table<integer, lint.Function> The functions of `assigned.functions`, by position.
 ---@field assigned lint.Assignments Assignments found by an earlier walk.
 ---@field found lint.Assignments Assignments found by this walk.
+---@field is_defined table<lint.Key, true> The targets that this walk has seen assigned, or declared with a
+--- function. A function that is assigned to one of them is not its only value.
 local Walker = {}
 Walker.__index = Walker
 
@@ -149,6 +170,11 @@ function Walker:take()
   core.reset_budget() -- A large file must not exceed the limit on CPU time without yielding.
   self.kind, self.at, self.past, self.value = read_token(self.text, self.past)
   return value, at
+end
+
+-- Returns the kind of the token after the current one.
+function Walker:peek()
+  return (read_token(self.text, self.past))
 end
 
 -- Consumes the current token if it is of that kind.
@@ -176,6 +202,7 @@ function Walker:close_scope()
   self.scope = self.scope.outer
 end
 
+-- Adds a variable to the innermost scope. `value` is nil if its initial value is unknown.
 ---@param variable lint.Variable
 function Walker:declare(variable, value)
   variable.is_assigned = self.assigned.variables[variable.at]
@@ -197,10 +224,15 @@ local function new_function(at)
   return { at = at, returns = {}, loops = {}, uses = 0, parameter = { uses = 0, reads = {} } }
 end
 
--- Returns the function that is the only value assigned to a key of `assigned.functions`, or nil.
+-- Returns the function that is the only value assigned to a target, or nil. The target then acts like a
+-- constant, so the rules decide what is known about it as they do for a declaration.
+---@param key lint.Key?
 function Walker:find_function(key)
   local at = self.assigned.functions[key]
-  return at and self.rules.bind(self.functions[at], {}) or nil
+  if not at then
+    return nil
+  end
+  return self.rules.bind(self.functions[at], CONSTANT_VARIABLE)
 end
 
 -- `parameters` has the values of the parameters. By default, only the first is known, as a lint.Record.
@@ -216,7 +248,7 @@ function Walker:function_body(parameters, is_method, result)
   local position = 1
   while not self:accept ")" do
     local name, at = self:take()
-    if name then
+    if name then -- The token `...` has no value.
       self:declare({ name = name, at = at }, parameters[position])
     end
     self:accept ","
@@ -240,7 +272,7 @@ function Walker:table_constructor()
       name = self:expression().string
       result.has_other_keys = result.has_other_keys or not name
       self:take() -- ]
-    elseif self.kind == "name" and read_token(self.text, self.past) == "=" then
+    elseif self.kind == "name" and self:peek() == "=" then
       name, at = self:take()
     end
     self:accept "="
@@ -281,12 +313,14 @@ function Walker:call(callee)
   return self.rules.close_call(callee, arguments, at, self.scope) or UNKNOWN
 end
 
----@class lint.Target An expression as the target of an assignment.
----@field variable (integer|string)? Key of lint.Assignments.variables.
----@field declared lint.Variable?
----@field field string? Key of lint.Assignments.fields.
----@field key (integer|string)? Key of lint.Assignments.functions.
----@field read lint.Record?
+--- What an assignment to an expression would change. The walker learns only from the token after the
+--- expression whether it is assigned.
+---@class lint.Target
+---@field key lint.Key? Absent unless the expression is a name, optionally followed by names of fields.
+---@field is_variable boolean? True if it is only a name.
+---@field declared lint.Variable? The local variable of that name.
+---@field field string? The name of the last field, if that is a constant.
+---@field read lint.Record? The access to that field, if its owner is a record.
 
 local function count_use(value)
   if value.uses then
@@ -305,7 +339,7 @@ function Walker:variable()
     value = declared.value
   end
   value = value or self.rules.global(name) or UNKNOWN
-  return count_use(value), { variable = key, declared = declared, key = key }
+  return count_use(value), { key = key, is_variable = true, declared = declared }
 end
 
 -- Reads ".name" or ":name" after an expression. Returns the value and the lint.Target of the field.
@@ -314,11 +348,12 @@ function Walker:field(owner, owner_target)
   self:take()
   local name, at = self:take()
   local target = { field = name, key = owner_target.key and owner_target.key .. "." .. name }
-  if owner.reads then
+  if is_record(owner) then
     target.read = { name = name, at = at, uses = 0, reads = {} }
     table.insert(owner.reads, target.read)
   end
   local value = self:find_function(target.key)
+  -- If the file assigns to a field of this name, the rules cannot know its value, or that it is missing.
   if not value and not self.assigned.fields[name] then
     value = self.rules.index(owner, name, at, is_method)
   end
@@ -402,11 +437,12 @@ end
 
 -- Statements --------------------------------------------------------------------------------------
 
+-- Records an assignment in `found`, and forgets the value of a local variable that is its target.
 ---@param target lint.Target
 function Walker:note_assignment(target, value)
   local found = self.found
-  if target.variable then
-    found.variables[target.variable] = true
+  if target.is_variable then
+    found.variables[target.key] = true
   end
   if target.declared then
     target.declared.value = UNKNOWN
@@ -415,8 +451,9 @@ function Walker:note_assignment(target, value)
     found.fields[target.field] = true
   end
   if target.key then
-    local is_only_function = found.functions[target.key] == nil and value.returns
-    found.functions[target.key] = is_only_function and value.at or false
+    local is_only_function = is_function(value) and not self.is_defined[target.key]
+    found.functions[target.key] = is_only_function and value.at or nil
+    self.is_defined[target.key] = true
   end
   if target.read then
     target.read.is_assignment = true
@@ -541,19 +578,25 @@ statements["repeat"] = function(self)
 end
 
 statements["if"] = function(self)
-  local untaken = self.scope.condition -- holds if no branch so far has been taken
-  local passed = FALSE -- holds if one of them has run to its end
+  local none_taken = self.scope.condition -- holds if no branch so far has been taken
+  local one_completed = FALSE -- holds if one of them has run to its end
   repeat
     local condition = self:condition()
     self:take() -- then
-    passed = self:operate("or", passed, self:branch(self:operate("and", untaken, condition)))
-    untaken = self:operate("and", untaken, self:operate("not", condition))
+    local taken = self:operate("and", none_taken, condition)
+    local completed = self:branch(taken)
+    one_completed = self:operate("or", one_completed, completed)
+    local skipped = self:operate("not", condition)
+    none_taken = self:operate("and", none_taken, skipped)
   until not self:accept "elseif"
+  local else_completed = none_taken -- A missing `else` is like an empty one.
   if self:accept "else" then
-    untaken = self:branch(untaken)
+    else_completed = self:branch(none_taken)
   end
   self:take() -- end
-  self.scope.condition = self:operate("or", passed, untaken)
+  -- The code after the statement is reached only through a branch that has run to its end. After
+  -- `if not a then return end`, for example, `a` is known to hold.
+  self.scope.condition = self:operate("or", one_completed, else_completed)
 end
 
 statements["for"] = function(self)
@@ -585,7 +628,7 @@ statements["local"] = function(self)
     local name, at = self:take()
     local fn = new_function(self.at)
     self:declare({ name = name, at = at }, fn) -- The body can refer to the function.
-    self.found.functions[at] = false -- An assigned function would not be the only one.
+    self.is_defined[at] = true
     return self:function_body(DEFAULT_PARAMETERS, NOT_A_METHOD, fn)
   end
   local variables, values = self:declaration()
@@ -596,8 +639,8 @@ statements["local"] = function(self)
   for i, variable in ipairs(variables) do
     variable.has_second = i == count and #variables > count
     self:declare(variable, values[i])
-    if values[i] and values[i].returns then
-      self.found.functions[variable.at] = false
+    if values[i] and is_function(values[i]) then
+      self.is_defined[variable.at] = true
     end
   end
 end
@@ -636,12 +679,11 @@ return function(text, rules, assigned)
     past = text:match("^#[^\n]*()", start) or start,
     assigned = assigned or { variables = {}, fields = {}, functions = {} },
     found = { variables = {}, fields = {}, functions = {} },
+    is_defined = {},
   }, Walker)
   -- A call can precede the definition, so these values exist before the walk fills them in.
   for _, at in pairs(self.assigned.functions) do
-    if at then
-      self.functions[at] = new_function(at)
-    end
+    self.functions[at] = new_function(at)
   end
   self:take() -- Reads the first token.
   self:block()
