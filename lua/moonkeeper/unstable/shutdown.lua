@@ -19,19 +19,19 @@
 local mk = require "moonkeeper"
 local core = require "moonkeeper.core"
 
-local ASK_MS = 1000
+local ASK_MS = 1000 -- timeout of one inquiry
 local ASK_INTERVAL_MS = 200
 local COVER_MS = 2 * ASK_MS -- time for which an inquiry shows that its sender is still waiting
 local HOOK_MARGIN_MS = 3 * ASK_MS -- time for the last round of inquiries
 local RETURN_MS = 5000 -- time for another voter to return
 local SUSPENSION_MS = 3000 -- time for which one inquiry keeps the groups stopped
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
-local UNIT_LOCKS = "lock/singleton/unit/"
+local UNIT_LOCKS = "lock/singleton/unit/" -- prefix of the keys that the holders of units lock
+local TOPIC = "service.shutdown/" -- followed by the name of the app that answers
 
 local shutdown = {}
 
 local me = mk.info().id
-local TOPIC = "service.shutdown/"
 local suspended_until_ms = 0
 local limit_ms = 0 -- longest time that any units need to stop
 local hook -- the shutdown hook, whose timeout depends on limit_ms
@@ -63,14 +63,19 @@ local function ask(id, apps, inquiry, covering)
   return is_staying
 end
 
--- Returns true if this node is a voter, and the other voters that stay are no majority. The second result is
--- the set of the nodes for which it covers if it waits.
-local function is_needed(apps, should_suspend, covered)
-  local members = mk.cluster.members() or {}
+---@class shutdown.Answers Three sets of other members, by ID.
+---@field staying table<string, true> Those that are not shutting down.
+---@field covering table<string, true> Those that are shutting down, but keep voting for this node.
+---@field leaving table<string, true> Those that are shutting down and have a lower ID. If this node waits,
+--- it covers for them.
+
+-- Sends an inquiry to all other members.
+---@param inquiry shutdown.Inquiry
+---@return shutdown.Answers
+local function ask_all(members, apps, inquiry)
   local staying = {}
   local covering = {}
   local leaving = {}
-  local inquiry = { id = me, should_suspend = should_suspend, covered = covered }
   mk.task.map(members, math.huge, function(member) -- asks all members concurrently
     if member.id == me then
       return
@@ -82,6 +87,12 @@ local function is_needed(apps, should_suspend, covered)
       leaving[member.id] = true
     end
   end)
+  return { staying = staying, covering = covering, leaving = leaving }
+end
+
+-- Returns true if this node is a voter, and the other voters that stay or cover for it are no majority.
+---@param answers shutdown.Answers
+local function is_vote_needed(members, answers)
   local voters = 0
   local votes = 0
   local is_voter = false
@@ -92,13 +103,13 @@ local function is_needed(apps, should_suspend, covered)
     if member.voter then
       voters = voters + 1
     end
-    local is_covering = member.online and covering[member.id]
-    local stays = staying[member.id] or is_covering
+    local is_covering = member.online and answers.covering[member.id]
+    local stays = answers.staying[member.id] or is_covering
     if member.voter and stays then
       votes = votes + 1
     end
   end
-  return is_voter and votes <= voters // 2, leaving
+  return is_voter and votes <= voters // 2
 end
 
 -- Returns true if units may still be running on any node.
@@ -106,7 +117,7 @@ end
 local function has_locked_units()
   local items, err = mk.kv.list(UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
   if not items then
-    return err.code == "timeout"
+    return err.code == "timeout" -- A slow read does not show that the units have stopped.
   end
   for _, item in ipairs(items) do
     if item.lease then
@@ -130,22 +141,26 @@ local function keep_quorum(apps)
   end
   while true do
     local waited_ms = mk.time.now_ms() - began_ms
-    local must_stay, leaving = is_needed(apps, waited_ms >= RETURN_MS, covered)
-    if not must_stay or not has_locked_units() then
+    local members = mk.cluster.members() or {}
+    local inquiry = { id = me, should_suspend = waited_ms >= RETURN_MS, covered = covered }
+    local answers = ask_all(members, apps, inquiry)
+    if not is_vote_needed(members, answers) or not has_locked_units() then
       return
     end
     if mk.raft.status().leader_id then
       leader_seen_ms = mk.time.now_ms()
     end
-    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - leader_seen_ms >= LEADERLESS_MS then
+    local is_quorum_lost = mk.time.now_ms() - leader_seen_ms >= LEADERLESS_MS
+    if waited_ms >= RETURN_MS + limit_ms or is_quorum_lost then
       return
     end
-    covered = leaving
+    covered = answers.leaving
     mk.task.sleep(ASK_INTERVAL_MS)
   end
 end
 
---- Lets a shutdown of this node wait for units that need up to stop_ms to stop.
+--- Lets a shutdown of this node wait for units that need up to stop_ms to stop. The call with the greatest
+--- stop_ms counts. It replaces the hook, because the timeout of a hook is fixed when it is registered.
 ---@param list_apps? fun(): string[] Returns the apps that may have units. Default: the calling app.
 function shutdown.allow(stop_ms, list_apps)
   if stop_ms <= limit_ms then
@@ -190,7 +205,8 @@ local function find_covering(id)
   return covering
 end
 
---- Answers other nodes. suspend() begins to stop this node's units.
+--- Answers the inquiries of other nodes from now on, and returns a Guard. suspend() begins to stop this
+--- node's units.
 function shutdown.new_guard(suspend)
   if type(suspend) ~= "function" then
     error("quorum_guard(suspend): suspend must be a function", 2)

@@ -25,7 +25,8 @@ function account.find_problem(user)
   return describe(user, core.process_check_user(user))
 end
 
--- Returns an error message if the name is invalid or this host cannot support it, as a schema check does.
+-- Checks the option `user` for a schema. Returns a message if the name is invalid, or if this host cannot run
+-- programs under other accounts at all.
 function account.check(user)
   if #user > NAME_BYTES_MAX or not user:find "^[%w_][%w_.-]*$" then
     return 'must be the name of an account, such as "www-data"'
@@ -34,7 +35,8 @@ function account.check(user)
   end
 end
 
--- Adds the variable that differs for another account, which cannot access the node's data directory.
+-- Returns the environment for a program of the user, who may be nil. An account other than root cannot access
+-- the node's data directory, so its MOONKEEPER_ENDPOINTS defaults to a socket outside that directory.
 function account.environment(user, env)
   if not user or user == "root" then
     return env

@@ -97,19 +97,19 @@ end
 --- The caller decides when to repeat the call. An error is therefore reported only when a call fails at least
 --- 10 s after the first failure.
 ---
---- For example, calls fail after 1 s each. Without hang_ms, recovery_ms is 11 s. If a later call is still
---- running after 11 s, it has evidently passed the point of failure, and the problem ends. If that call fails
---- after all, it counts as a first failure.
+--- Without hang_ms, a call may run forever, so a long call must count as a success. Suppose that calls fail
+--- after 1 s each. If a later call is still running after 11 s, it has evidently passed the point of failure,
+--- and the problem ends. If that call fails after all, it counts as a first failure.
 ---@param where string Label for error reports.
 ---@param fn function The function whose line is reported.
----@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and a
---- call that has run 10 s longer than the last failed one counts as a success.
+---@param hang_ms integer? Time after which a call that has not returned is reported.
 ---@param wrapper function? Function to call in place of fn.
 function callback.periodic(where, fn, hang_ms, wrapper)
   local since_ms -- time of the first of the consecutive failures
-  local recovery_ms -- duration after which a call counts as a success
+  local recovery_ms -- duration after which a call counts as a success: 10 s more than the last failed one
   local text -- text of the error, while it is reported
   return function()
+    -- This task cannot act while it waits for the call, so it schedules the end or start of a problem now.
     if text then
       callback.report(fn, text, since_ms, { for_ms = recovery_ms })
     elseif hang_ms then
@@ -147,7 +147,7 @@ end
 --- The consecutive failed calls for one key, which names what the calls are for. The failure is *resolved*
 --- when a call succeeds or the key is forgotten.
 ---@class callback.Failure
----@field key string|false
+---@field key string|false False if the calls have no particular subject.
 ---@field args table? Packed arguments of the last call, or nil once the failure is resolved.
 ---@field count integer Number of failed calls.
 ---@field text string Public text of the last error.
@@ -173,11 +173,16 @@ function Retrier.__close()
   callback.clear()
 end
 
--- Reports the oldest failure. Returns false if there is none.
+---@param failure callback.Failure
+local function is_resolved(failure)
+  return failure.args == nil
+end
+
+-- Reports the oldest unresolved failure. If there is none, clears the problem and returns false.
 ---@param self callback.Retrier
 local function report_oldest(self)
   local list = self.list
-  while list[self.oldest] and not list[self.oldest].args do
+  while list[self.oldest] and is_resolved(list[self.oldest]) do
     self.oldest = self.oldest + 1
   end
   local failure = list[self.oldest]
@@ -207,6 +212,22 @@ local function report_hang(self)
   end
 end
 
+-- Records a failed call with its packed arguments, and schedules its repetition.
+---@param self callback.Retrier
+local function record_failure(self, key, args, text, start_ms)
+  local failure = self.failed[key]
+  if not failure then
+    failure = { key = key, count = 0, since_ms = start_ms }
+    self.failed[key] = failure
+    self.list[#self.list + 1] = failure
+  end
+  failure.args = args
+  failure.count = failure.count + 1
+  failure.text = text
+  failure.due_ms = core.now_ms() + core.health.retry_times(failure.count)
+  self.due_ms = math.min(self.due_ms or math.huge, failure.due_ms)
+end
+
 --- Gives up on the failed call for a key, if there is one.
 function Retrier:forget(key)
   if self.failed[key] then
@@ -223,6 +244,8 @@ function Retrier:call(key, ...)
   if not report_oldest(self) then
     report_hang(self)
   end
+  -- The call also fails if a task that it starts has an uncaught error. call_failed() detects such errors
+  -- since begin_call().
   core.begin_call(key)
   local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
   if ok and not core.call_failed() then
@@ -236,27 +259,18 @@ function Retrier:call(key, ...)
     end
     core.report_error(self.where, err, trace)
   end
-  local failure = self.failed[key]
-  if not failure then
-    failure = { key = key, count = 0, since_ms = start_ms }
-    self.failed[key] = failure
-    self.list[#self.list + 1] = failure
-  end
-  failure.args = table.pack(...)
-  failure.count = failure.count + 1
-  failure.text = text
-  failure.due_ms = core.now_ms() + core.health.retry_times(failure.count)
-  self.due_ms = math.min(self.due_ms or math.huge, failure.due_ms)
+  record_failure(self, key, table.pack(...), text, start_ms)
   report_oldest(self)
 end
 
--- Drops the resolved records, and schedules the next pass.
+-- Drops the resolved failures, and schedules the next pass. Each pass visits the whole list, so passes are at
+-- least RETRY_MIN_MS apart even if the failures are due at many different times.
 ---@param self callback.Retrier
 local function end_pass(self)
   local list = {}
   local due_ms = nil
   for _, failure in ipairs(self.list) do
-    if failure.args then
+    if not is_resolved(failure) then
       list[#list + 1] = failure
       due_ms = math.min(due_ms or math.huge, failure.due_ms)
     end
@@ -278,7 +292,7 @@ function Retrier:retry()
     self.last = self.last or #self.list -- New failures must not prolong the pass.
     for i = self.cursor, self.last do
       local failure = self.list[i]
-      if failure.args and now_ms >= failure.due_ms then
+      if not is_resolved(failure) and now_ms >= failure.due_ms then
         self.cursor = i + 1
         self:call(failure.key, table.unpack(failure.args, 1, failure.args.n))
         return 0 -- The pass is not finished, so retry() is due again at once.
