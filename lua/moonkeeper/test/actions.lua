@@ -14,9 +14,11 @@ local mocks = require "moonkeeper.test.mocks"
 local task = require "moonkeeper.api.task"
 
 local HTTP_ERROR_MIN = 400
+local MANAGER_APP = "(manager)" -- the built-in app that runs the deployed apps of a node
 
 ---@class test.Action: t.Action One point of an action.
 ---@field number integer Identifies the action in its cluster.
+---@field mock string? The key in c.mocks of the dependency that it calls.
 ---@field callers string The source lines on the stack outside `at`, separated by tabs.
 ---@field entry string The library file that the script has called, such as "api/lock.lua", or "".
 ---@field is_library boolean Whether one of the library's own tasks makes the call.
@@ -55,6 +57,7 @@ function actions.list_lines(action)
   return lines
 end
 
+-- The driver reports an absent field as "" or 0. This function and the next one replace that by nil.
 local function complete_first_point(action, node, number)
   action.node = node.id
   action.number = number
@@ -93,7 +96,7 @@ function actions.observe(c)
     elseif pending[number] then
       complete_later_point(action, pending[number])
     else
-      return
+      return -- The action began before the recording.
     end
     if action.point == "after" then
       pending[number] = nil
@@ -137,6 +140,7 @@ local function is_at(location, wanted)
   return location == wanted or location:sub(-#wanted - 1) == "/" .. wanted
 end
 
+-- Returns true if the call was reached through `wanted`. The first line is `at`, which does not count.
 local function is_from(action, wanted)
   for i, line in ipairs(actions.list_lines(action)) do
     if i > 1 and is_at(line, wanted) then
@@ -148,7 +152,7 @@ end
 
 local function matches(filter, action)
   -- A fault that is meant for a script's file must not be spent on the node's bookkeeping.
-  if action.kind == "file" and action.app == "(manager)" and not filter.subject then
+  if action.kind == "file" and action.app == MANAGER_APP and not filter.subject then
     return false
   end
   if action.point ~= (filter.point or "after") then
@@ -206,6 +210,7 @@ function Trigger:wait(timeout_ms)
   return self.action
 end
 
+-- Closes the subscription.
 function Trigger:__close()
   local _ <close> = self.subscription
 end
@@ -216,7 +221,7 @@ end
 function actions.is_background(action)
   return action.is_blocking
     or action.call == "lease_keep"
-    or action.app == "(manager)"
+    or action.app == MANAGER_APP
     or action.app == "eval"
 end
 
@@ -249,7 +254,8 @@ function actions.describe(action)
     return "mk.cluster." .. text
   end
   local is_command = action.kind == "read" or action.kind == "write"
-  if is_command and not action.call:find "%." then
+  local names_machine = action.call:find "%." -- Only the commands of kv lack the prefix "MACHINE.".
+  if is_command and not names_machine then
     return "kv " .. text
   end
   return text

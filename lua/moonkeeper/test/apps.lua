@@ -111,7 +111,19 @@ end
 
 -- ---- options of local apps ----------------------------------------------------------------------
 
--- Returns an item of the option `scripts` as a table that names the main script.
+-- Adds a copy of each relative template, based on a directory. With "tests/", the path "lib/?.lua" becomes
+-- "lib/?.lua;tests/lib/?.lua".
+local function extend_lua_path(lua_path, directory)
+  local extended = lua_path:gsub("[^;]+", function(template)
+    if not template:find "^/" then
+      return template .. ";" .. directory .. template
+    end
+  end)
+  return extended
+end
+
+-- Returns an item of the option `scripts` as a table that names the main script. An invalid item is left for
+-- the driver to reject.
 local function locate_script(script)
   if type(script) == "string" then
     script = { script = script }
@@ -130,13 +142,8 @@ local function locate_script(script)
   located.script = source.script
   -- If the script was found next to the test file, its modules are also looked for there.
   if source.path ~= script.script and type(script.lua_path) == "string" then
-    -- If "a.lua" was found as "tests/a.lua", then "lib/?.lua" becomes "lib/?.lua;tests/lib/?.lua".
-    local directory = source.path:sub(1, -#script.script - 1)
-    located.lua_path = script.lua_path:gsub("[^;]+", function(template)
-      if not template:find "^/" then
-        return template .. ";" .. directory .. template
-      end
-    end)
+    local directory = source.path:sub(1, -#script.script - 1) -- "tests/" if "a.lua" is "tests/a.lua"
+    located.lua_path = extend_lua_path(script.lua_path, directory)
   end
   return located
 end
@@ -157,7 +164,8 @@ local function convert_configs(opts, convert)
   return opts
 end
 
---- Returns a copy of the options without references, for the driver.
+--- Returns a copy of the options for the driver, in which references to secrets are replaced by their
+--- defaults (settings.lua).
 function apps.substitute_references(opts)
   return convert_configs(opts, app_settings.substitute)
 end
@@ -182,6 +190,7 @@ local function build_args(name, deployment)
   return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
 end
 
+-- Returns the node that can commit commands, or nil.
 local function find_leader(c)
   return c.members[core.request("cluster_leader", c.number, ANY_NODE, READY_LEADER)]
 end
@@ -201,6 +210,7 @@ local function run_until_with_quorum(c, condition, timeout_ms, message)
   until value
 end
 
+-- Implements c:wait_rollout. Returns the number of the latest version, or nil and an error if it has failed.
 function apps.wait_rollout(c, name, timeout_ms)
   local latest = c:run_until(function()
     local app = c:query(MACHINE, "history", { name = name })
@@ -236,6 +246,8 @@ local function commit(c, args)
   return result, err
 end
 
+-- Commits a deployment, and waits for its rollout unless opts.wait is false. Returns the version, or nil and
+-- an error.
 local function roll_out(c, args, opts)
   local result, err = commit(c, args)
   if not result then
@@ -327,6 +339,8 @@ function apps.deploy(c, name, origin, opts)
   return version, err
 end
 
+-- Implements c:rollback. This function and the next one forget the last deployment, because a fault would
+-- otherwise deploy it again and undo the step.
 function apps.rollback(c, name, version)
   c.deployed[name] = nil
   return c:propose(MACHINE, "rollback", { name = name, version = version })
@@ -357,6 +371,7 @@ end
 local function deploy_again(c, change)
   for _, name in ipairs(names.sorted_keys(c.deployed)) do
     local deployment = c.deployed[name]
+    -- The test may have removed this app during the rollout of an earlier one.
     if deployment and not deployment.is_busy then
       deployment.is_busy = true
       change(deployment.bundle, name)

@@ -55,6 +55,7 @@ local function skip(message)
   error(setmetatable({ message = message }, Skip), 0)
 end
 
+-- This function and check_options raise their errors at level 3, which is the caller of the public function.
 local function checked_modes(modes)
   for _, mode in ipairs(modes) do
     if mode ~= "sim" and mode ~= "real" then
@@ -97,6 +98,7 @@ function cases.describe(name, fn)
   group = group.outer
 end
 
+-- cases.before_each(fn) and cases.after_each(fn) add a hook to the innermost open group.
 for _, name in ipairs { "before_each", "after_each" } do
   cases[name] = function(fn)
     if type(fn) ~= "function" then
@@ -109,6 +111,7 @@ for _, name in ipairs { "before_each", "after_each" } do
   end
 end
 
+-- Defines a test. Without fn, the test is pending.
 function cases.it(name, fn, opts)
   local is_valid_body = fn == nil or type(fn) == "function"
   if type(name) ~= "string" or not is_valid_body then
@@ -176,6 +179,7 @@ local function call(fn)
 end
 
 -- Calls body() between the hooks of one group. After a failure or a skip, only its after_each hooks run.
+-- Like call(), body() returns a report unless it passes.
 -- Returns the report of the first failure or else of the last skip, or nil.
 local function call_between_hooks(block, body)
   local report

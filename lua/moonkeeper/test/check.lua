@@ -9,7 +9,8 @@ local check = {}
 
 local usage_error = expect.usage_error
 
--- By method, the type of each option. `true` accepts any type.
+-- By method, the type of each option. `true` accepts any type. A key with spaces names another table of the
+-- same method, such as the result of a mock's function. Error messages begin with the key.
 local OPTIONS = {
   crash = { host = "boolean", auto_restart = "boolean" },
   stop = { wait = "boolean" },
@@ -110,6 +111,7 @@ local OPTIONS = {
   },
 }
 
+-- Every definition of a mock also accepts the option `faults`.
 for _, method in ipairs {
   "program",
   "program with a function",
@@ -140,13 +142,14 @@ function check.node_id(node)
   if type(node) == "string" then
     return tonumber(node:match "^n([1-9]%d*)$") or node
   end
-  if type(node) == "table" and node.cluster then
+  local is_node_object = type(node) == "table" and node.cluster
+  if is_node_object then
     return node.id
   end
   return node
 end
 
--- Likewise, for a list.
+-- Returns a copy of a list with the result of node_id for each element. Returns any other value unchanged.
 function check.node_ids(nodes)
   if type(nodes) ~= "table" then
     return nodes
@@ -161,7 +164,7 @@ end
 -- Raises a usage error unless each element of the list is a node of the cluster.
 function check.known_nodes(c, nodes)
   for _, node in ipairs(nodes) do
-    c:node(node)
+    c:node(node) -- This raises the error.
   end
 end
 
@@ -200,6 +203,7 @@ function check.options(method, opts)
   return opts
 end
 
+-- Raises a usage error unless the name is nil or names an event.
 function check.event(method, name)
   local err = name and core.event_name_error(name)
   if err then
@@ -230,7 +234,7 @@ local function is_number(value)
   return type(value) == "number" and value == value
 end
 
--- Validates a duration. `usage` is the call signature shown in the error.
+-- Validates and returns a duration. `usage` is the call signature shown in the error.
 function check.ms(usage, name, value)
   if not is_number(value) or value < 0 then
     usage_error(

@@ -3,7 +3,7 @@
 --
 -- The second result of a method is reserved for an error, so a further value comes third, after a nil.
 local core = require "moonkeeper.core"
-local deployment = require "moonkeeper.test.apps"
+local app_methods = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
 local driver = require "moonkeeper.test.cluster.driver"
 local expect = require "moonkeeper.test.expect"
@@ -24,6 +24,7 @@ local READY_LEADER <const> = true
 local ANY_LEADER <const> = false
 local SIM_POLL_MS = 1
 local REAL_POLL_MS = 20
+-- For estimate_failover_ms: a minimum, and multiples of the stall tolerance and the election timeout.
 local FAILOVER_MIN_MS = 30000
 local FAILOVER_STALLS = 2
 local FAILOVER_ELECTIONS = 8
@@ -74,7 +75,8 @@ local function get_timeout_ms(opts)
   return driver.CALL_TIMEOUT_MS
 end
 
--- Injects a fault that may keep a running node from following the leader.
+-- Injects a fault that may keep a running node from following the leader. The cluster might then never settle
+-- (see has_settled), so wait_leader stops waiting for that.
 local function disturb(c, request, ...)
   c.is_starting = false
   must(request, c.number, ...)
@@ -86,8 +88,8 @@ function Cluster.new(options, mode)
   if type(options) == "table" then
     check.mode(options.mode, mode)
   end
-  options = deployment.locate_scripts(options or {})
-  local opened, err = core.request("cluster_open", deployment.substitute_references(options))
+  options = app_methods.locate_scripts(options or {})
+  local opened, err = core.request("cluster_open", app_methods.substitute_references(options))
   if not opened then
     usage_error(err.message)
   end
@@ -153,7 +155,7 @@ function Cluster:start(id)
   if id then
     return self:restart(id)
   end
-  return must("cluster_start", self.number, id)
+  return must("cluster_start", self.number, id) -- Without an ID, the driver starts all nodes.
 end
 
 function Cluster:restart(id)
@@ -191,7 +193,7 @@ end
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
 -- app, or nil and an error.
 function Cluster:reload(id, opts)
-  opts = deployment.locate_scripts(check.options("reload", opts) or {})
+  opts = app_methods.locate_scripts(check.options("reload", opts) or {})
   local node = self:node(id)
   local apps -- nil if the node keeps its scripts and their settings
   if opts.scripts or opts.config then
@@ -202,7 +204,7 @@ function Cluster:reload(id, opts)
     self.number,
     node.id,
     opts.force == true,
-    deployment.substitute_references(apps)
+    app_methods.substitute_references(apps)
   )
   if apps then
     node.apps = apps
@@ -210,10 +212,10 @@ function Cluster:reload(id, opts)
   return reply and reply.apps, err
 end
 
-Cluster.deploy = deployment.deploy
-Cluster.wait_rollout = deployment.wait_rollout
-Cluster.rollback = deployment.rollback
-Cluster.remove_app = deployment.remove
+Cluster.deploy = app_methods.deploy
+Cluster.wait_rollout = app_methods.wait_rollout
+Cluster.rollback = app_methods.rollback
+Cluster.remove_app = app_methods.remove
 Cluster.drain = maintenance.drain
 Cluster.undrain = maintenance.undrain
 Cluster.set_labels = maintenance.set_labels
@@ -223,7 +225,7 @@ Cluster.explore = explore.explore
 Cluster.inject = inject.inject
 Cluster.wait_action = inject.wait_action
 
--- Skips the invariant checks if the test has already failed.
+-- Judges the errors of the scripts, and stops the cluster. Checks its invariants unless the test has failed.
 local function close(c, has_failed)
   if c.closed then
     return
@@ -267,7 +269,7 @@ local function update_link(c, from, to)
   disturb(c, "cluster_cut", from, to, is_cut(c, from, to))
 end
 
--- Returns the numbers of both nodes.
+-- Returns the numbers of both nodes. Raises a usage error if one is unknown, or if they are the same.
 local function check_link(c, from, to)
   from, to = c:node(from).id, c:node(to).id
   if from == to then
@@ -319,7 +321,8 @@ function Cluster:is_connected(a, b)
   return a == b or not (is_cut(self, a, b) or is_cut(self, b, a))
 end
 
--- A partition requires at least two groups.
+-- Returns the arguments of c:partition as lists of node numbers. It requires at least two groups, so a
+-- missing one is rejected like any other value that is not a list.
 local function check_groups(c, ...)
   local groups = { ... }
   for i = 1, math.max(2, select("#", ...)) do
@@ -372,10 +375,10 @@ local function each_link(c, from, to, fn)
   end
   from = from and c:node(from).id
   to = to and c:node(to).id
-  for f = from or 1, from or c.hosts do
-    for t = to or 1, to or c.hosts do
-      if f ~= t then
-        fn(f, t)
+  for sender = from or 1, from or c.hosts do
+    for receiver = to or 1, to or c.hosts do
+      if sender ~= receiver then
+        fn(sender, receiver)
       end
     end
   end
@@ -385,8 +388,8 @@ function Cluster:delay(from, to, min_ms, max_ms, opts)
   opts = check.options("delay", opts) or {}
   check.ms("delay(from, to, min_ms, max_ms, opts)", "min_ms", min_ms)
   check.ms("delay(from, to, min_ms, max_ms, opts)", "max_ms", max_ms or min_ms)
-  each_link(self, from, to, function(f, t)
-    disturb(self, "cluster_delay", f, t, {
+  each_link(self, from, to, function(sender, receiver)
+    disturb(self, "cluster_delay", sender, receiver, {
       min_ms = min_ms,
       max_ms = max_ms or min_ms,
       type = opts.type,
@@ -398,8 +401,8 @@ end
 function Cluster:drop(from, to, p, opts)
   opts = check.options("drop", opts) or {}
   check.probability("drop(from, to, p, opts)", "p", p)
-  each_link(self, from, to, function(f, t)
-    disturb(self, "cluster_drop", f, t, { p = p, type = opts.type, count = opts.count })
+  each_link(self, from, to, function(sender, receiver)
+    disturb(self, "cluster_drop", sender, receiver, { p = p, type = opts.type, count = opts.count })
   end)
 end
 
@@ -462,6 +465,7 @@ function Cluster:run_until(pred, timeout_ms, message)
   expect.raise(("timed out after %d ms"):format(timeout_ms), message)
 end
 
+-- Validates the options of a method that looks for the leader, and returns the option `among`, or nil.
 local function check_among(c, method, opts)
   local among = opts and check.options(method, opts).among
   check.known_nodes(c, among or {})
@@ -533,8 +537,10 @@ function Cluster:wait_leader(timeout_ms, opts)
     driver.poll_delay(self, start_ms)
   until core.now_ms() > end_ms
   self.is_starting = false
+  -- A cluster that has not settled in time is no failure, because an app may stay in its main chunk until
+  -- the test takes its next step.
   if leader then
-    return leader -- A main chunk may wait for the test, so settling is not required.
+    return leader
   end
   expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe_nodes(self)))
 end
@@ -554,6 +560,7 @@ local function pick_node(c)
   end
 end
 
+-- Fails only after the timeout, so that a test that retries in a loop lets the simulated time advance.
 local function fail_no_node(timeout_ms)
   core.sleep(timeout_ms)
   return nil, core.error("not_leader", "no node is running")
@@ -606,6 +613,7 @@ function Cluster:committed(index)
   local count = 0
   local bytes
   for _, node in ipairs(self.members) do
+    -- A node that has applied the entry returns the payload if the test has submitted it, and otherwise true.
     local applied = core.request("node_control", self.number, node.id, "applied", { index })
     if applied ~= nil and applied ~= core.null then
       count = count + 1
@@ -619,7 +627,8 @@ end
 
 -- Members -----------------------------------------------------------------------------------------
 
--- Sends a membership change to the leader. Returns the new member list, or nil and an error.
+-- Sends a membership change to the leader, and updates is_member and is_voter of all nodes. Returns the new
+-- member list, or nil and an error.
 local function change_members(c, method, opts, ...)
   local timeout_ms = get_timeout_ms(opts)
   local leader = c:leader()

@@ -24,6 +24,7 @@ local function has_tostring(value)
   return metatable and metatable.__tostring
 end
 
+-- Returns the text that selects a field, such as ".name" or "[1]".
 local function key_text(key)
   if type(key) == "string" and key:match "^[%a_][%w_]*$" then
     return "." .. key
@@ -31,6 +32,7 @@ local function key_text(key)
   return "[" .. diff.show(key) .. "]"
 end
 
+-- Returns the keys, grouped by type. Only numbers and strings have an order within their group.
 local function sorted_keys(t)
   local keys = {}
   for key in pairs(t) do
@@ -71,10 +73,10 @@ local function show_table(t, depth)
   return "{ " .. table.concat(parts, ", ") .. " }"
 end
 
--- Formats a value in Lua syntax.
+-- Formats a value in Lua syntax, and abbreviates a long one. Only show_table passes `depth`.
 function diff.show(value, depth)
   if type(value) == "string" then
-    local text = ("%q"):format(value):gsub("\\\n", "\\n")
+    local text = ("%q"):format(value):gsub("\\\n", "\\n") -- %q keeps a line break after its backslash.
     if #text <= SHOWN_MAX then
       return text
     end
@@ -124,7 +126,7 @@ local function walk(found, path, actual, expected, seen)
   end
 end
 
--- Describes the first differing line of two multiline strings.
+-- Describes the first differing line of two multiline strings, which must not be equal.
 local function compare_lines(actual, expected)
   local next_actual = (actual .. "\n"):gmatch "(.-)\n"
   local next_expected = (expected .. "\n"):gmatch "(.-)\n"

@@ -41,6 +41,7 @@ function expect.usage_error(message)
   error(add_prefix(where, message), 0)
 end
 
+-- Returns a Failure at the current line of the test, without raising it.
 function expect.failure(message)
   return setmetatable({ code = "assertion", message = message, where = expect.location() }, Failure)
 end
@@ -79,6 +80,7 @@ local function can_compare(a, b)
   return is_ordered and type(a) == type(b)
 end
 
+-- Returns an assertion that predicate(actual, bound) holds. `relation` describes the predicate.
 local function ordering(relation, predicate)
   return function(actual, bound, message)
     if not can_compare(actual, bound) then
@@ -131,6 +133,7 @@ function expect.match(text, pattern, message)
   end
 end
 
+-- Returns the error that fn raises, and fails the test if it raises none.
 local function catch(usage, fn, message)
   if type(fn) ~= "function" then
     expect.usage_error(usage .. ": fn must be a function, got " .. type(fn))
@@ -142,7 +145,8 @@ local function catch(usage, fn, message)
   return err
 end
 
--- Asserts that fn raises an error, and returns it. A string is compared without the leading location.
+-- Asserts that fn raises an error, and returns it. If `expected` is a string, it must equal the text of the
+-- error, with or without the leading location. Any other value except nil is compared with the error itself.
 function expect.has_error(fn, expected, message)
   local err = catch("has_error(fn, expected)", fn, message)
   if type(expected) == "string" and tostring(err) ~= expected then
@@ -166,8 +170,8 @@ function expect.describe(err, trace)
     report.message = err.message
     report.where = err.where
   else
-    local killed = type(err) == "table" and err.code == "canceled"
-    local text = killed and err.message or tostring(err)
+    local is_cancellation = type(err) == "table" and err.code == "canceled"
+    local text = is_cancellation and err.message or tostring(err)
     report.where, report.message = text:match "^([^\n]-%.lua:%d+): (.*)$"
     report.message = report.message or text
   end

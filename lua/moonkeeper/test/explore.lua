@@ -43,7 +43,7 @@ local explore = {}
 ---@field index integer Identifies the schedule to the driver.
 ---@field text string
 ---@field injections table<integer, test.Injection> By the position of the fault in the schedule.
----@field take fun(self: explore.Candidate): boolean
+---@field take fun(self: explore.Candidate): boolean The function take(), for inject.lua.
 
 ---@class explore.Hit A fault that has occurred.
 ---@field position integer Position of the fault in its schedule.
@@ -73,7 +73,7 @@ local explore = {}
 local candidates
 ---@type explore.Interval[]
 local intervals = core.array {}
--- Those two modules add to their lists while the test runs.
+-- The findings (explore/findings.lua). script_errors and monitor add to these lists while the test runs.
 local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
 local function check_options(opts)
@@ -81,7 +81,8 @@ local function check_options(opts)
     expect.usage_error "explore: for_ms is missing; for example, c:explore { for_ms = 60000 }"
   end
   check.options("explore", opts)
-  if not (opts.for_ms >= 1 and opts.for_ms < math.huge) then
+  local is_valid_duration = opts.for_ms >= 1 and opts.for_ms < math.huge -- false for NaN
+  if not is_valid_duration then
     expect.usage_error "explore: for_ms must be a finite duration of at least 1 ms"
   end
   for _, name in ipairs { "runs", "max_faults" } do
@@ -131,6 +132,8 @@ local function new_interval(c, opts)
   }
 end
 
+-- Replaces the report that the search will receive. A failure can end the process at any time, so the report
+-- is sent whenever it has grown.
 local function send_report()
   core.notify("scenario_exploration", { intervals = intervals, findings = found })
 end
@@ -156,6 +159,7 @@ local function take(candidate)
   return true
 end
 
+-- The driver numbers its schedules from 0.
 for i, text in ipairs(core.config().schedules or {}) do
   candidates = candidates or {}
   candidates[i] = { index = i - 1, text = text, injections = {}, take = take }
@@ -178,6 +182,7 @@ local function arm_faults(c, candidate)
   end
 end
 
+-- Returns an explore.Hit for each fault that has occurred in the current interval.
 local function describe_hits(injections)
   local hits = core.array {}
   for position, injection in pairs(injections) do
@@ -194,7 +199,8 @@ local function describe_hits(injections)
   return hits
 end
 
--- Runs the interval with the faults of the schedule, and adds `hits` and the survey to it.
+-- Runs the interval with the faults of the schedule, and adds `hits` and the survey to it. Returns when the
+-- faults have ended and the scripts have stopped raising errors.
 local function run_with_faults(c, interval)
   local survey = new_survey(c)
   fault_log.follow(c)
@@ -292,7 +298,8 @@ function explore.amend(report)
   end
   local injected = candidates[1].injections
   for position, fault in ipairs(schedules.parse(candidates[1].text) or {}) do
-    if not (injected[position] and injected[position].entry) then
+    local has_occurred = injected[position] and injected[position].entry
+    if not has_occurred then
       local message = (
         "the test passed, but the fault %s did not occur; if the script has changed, search "
         .. "again without --schedule"

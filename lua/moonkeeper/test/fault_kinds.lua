@@ -12,7 +12,8 @@
 ---@field layer string? Two faults of one layer never affect a node at the same time.
 ---@field call string? The name of a call_fault_kind (src/sim/script_actions.h).
 ---@field can_hit (fun(action: test.Action?, mock: test.Mock?): any)? For a fault of a dependency, returns
----  whether it is possible. `mock` is nil for a call to moonkeeper itself.
+---  whether it is possible. `mock` is nil for a call to moonkeeper itself. `action` can be nil only for a
+---  kind with a `layer`.
 ---@field options table<string, true>? The optional fields of t.Fault that this kind accepts.
 ---@field weights table<string, number> How often the planner aims the fault at each point of an action. The
 ---  weight `idle` is for aiming it at a mock regardless of any call.
@@ -23,7 +24,9 @@
 
 -- A fault with these options ends after for_ms, or earlier at the action that heal_at selects.
 local PERIOD = { for_ms = true, heal_at = true }
+-- For a fault of a call, for_ms is the delay that it adds.
 local DELAY = { for_ms = true }
+-- The lowest weights.
 local RARE = { before = 1, effect = 1, after = 1 }
 
 local function has_timeout(action)
@@ -36,6 +39,7 @@ local function is_kind(kind)
   end
 end
 
+-- Returns true for an HTTP request, and for data that a script sends to a mock on a socket.
 local function is_request(action)
   if action.kind == "http" then
     return true
@@ -43,7 +47,8 @@ local function is_request(action)
   return action.call == "send" and action.mock
 end
 
--- A program that runs until it is stopped looks the same whether it hangs or not.
+-- Returns true if a mock can be slow or hang. Files cannot, and a program that runs until it is stopped looks
+-- the same whether it hangs or not.
 local function can_stall(_, mock)
   return mock and mock.kind ~= "file" and not mock.is_endless
 end

@@ -35,8 +35,13 @@ local fault_log = {}
 ---@type fault_log.Entry[] The faults so far, in order.
 fault_log.entries = {}
 
-local followed = {} -- set of clusters
-local shown = {} -- the lines of the report: actions and strings
+---@class fault_log.Line: test.Action An action in the report. It inherits the other fields from the action.
+---@field error string? Why the call has failed.
+---@field is_repeated boolean? Whether the line also stands for the identical calls that followed.
+---@field text string? The formatted line, or nil if it has changed.
+
+local followed = {} -- by cluster, the result of actions.listen
+local shown = {} -- the lines of the report: each is a fault_log.Line, or a string for an event or a gap
 local recent = {} -- the last actions, which are not in `shown`
 local has_gap = false -- whether an action lies between `shown` and `recent`
 local actions_to_show = 0 -- number of further actions to show
@@ -46,13 +51,15 @@ local function format_ms(ms)
   if math.abs(ms) < 1000 then
     return ("%d ms"):format(math.floor(ms))
   end
-  return ("%g s"):format(math.floor(ms) // 100 / 10)
+  local tenths = math.floor(ms) // 100
+  return ("%g s"):format(tenths / 10)
 end
 
 local function format_line(time_ms, text)
   return ("%8.3f  %s"):format(time_ms / 1000, text)
 end
 
+-- Returns a phrase such as "2 s after kv set a returned on n2 (pay.lua:8)".
 local function describe_moment(action, entry, delay_ms)
   local text = actions.describe_point(action)
   if delay_ms then
@@ -133,7 +140,8 @@ local function format_lines(items)
   return table.concat(lines)
 end
 
--- This runs for almost every action, so the texts are cached.
+-- Sends the report to the driver, once there has been a fault. This runs for almost every action, so the
+-- texts are cached.
 local function publish()
   if not fault_log.entries[1] then
     return
@@ -143,21 +151,27 @@ local function publish()
   core.notify("scenario_faults", fault_text, shown_text .. gap_text .. format_lines(recent))
 end
 
--- Adds a line that stays in the report, together with the actions just before and after it.
-local function show_event(text)
-  if has_gap or #recent > ACTIONS_BEFORE then
-    table.insert(shown, GAP)
-  end
-  table.move(recent, math.max(1, #recent - ACTIONS_BEFORE + 1), #recent, #shown + 1, shown)
-  table.insert(shown, format_line(core.now_ms(), text))
-  recent = {}
-  has_gap = false
-  actions_to_show = ACTIONS_AFTER
+local function format_entries()
   local lines = {}
   for i, entry in ipairs(fault_log.entries) do
     lines[i] = format_line(entry.time_ms, describe_fault(entry))
   end
-  fault_text = format_lines(lines)
+  return format_lines(lines)
+end
+
+-- Adds a line that stays in the report, together with the actions just before and after it. Each change of
+-- the entries is such an event, so their text is renewed here too.
+local function show_event(text)
+  if has_gap or #recent > ACTIONS_BEFORE then
+    table.insert(shown, GAP)
+  end
+  local first_kept = math.max(1, #recent - ACTIONS_BEFORE + 1)
+  table.move(recent, first_kept, #recent, #shown + 1, shown)
+  table.insert(shown, format_line(core.now_ms(), text))
+  recent = {}
+  has_gap = false
+  actions_to_show = ACTIONS_AFTER
+  fault_text = format_entries()
   shown_text = nil
   publish()
 end
@@ -179,6 +193,7 @@ local function add_line(action, failure)
   publish()
 end
 
+-- Sets a field of a line in `shown` or `recent`, and discards the cached texts that contain the line.
 local function update_line(line, list, field, value)
   if rawget(line, field) == value then
     return
@@ -205,6 +220,7 @@ local function record_error(action, failure)
 end
 
 -- Polling would fill the report, so a call that repeats the previous line is only noted on that line.
+-- Returns false if the call needs a line of its own.
 local function merge_repetition(action)
   local list = recent[1] and recent or shown
   local last = list[#list]

@@ -46,6 +46,7 @@ end
 
 -- ---- calls ---------------------------------------------------------------------------------------
 
+-- `status` is positive (see inject.lua), so any valid exit code is an error.
 local function is_error_status(action, status)
   if action.kind == "http" then
     return status >= HTTP_ERROR_MIN
@@ -74,6 +75,7 @@ function faults.hit_call(c, fault, action)
   elseif kind.options and kind.options.for_ms then
     delay_ms = fault.for_ms or faults.DEFAULT_FOR_MS
   end
+  -- The fault lasts until the script has given up on the call, and then for the delay.
   if kind.times_out then
     delay_ms = delay_ms + action.timeout_ms
   end
@@ -218,12 +220,14 @@ local function break_mock(c, node, fault, hold, trigger)
   local victims = faults.list_victims(c, node, fault)
   local is_hang = fault.fault == "host_hang"
   local function on_action(action)
-    local is_hit = action.mock == name and names.is_one_of(c.members[action.node], victims)
-    if is_hit and action.point == "before" then
+    local is_victims_call = action.mock == name and names.is_one_of(c.members[action.node], victims)
+    if is_victims_call and action.point == "before" then
       break_call(c, fault, action, math.max(0, until_ms - core.now_ms()))
     end
   end
   local _ <close> = actions.listen(c, on_action)
+  -- The listener was added too late for the call that has triggered the fault. Without a delay, no time has
+  -- passed since then, so that call can still be hit.
   if trigger and not fault.delay_ms then
     on_action(trigger)
   end

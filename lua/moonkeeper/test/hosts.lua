@@ -4,9 +4,12 @@ local Systemd = require "moonkeeper.test.hosts.systemd"
 
 local NO_DELAY <const> = 0
 
+-- meta/test.lua describes the methods.
 local Hosts = { __name = "hosts" }
 Hosts.__index = Hosts
 
+-- Both models define the program `sh`. The later definition, that of systemd, takes effect, and passes the
+-- announcements of addresses on to the network.
 function Hosts.attach(c)
   local network = Network.attach(c)
   return setmetatable({ c = c, network = network, systemd = Systemd.attach(c, network) }, Hosts)

@@ -89,14 +89,14 @@ local function find_filter_error(filter, fields)
   end
 end
 
-local function is_target(c, target)
+local function is_valid_target(c, target)
   return target == nil
     or c.members[target]
     or names.is_one_of(target, { "actor", "leader", "other" })
 end
 
 local function find_target_error(c, fault, kind)
-  if not is_target(c, fault.target) then
+  if not is_valid_target(c, fault.target) then
     return 'target must be "actor", "leader", "other" or a node'
   end
   if kind.hits_all and fault.target then
@@ -105,7 +105,9 @@ local function find_target_error(c, fault, kind)
   if not kind.call then
     return nil
   end
-  if not is_aimed(fault) or fault.point or fault.target or fault.delay_ms then
+  -- A fault of a call always hits that call just before it is sent.
+  local chooses_node_or_time = fault.point or fault.target or fault.delay_ms
+  if not is_aimed(fault) or chooses_node_or_time then
     return fault.fault
       .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
   end
@@ -118,6 +120,7 @@ local function find_option_error(c, fault, kind)
       return fault.fault .. " accepts no " .. name
     end
   end
+  -- An aimed fault can take its mock from the action.
   local needs_mock = kind.layer == "mock" and not is_aimed(fault)
   local uses_mock = fault.mock or needs_mock
   if uses_mock and not c.mocks[fault.mock] then
@@ -170,7 +173,13 @@ Injection.__index = Injection
 
 local busy = {} -- the layers that have an active fault, by "CLUSTER/NODE/LAYER/MOCK"
 
--- Returns the node that a fault hits, or nil if there is none at the moment.
+-- Returns the initial member with the next ID, or the first one after the last.
+local function get_next_member(c, node)
+  return c.members[node.id % c.n + 1]
+end
+
+-- Returns the node that a fault hits, or nil if there is none at the moment. Without an action, the leader
+-- takes the place of the actor.
 local function find_target(c, fault, action)
   if c.members[fault.target] then
     return c.members[fault.target]
@@ -184,9 +193,9 @@ local function find_target(c, fault, action)
     return actor
   end
   -- The leader is a separate target, so it is chosen only if there is no third node.
-  local other = c.members[actor.id % c.n + 1]
+  local other = get_next_member(c, actor)
   if other == leader and c.n > 2 then
-    return c.members[other.id % c.n + 1]
+    return get_next_member(c, other)
   end
   return other
 end
@@ -208,7 +217,8 @@ local function can_hit_dependency(self, kind, action)
   return not self.schedule or faults.is_allowed(self.fault.fault, mock)
 end
 
--- Returns false if the fault does not apply to the call, or if the call already has one.
+-- Spoils a call, and returns true once the fault has ended. Returns false at once if the fault does not apply
+-- to the call, or if the call already has one.
 ---@param self test.Injection
 local function try_hit_call(self, kind, action)
   if action.has_fault or not can_hit_dependency(self, kind, action) then
@@ -216,7 +226,7 @@ local function try_hit_call(self, kind, action)
   end
   local duration_ms = faults.hit_call(self.cluster, self.fault, action)
   activate(self, self.cluster.members[action.node], action)
-  core.sleep(duration_ms + 1)
+  core.sleep(duration_ms + 1) -- The fault must still be active when the script sees its effect.
   return true
 end
 
@@ -259,7 +269,29 @@ local function choose_node(c, fault, action)
   return nil
 end
 
--- Returns false if the target does not exist, is down, or already has a fault of this layer.
+-- Marks the layer of a fault as busy on all of its victims, and returns the keys in `busy`. Returns nil, and
+-- marks nothing, if one of them is taken. Each mock is a separate layer.
+local function occupy_layer(c, node, fault, action)
+  local kind = KINDS[fault.fault]
+  local mock
+  if kind.layer == "mock" then
+    mock = fault.mock or action.mock
+  end
+  local keys = {}
+  for i, victim in ipairs(faults.list_victims(c, node, fault)) do
+    keys[i] = ("%d/%d/%s/%s"):format(c.number, victim.id, kind.layer, mock)
+    if busy[keys[i]] then
+      return nil
+    end
+  end
+  for _, key in ipairs(keys) do
+    busy[key] = true
+  end
+  return keys
+end
+
+-- Causes a fault of a node, and returns true once it is healed. Returns false at once if the target does not
+-- exist, is down, or already has a fault of this layer.
 ---@param self test.Injection
 local function try_hit_node(self, kind, action, heal_trigger)
   local c = self.cluster
@@ -271,19 +303,9 @@ local function try_hit_node(self, kind, action, heal_trigger)
   if not node or not faults.can_hit_node(node, fault) then
     return false
   end
-  local mock
-  if kind.can_hit then
-    mock = fault.mock or action.mock
-  end
-  local keys = {}
-  for i, victim in ipairs(faults.list_victims(c, node, fault)) do
-    keys[i] = ("%d/%d/%s/%s"):format(c.number, victim.id, kind.layer, mock)
-    if busy[keys[i]] then
-      return false
-    end
-  end
-  for _, key in ipairs(keys) do
-    busy[key] = true
+  local keys = occupy_layer(c, node, fault, action)
+  if not keys then
+    return false
   end
   activate(self, node, action)
   local function hold(label)
@@ -297,6 +319,8 @@ local function try_hit_node(self, kind, action, heal_trigger)
   return true
 end
 
+-- Waits until the fault is due, causes it and heals it. `trigger` is nil unless the fault is aimed, and
+-- `heal_trigger` is nil without heal_at.
 ---@param self test.Injection
 local function cause_fault(self, trigger, heal_trigger)
   local fault = self.fault
@@ -319,6 +343,8 @@ local function cause_fault(self, trigger, heal_trigger)
   until has_hit or not trigger
 end
 
+-- The task of an injection, which owns both triggers. Closing the cluster makes its requests fail, so errors
+-- are ignored from then on.
 ---@param self test.Injection
 local function run_injection(self, trigger, heal_trigger)
   local _ <close> = trigger

@@ -17,7 +17,10 @@ local HTTP_ERROR_MIN = 400
 
 local invariants = {}
 
-local checks = {} -- by name: { name, where, message }, as src/scenario/matches.h describes
+-- By name, { name, where, message } for each check of the test (src/scenario/matches.h). The message says why
+-- the check has selected nothing, and is HAS_MATCHED once it has.
+local checks = {}
+local HAS_MATCHED = ""
 
 -- Formats a time like the timeline of a failed test.
 local function seconds(ms)
@@ -92,6 +95,8 @@ local function has_prefix(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
+-- Returns true if a server could receive a request whose URL begins with `url`. Servers are defined by a
+-- prefix too, so either text may be the longer one.
 local function has_server(c, url)
   for prefix, mock in pairs(c.mocks) do
     if mock.kind == "http" then
@@ -178,12 +183,14 @@ local function describe_unmatched(c, selection, opts)
   return text .. "\nIf that is expected, pass allow_empty = true."
 end
 
+-- Records in `checks` whether a check has selected anything. A line of the test can check several subjects
+-- with several filters, so the name includes both.
 local function record_match(c, selection, opts)
   local where = expect.location() or ""
   local filter = opts.where and core.locate(opts.where)
   local name = ("%s %s %s"):format(where, selection.subject, filter)
   if #selection.effects > 0 or opts.allow_empty then
-    checks[name] = { name, where, "" }
+    checks[name] = { name, where, HAS_MATCHED }
   elseif not checks[name] then
     checks[name] = { name, where, describe_unmatched(c, selection, opts) }
   end
@@ -198,7 +205,8 @@ function invariants.encode_checks()
   return core.msgpack.encode(list)
 end
 
--- Validates the options, and returns { method, kind, subject, effects } with the effects in time order.
+-- Validates the options, and returns { method, kind, subject, effects } with the effects in time order. Also
+-- records whether there were any.
 local function select_effects(c, method, opts)
   opts = check.options(method, opts) or {}
   if (opts.program == nil) == (opts.url == nil) then
@@ -225,8 +233,8 @@ local function select_effects(c, method, opts)
 end
 
 -- A missing key is an error, because ignoring the effect would let a misspelled field pass the check.
-local function key_of(selection, key, effect)
-  local value = key(effect)
+local function key_of(selection, get_key, effect)
+  local value = get_key(effect)
   if type(value) ~= "string" and type(value) ~= "number" then
     expect.usage_error(
       ("%s: key must return a string or a number, got %s for this %s: %s"):format(
@@ -240,6 +248,7 @@ local function key_of(selection, key, effect)
   return value
 end
 
+-- The default of the option `key`, which puts all effects into one group.
 local function same_key()
   return ""
 end
@@ -276,7 +285,7 @@ end
 function invariants.at_most_once(c, opts)
   local selection = select_effects(c, "check_at_most_once", opts)
   local by_key = {}
-  local repeated
+  local repeated -- the first key that occurs twice
   local kind = selection.kind
   for _, effect in ipairs(selection.effects) do
     local key = key_of(selection, opts.key or kind.identify, effect)
@@ -349,8 +358,8 @@ local function environment_token(run)
   return run.env.MOONKEEPER_FENCE
 end
 
--- Each lock and singleton has its own sequence of tokens, and all of its holders' keys are in one directory.
--- So are the keys of all tenures of leader-only work.
+-- Groups runs by the sequence that their tokens come from. Each lock, singleton and piece of leader-only work
+-- has its own sequence, and the kv keys of all of its holders are in one directory, which identifies it.
 local function environment_key(run)
   local fence_key = run.env.MOONKEEPER_FENCE_KEY or ""
   return fence_key:match "^(.*)/" or ""
@@ -361,28 +370,28 @@ function invariants.token_order(c, opts)
   local newest = {}
   local kind = selection.kind
   local token_of = opts.token
-  local key = opts.key or same_key
+  local get_key = opts.key or same_key
   if not token_of then
     if kind == requests then
       expect.usage_error "check_token_order: url requires a token function"
     end
     token_of = environment_token
-    key = opts.key or environment_key
+    get_key = opts.key or environment_key
   end
   for _, effect in ipairs(selection.effects) do
     local token = tonumber((token_of(effect)))
     if not token then
       fail(("a %s has no fencing token"):format(kind.noun), { kind.describe(effect) })
     end
-    local name = key_of(selection, key, effect)
-    local other = newest[name]
+    local key = key_of(selection, get_key, effect)
+    local other = newest[key]
     if other and token < other.token then
-      fail(("the fencing token of %s decreased%s"):format(selection.subject, for_key(name)), {
+      fail(("the fencing token of %s decreased%s"):format(selection.subject, for_key(key)), {
         ("token %s: %s"):format(other.token, kind.describe(other.effect)),
         ("token %s: %s"):format(token, kind.describe(effect)),
       })
     end
-    newest[name] = { token = token, effect = effect }
+    newest[key] = { token = token, effect = effect }
   end
   return selection.effects
 end

@@ -13,6 +13,7 @@ local UNFINISHED_TASK = "this task was still running when the test ended, so its
 
 local setup = core.config()
 
+-- Runs the main chunk of the test file, and returns the descriptions of its cases for the driver.
 local function load_file()
   local chunk, load_err = load(setup.text, "@" .. setup.path, "t")
   if not chunk then
@@ -39,7 +40,8 @@ local function run_isolated(fn, ...)
   return task:join()
 end
 
--- A daemon has no parent that could fail. It is expected to fail if its cluster is closed under it.
+-- The first error of a task that the test has started with mk.task.spawn_daemon. Such a task has no parent to
+-- which its error could propagate. It is expected to fail if its cluster is closed under it.
 local daemon_error
 local function note_daemon_error(event)
   if not daemon_error and not script_errors.is_due_to_close(event.message) then
@@ -54,7 +56,8 @@ local function run_case(case)
   local child = core.spawn_as("scope", function()
     core.spawn(mocks.serve)
     report = cases.run(case, setup.mode, setup.seed)
-    -- The task cannot be awaited, because the test has usually closed its cluster.
+    -- A task that is still running fails the test. Waiting for it would not help, because the test has
+    -- usually closed the cluster that the task uses.
     local where = report.outcome == "passed" and core.locate_running_work()
     if where then
       report = { outcome = "failed", where = where, message = UNFINISHED_TASK }
@@ -63,6 +66,7 @@ local function run_case(case)
     core.join_children()
   end)
   local _, err = child:join()
+  -- The error of another task replaces the report, unless that already names a line that has failed.
   local has_located_failure = report and report.outcome == "failed" and report.where
   if (core.failed(child) or daemon_error) and not has_located_failure then
     report = expect.describe(err or daemon_error)
@@ -78,7 +82,7 @@ local list, load_err = run_isolated(load_file)
 if not list then
   core.request("scenario_unloadable", expect.describe(load_err))
 else
-  local number = core.request("scenario_loaded", list)
+  local number = core.request("scenario_loaded", list) -- nil if the driver wants only the list
   if number ~= nil then
     core.request("scenario_ended", run_case(cases.list[number]))
   end

@@ -27,6 +27,15 @@ local function write_control(c, kind, name, record, opts)
   )
 end
 
+local function write_drain(c, name, record, opts)
+  return write_control(c, "node", name .. "/drain", record, opts)
+end
+
+-- Returns the result of `kv get` for the drain record of a node, or nil and an error.
+local function read_drain(c, name)
+  return c:query("kv", "get", { key = controls.key("node", name .. "/drain") })
+end
+
 function maintenance.set_labels(c, id, labels)
   if type(labels) ~= "table" then
     expect.usage_error "set_labels(id, labels): labels must be a list"
@@ -36,12 +45,8 @@ end
 
 function maintenance.undrain(c, id)
   c:node(id).is_drained = false
-  return write_control(
-    c,
-    "node",
-    name_of(c, id) .. "/drain",
-    drain.record(name_of(c, id), NOT_DRAINING)
-  )
+  local name = name_of(c, id)
+  return write_drain(c, name, drain.record(name, NOT_DRAINING))
 end
 
 -- Returns the reasons why the drain of a node is not complete, and whether it has failed.
@@ -59,11 +64,12 @@ local function find_obstacles(c, name, check)
   local cluster = { nodes = {}, draining = {}, apps = apps or {} }
   local drained
   for i, member in ipairs(status.members) do
-    local record = c:query("kv", "get", { key = controls.key("node", member.id .. "/drain") })
+    local record = read_drain(c, member.id)
     if not record then
       return { "the drain records cannot be read" }
     end
-    if record.value and record.value.state then
+    local is_draining = record.value and record.value.state -- The record of an undrain has no state.
+    if is_draining then
       cluster.draining[member.id] = true
     end
     cluster.nodes[i] = {
@@ -87,9 +93,8 @@ function maintenance.drain(c, id, timeout_ms)
   local name = name_of(c, id)
   local until_ms = core.now_ms() + (timeout_ms or DRAIN_FAILOVERS * c.failover_ms)
   c:node(id).is_drained = true
-  local current = c:query("kv", "get", { key = controls.key("node", name .. "/drain") }) or {}
-  local written, err =
-    write_control(c, "node", name .. "/drain", drain.first_record(name, current.value))
+  local current = read_drain(c, name) or {}
+  local written, err = write_drain(c, name, drain.first_record(name, current.value))
   if not written then
     return nil, err
   end
@@ -101,7 +106,7 @@ function maintenance.drain(c, id, timeout_ms)
       if completion then
         return true
       end
-      completion, err = write_control(c, "node", name .. "/drain", drain.completion(name))
+      completion, err = write_drain(c, name, drain.completion(name))
       if not completion then
         return nil, err
       end
@@ -123,9 +128,9 @@ end
 --- Starts or ends a drain, and waits only until the record is committed.
 function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
-  -- The ID keeps an attempt that has timed out from taking effect after the opposite command.
+  -- All attempts share one key, so that one that has timed out cannot take effect after the opposite command.
   local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
-  while not write_control(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do
+  while not write_drain(c, name, drain.record(name, is_draining), opts) do
     core.sleep(POLL_MS)
   end
 end

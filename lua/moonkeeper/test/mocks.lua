@@ -17,6 +17,7 @@ local mocks = {}
 
 local handlers = {} -- { cluster, fn, is_inline } by ID
 
+-- Validates the option `faults` of a mock. The faults of dependencies are the kinds that have can_hit.
 local function check_faults(name, faults)
   local known = {}
   for _, fault in ipairs(names.sorted_keys(KINDS)) do
@@ -90,7 +91,8 @@ end
 function mocks.serve()
   while true do
     for _, call in ipairs(assert(core.request "mock_calls")) do
-      if handlers[call[1]].is_inline then
+      local handler_id = call[1]
+      if handlers[handler_id].is_inline then
         run_handler(table.unpack(call))
       else
         core.spawn_fixture(run_handler, table.unpack(call))

@@ -34,7 +34,9 @@ local OUTAGE_START <const> = true
 local OUTAGE_END <const> = false
 local STATUS_POLL_MS = 1000
 local SAMPLE_MIN_MS = 1000 -- the shortest timeout of a sample
-local SHOWN_OUTAGE_DIVISOR = 10 -- see show_outage
+-- Reports show an outage once it has lasted for this fraction of its limit, which spares them most of the
+-- pauses of periodic work.
+local SHOWN_OUTAGE_DIVISOR = 10
 local OPTION_MAX_MS = 100000000
 
 local monitor = {}
@@ -53,7 +55,7 @@ monitor.outages = core.array {}
 ---@field longest table The monitor's entry in monitor.outages.
 ---@field down_ms number? Start of the current outage.
 ---@field up_ms number? Time since which all samples have found the work up.
----@field count number? The last number that `working` has returned.
+---@field count number? The last number that `working` has returned. Only periodic work has one.
 ---@field recovered_ms number End of the last outage.
 ---@field excused_ms number The last time at which no healthy eligible node had a quorum.
 ---@field degraded_ms number The last time at which a member was down or cut off, which `status` reports.
@@ -67,6 +69,7 @@ local function seconds(ms)
   return ("%.1f s"):format(ms / 1000)
 end
 
+-- Fails the test at the line that has started the monitor, and notes whether that cuts an outage short.
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
   failure.where = self.where
@@ -74,9 +77,19 @@ function Monitor:fail(format, ...)
   error(failure, 0)
 end
 
+-- These two functions test the state; see the table at the top. Neither is true while the work is recovering.
+local function is_up(self)
+  return self.down_ms == nil
+end
+
+local function is_down(self)
+  return self.up_ms == nil
+end
+
 -- ---- the cluster ---------------------------------------------------------------------------------
 
--- Returns the running members that are connected to a majority of the voters, and whether those are all.
+-- Returns the quorate nodes, which are the running members that are connected to a majority of the voters.
+-- The second result is true if all members are quorate.
 local function list_quorate_nodes(c)
   local running = {}
   local voters = 0
@@ -170,8 +183,8 @@ local function watch_program(c, name)
   end
 end
 
--- Reports show an outage once it has lasted for a tenth of its limit, which spares them most of the pauses of
--- periodic work.
+-- Adds the start or the end of the current outage to the reports. A start is added only once, and an end only
+-- after its start.
 function Monitor:show_outage(is_start, time_ms)
   if self.is_shown == is_start then
     return
@@ -201,7 +214,8 @@ local function shows_progress(value, previous_count)
   return value and value ~= core.null
 end
 
--- A function that blocks must not suspend the limits, so the work counts as down after a timeout.
+-- Calls `working` once, and updates the state. A function that blocks must not suspend the limits, so the
+-- work counts as down after a timeout.
 function Monitor:sample()
   local start_ms = core.now_ms()
   local value = task.with_timeout(math.max(SAMPLE_MIN_MS, self.limit_ms // 2), self.working)
@@ -210,11 +224,11 @@ function Monitor:sample()
   end
   local now_ms = core.now_ms()
   local is_count = type(value) == "number"
-  local is_up = shows_progress(value, self.count)
+  local is_working = shows_progress(value, self.count)
   if is_count then
     self.count = value
   end
-  if not is_up then
+  if not is_working then
     self.down_ms = self.down_ms or start_ms
     self.up_ms = nil
     if now_ms - self.down_ms >= self.limit_ms / SHOWN_OUTAGE_DIVISOR then
@@ -237,7 +251,8 @@ end
 
 -- ---- invariants ----------------------------------------------------------------------------------
 
--- Called while the work is down. Enforces max_outage_ms.
+-- Called with the quorate nodes while the work is down. Updates the longest outage, and enforces
+-- max_outage_ms. Only the limit starts again with a new fault.
 function Monitor:check_progress(nodes)
   local now_ms = core.now_ms()
   local node = self:find_healthy_node(nodes)
@@ -277,12 +292,13 @@ function Monitor:check_status(nodes)
   local now_ms = core.now_ms()
   local fault_began_ms, fault_ended_ms = fault_log.get_latest_times(c)
   local steady_ms = math.max(self.degraded_ms, fault_began_ms, fault_ended_ms)
-  local must_fail = not self.up_ms
+  local must_fail = is_down(self)
     and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
-  local must_pass = not self.down_ms
+  local must_pass = is_up(self)
     and not fault_log.is_active(c)
     and now_ms - math.max(steady_ms, self.recovered_ms) > self.clear_ms
-  if not (must_fail or must_pass) or now_ms - self.checked_ms < STATUS_POLL_MS then
+  local has_expectation = must_fail or must_pass
+  if not has_expectation or now_ms - self.checked_ms < STATUS_POLL_MS then
     return
   end
   self.checked_ms = now_ms
@@ -308,26 +324,28 @@ function Monitor:check_status(nodes)
   end
 end
 
--- A script can clear its problem a moment before the work shows an effect.
+-- Returns true if a sample finds the work up within stable_ms. A script can clear its problem a moment before
+-- the work shows an effect.
 function Monitor:has_resumed()
   local until_ms = core.now_ms() + self.stable_ms
   repeat
     core.sleep(self.poll_ms)
     self:sample()
-  until self.up_ms or core.now_ms() >= until_ms
-  return self.up_ms ~= nil
+  until not is_down(self) or core.now_ms() >= until_ms
+  return not is_down(self)
 end
 
 function Monitor:step()
   self:sample()
-  if self.up_ms and not self.max_unreported_ms then
+  local has_limit_to_check = is_down(self) or self.max_unreported_ms
+  if not has_limit_to_check then
     return
   end
   local nodes, are_all_quorate = list_quorate_nodes(self.cluster)
   if not are_all_quorate then
     self.degraded_ms = core.now_ms()
   end
-  if not self.up_ms then
+  if is_down(self) then
     self:check_progress(nodes)
   end
   if self.max_unreported_ms then
@@ -372,9 +390,10 @@ function Monitor:settle()
   while not self.is_stopped and core.now_ms() < until_ms do
     core.sleep(self.poll_ms)
     -- Periodic work is down again in the next sample, so it needs to have worked only once.
-    if not self.down_ms then
+    local is_periodic = self.count ~= nil
+    if is_up(self) then
       has_worked = true
-    elseif not self.count then
+    elseif not is_periodic then
       has_worked = false
     end
     if has_worked and is_status_clear(self) then
@@ -382,6 +401,7 @@ function Monitor:settle()
     end
   end
   local nodes, are_all_quorate = list_quorate_nodes(c)
+  -- The time is up. That is a failure only if nothing is wrong with the cluster.
   if self.is_stopped or not are_all_quorate or fault_log.is_active(c) then
     return
   end
@@ -421,6 +441,7 @@ local function check_options(c, opts)
   return opts
 end
 
+-- Converts the option `nodes` to a function that tells whether a node may do the work.
 local function to_predicate(c, nodes)
   if type(nodes) == "function" then
     return nodes

@@ -98,7 +98,7 @@ local FORWARDING_MODULES = { "^api/task", "^api/lease", "^singleton" }
 ---@field message string
 ---@field traceback string
 ---@field time_ms number
----@field previous script_errors.Event? The app's last earlier error in the same place.
+---@field previous script_errors.Event? The app's last earlier error in the same place, on any node.
 
 ---@class script_errors.SuspectCall A period in which a call may have returned an error.
 ---@field from_ms number
@@ -110,6 +110,9 @@ local FORWARDING_MODULES = { "^api/task", "^api/lease", "^singleton" }
 ---@field calls table<string, script_errors.SuspectCall[]> By "NODE/APP".
 ---@field last_ms table<string, number> Time of the last call at each site.
 
+-- An objection is the sentence that tells the user why an error is not tolerated. An error before the first
+-- fault is never tolerated, and the report needs no reason for that.
+local OBVIOUS_OBJECTION = ""
 local PROGRAMMING_OBJECTION = "This is a programming error. "
 
 local script_errors = {}
@@ -124,6 +127,7 @@ local first_objection -- why it was not tolerated
 --- The tolerated errors, as a list of { key, text }. Errors that differ only in numbers have one entry.
 script_errors.tolerated = core.array {}
 
+--- Registers a new cluster, so that its errors are judged even if the test does not close it.
 function script_errors.track(c)
   clusters[#clusters + 1] = c
   allowed[c] = { table.unpack(STOP_TIMEOUTS) }
@@ -155,6 +159,7 @@ end
 
 -- ---- explaining errors ---------------------------------------------------------------------------
 
+-- Records the time of a call, and adds it to the suspect calls if it may have failed.
 local function note_call(trouble, action)
   local calls = trouble.calls
   local site = action.node .. action.at
@@ -178,7 +183,7 @@ local function note_call(trouble, action)
   )
 end
 
---- Notes that a fault begins.
+--- Notes that a fault begins. The first one starts the recording of calls.
 function script_errors.on_fault(c)
   if troubles[c] then
     return
@@ -189,7 +194,8 @@ function script_errors.on_fault(c)
   end)
 end
 
--- A node that has crashed or reloaded its apps starts afresh, so those faults explain nothing by themselves.
+-- The faults of a node that can make its calls fail. A node that has crashed or reloaded its apps starts
+-- afresh, so those faults explain nothing by themselves.
 local DISTURBS_CALLS = {
   pause = true,
   host_pause = true,
@@ -227,6 +233,8 @@ local function is_explained(c, event)
   end)
 end
 
+-- Returns true if the code that has raised an error runs again.
+--
 -- A one-shot timer may have armed the next one before it failed. It counts as running again if the line of
 -- the last suspect call has made another call after the error.
 local function runs_again(c, event)
@@ -247,6 +255,7 @@ local function is_programming_error(event)
     return true
   end
   -- When a module of the library rejects an argument, it raises an error that begins with its caller's line.
+  -- The raiser is the module that has called error(), which is the second frame of the traceback.
   local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%S+)"
   if not raiser or matches_any(raiser, FORWARDING_MODULES) then
     return false
@@ -256,7 +265,8 @@ end
 
 -- Any long pause can make a hook, a route or a reload callback exceed its time limit.
 local function is_time_limit(event)
-  if event.message:match("^[^:]*"):find "^[%w ']+ exceeded [%w ']*timeout_ms$" then
+  local first_clause = event.message:match "^[^:]*"
+  if first_clause:find "^[%w ']+ exceeded [%w ']*timeout_ms$" then
     return true
   end
   return matches_any(event.where, { "on_reload", "on_change" })
@@ -278,13 +288,13 @@ local function is_persistent(c, event)
     and is_after_faults(c, event.time_ms, AFTERMATH_MS)
 end
 
--- Returns the sentence that tells the user why an error is not tolerated, or nil if it is tolerated.
+-- Returns the objection to an error, or nil if it is tolerated.
 local function find_objection(c, event)
   local follows_fault = troubles[c] and event.time_ms >= troubles[c].from_ms
   if not follows_fault then
-    return "" -- Such an error is never tolerated, and the report needs no reason for that.
+    return OBVIOUS_OBJECTION
   end
-  if event.where == "reload" then
+  if event.where == "reload" then -- is_reported_elsewhere has removed all other errors of a reload.
     return "The app has rejected the option `settings`. "
   end
   if is_persistent(c, event) then
@@ -382,13 +392,15 @@ local function find_faulty_callback(c)
   end
 end
 
--- Examines a cluster's script errors. The cluster must still be open. Returns true if the test has failed.
+-- Judges a cluster's script errors. Lists those that are tolerated, and keeps the first other one for amend.
+-- The cluster must still be open. Returns true if the test has failed.
 function script_errors.collect(c)
   local is_listed = {}
   for _, event in ipairs(list_errors(c)) do
     local text = ("%s (%s)"):format(event.message:match "^[^\n]*", event.where)
+    -- In the key, decimal and hexadecimal numbers become 0. That includes the line number, so the location is
+    -- put in front to keep the errors of different lines apart.
     local location = text:match "^%S+:%d+:" or ""
-    -- Decimal and hexadecimal numbers become 0, so the location is added to keep the lines apart.
     local key = location .. text:gsub("%x*%d%x*", "0")
     local objection = find_objection(c, event)
     if objection and not first_error then
@@ -410,7 +422,7 @@ function script_errors.collect(c)
   return first_error ~= nil
 end
 
-local function describe(event)
+local function describe(event, objection)
   return (
     'uncaught error in app "%s" on n%d at %.3f s (%s): %s\n%s%s'
     .. "If the error is expected, call c:allow_errors(pattern)."
@@ -421,7 +433,7 @@ local function describe(event)
     event.where,
     event.message,
     event.traceback ~= "" and event.traceback .. "\n" or "",
-    first_objection
+    objection
   )
 end
 
@@ -436,10 +448,11 @@ function script_errors.amend(report)
   if not first_error then
     return report
   end
+  local message = describe(first_error, first_objection)
   if report.outcome ~= "failed" then
-    return { outcome = "failed", message = describe(first_error) }
+    return { outcome = "failed", message = message }
   end
-  report.message = report.message .. "\n" .. describe(first_error)
+  report.message = report.message .. "\n" .. message
   return report
 end
 

@@ -66,7 +66,8 @@ local Connection = { __name = "connection" }
 Connection.__index = Connection
 
 -- Passes "accept", "data", "end" or "fail" to the script's socket, and retries while that is busy.
--- Returns false if the script has closed the socket.
+-- Returns false if the script has closed the socket. On a mute connection the input is lost, which the server
+-- does not notice unless the connection is gone.
 ---@param self servers.Connection
 local function deliver(self, input, data)
   local c = self.node.cluster
@@ -81,6 +82,7 @@ local function deliver(self, input, data)
   return not self.is_gone
 end
 
+-- Waits for the latency of the server, or until the delay of a slow reply has passed.
 ---@param self servers.Connection
 local function wait_for_network(self)
   local latency_ms = self.server.latency_ms
@@ -90,6 +92,7 @@ local function wait_for_network(self)
   core.sleep(math.max(latency_ms, self.slow_until_ms - core.now_ms()))
 end
 
+-- Makes the server's reads fail once they have consumed `chunks`. The first error stays.
 ---@param self servers.Connection
 local function end_input(self, err)
   self.ending = self.ending or err
@@ -116,10 +119,17 @@ function Connection:receiveany(max_bytes)
   return self.reader:read_some(max_bytes, self)
 end
 
+-- Ends the connection for the server, without telling the script.
 ---@param self servers.Connection
-local function fail(self, cause)
+local function drop(self)
   self.is_gone = true
   end_input(self, core.error("unreachable", "the connection was reset"))
+end
+
+-- Ends the connection for both sides.
+---@param self servers.Connection
+local function fail(self, cause)
+  drop(self)
   deliver(self, "fail", ("connection to %s failed: %s"):format(self.address, cause))
 end
 
@@ -166,6 +176,7 @@ end
 
 -- ---- events from the scripts ---------------------------------------------------------------------
 
+-- By servers.Message.event, function(connection, data) handles a message that has reached a TCP server.
 local stream_events = {}
 
 stream_events.connect = serve_stream
@@ -178,7 +189,7 @@ end
 
 ---@param self servers.Connection
 function stream_events.data(self, data)
-  if self.has_returned then
+  if self.has_returned then -- The server has closed its socket, and TCP answers further data with a reset.
     return self:reset()
   end
   if not self.ending then
@@ -233,13 +244,15 @@ local function apply_lasting_fault(self, fault)
   end
 end
 
+-- Applies the fault of a message, and passes the message to the server unless the fault prevents that. The
+-- event "reset" comes from the script's side, whereas the fault "reset" is injected.
 ---@param self servers.Connection
 local function on_stream_event(self, message)
   apply_lasting_fault(self, message.fault)
+  -- After lost data, the server must not see a normal end of the stream.
   local is_abandoned = self.is_deaf and message.event == "close"
   if message.event == "reset" or is_abandoned then
-    self.is_gone = true
-    return end_input(self, core.error("unreachable", "the connection was reset"))
+    return drop(self)
   end
   if self.is_deaf then
     return
@@ -255,15 +268,17 @@ local function on_stream_event(self, message)
       message.event == "connect" and "connection refused" or "connection reset by peer"
     )
   end
-  if message.fault ~= "reset" then
-    return stream_events[message.event](self, message.data)
+  if message.fault == "reset" then
+    if message.event == "data" then
+      stream_events.data(self, message.data)
+    end
+    return self:reset()
   end
-  if message.event == "data" then
-    stream_events.data(self, message.data)
-  end
-  self:reset()
+  return stream_events[message.event](self, message.data)
 end
 
+-- Handles a TCP message. The task of a late message also handles those that arrive in the meantime, so that
+-- they cannot overtake it.
 ---@param self servers.Connection
 local function receive_in_order(self, message)
   if self.held then
@@ -280,6 +295,8 @@ local function receive_in_order(self, message)
   self.held = nil
 end
 
+-- Handles a servers.Message from the socket with this number. "connect" creates its connection, and "close"
+-- or "reset" removes it from the network.
 local function on_event(network, node, message, number)
   local key = ("%d/%d"):format(node.id, number)
   local protocol = message.is_datagram and "udp" or "tcp"
@@ -358,6 +375,7 @@ function Server:start()
   self.is_stopped = false
 end
 
+-- Returns the servers.Network of a cluster. The first call makes all nodes pass their sockets to on_event.
 local function get_network(c)
   if c.network then
     return c.network
@@ -382,7 +400,8 @@ local function check_latency(method, latency_ms)
   end
   local min_ms = math.tointeger(latency_ms[1])
   local max_ms = math.tointeger(latency_ms[2])
-  if not (min_ms and max_ms and 0 <= min_ms and min_ms <= max_ms) then
+  local is_range = min_ms and max_ms and 0 <= min_ms and min_ms <= max_ms
+  if not is_range then
     expect.usage_error(method .. ": latency_ms must be a duration or {min, max} in whole ms")
   end
   return latency_ms

@@ -8,6 +8,7 @@ local references = require "moonkeeper.deploy.references"
 
 local settings = {}
 
+-- Returns the result of fn(...), and turns its error into a usage error.
 local function call_or_fail(fn, ...)
   local ok, result = pcall(fn, ...)
   if not ok then
@@ -16,7 +17,8 @@ local function call_or_fail(fn, ...)
   return result
 end
 
---- Implements t.settings.
+--- Implements t.settings: reads a settings file. `values` has the value of each reference, by the name of the
+--- file or environment variable that it refers to.
 function settings.load(path, values)
   values = values or {}
   if type(path) ~= "string" or type(values) ~= "table" then

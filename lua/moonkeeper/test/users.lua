@@ -22,10 +22,12 @@ local function check_arguments(name, permissions)
   end
 end
 
+--- Implements c:add_user. Returns when the running members know the user.
 function users.add(c, name, permissions)
   check_arguments(name, permissions)
   local hash = require("moonkeeper.api.crypto").hash("sha256", make_token(name))
   local leader = c:wait_leader()
+  -- The state machine must be loaded before it can take a command.
   driver.must("node_call", c.number, leader.id, "load", { driver.must "read_users_machine" })
   local _, err =
     leader:propose(MACHINE, "add", { name = name, hash = hash, permissions = permissions })
@@ -41,7 +43,8 @@ function users.add(c, name, permissions)
   end
 end
 
---- Returns the token for the option `user` of node:http.
+--- Returns the token for the option `user` of node:http. The name false yields a token that no user has, and
+--- skips the test unless it is simulated.
 function users.find_token(c, name)
   if name == false then
     cases.requires "sim" -- The nodes of a real test cluster do not require tokens.

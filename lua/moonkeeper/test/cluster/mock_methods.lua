@@ -15,7 +15,8 @@ local try = driver.try
 
 local mock_methods = {}
 
--- Returns a mock's options for the driver, a handler ID if `behavior` is a function, and the option `faults`.
+-- Validates the definition of a mock, and registers `handle` if `behavior` is a function. Returns the options
+-- for the driver, the ID of that handler or nil, and the option `faults`, which the driver does not know.
 local function prepare_mock(c, method, behavior, opts, handle)
   local driver_opts = {}
   local has_handler = type(behavior) == "function"
@@ -73,7 +74,7 @@ function mock_methods.program(c, name, behavior, opts)
   end
   local driver_opts, handler, faults = prepare_mock(c, "program", behavior, opts, handle)
   if driver_opts.run_ms == math.huge then
-    driver_opts.run_ms = nil
+    driver_opts.run_ms = nil -- As above, no duration means endless.
   end
   try("cluster_program", c.number, name, driver_opts, handler)
   local mock = mocks.declare(c, name, "program", faults)
@@ -103,7 +104,7 @@ function mock_methods.http_server(c, url, behavior, opts)
     local response = check.options("http_server result", (behavior(node, request))) or {}
     local status = response.status
     count = count + 1
-    if type(status) == "table" then
+    if type(status) == "table" then -- Successive requests get successive statuses, and the last one repeats.
       status = status[math.min(count, #status)]
     end
     try(

@@ -127,11 +127,12 @@ end
 
 -- Appends an entry, and returns its index, nil and its term.
 function Node:submit(bytes)
-  local at, err = control(self, "submit", bytes)
-  if not at then
+  local position, err = control(self, "submit", bytes)
+  if not position then
     return nil, err
   end
-  return at[1], nil, at[2]
+  local index, term = position[1], position[2]
+  return index, nil, term
 end
 
 function Node:reload(opts)
@@ -151,7 +152,9 @@ function Node:eval(source, ...)
     end
   end
   local failure = results[2]
-  if results[1] == nil and type(failure) == "table" and failure.code and failure.message then
+  -- An error object arrives as a plain table, and is restored if it follows nil.
+  local looks_like_error = type(failure) == "table" and failure.code and failure.message
+  if results[1] == nil and looks_like_error then
     results[2] = core.error("rejected", failure.message)
     results[2].code = failure.code -- core.error() would refuse the code of a state machine.
     results[2].reason = failure.reason
@@ -164,6 +167,7 @@ local function is_normalized_path(path)
   if type(path) ~= "string" then
     return false
   end
+  -- With a slash at each end, an invalid component appears as "//", "/./" or "/../".
   local between_slashes = path:gsub("^/?", "/") .. "/"
   return not between_slashes:find "/%.?%.?/"
 end
@@ -201,6 +205,7 @@ function Node:status()
   return try("node_call", self.cluster.number, self.id, "status", core.array {})
 end
 
+-- Runs a command that an app has registered with mk.command.
 function Node:call(app, command, ...)
   local reply, err = try(
     "node_call",
@@ -249,6 +254,7 @@ function Node:http(method, path, body, opts)
   return { status = reply[1], headers = driver.index_headers(reply[2]), body = reply[3] }
 end
 
+-- Sends a "propose" or a "query" to the state machine `name`.
 local function call_machine(node, method, name, command, args, opts)
   if type(name) ~= "string" or type(command) ~= "string" then
     usage_error(("%s(machine, name, args, opts): machine and name must be strings"):format(method))

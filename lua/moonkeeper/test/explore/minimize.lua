@@ -21,8 +21,9 @@ local function copy_list(list)
   return table.move(list, 1, #list, 1, {})
 end
 
--- Adds a list of faults. Without an earlier fault, the same action can have a lower number, so this also
--- adds variants with lower numbers for the faults from position `first` on.
+-- Adds a schedule from which faults were removed. A removed fault may have caused retries, without which the
+-- same action has a lower `nth`. This therefore also adds variants with a lower `nth` for the faults from
+-- position `first` on, which followed a removed one.
 local function add_renumbered(candidates, faults, first)
   table.insert(candidates, faults)
   for _, reduction in ipairs(NTH_REDUCTIONS) do
@@ -99,8 +100,8 @@ local function list_candidates(faults, intervals)
   return candidates
 end
 
--- Returns the first run of a batch that has the failure. A later such run may be the next step of
--- the minimization, so its schedule is removed from the set `tried`.
+-- Returns the first run of a batch that has the failure. The schedule of a later such run may come up again
+-- as a variant of that one, and must not be skipped then, so it is removed from the set `tried`.
 local function find_first_failure(batch, tried, has_same_failure)
   local first
   for _, run in ipairs(batch) do
@@ -122,12 +123,13 @@ end
 ---@param has_same_failure fun(run: table): boolean
 return function(failed, intervals, execute, has_same_failure)
   local tried = { [schedule.format(failed.faults)] = true }
-  local count = 0
+  local runs_count = 0
 
+  -- Returns a run of a variant of `failed` that has the same failure, or nil.
   local function find_simpler()
     local candidates = list_candidates(failed.faults, intervals)
     local position = 1
-    while candidates[position] and count < RUNS_MAX do
+    while candidates[position] and runs_count < RUNS_MAX do
       local batch = {}
       while candidates[position] and #batch < BATCH_RUNS do
         local faults = candidates[position]
@@ -139,7 +141,7 @@ return function(failed, intervals, execute, has_same_failure)
         position = position + 1
       end
       execute(batch)
-      count = count + #batch
+      runs_count = runs_count + #batch
       local simpler = find_first_failure(batch, tried, has_same_failure)
       if simpler then
         return simpler

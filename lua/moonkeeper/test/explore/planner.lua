@@ -55,7 +55,8 @@ local ERROR_HANDLING_WEIGHT = 1.5
 
 local FAILURES = { "http_error", "exit_error", "file_error", "refuse", "lose_request" }
 -- The distinct ways in which a call can go wrong, with the most revealing first. Each uses the first of its
--- faults that is possible.
+-- faults that is possible. It is aimed at the first occurrence of a reaction, or with hits_last at the last
+-- one, and it spares reads unless it has applies_to_reads.
 local BASIC_FAULTS = {
   -- The call fails without an effect.
   { point = "before", names = FAILURES, applies_to_reads = true },
@@ -86,7 +87,8 @@ local WEIGHTED_PERIOD = 4 -- One in this many schedules follows the weights even
 -- The actor is the node that makes the call, and "other" is a different node.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
 local HTTP_STATUSES = { 503, 429, 500, 502, 504 }
-local DELAY_MAX_MS = 5000
+local REMOVE <const> = false -- makes schedule.change remove a field
+local DELAY_MAX_MS = 5000 -- the longest time between an action and its fault
 local SOURCES_MAX = 16 -- runs that are remembered for each site
 local TIME_OCCURRENCES = 4 -- random times of an interval at which faults are aimed
 local PLAN_ATTEMPTS_MAX = 100 -- moves that are tried in order to find one new schedule
@@ -105,8 +107,8 @@ local EARLIER_OCCURRENCE_CHANCE = 0.6
 local ABOVE_LIMIT_FACTOR = 1.1
 local BELOW_LIMIT_FACTOR = 0.4
 local FACTOR_SPREAD = 0.4
-local FAILOVER_ELECTIONS = 3
-local MEDIUM_FAULT_FAILOVERS = 4
+local FAILOVER_ELECTIONS = 3 -- the time of a failover, in election timeouts
+local MEDIUM_FAULT_FAILOVERS = 4 -- the longest fault of medium length, in failovers
 local SHORT_FAULT_MIN_MS = 10
 local ALMOST_TIMEOUT_PERCENT = 95
 local SLOW_REPLY_RATIO = 30 -- between the longest and the shortest delay
@@ -187,8 +189,9 @@ local function is_possible(name, survey, interval)
   return not kind.can_hit or survey.possible[name]
 end
 
--- Returns the key of the site of the same call when it is not the first after a fault.
-local function get_call_key(site)
+-- A call has an ordinary site, and may also have a recovery site for its first occurrence after a fault.
+-- Returns the key of the ordinary one for either of them.
+local function get_ordinary_key(site)
   return site.interval .. " " .. site.survey.ordinary_key
 end
 
@@ -199,7 +202,7 @@ local function weigh_site(self, site)
   if not survey.is_recovery then
     return weight
   end
-  local ordinary = self.sites[get_call_key(site)]
+  local ordinary = self.sites[get_ordinary_key(site)]
   local occurs_without_faults = ordinary and #ordinary.sources[1].run.faults == 0
   if survey.role == "script" and not occurs_without_faults then
     return weight * ERROR_HANDLING_WEIGHT
@@ -243,7 +246,8 @@ local function add_source(self, run, interval_number, survey)
   end
   local source = { run = run, site = site, occurrences = survey.occurrences }
   table.insert(run.sources, source)
-  -- The first source has the fewest faults and is always kept. The others are a uniform sample.
+  -- The first source has the fewest faults and is always kept. The others are a uniform sample (reservoir
+  -- sampling): when the list is full, a source gets a random slot, and is dropped if that is beyond the end.
   site.sources_seen = site.sources_seen + 1
   local slot = site.sources_seen
   if slot > SOURCES_MAX then
@@ -285,7 +289,7 @@ local function survey_mock(interval, mock)
   return survey
 end
 
---- Makes the actions of a run that passed available as targets.
+--- Makes the actions of a run that passed available as targets, and adds `sources` and `hits` to the run.
 function Planner:learn(run)
   run.sources = {}
   run.hits = {}
@@ -330,6 +334,11 @@ end
 
 -- ---- choosing one fault --------------------------------------------------------------------------
 
+-- Returns the item of a list for the try with this number, counting from 0 and wrapping around.
+local function cycle(list, number)
+  return list[number % #list + 1]
+end
+
 local function stop_short_of(timeout_ms)
   return timeout_ms * ALMOST_TIMEOUT_PERCENT // 100
 end
@@ -347,10 +356,11 @@ local function list_lengths(self, move, interval)
   local failover_ms = FAILOVER_ELECTIONS * interval.election_ms
   local lengths = {}
   if survey.filter.point == "before" and survey.kind == "http" then
-    table.insert(lengths, stop_short_of(survey.timeout_ms)) -- A request is not sent after its timeout.
+    -- A request is not sent after its timeout, so this is the longest pause that still lets it arrive.
+    table.insert(lengths, stop_short_of(survey.timeout_ms))
   end
-  -- A move gets only a few tries, and a default lease is longer than most timeouts. In the order of
-  -- the limits alone, no pause would last until another node has taken over.
+  -- The longest TTL comes before the sorted limits. A move gets only a few tries, and a default lease is
+  -- longer than most timeouts, so otherwise no pause would last until another node has taken over.
   if (interval.longest_ttl_ms or 0) > 0 then
     table.insert(lengths, scale_randomly(interval.longest_ttl_ms, ABOVE_LIMIT_FACTOR) + failover_ms)
   end
@@ -384,7 +394,8 @@ local function choose_length(self, move, interval)
     return favor_longest(move, FAILOVER_ELECTIONS * interval.election_ms, limit_ms)
   elseif move.fault == "slow_reply" and timeout_ms > 0 then
     limit_ms = math.min(limit_ms, stop_short_of(timeout_ms))
-    return favor_longest(move, limit_ms // SLOW_REPLY_RATIO + 1, limit_ms)
+    local shortest_ms = limit_ms // SLOW_REPLY_RATIO + 1 -- log_uniform needs a positive minimum.
+    return favor_longest(move, shortest_ms, limit_ms)
   end
   local lengths = list_lengths(self, move, interval)
   -- A pause starts with the first lengths, which are the most promising for it. Other moves get too few
@@ -394,20 +405,22 @@ local function choose_length(self, move, interval)
   elseif not move.first_length then
     move.first_length = math.random(#lengths)
   end
-  return math.min(lengths[(move.first_length + move.tries) % #lengths + 1], limit_ms)
+  return math.min(cycle(lengths, move.first_length + move.tries), limit_ms)
 end
 
+-- Returns the fields that aim a fault at one occurrence of a site.
 local function make_filter(site, occurrence)
   local changes = { nth = occurrence.nth, delay_ms = occurrence.delay_ms }
   if changes.nth == 1 then
-    changes.nth = false -- The text of a schedule omits the default.
+    changes.nth = REMOVE -- The text of a schedule omits the default.
   end
   return schedule.change(site.survey.filter, changes)
 end
 
 -- Chooses the node that a fault hits, and whether it does so only some time after the action.
 local function aim_at_node(fault, move)
-  local target = TARGETS[move.tries % #TARGETS + 1]
+  local target = cycle(TARGETS, move.tries)
+  -- Many moves get only one try, which would otherwise always hit the actor.
   if move.tries == 0 and math.random() < RANDOM_TARGET_CHANCE then
     target = pick(TARGETS)
   end
@@ -437,12 +450,13 @@ local function make_fault(self, move, occurrence, interval)
   if options.status and move.site.survey.kind == "http" then
     -- Without a status, a broken server refuses connections.
     if kind.call or math.random() < STATUS_CHANCE then
-      fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
+      fault.status = cycle(HTTP_STATUSES, move.tries)
     end
   end
   if kind.hits_all then
     return fault
   elseif fault.mock then
+    -- The site is a whole mock (see survey_mock), so there is no actor, and the nodes take turns.
     fault.target = move.tries % interval.nodes + 1
     return fault
   elseif kind.call then
@@ -466,7 +480,8 @@ end
 
 -- ---- choosing a schedule -------------------------------------------------------------------------
 
--- Returns the faults of a run that began before a time, and their hits.
+-- Returns the faults of a run that began before a time, and their hits. The hits of a run are sorted by time,
+-- so neither list has holes.
 local function list_earlier_faults(run, time_ms)
   local faults = {}
   local hits = {}
@@ -485,7 +500,8 @@ local function heal_at(faults, hits, site, occurrence)
     local is_active = hit.healed_ms and hit.healed_ms > occurrence.time_ms
     local is_elsewhere = hit.node ~= occurrence.node
     local is_in_interval = (faults[i].interval or 1) == site.interval
-    if is_active and is_elsewhere and is_in_interval and KINDS[faults[i].fault].options.heal_at then
+    local is_candidate = is_active and is_elsewhere and is_in_interval
+    if is_candidate and KINDS[faults[i].fault].options.heal_at then
       faults[i] = schedule.change(faults[i], { heal_at = make_filter(site, occurrence) })
       return true
     end
@@ -529,7 +545,8 @@ local function choose_later_occurrence(source, time_ms)
   return occurrence
 end
 
--- Adds faults after time_ms. Their occurrences come from the source run, so they are only approximate.
+-- Adds faults after time_ms, until there are `count` in all. Their occurrences come from the source run,
+-- which did not have the new faults, so they are only approximate.
 ---@param self planner.Planner
 local function add_later_faults(self, faults, run, time_ms, count)
   while #faults < count do
@@ -558,7 +575,8 @@ local function choose_occurrence(source)
   return pick(source.occurrences)
 end
 
--- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none.
+-- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none. The
+-- caller counts the try of this move, even in that case, so that an impossible move loses its rank.
 ---@param self planner.Planner
 local function plan_move(self, move)
   local site = move.site
@@ -595,16 +613,19 @@ end
 ---@param self planner.Planner
 local function is_reaction(self, site)
   local at = site.survey.filter.at
-  if site.survey.role ~= "script" or not at or at:find "^moonkeeper/" then
+  local is_script_line = site.survey.role == "script" and at and not at:find "^moonkeeper/"
+  if not is_script_line then
     return false
   end
-  local ordinary = self.sites[get_call_key(site)]
+  local ordinary = self.sites[get_ordinary_key(site)]
   local source = ordinary and ordinary.sources[1]
-  if not source or #source.run.faults > 0 then
+  local occurs_without_faults = source and #source.run.faults == 0
+  if not occurs_without_faults then
     return true
   end
   local interval = source.run.intervals[site.interval]
-  return source.occurrences[#source.occurrences].time_ms < interval.start_ms + interval.for_ms / 2
+  local last = source.occurrences[#source.occurrences]
+  return last.time_ms < interval.start_ms + interval.for_ms / 2
 end
 
 -- Returns { first, last } for each call with which the scripts have reacted to a probe. These are the aims at
@@ -614,7 +635,7 @@ local function list_reactions(self, probes)
   local reactions = {}
   local by_key = {}
   local function add(aim)
-    local key = get_call_key(aim.source.site)
+    local key = get_ordinary_key(aim.source.site)
     local reaction = by_key[key]
     if not reaction then
       by_key[key] = { first = aim, last = aim }
@@ -631,7 +652,7 @@ local function list_reactions(self, probes)
     end
   end
   for _, run in ipairs(probes) do
-    for _, source in ipairs(run.sources or {}) do
+    for _, source in ipairs(run.sources or {}) do -- A probe that has failed has no sources.
       for _, occurrence in ipairs(source.occurrences) do
         local follows_fault = run.hits[1] and occurrence.time_ms >= run.hits[1].time_ms
         if follows_fault and is_reaction(self, source.site) then
@@ -674,7 +695,8 @@ function Planner:aim_at_reactions(probes)
   end
 end
 
--- Returns a schedule that ends with the move, because a later fault could repair the damage, or nil.
+-- Returns a schedule with the fault of the probe and then the move, or nil if the test permits only one
+-- fault. No further fault is added, because it could repair the damage.
 ---@param self planner.Planner
 local function plan_basic_try(self, move, aim)
   local run = aim.source.run
@@ -684,7 +706,7 @@ local function plan_basic_try(self, move, aim)
   end
   local fault = make_fault(self, move, aim.occurrence, interval)
   count_try(move)
-  local at_actor = schedule.change(fault, { target = false, delay_ms = false })
+  local at_actor = schedule.change(fault, { target = REMOVE, delay_ms = REMOVE })
   return { seed = run.seed, faults = { run.faults[1], at_actor } }
 end
 

@@ -25,6 +25,7 @@ local function find_permitted(names, interval)
   end
 end
 
+-- Adds the probes for the interval with this number. A fault without a target hits the leader.
 local function add_probes(probes, run, number)
   local interval = run.intervals[number]
   local isolation_ms = math.max(
@@ -46,6 +47,7 @@ local function add_probes(probes, run, number)
   end
   add(ISOLATIONS, { for_ms = isolation_ms })
   add(ISOLATIONS, { for_ms = isolation_ms, target = "other" })
+  -- Each holder of a singleton exits once. If the leader is one of them, the last probe covers it.
   for _, holder in ipairs(interval.holders) do
     if holder ~= interval.leader then
       add(EXITS, { target = holder })

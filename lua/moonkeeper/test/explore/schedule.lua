@@ -2,6 +2,7 @@
 -- the second or a later call of c:explore has the number of that call in the field `interval`.
 local schedule = {}
 
+-- The fields of a fault in a schedule. Their order is fixed, so that equal schedules have equal texts.
 local FIELDS = {
   "fault",
   "mock",

@@ -30,13 +30,16 @@ local INCONCLUSIVE = "the search is inconclusive, because %s.\n"
 ---@field faults t.Fault[] The schedule.
 ---@field intervals explore.Interval[]?
 ---@field findings table? See findings.lua.
----@field failure {where: string, message: string, faults: string}?
+---@field failure {where: string, message: string, faults: string}? Its `faults` is the text of the fault log.
 ---@field sources planner.Source[]? Added by the planner if the test has passed.
 ---@field hits explore.Hit[]? Likewise. The hits of all intervals, in the order of time.
+---@field number integer? For a run in a group, its position among all failed runs.
+---@field schedule string? For a run that is reported, the text of `faults`.
+---@field others search.Run[]? Likewise. Minimal runs with the same failure but other causes.
 
 ---@class search.Driver The interface of src/scenario/search.c.
 ---@field first_seed integer
----@field seeds integer
+---@field seeds integer Number of consecutive seeds that the search may use.
 ---@field scale integer Multiplies the number of runs.
 ---@field runs_max integer? Limits that number.
 ---@field report table The report of a run without faults.
@@ -90,8 +93,9 @@ end
 
 -- ---- failures ------------------------------------------------------------------------------------
 
--- Returns the first line of a failure without the nodes, times and values that differ between runs.
--- For example, "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0". The location is put in front.
+-- Returns a text that is the same for all runs with one failure. It consists of the location, and of the
+-- first line of the message without the nodes, times and values that differ between runs. For example,
+-- "pay.lua:8: n2 paid 1.5" becomes "pay.lua:8: n0 paid 0".
 local function identify(failure)
   local first_line = failure.message:match "^[^\n]*"
   local text = first_line:gsub("(:?)%d[%d.]*(:?)", function(before, after)
@@ -123,6 +127,7 @@ local function list_hit_faults(run)
   return faults
 end
 
+-- Adds a failed run to its group, without the faults that did not occur.
 function Search:add_failure(run)
   local key = identify(run.failure)
   if not self.groups[key] then
@@ -138,6 +143,7 @@ function Search:add_failure(run)
   })
 end
 
+-- Returns the source line that a filter or a fault selects, or nil.
 local function describe_line(filter)
   if filter.from then
     return filter.at .. " from " .. filter.from
@@ -190,6 +196,7 @@ local function is_simpler(run, other)
   return count_crashes(run) > count_crashes(other)
 end
 
+-- Inserts a run into a list that has the simplest first, after any that are equally simple.
 local function insert_by_complexity(runs, run)
   local position = #runs + 1
   while position > 1 and is_simpler(run, runs[position - 1]) do
@@ -236,7 +243,8 @@ function Search:minimize_failures()
     self.driver.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
     local runs = self:minimize_group(self.group_list[i])
     local run = table.remove(runs, 1)
-    -- The messages of one assertion can differ in a name although they have the same cause.
+    -- The messages of one assertion can differ in a name, and thus form several groups, although they have
+    -- the same cause. A group is omitted if an earlier one of its assertion explains it.
     local assertion = run.failure.where ~= "" and run.failure.where or identify(run.failure)
     by_assertion[assertion] = by_assertion[assertion] or {}
     if not find_explanation(run, by_assertion[assertion]) then
@@ -251,6 +259,7 @@ end
 
 -- ---- coverage ------------------------------------------------------------------------------------
 
+-- Records which lines of scripts have made calls in a run, which were hit, and how many faults occurred.
 function Search:count_coverage(run)
   for _, interval in ipairs(run.intervals) do
     for _, site in ipairs(interval.sites or {}) do
@@ -377,7 +386,8 @@ end
 
 -- ---- the search ----------------------------------------------------------------------------------
 
--- Returns the number of runs that have finished.
+-- Executes runs and records their results. The planner learns from those that pass. Returns the number of
+-- runs that have finished.
 function Search:run_batch(runs)
   runs = self:execute(runs)
   for _, run in ipairs(runs) do
@@ -404,7 +414,8 @@ local function compute_budget(driver)
   return math.min(budget, driver.runs_max or budget)
 end
 
--- Records the actions, and returns the first run. The seeds share the budget, so a few of them suffice.
+-- Shows the planner the sites, and returns the first run. All seeds share the budget, so the search uses only
+-- about one seed for each batch that it can afford.
 function Search:run_without_faults(budget)
   local runs = {}
   for i = 1, math.min(self.driver.seeds, budget // BATCH_RUNS + 1) do
@@ -431,7 +442,7 @@ function Search:run_schedules(budget)
     )
     local batch = {}
     for _ = 1, math.min(batch_runs, budget - self.runs_count) do
-      batch[#batch + 1] = self.planner:next()
+      batch[#batch + 1] = self.planner:next() -- A nil result adds nothing.
     end
     if #batch == 0 then
       return

@@ -24,7 +24,7 @@ local OCCURRENCES_MAX = 8 -- per site
 ---@field delay_ms integer? Replaces `node` and `nth` if the planner aims at a time instead of an action.
 
 ---@class survey.Site
----@field key string
+---@field key string Identifies the site in all runs.
 ---@field filter t.ActionFilter Selects the site for c:inject.
 ---@field kind t.ActionKind
 ---@field timeout_ms integer
@@ -123,19 +123,40 @@ local function count_match(self, filter_key)
   return self.counts[filter_key]
 end
 
+-- Counts an action for each filter that selects it, and returns its `nth` for the filter of its own site.
+-- `filter_key` stands for the filter without `from`. Each line that has led to the call is a possible `from`,
+-- and the site uses the outermost one, which is counted last.
+---@param self survey.Survey
+local function count_matches(self, filter_key, action)
+  local nth = count_match(self, filter_key)
+  local lines = actions.list_lines(action)
+  for i = 2, #lines do -- The first line is `at`.
+    nth = count_match(self, filter_key .. lines[i])
+  end
+  return nth
+end
+
+---@param self survey.Survey
+local function add_limits(self, action)
+  if action.ttl_ms > 0 then
+    self.limits_ms[action.ttl_ms] = true
+    self.longest_ttl_ms = math.max(self.longest_ttl_ms, action.ttl_ms)
+  end
+  -- The library derives the timeouts of its own calls from the time that happens to remain.
+  local is_chosen_by_script = get_role(action) == "script" and not action.call:find "^lease_"
+  if action.timeout_ms > 0 and is_chosen_by_script then
+    self.limits_ms[action.timeout_ms] = true
+  end
+end
+
+--- Adds one point of an action as an occurrence of its site.
 function Survey:add(action)
+  -- The files of moonkeeper's own bookkeeping are no targets.
   if action.kind == "file" and actions.is_background(action) then
     return
   end
   local filter_key = ("%s %s %s"):format(action.at, action.call, action.point)
-  local nth = count_match(self, filter_key)
-  -- The action also matches a filter with any of these lines as `from`. Its own filter has the last one.
-  -- There is one line for each file on the stack, starting with `at`.
-  local lines = actions.list_lines(action)
-  for i = 2, #lines do
-    nth = count_match(self, filter_key .. lines[i])
-  end
-
+  local nth = count_matches(self, filter_key, action)
   local key = ("%s %s %s %s"):format(
     filter_key,
     action.callers,
@@ -150,15 +171,7 @@ function Survey:add(action)
   if action.has_fault then
     site.has_fault = true
   end
-
-  if action.ttl_ms > 0 then
-    self.limits_ms[action.ttl_ms] = true
-    self.longest_ttl_ms = math.max(self.longest_ttl_ms, action.ttl_ms)
-  end
-  -- The library derives the timeouts of its own calls from the time that happens to remain.
-  if action.timeout_ms > 0 and get_role(action) == "script" and not action.call:find "^lease_" then
-    self.limits_ms[action.timeout_ms] = true
-  end
+  add_limits(self, action)
 end
 
 -- Returns the set of the faults that can hit a call to a mock. If `action` is nil, considers only the faults
@@ -197,7 +210,7 @@ function Survey:complete(interval)
   interval.longest_ttl_ms = self.longest_ttl_ms
   for _, site in ipairs(self.sites) do
     local action = self.examples[site]
-    if action.point == "before" then
+    if action.point == "before" then -- A call can be spoiled only before it is sent.
       site.possible = find_possible(action, c.mocks[action.mock])
     else
       site.possible = {}

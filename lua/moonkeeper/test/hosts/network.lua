@@ -47,6 +47,7 @@ function Network:set_links_up(node, is_up)
   self.link_down[node] = not is_up
 end
 
+-- `ip` calls an address with a finite lifetime dynamic.
 local function is_dynamic(period)
   return period.until_ms < math.huge
 end
@@ -103,7 +104,8 @@ function Network:run_announce(node, argv)
   self.announced[address] = { node = node, at_ms = self.c:now_ms() }
 end
 
--- Returns an empty table that counts the changes of each of its fields in `counts`.
+-- Returns an empty table that counts the changes of each of its fields in `counts`. It stores false as nil.
+-- The values are kept in another table, because Lua calls __newindex only for an absent key.
 local function count_changes(counts)
   local values = {}
   return setmetatable({}, {

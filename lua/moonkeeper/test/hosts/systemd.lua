@@ -18,7 +18,7 @@
 --
 -- The model has no timers. A unit runs until the `until_ms` of its period, which is the earlier of
 -- `stops_ms`, the end of a requested stop, and the deadline of its lease unit.
-local WATCHDOG_LATE_MS = 250
+local WATCHDOG_LATE_MS = 250 -- time by which a watchdog timer expires late in this model
 local NO_DELAY <const> = 0
 local DEFAULT_STOP_MS = 5
 local STOP_POLL_MS = 500
@@ -30,7 +30,8 @@ local ARGV_NAME = 4
 local ARGV_ARGUMENTS = 5
 local EXIT_NOT_ACTIVE = 3
 
--- The commands of systemctl that act on a unit. One with a result `if_inactive` never starts the unit.
+-- The commands of systemctl that act on a unit. A command first stops the unit if it has `stops`, and all but
+-- `stop` then start it. If the unit is not running, one with `if_inactive` only returns that result.
 local JOBS = {
   start = {},
   stop = { stops = true },
@@ -44,13 +45,13 @@ local JOBS = {
 ---@class hosts.LeaseUnit
 ---@field name string
 ---@field pid integer
----@field units string[]
+---@field units string[] The units that it permits to start, and kills when it ends.
 ---@field until_ms number Time at which its watchdog timer expires.
 
 ---@class hosts.Systemd Systemd.attach lists further fields, which a test may change.
 ---@field c test.Cluster
 ---@field net hosts.Network
----@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name.
+---@field leases table<string, hosts.LeaseUnit> By the node's number followed by the name. Ended ones remain.
 ---@field detached table<string, true> The lease units that have a marker file, by the same key.
 ---@field kept table<string, true> The lease units whose cleanup command a second marker file has disabled.
 ---@field guards table<integer, table<string, true>> The guarded units of each node.
@@ -69,6 +70,7 @@ function Systemd:find_lease(node, name)
   return nil
 end
 
+-- Returns true if an entry of `leases` belongs to this node and is running.
 function Systemd:runs_lease(node, lease)
   return self:find_lease(node, lease.name) == lease
 end
@@ -117,6 +119,7 @@ function Systemd:set_deadline(node, lease, until_ms)
   end
 end
 
+-- Recomputes when the running units of a node end, from the deadlines of their lease units.
 function Systemd:apply_deadlines(node)
   for _, lease in pairs(self.leases) do
     if self:runs_lease(node, lease) then
@@ -166,6 +169,7 @@ function Systemd:describe(node, unit)
   return table.concat(lines)
 end
 
+-- Returns true if a running lease unit lists the unit, or if the unit has no guard.
 function Systemd:may_start(node, unit)
   for _, lease in pairs(self.leases) do
     if self:runs_lease(node, lease) then
@@ -193,7 +197,7 @@ function Systemd:run_job(node, job, unit)
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
   end
   if not self:may_start(node, unit) then
-    return {}
+    return {} -- A guard is a condition, and systemd reports success if it skips a start because of one.
   end
   self:start_unit(node, unit)
   self:apply_deadlines(node) -- The unit has started without a deadline.
@@ -227,7 +231,7 @@ function Systemd:run_systemctl(node, argv)
       table.insert(units, argv[i])
     end
   end
-  local verb = table.remove(units, 1)
+  local verb = table.remove(units, 1) -- The first argument that is not an option is the verb.
   if argv[#argv] == "ServiceWatchdogs" then
     return {
       stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
@@ -265,6 +269,8 @@ function Systemd:run_systemd_run(node, argv)
   self:set_deadline(node, lease, self.c:now_ms() + watchdog_ms + WATCHDOG_LATE_MS)
 end
 
+-- Creates or removes a marker file: /run/moonkeeper-unmanaged-GROUP for `detached`, or
+-- /run/moonkeeper-kept-GROUP for `kept`. Both belong to the lease unit moonkeeper-lease-GROUP.service.
 function Systemd:set_marker(node, path, is_set)
   local name = path:gsub("^/run/moonkeeper%-%l+%-(.*)", "moonkeeper-lease-%1.service")
   if path:find "^/run/moonkeeper%-kept%-" then
@@ -282,6 +288,7 @@ function Systemd:run_detach_script(node, argv)
   self:end_lease(node, argv[ARGV_NAME])
 end
 
+-- Imitates `systemd-notify --pid=PID WATCHDOG_USEC=MICROSECONDS`.
 function Systemd:run_systemd_notify(node, argv)
   if self.notify_ms then
     self.c:run_for(self.notify_ms)
@@ -294,11 +301,13 @@ function Systemd:run_systemd_notify(node, argv)
   end
 end
 
--- Like a real stop job, the stop of a unit continues if the script is killed.
+-- Imitates the script that stops its arguments one after the other. Like a real stop job, the stop of a unit
+-- continues if the script is killed.
 function Systemd:run_stop_script(node, argv)
   local lease_name = argv[ARGV_NAME]
   local has_marker = self.detached[node .. lease_name] or self.kept[node .. lease_name]
-  if has_marker and argv[ARGV_SCRIPT]:find "unmanaged" then
+  local is_cleanup = argv[ARGV_SCRIPT]:find "unmanaged" -- Only the cleanup command looks for the markers.
+  if has_marker and is_cleanup then
     return
   end
   if self.cannot_stop == node then
@@ -316,7 +325,8 @@ function Systemd:run_stop_script(node, argv)
       end
     end
   end
-  if argv[ARGV_SCRIPT]:find 'systemctl stop %S+ "%$0"' then
+  local stops_lease = argv[ARGV_SCRIPT]:find 'systemctl stop %S+ "%$0"'
+  if stops_lease then
     self:end_lease(node, lease_name)
   end
 end
@@ -358,7 +368,7 @@ function Systemd:run_shell(node, argv)
   end
   local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
   if is_kill_script and self.cannot_stop ~= node then
-    for unit in script:gmatch "'(.-)'" do
+    for unit in script:gmatch "'(.-)'" do -- This script has the names of the units in its text, in quotes.
       if self.busy[node] == unit then
         return { run_ms = FOREVER_MS } -- The script repeats the unmount until it is killed.
       end
