@@ -94,7 +94,7 @@ local SUBMIT_OPTIONS = {
 ---@field kinds queue.Kinds
 ---@field executor queue.Executor? Created by the first call of `define`, like the next two fields.
 ---@field monitor queue.Monitor?
----@field output queue.OutputStore?
+---@field output queue.OutputArchive?
 ---@field parent table? Set by on_behalf_of().
 ---@field accept_ms integer? Time at which the trial of a deployment stops waiting for the queue.
 local Queue = {}

@@ -7,6 +7,7 @@ local NO_INDENT <const> = 0
 local IS_LENIENT <const> = true -- also encodes values that JSON cannot represent
 local LEVELS_MAX = 16 -- as in jobs.sm.lua
 
+-- Returns true if the value has an element that more than `levels` tables enclose.
 local function is_deeper(value, levels)
   if type(value) ~= "table" then
     return false
@@ -42,7 +43,8 @@ return function(codec)
     if is_deeper(task.args, LEVELS_MAX) then
       return
     end
-    -- This comes first, because it raises an error for invalid arguments, which must stay as they are.
+    -- The state machine does not decode the arguments, so it checks this size against the limit for programs.
+    -- to_json() can raise an error, so it is called before the task is changed.
     task.json_bytes = #codec.to_json(task.args)
     task.packed_args = packed
     task.args = nil
@@ -63,8 +65,8 @@ return function(codec)
     end
   end
 
-  --- Restores `args` in a run or its input, and returns that. Any client can submit `packed_args`, which
-  --- remains if it is invalid.
+  --- Restores `args` in the record of a run or of its input, and returns the record. Any client can submit
+  --- `packed_args`, so it may be invalid. The record is then left as it is.
   function arguments.unpack(record)
     if record and record.packed_args then
       pcall(unpack, record)

@@ -11,8 +11,8 @@
 --   ending      `ending` is set, and the work is stopping.
 --   concluded   `result` is set and has been passed to the executor.
 --
--- An ending is the reason why an attempt ends, such as { outcome = "timeout", error = ... }. README.md
--- defines the other terms.
+-- An ending is the reason why an attempt ends, such as { outcome = "timeout", error = ... }. It has
+-- `is_planned` if the node or the app is stopping in good order. README.md defines the other terms.
 local Retry = require "moonkeeper.util.retry_request"
 local callback = require "moonkeeper.util.callback"
 local config = require "moonkeeper.api.config"
@@ -53,9 +53,11 @@ local Attempt = {}
 Attempt.__index = Attempt
 
 local last_number = 0 -- Unlike addresses, numbers give attempts a reproducible order.
-local exclusive_jobs = setmetatable({}, { __mode = "k" }) -- set of the tasks that call their functions
+-- The set of the tasks that are calling the function of an exclusive cron job.
+local exclusive_jobs = setmetatable({}, { __mode = "k" })
 
---- Returns true within the function of an exclusive cron job, and nil elsewhere.
+--- Returns true within the function of an exclusive cron job, and nil elsewhere. The runs that such a
+--- function submits are exclusive by default.
 function Attempt.is_in_exclusive_job()
   return next(exclusive_jobs) and core.lookup_inherited(exclusive_jobs)
 end
@@ -117,6 +119,8 @@ local function may_start(self)
   return self.executor:accepts(self.class)
 end
 
+-- Returns the ending of a function that has returned this result. Its field `bytes` is the encoded size, by
+-- which the executor limits its batches.
 local function encode_result(result)
   if result == nil then
     return { outcome = "ok" }
@@ -131,11 +135,13 @@ local function encode_result(result)
   return { outcome = "ok", result = copy, bytes = #encoded }
 end
 
--- Calls the function of the kind. If it returns an error, returns the ending and that error.
+-- Calls the function of the kind. If it returns an error, returns the ending and that error. Otherwise,
+-- returns nothing and leaves the ending in `success`, for confirm_success().
 ---@param self queue.Attempt
 local function call_function(self, input)
   local run = self.run
-  if self.definition.overlap and self.session.is_exclusive then
+  local is_cron_job = self.definition.overlap
+  if is_cron_job and self.session.is_exclusive then
     exclusive_jobs[core.current()] = true
   end
   self.started_ms = core.now_ms()
@@ -143,13 +149,15 @@ local function call_function(self, input)
     input.args,
     { id = run.id, kind = run.kind, attempt = run.attempt, token = run.token, slot = run.slot }
   )
-  if getmetatable(result) == Retry then -- The function also serves a subscription.
+  -- A function that also serves a subscription may return a request to retry, which is a failure here.
+  if getmetatable(result) == Retry then
     result, err = nil, tostring(result)
   end
   if not result and err then
     core.observe_failure(self.executor.queue.hooks.describe(run), err)
     return { outcome = "failed", error = describe_error(self, err) }, err
   end
+  -- A function that finishes despite a planned stop can still succeed. Any other ending stands.
   if not self.ending or self.ending.is_planned then
     core.join_work() -- The tasks of the function may still add to its result.
     self.success = encode_result(result)
@@ -249,15 +257,16 @@ end
 ---@param self queue.Attempt
 local function run_to_ending(self, fn, ...)
   local where = self.executor.queue.hooks.describe(self.run)
-  local ok, ending, err = callback.call_observed(where, fn, self, ...)
+  local ok, result, err = callback.call_observed(where, fn, self, ...)
   if not ok or err then
     core.check() -- Raises an error if this task was canceled.
     if is_interrupted(self) then
       return nil, "the attempt was interrupted"
     end
   end
+  local ending = result
   if not ok then
-    ending = { outcome = "failed", error = describe_error(self, ending) }
+    ending = { outcome = "failed", error = describe_error(self, result) }
     err = ending.error
   end
   self.ending = self.ending or ending
@@ -321,6 +330,7 @@ end
 ---@param self queue.Attempt
 local function confirm_success(self)
   local outcome = self.success and core.outcome(self.work)
+  -- A task has "lingered" if it was killed only because its leftover programs did not stop in time.
   if outcome == "returned" or outcome == "lingered" then
     self.ending = self.success
   end
@@ -351,9 +361,29 @@ local function wait_for_work(self)
   end
 end
 
+-- Waits until the program has exited, adds its status and the end of its output to the result, and closes
+-- its log.
+---@param self queue.Attempt
+local function conclude_program(self, result)
+  local status = self.process:stop() or {}
+  result.code = status.code
+  result.signal = status.signal
+  result.output = self.process:tail()
+  if not result.error and exec.find_sandbox_hint(self.process) then
+    result.error = program.describe_exit(status, self.process)
+  end
+  -- tail() returns `recent` unchanged only if that is all of the output.
+  if result.output ~= self.process.recent then
+    result.is_output_cut = true
+  end
+  result.output = config.conceal(result.output) -- The result is replicated.
+  self.log:close(result.outcome == "ok")
+end
+
 --- Passes the result to the executor. The work must have ended or never begun. Further calls have no effect.
 function Attempt:conclude()
-  -- The result lets the next attempt start. Work that was canceled has not waited for its cleanup.
+  -- The result lets the next attempt start, so it must follow the cleanup command. Work that was canceled has
+  -- not waited for that command itself.
   if self.cleaned then
     self.cleaned:wait()
   end
@@ -368,6 +398,8 @@ function Attempt:conclude()
   }
   confirm_success(self) -- The attempt's task may have been canceled or killed while it waited.
   local ending = self.ending or self.session:describe_interruption(self)
+  -- An attempt that never started stays "unstarted", so that its run returns to the queue. A failure to
+  -- prepare it, such as unreadable arguments, does count.
   if self.started_ms or ending.outcome == "failed" then
     for name, value in pairs(ending) do
       result[name] = value
@@ -378,18 +410,7 @@ function Attempt:conclude()
     self.session:record_ending(self.run, ending)
   end
   if self.process then
-    local status = self.process:stop() or {}
-    result.code = status.code
-    result.signal = status.signal
-    result.output = self.process:tail()
-    if not result.error and exec.find_sandbox_hint(self.process) then
-      result.error = program.describe_exit(status, self.process)
-    end
-    if result.output ~= self.process.recent then
-      result.is_output_cut = true
-    end
-    result.output = config.conceal(result.output) -- The result is replicated.
-    self.log:close(result.outcome == "ok")
+    conclude_program(self, result)
   end
   self.result = result
   self.executor:add_result(self)
@@ -410,7 +431,7 @@ function Attempt:execute()
     self:conclude()
   end)
   if not self.ending then
-    -- In this role, the task keeps its errors from failing the other attempts under the same lease.
+    -- A task with the role "run" keeps its errors from failing the other attempts under the same lease.
     self.work = core.spawn_as("run", run_to_ending, self, run_work)
     fence.clear_context(self.work) -- The queue may have been defined within exclusive work.
     wait_for_work(self)

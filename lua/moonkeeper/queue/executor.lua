@@ -63,7 +63,7 @@ local STOPPED = { outcome = "interrupted" } -- The state machine has requested t
 ---@field void integer? The `version` of an unanswered claim, which the next exchange voids.
 ---@field offered integer? Number of slots in this node's worker record.
 ---@field batch_max integer Current limit on the results and claims of a command.
----@field is_remote boolean? Whether an exchange without claims asks the leader for the reply.
+---@field prefers_remote boolean? Whether an exchange without claims asks the leader for the reply.
 ---@field search_ms integer Time before which the executor does not search for runs.
 ---@field starved_ms number Time at which an attempt was last starved.
 ---@field starved_since_ms integer? Time since which attempts have been starved and no program has started.
@@ -113,6 +113,7 @@ function Executor:allows(class)
   return Placement.allows(definition, class.placement, me)
 end
 
+-- Returns true if this node takes new runs at all.
 ---@param self queue.Executor
 local function is_open(self)
   if self.is_closed or holder.is_app_stopping() then
@@ -245,8 +246,9 @@ local function is_settled(self)
   return self.load == 0 and not self.results[1] and not self.void
 end
 
--- The last nodes to shut down have no quorum, so they deliver their results after the next start. Otherwise,
--- a graceful shutdown would look like a crash. The file is private, because it has the output of programs.
+-- Writes the undelivered results to a file. The last nodes to shut down have no quorum, so they deliver their
+-- results after the next start. Otherwise, a graceful shutdown would look like a crash. The file is private,
+-- because it has the output of programs.
 ---@param self queue.Executor
 local function save_results(self)
   if is_settled(self) then
@@ -278,7 +280,8 @@ end
 
 -- ---- shutdown ------------------------------------------------------------------------------------
 
--- Lets the attempts finish for finish_ms, and then stops the rest.
+-- Lets the attempts finish for finish_ms, and stops the rest. Then waits for the delivery of their results,
+-- and saves those that remain.
 ---@param self queue.Executor
 local function shut_down(self)
   local function is_idle()
@@ -298,7 +301,7 @@ local function shut_down(self)
   self.progressed:wait_until(function()
     return is_settled(self)
   end, DELIVER_MS)
-  self.has_ended = true
+  self.has_ended = true -- Each session ends as soon as it sees this.
   for _, session in pairs(self.sessions) do
     session.wake:set()
   end
@@ -335,10 +338,9 @@ local function is_exclusive(class, definition)
   return definition.exclusive == true
 end
 
--- Returns the session for the runs of a class. A new session notifies the executor when it has its lease.
----@param self queue.Executor
-local function find_session(self, class, definition)
-  local options = self.queue.options
+-- Returns the terms of the lease that the runs of a class need.
+---@return queue.Terms
+local function derive_terms(class, definition, options)
   local terms = {
     is_exclusive = is_exclusive(class, definition),
     stop_ms = definition.stop_ms or options.stop_ms,
@@ -352,6 +354,14 @@ local function find_session(self, class, definition)
   else
     terms.move_after_ms = options.move_after_ms
   end
+  return terms
+end
+
+-- Returns the session for the runs of a class, and starts one if necessary. A new session notifies the
+-- executor when it has its lease.
+---@param self queue.Executor
+local function ensure_session(self, class, definition)
+  local terms = derive_terms(class, definition, self.queue.options)
   local key = core.msgpack.encode(terms)
   local previous = self.sessions[key]
   if previous then
@@ -382,7 +392,7 @@ local function choose_claims(self, page, free)
         count = self.placement:share(class, definition, free)
       end
       if count > 0 and self:accepts(class) then
-        local session = find_session(self, class, definition)
+        local session = ensure_session(self, class, definition)
         claims[#claims + 1] =
           { class = class, definition = definition, session = session, count = count }
         free = free - count
@@ -410,8 +420,32 @@ local function stop_attempts(self, stops)
   end
 end
 
--- Reads this node's copy of the queue. Returns the claims to make and, if the queue must be read again even
--- without a change, the delay until then.
+-- Distributes the runs of a poll over the workers. Returns the same values as poll().
+---@param self queue.Executor
+local function search(self, page, slots)
+  -- This node's worker record dates from its last exchange, so the present values replace it.
+  local own = page.workers[me]
+  own.slots = slots
+  own.load = self.load
+  self.placement:begin(page.workers)
+  -- Attempts may have ended during the query. The free slots are counted again, so that the command that
+  -- delivers their results also refills their slots.
+  local free = math.min(slots - self.load, self.batch_max)
+  if free <= 0 then
+    return {}
+  end
+  local claims, examined = choose_claims(self, page, free)
+  if not claims[1] then
+    self.search_ms = core.now_ms() + examined // CLASSES_PER_MS
+  end
+  if examined == 0 then
+    return claims -- No run is ready.
+  end
+  return claims, self.placement.is_deferring and DEFER_MS or RESCAN_MS
+end
+
+-- Reads this node's copy of the queue, and stops the attempts that it asks to end. Returns the claims to make
+-- and, if the queue must be read again even without a change, the delay until then.
 ---@param self queue.Executor
 local function poll(self, slots)
   local pause_ms = self.search_ms - core.now_ms()
@@ -438,27 +472,12 @@ local function poll(self, slots)
   if pause_ms > 0 then
     return {}, pause_ms
   end
-  own.slots = slots
-  own.load = self.load
-  self.placement:begin(page.workers)
-  -- Attempts may have ended during the query. The free slots are counted again, so that the command that
-  -- delivers their results also refills their slots.
-  local free = math.min(slots - self.load, self.batch_max)
-  if free <= 0 then
-    return {}
-  end
-  local claims, examined = choose_claims(self, page, free)
-  if not claims[1] then
-    self.search_ms = core.now_ms() + examined // CLASSES_PER_MS
-  end
-  if examined == 0 then
-    return claims
-  end
-  return claims, self.placement.is_deferring and DEFER_MS or RESCAN_MS
+  return search(self, page, slots)
 end
 
+-- Records that an exchange has been answered, and passes the runs that it has claimed to their sessions.
 ---@param self queue.Executor
-local function start_attempts(self, reply, claims)
+local function accept_reply(self, reply, claims)
   local attempts = {}
   for i, run in ipairs(reply.claimed or {}) do
     run.token = reply.version
@@ -491,22 +510,23 @@ local function exchange(self, slots, claims, opts)
   end
   -- A node normally gets the reply by applying its own command. With a full or hung disk it cannot, so
   -- it would keep the leases of its finished runs forever. After each failure, the executor therefore
-  -- switches between that way and asking the leader for the reply (`is_remote`).
-  local is_remote = self.is_remote and not claims[1]
+  -- switches between that way and asking the leader for the reply. A claim always takes the normal way,
+  -- so its success shows that this way works again.
+  local is_remote = self.prefers_remote and not claims[1]
   local reply, err = self.store:propose("exchange", args, opts, is_remote)
   if not reply then
-    self.is_remote = not self.is_remote
+    self.prefers_remote = not self.prefers_remote
     if self.store.is_permanent(err) then
       shrink_batch(self, args.results)
     end
     return nil, err
   end
   if claims[1] then
-    self.is_remote = false
+    self.prefers_remote = false
   end
   self.offered = slots
-  self.batch_max = math.min(self.batch_max + 1, BATCH_MAX)
-  start_attempts(self, reply, claims)
+  self.batch_max = math.min(self.batch_max + 1, BATCH_MAX) -- Gradually undoes shrink_batch().
+  accept_reply(self, reply, claims)
   -- The sessions may end only now. If a lease ended before the reply, its claimed runs would count as lost.
   for _, session in pairs(self.sessions) do
     if self.claiming[session] then
@@ -531,6 +551,7 @@ local function step(self)
   if self.version then
     claims, wait_ms = poll(self, slots)
   end
+  -- A new session has no lease yet, and the executor may have closed while poll() was waiting.
   for _, claim in ipairs(claims) do
     if claim.session:is_valid() and is_open(self) then
       ready[#ready + 1] = claim
@@ -539,7 +560,8 @@ local function step(self)
   local has_news = self.results[1] or self.void or self.offered ~= slots
   if ready[1] or has_news then
     assert(exchange(self, slots, ready))
-    return self.wake:set()
+    self.wake:set() -- There may be more to deliver or claim than one command holds.
+    return nil
   end
   -- All results have been delivered, including those from the file.
   if self.has_file and not self.is_closed then
@@ -547,7 +569,7 @@ local function step(self)
     task.spawn(checked_file.remove, self.path)
   end
   if is_starved(self) then
-    return DEFER_MS
+    return DEFER_MS -- No event marks the end of STARVED_MS.
   end
   if self.load > 0 then
     update_shutdown_hook(self) -- The option finish_ms may have changed.
@@ -557,6 +579,7 @@ end
 
 --- Runs until the app stops.
 function Executor:run()
+  -- update_shutdown_hook() replaces this hook once the first session shows which time limit it needs.
   core.on("shutdown", function()
     shut_down(self)
   end, { name = self.queue.name })

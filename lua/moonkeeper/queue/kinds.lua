@@ -11,6 +11,7 @@ local program = require "moonkeeper.work.program"
 local task = require "moonkeeper.api.task"
 local work_registry = require "moonkeeper.work.registry"
 
+-- The fields of a definition that belong to its policy.
 local POLICY = {
   "retries",
   "retry_ms",
@@ -24,6 +25,7 @@ local POLICY = {
   "history",
   "details",
 }
+-- The options of the queue that are replicated.
 local LIMITS = { "history", "history_bytes", "failed_history", "failed_history_bytes" }
 local BATCH_MAX = 50 -- kinds in one command
 local CALL_MS = 1000 -- time limit for asking another node whether it runs the queue
@@ -96,37 +98,44 @@ function Kinds:recheck()
   self.wake:set()
 end
 
+-- Marks a kind for comparison with its replicated policy, and calls the listeners.
 ---@param self queue.Kinds
-local function notify(self, name)
+local function note_change(self, name)
   self.unchecked[name] = true
   for _, fn in ipairs(self.listeners) do
     fn(name)
   end
 end
 
+-- Announces a definition to the rest of the node. This publishes whether the host allows the kind's account,
+-- and lets the trial of a deployment check that some node may run the kind. The definition receives the two
+-- functions that undo this, `release_account` and `unregister_work`.
+---@param self queue.Kinds
+local function register(self, name, definition)
+  local title = self.queue.hooks.describe { kind = name }
+  if self.queue.options.slots > 0 then
+    program.declare(title, definition)
+  end
+  definition.release_account = accounts.use(definition)
+  definition.unregister_work = work_registry.add {
+    id = ("queue/%s/%s"):format(self.queue.name, name),
+    title = title,
+    placement = definition,
+    is_stopped = function()
+      local record = self.records[name]
+      return record ~= nil and record.pause ~= nil
+    end,
+    has_orders = function()
+      return self.is_synced
+    end,
+  }
+end
+
 --- Adds, replaces or removes a validated definition. Attempts in progress keep the previous one.
 function Kinds:define(name, definition)
   local old = self.definitions[name]
   if definition then
-    local title = self.queue.hooks.describe { kind = name }
-    if self.queue.options.slots > 0 then
-      program.declare(title, definition)
-    end
-    -- Publish whether this host allows the kind's account, and let a trial check that some node may run
-    -- the kind. Each call returns a function that undoes it.
-    definition.release_account = accounts.use(definition)
-    definition.unregister_work = work_registry.add {
-      id = ("queue/%s/%s"):format(self.queue.name, name),
-      title = title,
-      placement = definition,
-      is_stopped = function()
-        local record = self.records[name]
-        return record ~= nil and record.pause ~= nil
-      end,
-      has_orders = function()
-        return self.is_synced
-      end,
-    }
+    register(self, name, definition)
   end
   if old then
     old.release_account()
@@ -135,7 +144,7 @@ function Kinds:define(name, definition)
   self.definitions[name] = definition
   self.published:clear()
   self.wake:set()
-  notify(self, name)
+  note_change(self, name)
 end
 
 --- Updates the copy of a record, unless it is newer already.
@@ -145,7 +154,7 @@ function Kinds:update(name, record)
     return
   end
   self.records[name] = record
-  notify(self, name)
+  note_change(self, name)
 end
 
 -- Discards the records that the state machine has forgotten.
@@ -154,12 +163,13 @@ local function retain_only(self, listed)
   for _, name in ipairs(names.sorted_keys(self.records)) do
     if not listed[name] then
       self.records[name] = nil
-      notify(self, name)
+      note_change(self, name)
     end
   end
 end
 
--- Copies the records that have changed since the last call.
+-- Copies the records that have changed since the last call or, without `last`, all of them. Also copies the
+-- values that apply to the whole queue, such as `limits`.
 ---@param self queue.Kinds
 local function refresh_records(self)
   local after = self.last
@@ -206,8 +216,9 @@ local function find_change(definition, record)
   return { policy = definition.policy }
 end
 
--- Returns the unchecked names, beginning with the removed kinds. A new serial kind waits only for the
--- kinds that were removed by the same command or an earlier one.
+-- Returns the unchecked names, beginning with the removed kinds. A new serial kind may be a removed one under
+-- another name, and must then wait for its attempts. It waits only for the kinds that were removed by the
+-- same command or an earlier one, so a removal must not end up in a later batch.
 ---@param self queue.Kinds
 local function list_unchecked(self)
   local removed = {}
@@ -218,6 +229,8 @@ local function list_unchecked(self)
   return table.move(defined, 1, #defined, #removed + 1, removed)
 end
 
+-- Returns the changes for up to BATCH_MAX kinds, by name. The kinds that turn out to be up to date are
+-- removed from `unchecked`.
 ---@param self queue.Kinds
 local function collect_changes(self)
   local changes = {}
@@ -278,13 +291,14 @@ local function step(self)
   end
   if is_published and app == self.app then
     task.sleep(COALESCE_MS)
-  elseif is_publisher(self) then
-    assert(self.store:propose("define", { limits = limits, kinds = changes, app = app }))
-    return 0
-  else
+    return nil
+  end
+  if not is_publisher(self) then
     task.sleep(COALESCE_MS)
     return RECHECK_MS
   end
+  assert(self.store:propose("define", { limits = limits, kinds = changes, app = app }))
+  return 0 -- The next step reads the result, and publishes any further batch.
 end
 
 function Kinds:run()

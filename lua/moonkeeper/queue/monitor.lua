@@ -119,6 +119,8 @@ local function survey(self)
   for _, class in ipairs(find_stranded(self.queue, ready)) do
     stranded[class.kind] = (stranded[class.kind] or 0) + class.count
   end
+  -- A problem can begin for a kind that has ready runs or has reached its deadline. It can end for a kind
+  -- that the previous survey has listed.
   for name in pairs(self.stranded) do
     self:notify(name)
   end
@@ -157,6 +159,11 @@ local function list_failing(record, members)
   return failing
 end
 
+-- `thresholds` is the field `full` of queue.Kinds, as in the next function.
+local function is_quota_low(quota, thresholds)
+  return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
+end
+
 -- Returns true if the kind rejects submissions. A rejection leaves no trace in the state, so this repeats the
 -- condition of the state machine.
 local function is_full(record, thresholds, quota)
@@ -166,7 +173,7 @@ local function is_full(record, thresholds, quota)
   if record.queued < thresholds.queued then
     return false
   end
-  return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
+  return is_quota_low(quota, thresholds)
 end
 
 -- Returns a problem if only a missing secret keeps this node from running a kind.
@@ -261,7 +268,8 @@ local function time_left_ms(record, overdue_ms)
   return math.max(since_ms, resumed_ms) + overdue_ms - core.median_wall_ms()
 end
 
--- Passes the status of a kind to the hook `examine`. Returns its problems by key, or nil.
+-- Passes the status of a kind to the hook `examine`, and updates its entry in `deadlines`. Returns its
+-- problems by key, or nil if it has no record.
 ---@param self queue.Monitor
 local function examine_kind(self, name, members, quota)
   local queue = self.queue
@@ -303,7 +311,7 @@ end
 -- command, so an empty one is sent in case the queue is idle.
 local function request_eviction(queue, quota)
   local full = queue.kinds.full
-  if not full or quota.used_bytes * 100 < quota.limit_bytes * full.percent then
+  if not full or not is_quota_low(quota, full) then
     return
   end
   task.spawn(function()
@@ -311,6 +319,8 @@ local function request_eviction(queue, quota)
   end)
 end
 
+-- Updates `problems` for the kinds in `changed`. Once per INTERVAL_MS, it does so for all kinds, and also
+-- looks for old keys and requests an eviction.
 ---@param self queue.Monitor
 local function examine_changed(self, quota)
   local queue = self.queue
@@ -331,6 +341,8 @@ local function examine_changed(self, quota)
       problems = { [name] = check_published(queue, name) }
     end
     problems[("%s/%s/standby"):format(queue.name, name)] = check_standby(queue, name, members)
+    -- The problems so far come from the replicated state, which is out of date on a node that does not apply
+    -- the log; see api/health.lua. A missing secret is a local fact, so it is added afterward.
     for _, problem in pairs(problems) do
       problem.is_inferred = true
     end
@@ -341,7 +353,7 @@ local function examine_changed(self, quota)
 end
 
 -- Returns a problem if this node has recently been starved. That only delays runs, so it is a warning unless
--- no program has started for a long time.
+-- no program has started for a long time. Otherwise, ends the executor's period of starvation.
 local function check_processes(executor)
   if core.now_ms() - executor.starved_ms >= STARVED_MS then
     executor:end_starvation()
@@ -420,6 +432,8 @@ local function list_dependents(queue)
   return reasons
 end
 
+-- Returns a sentence for each reason why a drain of this node is not complete. The field `runs` of the list
+-- counts those that concern active runs, which are the only ones that `members remove` waits for.
 ---@param self queue.Monitor
 local function list_drain_reasons(self)
   local queue = self.queue
@@ -444,7 +458,7 @@ local function list_drain_reasons(self)
   if executor.results[1] or executor.void then
     reasons[#reasons + 1] = "the results of runs are being recorded"
   end
-  reasons.runs = #reasons -- for `members remove`, which ignores the other reasons
+  reasons.runs = #reasons
   return table.move(self.dependents.reasons, 1, #self.dependents.reasons, #reasons + 1, reasons)
 end
 

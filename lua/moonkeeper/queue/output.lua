@@ -8,13 +8,14 @@
 -- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
 -- which the reader reports. One task performs all writes, so no attempt depends on the disk.
 --
--- An attempt writes to its log, which adds chunks to the backlog in memory, which that task appends to the
--- parts. A quick success with little output needs no file, because its replicated result has all the output.
 -- TOKEN is the log index at which the attempt was claimed, and TOKEN-KIND-ID is the attempt's name.
+--
+-- An attempt writes to its *log*, which adds chunks to the *backlog* in memory. The writing task appends them
+-- to the parts. A quick success with little output needs no file, because its replicated result has it all.
 --
 -- This backlog is unrelated to a subscription's backlog. Files are deleted in two ways: an eviction enforces
 -- the limits on their size and number, and a sweep follows a purge, the command by which an operator deletes
--- runs. `Store` is the store of the files, whereas `queue.store` gives access to the replicated queue.
+-- runs.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 local names = require "moonkeeper.util.names"
@@ -65,10 +66,11 @@ end
 ---@field offset integer?
 ---@field suffix string?
 ---@field is_sealed boolean? Set once the chunk is being written, after which `data` must not grow.
----@field index integer? Argument of Store:sweep.
----@field retained table<string, true>? Argument of Store:sweep.
+---@field index integer? Argument of Archive:sweep.
+---@field retained table<string, true>? Argument of Archive:sweep.
 
----@class queue.OutputStore
+--- The files and the backlog of one queue.
+---@class queue.OutputArchive
 ---@field queue queue.Queue
 ---@field dir string
 ---@field parts table<string, queue.Part[]> By attempt name, its files in order.
@@ -84,29 +86,29 @@ end
 ---@field running table<string, queue.Log> By attempt name, the open logs that have output.
 ---@field purges table<string, integer> By kind, the log index of its latest purge.
 ---@field is_reading boolean? Whether a file is being read for a client.
----@field problem_key string
+---@field problem_key string Key of the health problem that reports lost output.
 ---@field has_problem boolean
-local Store = {}
-Store.__index = Store
+local Archive = {}
+Archive.__index = Archive
 
-function Store:path(name, part)
+function Archive:path(name, part)
   return ("%s/%s.%d%s"):format(self.dir, name, part.offset, part.suffix)
 end
 
 -- Returns true if the files exceed this fraction of either limit.
-function Store:exceeds(fraction)
+function Archive:exceeds(fraction)
   return self.used_bytes > fraction * self.queue.options.output_bytes
     or self.count > fraction * FILES_MAX
 end
 
-function Store:add_part(name, part)
+function Archive:add_part(name, part)
   self.parts[name] = self.parts[name] or {}
   table.insert(self.parts[name], part)
   self.used_bytes = self.used_bytes + part.size
   self.count = self.count + 1
 end
 
-function Store:remove_part(name, index)
+function Archive:remove_part(name, index)
   local part = table.remove(self.parts[name], index)
   if not self.parts[name][1] then
     self.parts[name] = nil
@@ -117,7 +119,7 @@ function Store:remove_part(name, index)
 end
 
 -- Finds the files that were written before the app was loaded. Returns an error on failure.
-function Store:load()
+function Archive:load()
   local files, err = retry_while_busy(core.fs.list, self.dir)
   if err and err.code ~= "not_found" then
     return err
@@ -139,7 +141,7 @@ end
 
 -- Frees space down to EVICTION_TARGET by deleting the oldest attempts of the largest groups. The running,
 -- failed and other attempts of each kind form separate groups, so frequent ones do not displace rare ones.
-function Store:evict()
+function Archive:evict()
   local order = names.sorted_keys(self.parts)
   local group_bytes = {}
   local rank = {}
@@ -158,7 +160,8 @@ function Store:evict()
     for _, part in ipairs(parts) do
       group_bytes[group] = (group_bytes[group] or 0) + math.max(part.size, min_bytes)
     end
-    rank[name] = group_bytes[group] * #order - i -- The older attempt loses a tie.
+    -- The factor keeps `i` from outweighing a byte, so it only decides a tie: the older attempt goes first.
+    rank[name] = group_bytes[group] * #order - i
   end
   table.sort(order, function(a, b)
     return rank[a] > rank[b]
@@ -171,7 +174,7 @@ function Store:evict()
 end
 
 -- Deletes the attempts up to a log index, unless the set `retained` has the hashed ID of their run.
-function Store:sweep(index, retained)
+function Archive:sweep(index, retained)
   for _, name in ipairs(names.sorted_keys(self.parts)) do
     local token, id = name:match "^(%x+)%-%x+%-(%x+)$"
     if tonumber(token, 16) <= index and not retained[id] then
@@ -182,8 +185,8 @@ function Store:sweep(index, retained)
   end
 end
 
--- Writes a chunk and enforces the limits. Returns an error on failure.
-function Store:save(chunk)
+-- Writes a chunk and enforces the limits, or runs the sweep that it requests. Returns an error on failure.
+function Archive:save(chunk)
   if chunk.retained then
     return self:sweep(chunk.index, chunk.retained)
   end
@@ -215,7 +218,7 @@ end
 -- ---- backlog -------------------------------------------------------------------------------------
 
 -- Reports why output is being lost or, with nil, that it no longer is.
-function Store:set_problem(reason)
+function Archive:set_problem(reason)
   if (reason ~= nil) == self.has_problem then
     return
   end
@@ -230,8 +233,8 @@ function Store:set_problem(reason)
   })
 end
 
--- Returns false if the chunk is dropped.
-function Store:enqueue(chunk, limit_bytes)
+-- Appends a chunk to the backlog. If that has reached the limit, drops the chunk and returns false.
+function Archive:enqueue(chunk, limit_bytes)
   if self.backlog_bytes >= limit_bytes then
     self:set_problem "the disk does not keep up"
     return false
@@ -244,7 +247,7 @@ function Store:enqueue(chunk, limit_bytes)
 end
 
 -- Returns an error if the disk rejects a write. Without this, a problem would last until the next output.
-function Store:probe()
+function Archive:probe()
   local path = self.dir .. "/probe"
   local _, err = retry_while_busy(core.append_file, path, "\n")
   retry_while_busy(core.discard_file, path)
@@ -253,12 +256,13 @@ end
 
 -- Requests the deletion of the files whose runs no longer exist. Comparing all files with the runs also
 -- covers the purges that this node has missed while it was down.
-function Store:request_sweep()
+function Archive:request_sweep()
   if not next(self.purges) then
     return
   end
   local chunk = { data = "", retained = {} }
   for page in self.queue.store:pages("started", {}) do
+    -- An attempt that is claimed after the first page may be missing from the list, so the sweep spares it.
     chunk.index = chunk.index or page.version
     for _, id in ipairs(page.ids) do
       chunk.retained[digest(id)] = true
@@ -269,7 +273,7 @@ function Store:request_sweep()
 end
 
 -- Records which deployed app, if any, owns the directory.
-function Store:record_owner()
+function Archive:record_owner()
   local info = core.info()
   local marker = self.dir .. ".app"
   if info.app_version then
@@ -281,7 +285,7 @@ end
 
 -- Writes the backlog forever. The existing files are not listed before they are needed, because the previous
 -- instance of the app may still be writing after a reload.
-function Store:write_loop()
+function Archive:write_loop()
   self:record_owner()
   while true do
     local timeout_ms = self.has_problem and PROBE_MS or nil
@@ -314,24 +318,27 @@ end
 
 -- ---- reading -------------------------------------------------------------------------------------
 
--- Takes data that begins at the offset `start`, and returns what it has at or after `offset`.
+-- Takes data that begins at the offset `start`, and returns what it has at or after `offset`. The result is
+-- a reply of Archive:read.
 local function slice(start, data, offset)
   offset = math.max(offset, start)
   return { offset = offset, data = data:sub(offset - start + 1) }
 end
 
 -- Reads one file at a time, so that clients cannot use up the app's requests while the disk hangs.
-function Store:read_part(name, part, offset)
+function Archive:read_part(name, part, offset)
   if self.is_reading then
     return nil, core.error("busy", "the disk is busy")
   end
   self.is_reading = true
+  -- A separate task keeps `is_reading` set until the read has ended, even if the request is canceled.
   local reader = core.spawn_shared(function()
     local data, err = core.fs.read(self:path(name, part))
     self.is_reading = false
     if not data then
       return nil, err
     end
+    -- The file may already contain the beginning of a chunk that is still being written.
     return slice(part.offset, data:sub(1, part.size), offset), err
   end)
   return reader:join()
@@ -340,7 +347,7 @@ end
 -- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
 -- It searches from the oldest output to the newest: the files, the backlog, and the output that an open log
 -- still holds in memory. Empty data means that there is no more output at present.
-function Store:read(request)
+function Archive:read(request)
   if not self.is_loaded then
     self.has_work:set()
     self.progress:wait_until(function()
@@ -381,7 +388,7 @@ end
 -- ---- the log of one attempt ----------------------------------------------------------------------
 
 ---@class queue.Log
----@field store queue.OutputStore
+---@field archive queue.OutputArchive
 ---@field run { kind: string, id: string, token: integer }
 ---@field name string? Name of the attempt, which is computed only when it is needed.
 ---@field held string? All output so far, until it is clear that it needs a file.
@@ -394,23 +401,24 @@ end
 local Log = {}
 Log.__index = Log
 
--- Adds output to the backlog, if possible by extending the log's latest chunk.
+-- Adds output to the backlog, if possible by extending the log's latest chunk. With the suffix FAILED, adds
+-- the marker of a failure instead, which is a file of its own.
 function Log:append(data, suffix)
-  local store = self.store
+  local archive = self.archive
   local latest
   if self.index and not suffix then
-    latest = store.backlog[self.index]
+    latest = archive.backlog[self.index]
   end
   if latest and not latest.is_sealed and #latest.data + #data <= MERGE_BYTES then
     latest.data = latest.data .. data
-    store.backlog_bytes = store.backlog_bytes + #data
+    archive.backlog_bytes = archive.backlog_bytes + #data
   else
     local chunk = { name = self.name, offset = self.size, data = data, suffix = suffix or "" }
     -- A program that no longer waits for the disk must leave room for the programs that still wait.
     local is_flooding = self.patience_ms <= 0 and not suffix
     local limit_bytes = is_flooding and FLOOD_BYTES_MAX or BACKLOG_BYTES_MAX
-    if store:enqueue(chunk, limit_bytes) then
-      self.index = store.last
+    if archive:enqueue(chunk, limit_bytes) then
+      self.index = archive.last
     else
       self.index = nil
     end
@@ -428,20 +436,21 @@ end
 
 --- Adds output. May wait briefly, so that a burst loses nothing on a healthy disk.
 function Log:write(data)
-  local store = self.store
+  local archive = self.archive
   local needs_file = not self.held or #self.held + #data > self.tail_bytes
-  while needs_file and store.backlog_bytes >= BACKLOG_BYTES_MAX and self.patience_ms > 0 do
+  while needs_file and archive.backlog_bytes >= BACKLOG_BYTES_MAX and self.patience_ms > 0 do
     local start_ms = core.now_ms()
-    store.progress:clear()
-    store.progress:wait(self.patience_ms)
+    archive.progress:clear()
+    archive.progress:wait(self.patience_ms)
     self.patience_ms = self.patience_ms - (core.now_ms() - start_ms)
   end
   if self.is_closed then
     return
   end
+  -- With its first output, the log becomes visible to readers, and HOLD_MS begins.
   if not self.name then
     self.name = format_name(self.run)
-    store.running[self.name] = self
+    archive.running[self.name] = self
     self.timer = core.start_daemon(function()
       core.sleep(HOLD_MS)
       self:release()
@@ -456,14 +465,15 @@ function Log:write(data)
   end
 end
 
---- Ends the log without waiting. Further calls have no effect.
+--- Ends the log without waiting. After a success, output that is still held is discarded, because the result
+--- of the attempt has it. Further calls have no effect.
 function Log:close(has_succeeded)
   if self.is_closed then
     return
   end
   self.is_closed = true
   if self.name then
-    self.store.running[self.name] = nil
+    self.archive.running[self.name] = nil
     self.timer:cancel()
   end
   if has_succeeded then
@@ -476,9 +486,9 @@ end
 
 --- Returns the log of an attempt, which the caller must close.
 ---@param run { kind: string, id: string, token: integer }
-function Store:open(run)
+function Archive:open(run)
   return setmetatable({
-    store = self,
+    archive = self,
     run = run,
     tail_bytes = self.queue.options.tail_bytes,
     held = "",
@@ -487,7 +497,7 @@ function Store:open(run)
   }, Log)
 end
 
---- Returns the store of a queue, which follows its options output_bytes and tail_bytes.
+--- Returns the archive of a queue, and starts its tasks. It follows the options output_bytes and tail_bytes.
 function output.start(queue)
   local self = setmetatable({
     dir = ".mk-output/" .. digest(queue.name),
@@ -505,8 +515,9 @@ function output.start(queue)
     has_problem = false,
     count = 0,
     purges = {},
-  }, Store)
+  }, Archive)
   core.spawn_shared(self.write_loop, self)
+  -- A purge changes `purge_index` in the record of its kind, upon which a second task requests a sweep.
   local purged = task.event()
   core.spawn_service(queue.store.loop, queue.store, purged, self.request_sweep, self)
   queue:watch(function(kind)

@@ -2,6 +2,8 @@
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 
+-- Returns { offset, data } for the first output that the node has at or after position.offset. Empty data
+-- marks the end. The second result is the error of the request, or the one that its reply contains.
 local function read(node, position)
   local reply, err = core.request("job_output", node, position)
   return reply, err or reply.error
@@ -26,7 +28,7 @@ return function(queue, run)
     kind = run.kind,
     id = run.id,
     token = run.token,
-    owner = run.owner,
+    owner = run.owner, -- The node checks that the run belongs to this user.
     offset = 0,
   }
   local part, err = retry_while_busy(read, run.node, at)

@@ -107,6 +107,7 @@ end
 -- ---- finding the candidates ------------------------------------------------------------------------
 
 -- The *tier* of a worker is the sum of the penalties that apply to it. The candidates have the lowest tier.
+-- The gaps between the values let each of the last three outweigh the penalties that are listed before it.
 local TIER_NOT_PREFERRED = 1 -- The kind prefers the leader, and the worker is a follower or keeps failing.
 local TIER_AVOIDED = 2 -- The runs have failed on the worker. Multiplied by its position in `avoid`.
 local TIER_FAILING = 50 -- The worker keeps failing, and the runs have no further retry.
@@ -174,7 +175,8 @@ local function find_candidates(self, class, definition, wait, failing)
   end
   -- If only failing workers are left for a last retry, the run waits for a node that was recently passed
   -- over, because that node may merely be stalled.
-  if class.is_last and lowest >= TIER_FAILING and core.now_ms() - self.passed_ms < AVOID_MS then
+  local are_all_failing = lowest >= TIER_FAILING
+  if class.is_last and are_all_failing and core.now_ms() - self.passed_ms < AVOID_MS then
     candidates = NONE
     self.is_deferring = true
   end
@@ -266,6 +268,7 @@ function Placement:share(class, definition, count_max)
       worker = probe_worker
       probe_worker = nil
     end
+    -- Only the first run is watched, because the rank of the class shows when it has been claimed.
     if i == 1 then
       update_wait(self, wait, worker)
     end

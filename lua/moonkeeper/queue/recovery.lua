@@ -50,6 +50,8 @@ local function awaits_result(self, attempt, holds)
     return false
   end
   local now_ms = core.now_ms()
+  -- The hold begins when the ended lease is first seen. It begins again at each check while the node is
+  -- offline, until the patience has run out.
   holds[attempt.id] = self.hold_ms[attempt.id] or now_ms + SAVED_RESULTS_MS
   local patience_ms = find_patience_ms(self.queue, attempt.kind)
   if now_ms - self.store.connected_ms < patience_ms and is_offline(attempt.node) then
@@ -85,11 +87,12 @@ end
 -- Checks each lease that has attempts. Returns the delay until the next check, or nil if there is no lease.
 ---@param self queue.Recovery
 local function check_leases(self)
-  local holds = {}
+  local holds = {} -- Replaces `hold_ms`, which thereby forgets the attempts that are gone.
   local wait_ms
   for _, id in ipairs(assert(self.store:peek("leases", {}))) do
     local lease = assert(core.request("query", "kv", "lease", { id = id }, { read = "local" }))
-    -- The leases of attempts have no owner. If this one has, a client has reused the ID of an ended lease.
+    -- The reply for an ended lease has no `id`. The leases of attempts have no owner, so if this one has, a
+    -- client has reused the ID of an ended lease.
     if not lease.id or lease.owner ~= "" then
       report_lost_attempts(self, id, holds)
     end
@@ -97,7 +100,7 @@ local function check_leases(self)
     wait_ms = math.min(wait_ms or math.huge, (lease.ttl_ms or 0) // POLLS_PER_TTL)
   end
   self.hold_ms = holds
-  task.sleep(POLL_MS)
+  task.sleep(POLL_MS) -- Unlike the returned delay, this one is not cut short by a change of the queue.
   if not wait_ms then
     return nil
   end

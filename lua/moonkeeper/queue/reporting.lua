@@ -119,10 +119,13 @@ end
 -- the app, so they must be opened before they can be removed.
 local function export_metrics(kind)
   local record = kind.record
-  local labels = { kind = kind.name }
+  local shared = { kind = kind.name }
+  local own = { kind = kind.name, queue = kind.queue }
   local is_obsolete = record.is_removed and record.queued + record.running + record.failed == 0
   local has_exporter = update_exporters(kind, is_obsolete)
-  local function set(name, value)
+  -- The series of an obsolete kind are removed. One without the label `queue` stays while any queue has the
+  -- kind.
+  local function set(name, labels, value)
     if not is_obsolete then
       open_metric(name, labels):set(value)
     elseif labels.queue or not has_exporter then
@@ -134,23 +137,22 @@ local function export_metrics(kind)
   end
   open_metric "tasks_failed_total" -- Opening the counter exports it as 0 before the first failure.
   if record.duration_ms then
-    set("tasks_last_duration_seconds", record.duration_ms / 1000)
+    set("tasks_last_duration_seconds", shared, record.duration_ms / 1000)
   end
   if record.succeeded_ms then
-    set("tasks_last_success_timestamp_seconds", record.succeeded_ms // 1000)
+    set("tasks_last_success_timestamp_seconds", shared, record.succeeded_ms // 1000)
   end
-  labels.queue = kind.queue -- The remaining series belong to this queue alone.
   local age_ms = 0
   if record.oldest_ms and not record.pause then
     age_ms = math.max(0, core.median_wall_ms() - record.oldest_ms)
   end
-  set("tasks_oldest_queued_seconds", age_ms / 1000)
-  set("tasks_queued", record.queued)
-  set("tasks_running", record.running)
-  set("tasks_paused", record.pause and 1 or 0)
-  set("tasks_retained_failures", record.failed)
-  set("tasks_failed_attempts_total", record.failed_attempts or 0)
-  set("tasks_evicted_total", record.evicted or 0)
+  set("tasks_oldest_queued_seconds", own, age_ms / 1000)
+  set("tasks_queued", own, record.queued)
+  set("tasks_running", own, record.running)
+  set("tasks_paused", own, record.pause and 1 or 0)
+  set("tasks_retained_failures", own, record.failed)
+  set("tasks_failed_attempts_total", own, record.failed_attempts or 0)
+  set("tasks_evicted_total", own, record.evicted or 0)
 end
 
 -- ---- problems ------------------------------------------------------------------------------------
@@ -165,6 +167,7 @@ end
 
 -- Returns true if a kind's outage says more about one task than about the kind, because no other task has
 -- failed since the last success. With overdue_ms, that success must have followed the task's submission.
+-- Tasks without a kind are unrelated to each other, so they need no success to compare with.
 local function is_one_bad_task(kind)
   local outage = kind.record.outage
   if kind.overdue_ms then
@@ -197,7 +200,8 @@ local function is_failing(kind)
     if (outage.count or 0) < kind.record.policy.failing_after then
       return false
     end
-    limit_ms = math.max(limit_ms, 2 * (kind.record.success_ms or 0))
+    local success_duration_ms = kind.record.success_ms or 0
+    limit_ms = math.max(limit_ms, 2 * success_duration_ms)
   end
   return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
 end
@@ -267,6 +271,7 @@ local function check_failed_tasks(kind)
   if record.failed <= 0 or not last then
     return nil
   end
+  -- `successes` is the value that counts.ok had when the task failed.
   local has_succeeded_since = last.successes ~= record.counts.ok
   if has_succeeded_since and not is_recent(last.at_ms) then
     return nil
@@ -301,6 +306,7 @@ local function check_evicted_tasks(kind)
   }
 end
 
+-- A task's idempotency key is deleted together with the task, after which a duplicate is not recognized.
 local function check_evicted_key(kind)
   local evicted = kind.record.evicted_key
   if not evicted or not is_recent(evicted.at_ms) then

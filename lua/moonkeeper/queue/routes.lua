@@ -12,7 +12,8 @@ local OK = 200
 local CREATED = 201
 local UNAUTHORIZED = 401
 local UNAVAILABLE = 503
-local OPTIONS =
+-- The routes are public, because route() checks the authentication, and each request runs as its user.
+local ROUTE_OPTIONS =
   { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
 local TEXT = { ["content-type"] = "text/plain", ["x-content-type-options"] = "nosniff" }
 local STATUSES = {
@@ -66,7 +67,7 @@ local function route(method, path, handle)
       return reject("wait_ms must be 0 to %d", WAIT_MS_MAX)
     end
     return handle(request, wait_ms)
-  end, OPTIONS)
+  end, ROUTE_OPTIONS)
 end
 
 -- Returns a run as soon as it has finished, or in its current state after wait_ms.
@@ -84,13 +85,19 @@ local function fetch_run(queue, id, wait_ms)
   return nil, err or core.error("not_found", "no such task: " .. id)
 end
 
+-- Returns true if a submission over HTTP may have the field. An option whose entry is `true` instead of the
+-- name of a type, such as `fence`, takes an object that only a script can have.
+local function is_accepted_field(name, options)
+  return name == "kind" or name == "args" or type(options[name]) == "string"
+end
+
 local function submit(queue, options, request, wait_ms)
   local task, err = core.json.decode_request(request.body)
   if type(task) ~= "table" then
     return reject("the body must be a JSON object%s", err and ": " .. err or "")
   end
   for name in pairs(task) do
-    if name ~= "kind" and name ~= "args" and type(options[name]) ~= "string" then
+    if not is_accepted_field(name, options) then
       return reject(
         'cannot submit the task: unknown field "%s"',
         tostring(name):sub(1, QUOTED_BYTES_MAX)
@@ -104,6 +111,7 @@ local function submit(queue, options, request, wait_ms)
   if wait_ms > 0 then
     task.keep = true -- Other tasks must not displace the result from the history before it is read.
   end
+  -- A request raises an error, instead of returning one, if its arguments cannot be encoded.
   local ok, created, failure = pcall(queue.store.propose, queue.store, "submit", task)
   core.check() -- Raises an error if pcall has caught the cancellation of this request.
   if not ok then
@@ -138,6 +146,7 @@ local function send_output(queue, id, wait_ms)
   if body then
     return { headers = TEXT, body = body }
   end
+  -- Any other failure concerns the node that has the output, so it must not get the status of a bad request.
   if failure.code == "not_found" then
     return fail(failure)
   end

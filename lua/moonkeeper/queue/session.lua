@@ -71,10 +71,12 @@ end
 
 --- Returns true if attempts may be claimed and started.
 function Session:is_valid()
+  -- A lease has a `stop_error` once the work under it has been told to stop.
   return self.is_open and self.lease:is_valid() and not self.lease.stop_error
 end
 
---- Returns true if the attempts are being stopped because the lease could not be renewed.
+--- Returns true if the attempts are being stopped because the lease could not be renewed. That happens only
+--- to an exclusive session, because any other one takes a new lease.
 function Session:is_lost()
   if not self.is_exclusive or not self.lease then
     return false
@@ -103,6 +105,7 @@ function Session:record_ending(run, ending)
   if ending ~= EXPIRED then
     return
   end
+  -- A session that is not exclusive learns of the loss only after it has replaced the lease.
   local lost = self.previous_lease or self.lease
   submit_event {
     source = "script",
@@ -200,13 +203,15 @@ function Session:grant_lease()
   })
 end
 
+-- Serves the attempts under a single lease. If none is granted, the session ends, and the executor creates
+-- another one. The sleep limits the rate of these tries.
 ---@param self queue.Session
 local function run_exclusive(self)
   self.lease = self:grant_lease()
   if not self.lease then
     return task.sleep(RETRY_MS)
   end
-  self.lease.queue_name = self.executor.queue.name
+  self.lease.queue_name = self.executor.queue.name -- marks the lease as shared, for mk.exec.defer
   self.lease:run(function()
     core.defer(function()
       conclude_attempts(self)
@@ -217,6 +222,7 @@ local function run_exclusive(self)
 end
 
 -- Moves the attempts to the current lease, and stops any that have been declared lost in the meantime.
+-- Returns false if a command has failed.
 ---@param self queue.Session
 local function try_adopt(self)
   local attempts = {}
@@ -243,12 +249,13 @@ local function try_adopt(self)
   return true
 end
 
+-- Serves the attempts for as long as the session is needed, and replaces each lease that becomes invalid.
 ---@param self queue.Session
 local function run_nonexclusive(self)
   -- A lease is renewed after a third of its TTL, so at least two thirds remain when a node fails.
   -- Those two thirds must cover move_after_ms, so 60 s would require a TTL of 90 s.
   local ttl_ms = math.max(self.terms.move_after_ms * 3 // 2, TTL_MIN_MS)
-  request_timeout.set_ttl(ttl_ms)
+  request_timeout.set_ttl(ttl_ms) -- The attempts' requests outlast any stall that the lease survives.
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()
     conclude_attempts(self)

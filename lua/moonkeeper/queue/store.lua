@@ -40,6 +40,7 @@ function Store.is_permanent(err)
   return err.code == "too_large" or err.code == "rejected" or err.code == "invalid"
 end
 
+--- Sends a query about this queue, whose name it adds to `args`. Returns the reply, or nil and an error.
 function Store:query(name, args, opts)
   args.queue = self.name
   local reply, err = core.request("query", MACHINE, name, args, request_timeout.apply(opts))
@@ -69,6 +70,8 @@ function Store:pages(name, args)
   end
 end
 
+--- Sends a command for this queue, and passes the notices of its reply to `on_notice`. Returns the reply, or
+--- nil and an error. `args` is modified: it gets the queue's name, and a task's large arguments are packed.
 ---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
 function Store:propose(command, args, opts, is_remote)
   args.queue = self.name
@@ -88,7 +91,8 @@ function Store:propose(command, args, opts, is_remote)
   return reply, err
 end
 
--- Every load is a log entry, so the source is sent only if it is newer than the installed one.
+-- Returns a true value once the state machine is installed. Every load is a log entry, so the source is sent
+-- only if the version that it declares is newer than the installed one.
 local function try_install()
   local source = core.embedded_file(SOURCE)
   local installed = core.request("query", MACHINE, "mk.status", {}, LOCAL)
@@ -139,6 +143,7 @@ end
 function Store:run()
   connect(self)
   local version
+  -- loop() serves only to retry after errors and delays, so nothing sets its event.
   self:loop(task.event(), function()
     while true do
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }

@@ -10,6 +10,8 @@
 -- has recovered.
 local core = require "moonkeeper.core"
 
+-- The parameter `kind` is a kind's record, or a queue.Class, which has a copy of the fields that are read.
+
 local REPEATED_FAILURES = 2
 local PROBE_MIN_MS = 1000 -- shortest interval between two probes
 local PROBE_MAX_MS = 60000
@@ -64,9 +66,9 @@ function streaks.is_broken(kind, policy, node)
   return running_ms < 2 * streak.longest_ms + PROBE_MIN_MS
 end
 
--- The interval between probes equals the time for which the node has been failing, so each failed probe
--- doubles it.
--- After failures at 0 s and 4 s, probes that fail at once are due at 8 s, 16 s, 32 s and so on.
+--- Returns true if the node may get a probe. The interval between probes equals the time for which the node
+--- has been failing, so each failed probe doubles it. After failures at 0 s and 4 s, probes that fail at once
+--- are due at 8 s, 16 s, 32 s and so on.
 function streaks.is_probe_due(streak)
   local interval_ms =
     math.min(math.max(streak.last_ms - streak.first_ms, PROBE_MIN_MS), PROBE_MAX_MS)
