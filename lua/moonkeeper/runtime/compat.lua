@@ -13,7 +13,8 @@ local FILES = {
   digests = [[md5 openssl.digest openssl.hmac openssl.kdf openssl.rand openssl.x509 resty.md5 resty.sha1
     resty.sha224 resty.sha256 resty.sha384 resty.sha512 resty.random resty.string resty.openssl.ssl]],
 }
--- Patterns for the names of C modules. A Lua file that requires one of them cannot work in moonkeeper.
+-- Patterns for the names of C modules. A Lua file that requires one of them cannot work in moonkeeper. Each
+-- pattern matches the beginning of a name, unless it includes the closing quote.
 local C_MODULES = { "ffi[\"']", "_openssl", "ssl%.core", "md5%.core" }
 
 local file_by_module = {}
@@ -47,7 +48,8 @@ function compat.find(module, source)
   end
 end
 
---- Adds functions that raise an error to a table, and returns the table. Other missing fields stay nil,
+--- Adds functions that raise an error to `module` or a new table, and returns it. `functions` has their
+--- names, separated by spaces, and `prefix` precedes the name in the error. Other missing fields stay nil,
 --- because libraries test for optional features.
 function compat.unsupported(prefix, functions, module)
   module = module or {}

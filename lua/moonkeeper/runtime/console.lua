@@ -4,8 +4,8 @@
 -- A name in the input refers to a helper of the console, or else to a global variable of the app, or else to
 -- one of its local variables. An assignment can change only a global variable.
 --
--- `inspector` is Lua's unrestricted debug library, and `source` is the input. A place, "FILE" or "FILE:LINE",
--- selects among variables with the same name.
+-- `inspector` is Lua's unrestricted debug library, and `source` is the input. Some helpers take a *place*,
+-- "FILE" or "FILE:LINE", which selects among variables with the same name.
 local inspector, source = ...
 
 local format = require "moonkeeper.runtime.console.format"
@@ -94,6 +94,7 @@ function Environment.__index(_, name)
   return rawget(_G, name)
 end
 
+-- The global variables of Lua itself, which an input must not replace.
 local STANDARD = {}
 for name in
   ([[_G assert collectgarbage coroutine debug error getmetatable io ipairs load math next os package
@@ -138,7 +139,8 @@ local function compile_input()
   return chunk
 end
 
--- Adds the results to the output. Returns them as a list that can be serialized.
+-- Adds the results to the output. Returns them as a list that can be serialized, in which the text of a value
+-- replaces one that is too large or is not plain data.
 local function show_results(results)
   local values = mk.array {}
   for i = 1, results.n do

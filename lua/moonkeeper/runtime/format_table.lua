@@ -5,7 +5,8 @@ local core = require "moonkeeper.core"
 local BYTES_MAX = 2000
 local DEPTH_MAX = 5
 local KEYS_MAX = 1000 -- A larger table shows only its sequence, because sorting would delay the app.
-local NAME_SUFFIX_BYTES = 64 -- Only the end of a longer key is searched for these patterns.
+local NAME_SUFFIX_BYTES = 64 -- Only the end of a longer key is searched for SECRET_NAMES.
+-- The value of a field is hidden if its key contains one of these patterns.
 local SECRET_NAMES = {
   "password",
   "passwd",
@@ -73,8 +74,8 @@ end
 ---@field parts string[] The output so far.
 ---@field size integer Its size in bytes.
 ---@field is_open table<table, true> The tables that enclose the current value.
----@field abridge fun(text: string): string
----@field is_plain_table fun(value: any): boolean
+---@field abridge fun(text: string): string Returns a text as the log may show it.
+---@field is_plain_table fun(value: any): boolean True for a table without __tostring.
 local Writer = {}
 Writer.__index = Writer
 

@@ -76,7 +76,7 @@ local RESERVED = {
 
 -- The functions that start a program, and those that start exclusive work.
 local STARTS_PROGRAM = { ["mk.exec.run"] = true, ["mk.exec.spawn"] = true }
-local IS_EXCLUSIVE = {
+local STARTS_EXCLUSIVE_WORK = {
   ["mk.singleton"] = true,
   ["mk.while_leader"] = true,
   ["mk.lock.with"] = true,
@@ -90,12 +90,13 @@ local IS_EXCLUSIVE = {
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
 --   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
---   { map }                a result of mk.task.map, where `map` is { at, can_fail, is_checked }; only
---                          the first result also has `second`
+--   { map }                the results or the errors of mk.task.map, which share `map`, a table
+--                          { at, can_fail, is_checked }; the results have the errors in `second`
 --   { at, if_ignored }     a result that the script must test, where `if_ignored` is the warning; it also
 --                          has `is_checked` after a test
 --   { call }               the result of a lint.Call, until a variable receives it
 -- The modules in lint/ describe further values. {} is an unknown value, and so is a rule's result of nil.
+
 local BUILTINS =
   { require = true, assert = true, pcall = true, xpcall = true, tonumber = true, error = true }
 
@@ -111,18 +112,25 @@ local RESERVED_PREFIX = 'the prefix "%s" is reserved for moonkeeper; choose anot
 local UNCHECKED_MAP = "the result of mk.task.map is used unchecked; it is nil if any call fails, "
   .. "so test it or wrap the call in assert"
 
-local mistakes -- { at, message } for the current walk
-local warnings -- for the current walk, a set of messages by position
+---@class lint.Usage What a file does, as far as the warnings about the whole file need it.
+---@field calls lint.Call[]
+---@field containers table<integer, string> By position, the warning for a call that starts a container.
+---@field is_exclusive boolean? True if the file calls one of STARTS_EXCLUSIVE_WORK.
+---@field has_cleanup boolean? True if it calls mk.exec.defer.
+---@field has_tasks boolean? True if it calls mk.task.spawn.
+
+-- The state of the current walk. A mistake fails the check, whereas a warning does not.
+local mistakes -- a list of { at, message }
+local warnings -- a set of messages by position
 ---@type lint.Assignments Assignments found by the previous walk of the file. Empty during the first walk.
 local assigned
--- For the current walk, { is_exclusive, has_cleanup, has_tasks, containers = warnings by position, calls }.
--- `calls` lists each lint.Call.
+---@type lint.Usage
 local usage
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
 -- resembles a known name.
-local function report(at, message)
+local function report_mistake(at, message)
   if protected_calls == 0 or message:find "did you mean" then
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
@@ -133,6 +141,7 @@ local function warn(at, message)
   warnings[at][message] = true
 end
 
+-- Returns the value of a field of the module or of one of its tables. Reports an unknown field.
 local function index_module(value, name, at)
   -- The tables of the API raise an error for an unknown field. It is reported without its
   -- FILE:LINE.
@@ -140,15 +149,16 @@ local function index_module(value, name, at)
     return value.part[name]
   end)
   if not ok then
-    return report(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+    return report_mistake(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
   end
   local path = value.path .. "." .. name
   if path == "mk.saved" or path == "mk.null" then
-    return nil
+    return nil -- These are data, not tables of API functions.
   end
   return { path = path, part = type(found) == "table" and found or nil }
 end
 
+-- Returns the value of a method of an object of the API. Reports an unknown method.
 local function index_object(class, name, at)
   local path = class .. ":" .. name
   if signatures[path] then
@@ -161,12 +171,13 @@ local function index_object(class, name, at)
     end
   end
   table.sort(methods)
-  report(
+  report_mistake(
     at,
     ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods))
   )
 end
 
+-- Returns true if an option is unknown, or if it takes one of several words and its value resembles one.
 -- `accepted` is the option's entry in the signature, and `word` is its value if that is a literal string.
 local function is_suspect_option(accepted, word)
   if not accepted then
@@ -176,6 +187,8 @@ local function is_suspect_option(accepted, word)
   return takes_words and word and names.nearest(word, accepted)
 end
 
+-- Reports the misspelled keys of a table constructor. A name that the file assigns as a field is exempt,
+-- because the script may use the table for its own data too, or change the option before the call.
 local function check_options(path, keys, known)
   local undocumented = UNDOCUMENTED[path] or {}
   for _, key in ipairs(keys) do
@@ -184,7 +197,7 @@ local function check_options(path, keys, known)
     if is_suspect_option(known[key.name], word) and not is_exempt then
       local message = names.option_error({ [key.name] = word or true }, known)
       if message then
-        report(key.at, path .. ": " .. message)
+        report_mistake(key.at, path .. ": " .. message)
       end
     end
   end
@@ -250,7 +263,8 @@ end
 
 -- Receives a value that the script uses as a table.
 function rules.read(value)
-  if value.second and not value.map.is_checked then
+  local is_map_result = value.second ~= nil
+  if is_map_result and not value.map.is_checked then
     warn(value.map.at, UNCHECKED_MAP)
   end
 end
@@ -286,13 +300,17 @@ end
 
 -- Returns the value of a local variable that is initialized with `value`.
 function rules.bind(value, variable)
+  -- `get` marks a result of mk.kv.get (see lint/defaults.lua), whose error the second variable receives.
   if value.get and variable.has_second then
     value.get.is_checked = true
   end
-  -- A loop or a closure can see a later assignment. For `get`, it is enough that the first use does not.
+  -- The value of a variable that is assigned later is unknown, because a loop or a closure can see that
+  -- assignment. Only `get` is kept, because its warning concerns the first use of the variable.
   if variable.is_assigned then
     return { get = value.get }
   end
+  -- lint/calls.lua treats a result as discarded if its variable is never used. A script that means to leave
+  -- it unused names the variable "_" or closes it.
   if value.call and variable.name ~= "_" and not variable.is_closed then
     value.call.variable = value
   end
@@ -300,6 +318,7 @@ function rules.bind(value, variable)
   value.unchecked = nil
   value.call = nil
   value.defaulted = nil
+  -- Even a node follows an alias of pcall, because it only prevents reports.
   if is_strict or is_protected_call(value) then
     return value
   end
@@ -313,6 +332,7 @@ end
 
 -- Returns the value of value.name or, for a method, of value:name.
 function rules.index(value, name, at, is_method)
+  -- An expression such as mk.exec.run(argv).stdout drops the exit code.
   if OUTPUT_FIELDS[name] and value.unchecked then
     warn_if_unexamined(value)
   end
@@ -347,7 +367,7 @@ local function check_arguments(callee, signature, arguments)
   if event and event.string then
     local message = core.event_name_error(event.string)
     if message then
-      report(event.at, message)
+      report_mistake(event.at, message)
     end
   end
   for position, known in pairs(signature.options or {}) do
@@ -366,6 +386,7 @@ local function warn_if_reserved(callee, arguments)
   end
 end
 
+-- Warns if a callback returns an outcome that the API function will not examine.
 local function discard_callback_results(callee, arguments)
   local callback = arguments[CALLBACKS[callee.path]]
   if callback and callback.returns then
@@ -376,8 +397,8 @@ local function discard_callback_results(callee, arguments)
   end
 end
 
-local function note_call(path, argv, at)
-  if IS_EXCLUSIVE[path] then
+local function record_usage(path, argv, at)
+  if STARTS_EXCLUSIVE_WORK[path] then
     usage.is_exclusive = true
   elseif path == "mk.exec.defer" then
     usage.has_cleanup = true
@@ -404,6 +425,7 @@ local function describe_result(call, signature)
     result.number = arguments[2].number -- the default
   elseif callee.path == "mk.task.map" then
     local returns = arguments[3] and arguments[3].returns
+    -- A function that is known to return nothing cannot return an error.
     result.map = { at = call.at, can_fail = not returns or #returns > 0 }
     result.second = { map = result.map }
   elseif callee.path == "mk.Task:join" and not arguments[1] then
@@ -434,14 +456,16 @@ function rules.close_call(callee, arguments, at, scope)
   for _, argument in ipairs(arguments) do
     rules.read(argument)
   end
-  if not (callee.path or callee.builtin or callee.returns) then
+  -- Only a function of the file has `returns`.
+  local is_known = callee.path or callee.builtin or callee.returns
+  if not is_known then
     return nil
   end
   local signature = find_signature(callee)
   check_arguments(callee, signature, arguments)
   discard_callback_results(callee, arguments)
   warn_if_reserved(callee, arguments)
-  note_call(callee.path, arguments[1], at)
+  record_usage(callee.path, arguments[1], at)
   return describe_result(calls.add(usage.calls, scope, callee, arguments, at), signature)
 end
 
@@ -452,7 +476,8 @@ local function find_line(text, at)
   return newlines + 1
 end
 
--- The walker does not know which function calls which, so a file is judged as a whole.
+-- A container outlives the program that starts it, so exclusive work must stop it with a cleanup command. The
+-- walker does not know which function calls which, so a file is judged as a whole.
 local function warn_about_containers()
   if not usage.is_exclusive or usage.has_cleanup then
     return
@@ -505,6 +530,7 @@ end
 
 local is_checked = {} -- by path
 
+-- Checks the files that have appeared since the last call, if they require the module.
 local function check_new_files()
   local files = list_files()
   local paths = {}

@@ -34,6 +34,7 @@ local function read(path)
   return text or ""
 end
 
+-- Runs a file and returns its first result. Adds it to evaluation.paths, even if it cannot be read.
 ---@param evaluation settings_file.Evaluation
 local function run_file(evaluation, path, environment)
   local running = evaluation.running

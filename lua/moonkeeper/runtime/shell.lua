@@ -4,8 +4,8 @@ local core = require "moonkeeper.core"
 local exec = require "moonkeeper.api.exec"
 local retry_while_busy = require "moonkeeper.util.retry_while_busy"
 
-local WRITE_MAX = 1 << 20
-local NUMERAL_MAX = 200
+local WRITE_MAX = 1 << 20 -- bytes in one write to the program
+local NUMERAL_MAX = 200 -- characters that the format "n" reads, as in standard Lua
 local KEEP_NEWLINE <const> = true
 local CALLER_LEVEL <const> = 2 -- the stack level of a method's caller
 
@@ -27,6 +27,7 @@ local function wait_for_exit(process)
   elseif status.code then
     return nil, "exit", status.code
   end
+  -- status.signal is the name of the signal or, if it has none, its number.
   return nil, "signal", tonumber(status.signal) or core.signal_number(status.signal)
 end
 
@@ -157,7 +158,7 @@ local function read_number(f)
   local exponent = is_hex and "[pP]" or "[eE]"
   local count = accept_digits(digit)
   if has_leading_zero and not is_hex then
-    count = count + 1
+    count = count + 1 -- The zero is a digit, unless it belongs to "0x".
   end
   if accept "%." then
     count = count + accept_digits(digit)
@@ -178,7 +179,8 @@ local readers = {
   n = read_number,
 }
 
--- Returns { read, count } for each format. An invalid format raises an error at the given stack level.
+-- Returns { read, count } for each format. An invalid format raises an error at the given stack level, which
+-- counts from the caller of this function.
 local function parse_formats(formats, level)
   if formats.n == 0 then
     formats = { "l", n = 1 }
@@ -198,6 +200,7 @@ local function parse_formats(formats, level)
   return list
 end
 
+-- Returns one value for each element of a result of parse_formats(), up to and including the first nil.
 local function read(f, list)
   -- Reading buffered output never waits, so a loop over many lines could otherwise exhaust its CPU budget.
   core.reset_budget()

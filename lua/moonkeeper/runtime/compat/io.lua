@@ -4,6 +4,9 @@ local shell = require "moonkeeper.runtime.shell"
 
 local LINE_BYTES_MAX = 4096
 
+---@class compat.Stream
+---@field level string The log level of its lines.
+---@field line string The incomplete line that has not been logged yet.
 local Stream = {}
 Stream.__index = Stream
 

@@ -248,6 +248,7 @@ function Pattern.__pow(pattern, n)
   return new(function(m, i, last, rules)
     for count = 0, limit - 1 do
       local to, inner = run(m, i, last, rules)
+      -- `count` repetitions have matched. If n is negative, any number is enough.
       if not to then
         if count >= n then
           return i, last
@@ -331,7 +332,7 @@ local function get_replacement(m, capture)
 end
 
 function lpeg.match(pattern, subject, init, ...)
-  local m = { subject = subject .. "", ... }
+  local m = { subject = subject .. "", ... } -- The concatenation converts a number, and rejects nil.
   init = init or 1
   local from
   if init > 0 then
@@ -353,6 +354,7 @@ end
 
 -- ---- captures ------------------------------------------------------------------------------------
 
+-- Returns a pattern that matches like `pattern`, and adds an lpeg.Capture with this `evaluate` and `name`.
 local function new_capture(pattern, evaluate, name)
   local run = P(pattern).run
   return new(function(m, i, last, rules)
@@ -417,7 +419,8 @@ end
 
 -- Captures the values of the last group with that name.
 function lpeg.Cb(name)
-  return capture_results(EMPTY, function(m, group)
+  return capture_results(EMPTY, function(m, capture)
+    local group = capture
     repeat
       group = group.previous
       if not group then
@@ -478,6 +481,8 @@ end
 -- Calls decide(subject, position, values...) during the match. Its first result is false or nil to fail, true
 -- to continue, or the position at which to continue. Its other results are captured.
 function lpeg.Cmt(pattern, decide)
+  -- This capture only collects the nested ones for `decide`. It never joins the chain, so it needs no
+  -- `evaluate`.
   local run = new_capture(pattern).run
   return new(function(m, i, last, rules)
     local to, capture = run(m, i, last, rules)
@@ -504,7 +509,7 @@ function lpeg.Cmt(pattern, decide)
   end)
 end
 
--- Lists the captures that %1 to %9 refer to.
+-- Lists the captures that %1 to %9 refer to. As in LPeg, those within a capture of lpeg.C count too.
 local function list_numbered(capture, list)
   for child in children(capture) do
     table.insert(list, child)

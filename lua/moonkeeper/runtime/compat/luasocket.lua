@@ -39,10 +39,16 @@ unsupported(
 )
 unsupported("udp:", "getpeername getsockname receivefrom setsockname", Udp)
 
--- Returns the index of the last byte that was sent.
+-- Returns true between ssl.wrap and a successful handshake, when no data may pass unencrypted.
+---@param self compat.Socket
+local function awaits_handshake(self)
+  return self.tls and not self.is_secure
+end
+
+-- Sends data:sub(from, to), and returns the index of the last byte that was sent. `from` can be negative.
 function Tcp:send(data, from, to)
   local skipped = string.len(data) - #string.sub(data, from or 1)
-  if self.tls and not self.is_secure then
+  if awaits_handshake(self) then
     return nil, "closed", skipped
   end
   local size, err = sockets.call(self, "send", "send", string.sub(data, from or 1, to))
@@ -56,7 +62,7 @@ end
 function Tcp:receive(pattern, prefix)
   prefix = prefix or ""
   pattern = pattern or "*l"
-  if self.tls and not self.is_secure then
+  if awaits_handshake(self) then
     return nil, "closed", prefix
   end
   local size = tonumber(pattern)
@@ -70,6 +76,7 @@ function Tcp:receive(pattern, prefix)
   if not data then
     return nil, err, prefix .. partial
   end
+  -- LuaSocket reports "*a" at the end of the stream as an error, whereas mk.net returns an empty string.
   if data == "" and not size and pattern:find "^%*?a" then
     return nil, "closed", prefix
   end
@@ -84,6 +91,7 @@ function Tcp:shutdown(direction)
   return sockets.call(self, "send", "shutdown", direction)
 end
 
+-- A UDP socket of mk.net has one peer, so it is connected again whenever the destination changes.
 function Udp:sendto(data, host, port)
   if host ~= self.host or tonumber(port) ~= self.port or not self.socket:is_connected() then
     local connected, err = self:setpeername(host, port)
@@ -255,8 +263,9 @@ function url.parse(text, defaults)
   return parts
 end
 
--- Returns a function that converts `data`. With `more`, the function converts whole blocks of both strings
--- and also returns the remainder.
+-- Returns a filter as in LuaSocket's mime module. filter(data) converts all of `data`. filter(data, more)
+-- joins both strings, converts only whole blocks, and also returns the remainder for the next call. The
+-- characters that match the pattern `ignored` are dropped first.
 local function new_filter(convert, block_size, ignored)
   return function(data, more)
     if not data then

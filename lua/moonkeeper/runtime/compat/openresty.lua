@@ -28,7 +28,8 @@ local _, new_udp = sockets.class("udp", settimeout, TIMEOUT_MS)
 unsupported("tcp:", "bind setclientcert", Tcp)
 Tcp.settimeouts = settimeouts
 
--- Some clients call this method whenever it exists, so it fails only if they pass a certificate.
+-- Some clients call this method whenever it exists. The version from unsupported() is therefore called only
+-- if they pass a certificate.
 local reject_certificate = Tcp.setclientcert
 function Tcp.setclientcert(_, certificate)
   if certificate then
@@ -55,6 +56,7 @@ function Tcp:receiveuntil(delimiter, opts)
   end
 end
 
+-- The first argument is a TLS session to reuse, which is ignored.
 function Tcp:sslhandshake(_, server_name, verify)
   local started, err = sockets.call(
     self,
@@ -67,7 +69,7 @@ end
 
 -- ---- ngx -----------------------------------------------------------------------------------------
 
--- Reading any dictionary of ngx.shared raises an error.
+-- Reading any dictionary of ngx.shared raises an error, because __index is an unsupported function.
 local SharedDictionaries = { __index = unsupported("ngx.", "shared").shared }
 
 local ngx =
@@ -237,10 +239,12 @@ function bit.rshift(x, n)
   return signed(unsigned(x) >> (n & SHIFT_MASK))
 end
 
+-- Lua's shift is logical, but signed() has copied the sign into the upper 32 bits, from where it moves in.
 function bit.arshift(x, n)
   return signed(signed(x) >> (n & SHIFT_MASK))
 end
 
+-- A shift count is taken modulo 32, so -n stands for 32 - n.
 function bit.rol(x, n)
   return bit.lshift(x, n) | bit.rshift(x, -n)
 end

@@ -2,8 +2,8 @@
 -- mk.net, which has a single timeout, so every call first selects the timeout for its kind of operation.
 local net = require "moonkeeper.api.net"
 
-local FOREVER_MS = (1 << 31) - 1
-local MAX_BYTES = 16 << 20
+local FOREVER_MS = (1 << 31) - 1 -- about 25 days, in place of an unlimited timeout
+local MAX_BYTES = 16 << 20 -- limit for one receive
 -- Clients compare errors with these strings. Each key is the last part of a message of mk.net.
 local ERRORS = {
   ["connection refused"] = "connection refused",
@@ -49,7 +49,8 @@ function sockets.call(self, kind, method, ...)
   return sockets.convert(self.socket[method](self.socket, ...))
 end
 
---- Returns a class with the common methods, and its constructor. The protocol is "tcp" or "udp".
+--- Returns a class with the common methods, and its constructor. The protocol is "tcp" or "udp". `settimeout`
+--- is the method of that name, which differs between the libraries. `default_ms` applies until it is called.
 function sockets.class(protocol, settimeout, default_ms)
   local Socket = { __name = protocol, settimeout = settimeout }
   Socket.__index = Socket
@@ -85,7 +86,9 @@ function sockets.class(protocol, settimeout, default_ms)
     if connected or err.code ~= "canceled" then
       return sockets.convert(connected, err)
     end
-    self.socket = open() -- The task that created the socket has finished, so the caller takes its place.
+    -- A socket of mk.net belongs to the task that created it, and fails with "canceled" once that task has
+    -- finished. The new one belongs to the caller.
+    self.socket = open()
     return sockets.call(self, "connect", "connect", host, self.port)
   end
 

@@ -5,7 +5,7 @@ local DEPTH_MAX = 6
 local ENTRIES_MAX = 200
 local STRING_BYTES_MAX = 8 << 10
 local BYTES_MAX = 32 << 10
-local LINE_BYTES = 72
+local LINE_BYTES = 72 -- A longer table gets one line for each entry.
 local SUMMARY_BYTES = 40
 local NAME_BYTES_MAX = 63
 local INDENT = "  "
@@ -39,6 +39,7 @@ function format.summary(value)
   return kind
 end
 
+--- Returns true if a key can be shown as `name` instead of `["name"]`.
 function format.is_name(key)
   return type(key) == "string" and #key <= NAME_BYTES_MAX and key:find "^[%a_][%w_]*$" ~= nil
 end
@@ -53,6 +54,8 @@ end
 
 local format_value
 
+-- Returns the text of each entry of a table, in key order. One key more than ENTRIES_MAX is collected, and
+-- "..." takes its place.
 local function format_entries(state, value, depth)
   local keys = {}
   local entries = {}
@@ -70,6 +73,7 @@ local function format_entries(state, value, depth)
       break
     end
     local prefix = ""
+    -- The elements of a sequence are shown without their keys.
     local is_list_item = key == i and keys[1] == 1
     if format.is_name(key) then
       prefix = key .. " = "
@@ -123,7 +127,7 @@ function format_value(state, value, depth)
   else
     text = tostring(value)
     if type(value) == "table" then
-      state.is_complete = false
+      state.is_complete = false -- Its __tostring need not show all of it.
     end
   end
   state.room_bytes = state.room_bytes - #text
@@ -143,7 +147,7 @@ function format.value(value, inspector)
   return text, can_serialize
 end
 
---- Aligns rows of strings.
+--- Returns rows of strings as aligned columns. The cells are padded in place.
 function format.columns(rows)
   local widths = {}
   local lines = {}

@@ -62,11 +62,13 @@ end
 
 -- ---- variables -----------------------------------------------------------------------------------
 
+-- Records a variable of the function that the debug information `info` describes. Lua's own slots, such as
+-- "(for state)", have no valid name and are skipped.
 function Heap:add_variable(variable, info, line)
   if variable.name == "_ENV" or not format.is_name(variable.name) then
     return
   end
-  variable.file = info.source:sub(2)
+  variable.file = info.source:sub(2) -- without the "@"
   variable.place = ("%s:%d"):format(info.short_src, line)
   if info.source:find "lua_modules/" then
     return table.insert(self.hidden, variable)
@@ -103,6 +105,7 @@ EXPAND["function"] = function(self, fn, follow, seen)
   for index = 1, info.nups do
     local id = self.inspector.upvalueid(fn, index)
     local name, value = self.inspector.getupvalue(fn, index)
+    -- Closures that share an upvalue have the same ID for it, so it is recorded once.
     if is_app_code(info) and not seen[id] then
       seen[id] = true
       self:add_variable({ name = name, fn = fn, index = index }, info, info.linedefined)
@@ -115,6 +118,7 @@ end
 function EXPAND.thread(self, thread, follow)
   for level = 0, FRAMES_MAX do
     local info = self.inspector.getinfo(thread, level, "Slf")
+    -- The search of a stack ends at a frame of the console, whose variables are not the app's.
     if not info or info.source:find "^@moonkeeper/runtime/console" then
       return
     end
@@ -132,12 +136,14 @@ function EXPAND.thread(self, thread, follow)
   end
 end
 
+--- Returns a heap.Heap with the variables that the app has now.
 ---@param inspector table Lua's unrestricted debug library.
 function Heap.scan(inspector)
   local self = setmetatable({ inspector = inspector, variables = {}, hidden = {} }, Heap)
   local queue = {}
   local seen = {}
   local function follow(value)
+    -- A Heap is skipped, because it refers to everything that a search has found.
     if not EXPAND[type(value)] or seen[value] or inspector.getmetatable(value) == Heap then
       return
     end
@@ -150,7 +156,7 @@ function Heap.scan(inspector)
     end
   end
   follow(inspector.getregistry())
-  for i, object in ipairs(queue) do
+  for i, object in ipairs(queue) do -- The queue grows during the loop.
     EXPAND[type(object)](self, object, follow, seen)
     if i % VISITED_PER_SLICE == 0 then
       core.checkpoint()
@@ -305,6 +311,7 @@ local function format_path(entry, depth)
   return ("%s[%s]"):format(prefix, format.summary(entry.key))
 end
 
+-- The plain search comes first, because it is much faster than the pattern.
 local function has_word(line, word)
   return line:find(word, 1, true) and line:find("%f[%w_]" .. word .. "%f[^%w_]")
 end

@@ -51,6 +51,8 @@ local NO_RUNNER = {}
 ---@field is_on_leader boolean? True if the conditions before the call show that this node is the leader.
 ---@field is_certain boolean True if every run of the enclosing function makes the call.
 ---@field is_discarded boolean? True if the call is a statement.
+---@field get lint.Get? Set by lint/defaults.lua.
+---@field record lint.Record? Set by lint/records.lua.
 ---@field variable table? The result, if a variable that the script ought to use receives it.
 
 local calls = {}
@@ -68,7 +70,7 @@ function calls.add(all, scope, callee, arguments, at)
     arguments = arguments,
     at = at,
     runner = runner,
-    target = target.returns and target,
+    target = target.returns and target, -- Only a function of the file has `returns`.
     loop = scope.loop,
     is_on_leader = operators.leads_if_true(scope.condition),
     is_certain = not scope.is_conditional and not scope.fn.can_return,
@@ -89,6 +91,7 @@ end
 
 -- Searching ---------------------------------------------------------------------------------------
 
+-- Returns the calls in a function's body. Each step of a search passes through here, so it may also yield.
 local function list_calls(fn)
   core.reset_budget()
   return fn and fn.calls or {}
@@ -140,11 +143,13 @@ end
 
 -- Work that outlives the leadership ---------------------------------------------------------------
 
+-- Returns true for `while true`, or for a loop over a watch, if its body has no way out.
 local function is_endless(loop)
   local condition = loop.condition
   return (condition.boolean or condition.class == "mk.Watch") and not next(loop.exits)
 end
 
+-- Returns true if an endless loop in the call's target keeps the calling task from ever finishing.
 local function is_awaited(call)
   return not call.runner.is_timer
     and not call.runner.is_daemon
@@ -190,6 +195,7 @@ local function describe_endless_work(call)
   end
 end
 
+-- Returns true if the script drops the result of a call, so that it cannot cancel what the call has started.
 local function is_unused(call)
   return call.is_discarded or (call.variable and call.variable.uses == 0)
 end
@@ -203,8 +209,10 @@ local function is_returned(fn, call)
   return false
 end
 
--- Warns about the endless work that a hook starts on the leader without keeping the handle.
-local function check_hook(hook, is_leader_event, warn)
+-- Warns about the endless work that a hook starts on the leader without keeping the handle. Unless
+-- `is_leader_only`, the event also occurs on other nodes, and only the calls behind a test for the leadership
+-- count. A handle that a function returns is lost if its caller discards it, as the caller of a hook does.
+local function check_hook(hook, is_leader_only, warn)
   local is_new = new_visits()
   local function visit(fn, is_on_leader, is_result_discarded)
     if not fn or not is_new(fn, is_on_leader, is_result_discarded) then
@@ -222,7 +230,7 @@ local function check_hook(hook, is_leader_event, warn)
     end
   end
   local IS_RESULT_DISCARDED <const> = true
-  visit(hook, is_leader_event, IS_RESULT_DISCARDED)
+  visit(hook, is_leader_only, IS_RESULT_DISCARDED)
 end
 
 -- Timers ------------------------------------------------------------------------------------------
@@ -237,6 +245,7 @@ local function belongs_to_work(call)
   return not call.runner.is_daemon
 end
 
+-- Warns about the long timers of exclusive work, which start from zero in each of its tenures.
 local function check_work(work, warn)
   for _, call in ipairs(list_reached_calls(work, belongs_to_work)) do
     if is_long_plain_timer(call) then
@@ -252,6 +261,7 @@ local function find_interval(call)
     return call.arguments[1]
   end
   local signature = signatures[call.path] or {}
+  -- A function that has the option interval_ms takes only one table of options.
   local position, known = next(signature.options or {})
   if known and known.interval_ms then
     return operators.find_key(call.arguments[position], "interval_ms")
@@ -290,6 +300,8 @@ local function can_wait(call)
   return false
 end
 
+-- Warns about the hooks for LEADER_EVENTS that a task's function registers after it may have waited. The
+-- callback of a timer has waited from its start. `is_new` is a result of new_visits().
 local function check_task(fn, has_waited, is_new, warn)
   if not fn or not is_new(fn, has_waited) then
     return

@@ -11,12 +11,13 @@ local TESTS = { ["not"] = true, ["and"] = true, ["=="] = true, ["~="] = true }
 
 ---@class lint.Get
 ---@field is_checked boolean? True if the script receives the error, or tests the value.
----@field has_default boolean?
+---@field has_default boolean? True if the value is the left operand of an `or` that is not a condition.
 
 local defaults = {}
 
 --- Returns the lint.Get of a call's result, or nil. A function that only returns the result of mk.kv.get
---- is treated like mk.kv.get.
+--- is treated like mk.kv.get, and tonumber passes on that of its argument. A new lint.Get is also stored in
+--- the call's field `get`.
 ---@param call lint.Call
 function defaults.describe_result(call)
   if call.path == "tonumber" then
@@ -40,7 +41,9 @@ function defaults.test(value)
   end
 end
 
---- Completes the result of an operator.
+--- Receives an operator, and adds `get` and `defaulted` to the result of `and` and `or`. Whether an `or`
+--- supplies a default is not known yet, because the whole expression may turn out to be a condition. The
+--- result therefore lists the defaults within it, so that test() can take them back.
 function defaults.operate(operator, left, right, result)
   if TESTS[operator] then
     defaults.test(left)
@@ -48,13 +51,14 @@ function defaults.operate(operator, left, right, result)
   if operator ~= "or" and operator ~= "and" then
     return
   end
-  result.get = right.get
+  result.get = right.get -- Only the right operand can become the result without having been tested.
   result.defaulted = {}
   for _, operand in ipairs { left, right } do
     for _, get in ipairs(operand.defaulted or {}) do
       table.insert(result.defaulted, get)
     end
   end
+  -- Neither `or nil` nor `or error(...)` supplies a value.
   local is_default = not right.is_nil and not (right.call and right.call.path == "error")
   if operator == "or" and left.get and is_default then
     left.get.has_default = true

@@ -56,6 +56,7 @@ end
 local function skip_number(text, at)
   local signed_exponent = text:find("^0[xX]", at) and "^[pP][+-]" or "^[eE][+-]"
   at = text:match("^[%w.]*()", at)
+  -- The match has stopped at the sign of an exponent, as in 1e-3, if its last character begins one.
   if text:find(signed_exponent, at - 1) then
     return text:match("^%d*()", at + 1)
   end

@@ -23,13 +23,15 @@ local ARITHMETIC = {
   end,
 }
 
---- Returns true if a condition can hold only on the leader. That includes one that never holds.
+--- Returns true if a condition can hold only on the leader. That includes one that never holds, and the field
+--- `is_self` of a parameter, which is taken to be an event about the leader.
 function operators.leads_if_true(value)
   return value.leads_if_true or value.name == "is_self" or value.boolean == false
 end
 
 local leads_if_true = operators.leads_if_true
 
+-- Returns true if a condition can be false only on the leader. That includes one that is never false.
 local function leads_if_false(value)
   return value.leads_if_false or value.boolean == true
 end
@@ -41,7 +43,7 @@ local function negate(value)
   return { leads_if_true = leads_if_false(value), leads_if_false = leads_if_true(value) }
 end
 
---- Returns only what is known about the truth of a value.
+--- Returns only what is known about the truth of a value, like `not not value`.
 function operators.to_condition(value)
   return negate(negate(value))
 end
@@ -53,7 +55,8 @@ local function conjoin(left, right)
   }
 end
 
--- Returns the result of `field == other`, or nil if it says nothing about the leadership.
+-- Returns the result of `field == other`, or nil if it says nothing about the leadership. It recognizes
+-- `condition == true`, `ev.leader_id == mk.info().id`, and `ev.to == "leader"` for the event role_change.
 local function compare(field, other)
   if other.boolean ~= nil then
     return other.boolean and operators.to_condition(field) or negate(field)
@@ -72,7 +75,7 @@ function operators.evaluate(operator, left, right)
   elseif operator == "and" then
     return conjoin(left, right)
   elseif operator == "or" then
-    return negate(conjoin(negate(left), negate(right)))
+    return negate(conjoin(negate(left), negate(right))) -- De Morgan's law
   elseif operator == "==" then
     return compare(left, right) or compare(right, left) or {}
   elseif operator == "~=" then
@@ -97,7 +100,8 @@ function operators.index(value, name)
   if value.is_node_info and name == "id" then
     return { is_own_id = true }
   end
-  -- Other values, such as a table of options, could be changed through any mention of the outer table.
+  -- Only a number or a function, which has `returns`, is followed. Other values, such as a table of options,
+  -- could be changed through any mention of the outer table.
   local field = operators.find_key(value, name)
   if field and (field.number or field.returns) then
     return field

@@ -13,6 +13,11 @@ local UNKNOWN_FIELD = "%s has no field '%s'; its fields are %s"
 local UNDECLARED_SETTING = "the setting '%s' is not declared, so it is always nil; %s"
 local IGNORED_FIELD = "the field '%s' of a route's response is ignored; %s"
 
+---@class records.File The state of the check of one file.
+---@field assigned_fields table<string, true> The names of the fields that the file assigns in any table.
+---@field warn fun(at: integer, message: string)
+---@field checked_handlers table<lint.Function, true> The functions whose responses have been checked.
+
 local records = {}
 
 --- Returns a lint.Record for the result of a call if its fields are known, or nil. Also stores it in the
@@ -43,7 +48,9 @@ end
 -- function that receives the record.
 local function list_unknown_reads(record, known, assigned_fields)
   core.reset_budget()
-  local is_passed_on = record.name or record.uses > #record.reads -- A field has other records too.
+  -- A mention that is not a field access may pass the record to a function. A nested table, whose record has
+  -- a `name`, gets a new record for each access, so its other mentions are unknown.
+  local is_passed_on = record.name or record.uses > #record.reads
   local is_added = {}
   for _, read in ipairs(record.reads) do
     if read.is_assignment or (is_passed_on and assigned_fields[read.name]) then
@@ -82,6 +89,7 @@ local function list_events_by_hook(calls)
   return by_hook
 end
 
+-- Checks the fields that a hook reads from its event. A field of any of its events is accepted.
 local function check_hook(file, hook, events)
   if hook.uses > #events then
     return -- Any other use of the function could pass it another table.
@@ -112,6 +120,7 @@ local function list_declared(schema)
   return declared
 end
 
+-- Returns the schema in the `fields` of a setting's rule, or nil. A second use of the rule could change it.
 local function find_nested_schema(schema, name)
   local rule = find_key(schema, name)
   if rule and rule.keys and rule.uses <= 1 then
@@ -125,6 +134,8 @@ local function warn_undeclared(file, at, prefix, name, declared)
   file.warn(at, UNDECLARED_SETTING:format(prefix .. name, advice))
 end
 
+-- Checks the settings that are read from a record, and from the tables within it. `prefix` is the record's
+-- path in messages, such as "limits.".
 local function check_settings(file, record, schema, prefix)
   local declared = list_declared(schema)
   if not declared then
@@ -210,6 +221,7 @@ function records.check(calls, assigned_fields, warn)
     elseif call.path == "mk.config.get" then
       check_setting_path(file, first, schema)
     elseif call.path == "mk.config.on_change" and first.parameter and first.uses <= 1 then
+      -- The callback receives the settings. With a second use, it could also receive another table.
       check_settings(file, first.parameter, schema, "")
     elseif call.path == "mk.http.route" then
       check_responses(file, call.arguments[3] or {})
