@@ -27,6 +27,7 @@ local function read(fs, path)
   return text
 end
 
+-- Returns the file name of the script, and the texts of the script and its dependencies by relative path.
 local function collect_script(fs, script)
   local directory, main = script:match "^(.-)([^/]*)$"
   return main, dependencies.collect(fs, directory, main, read(fs, script))
@@ -54,6 +55,7 @@ function bundle.find_main(fs, directory, name)
   return nil, message:format(directory, name)
 end
 
+-- Returns the file name of the main script, and the texts of the files in `paths` by relative path.
 local function collect_directory(fs, directory, paths, name)
   local files = {}
   for _, path in ipairs(paths) do

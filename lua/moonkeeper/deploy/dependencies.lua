@@ -7,7 +7,7 @@ local names = require "moonkeeper.util.names"
 local read_token = require "moonkeeper.runtime.lint.lexer"
 
 local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/core/sources.h
-local NOT_FILES =
+local STANDARD_MODULES =
   { "_G", "coroutine", "debug", "io", "math", "os", "package", "string", "table", "utf8" }
 
 -- Matches require "NAME", require("NAME") and pcall(require, "NAME"), even in comments and strings.
@@ -25,6 +25,7 @@ function dependencies.add_templates(templates, text)
   if not text:find("package.path", 1, true) then
     return
   end
+  -- Matches a template such as "lib/?.lua" at the start of a string or after a semicolon.
   for template in text:gmatch "[\"';]([%w_.][%w_./-]*%?[%w_/]*%.lua)" do
     table.insert(templates, (template:gsub("^%./", "")))
   end
@@ -35,7 +36,7 @@ function dependencies.list_candidates(templates, module)
   local paths = {}
   local stem = module:gsub("%.", "/")
   for i, template in ipairs(templates) do
-    paths[i] = template:gsub("%?", { ["?"] = stem })
+    paths[i] = template:gsub("%?", { ["?"] = stem }) -- In a table, "%" has no special meaning.
   end
   return paths
 end
@@ -60,6 +61,7 @@ local function add_file(collection, path)
   end
 end
 
+-- Adds a text, and then the modules and the state machines (*.sm.lua) that it names.
 function add_source(collection, path, text)
   collection.files[path] = text
   dependencies.add_templates(collection.templates, text)
@@ -161,7 +163,7 @@ end
 -- is the text of the app's own module of that name, if it has one.
 local function is_built_in(module, source)
   return module:match "^[^.]*" == "moonkeeper"
-    or names.is_one_of(module, NOT_FILES)
+    or names.is_one_of(module, STANDARD_MODULES)
     or compat.find(module, source) ~= nil
 end
 
@@ -188,8 +190,9 @@ function dependencies.list_missing(files, prefix)
   local queue = {} -- The files to examine. A library's file is appended once something requires it.
   for _, path in ipairs(names.sorted_keys(files)) do
     dependencies.add_templates(templates, files[path])
-    -- No node loads a scenario, whose helpers are found next to it.
-    if not path:find("^lua_modules/", #prefix + 1) and not path:find "_test%.lua$" then
+    local is_library = path:find("^lua_modules/", #prefix + 1)
+    local is_scenario = path:find "_test%.lua$" -- No node loads it, so its modules need not be present.
+    if not is_library and not is_scenario then
       table.insert(queue, path)
     end
   end

@@ -3,9 +3,9 @@
 --
 -- A missing file or variable without a default is an error, with one exception. A *restricted job* is a table
 -- of settings that `nodes`, `labels` or `label` limits to some nodes, so the other nodes need not have the
--- secrets in its `argv`, `env` or `cwd`. Such a value becomes an empty string, and is listed as { keys = the
--- job's keys, message } in config[names.MISSING_SETTING]. mk.config, with which the app validates its
--- settings, rejects that unless the job's schema has the setting `missing_secret`.
+-- secrets in its `argv`, `env` or `cwd`. Such a value becomes an empty string. config[names.MISSING_SETTING]
+-- then lists { keys, message }, where `keys` leads to the job. When the app validates its settings, mk.config
+-- rejects that entry unless the job's schema has the setting `missing_secret`.
 --
 -- The source of a reference is a text such as "file /etc/token". Its place in the configuration is given as a
 -- path, such as "config.jobs.backup", or as a list of keys. The resolved strings count as secrets, and are
@@ -26,7 +26,8 @@ local CONVERTERS = {
     return BOOLEANS[s]
   end,
 }
-local PLACEHOLDERS = { number = 1, boolean = true } -- A string names its source.
+-- By type, the value that substitute() makes up. For a string, it uses "<SOURCE>".
+local PLACEHOLDERS = { number = 1, boolean = true }
 local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
@@ -104,7 +105,8 @@ local function nil_if_empty(map)
   return map
 end
 
--- Returns the referenced text, or nil if the file or environment variable does not exist.
+-- Returns the referenced text, or nil if the file or environment variable does not exist. The final newline
+-- of a file is removed.
 local function read_text(reference, path, read_file)
   if reference.from_env then
     return os.getenv(reference.from_env)
@@ -142,8 +144,8 @@ local function as_table(value)
   return type(value) == "table" and value or {}
 end
 
--- Applies the placement rules to settings that have not been validated yet. A node has the labels of the
--- cluster and those in the app's setting `nodes`.
+-- Returns true if the job may run on the node. The settings have not been validated yet, so they can have any
+-- type. A node has the labels that the cluster gives it, and those in the app's setting `nodes`.
 local function may_run(job, config, node)
   local node_settings = as_table(config.nodes)
   local own = as_table(node_settings[node.id])
@@ -186,7 +188,7 @@ end
 --- Like resolve(), for a tool that runs outside the cluster. Returns a copy in which a reference that has
 --- neither a value nor a default is a placeholder, which mk.config does not check.
 ---@param opts { read_file: function?, checks_defaults: boolean? } Without `read_file`, no file or variable
---- is read.
+--- is read. With `checks_defaults`, a default that replaces an unavailable value is validated.
 ---@return table config
 ---@return string[] unchecked A message for each unchecked value.
 function references.substitute(config, opts)
@@ -282,7 +284,7 @@ end
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@param describe_node (fun(): { id: string, labels: string[]? })? If given, a missing value is an error for
 --- every job that may run on this node.
----@param app string? Name of the app, for conceal().
+---@param app string? Name under which the values are remembered, for conceal() and find_changed().
 ---@return table config
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file, describe_node, app)

@@ -10,6 +10,8 @@ return function()
   local counts = {} -- the highest count that has been seen, by event ID
   local causes = {} -- the set of the strings "ID CAUSE" that have been seen
   return function(event)
+    -- The event is new only if its count is higher than before under each of its IDs. A merged event may
+    -- already have been seen under the ID of any of its reports.
     local is_new = true
     local ids = { event.id, table.unpack(event.merged_ids or {}) }
     for _, id in ipairs(ids) do

@@ -9,14 +9,13 @@
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
-local DEPTH_MAX = 21 -- A record of the state machine is 3 levels below its root.
+-- The nesting limit of a state machine, less the 3 levels between its root and the value of a key.
+local DEPTH_MAX = 21
 local NON_FINITE = { nan = 0 / 0, inf = math.huge, ["-inf"] = -math.huge }
 local ARRAY = getmetatable(mk.array {})
 local ANY_SIZE <const> = true -- lifts the size limit of cli.json()
 
 local file = {}
-
--- ---- writing -------------------------------------------------------------------------------------
 
 local HEX_OF_BYTE = {}
 local BYTE_OF_HEX = {}
@@ -27,8 +26,14 @@ for code = 0, 255 do
   BYTE_OF_HEX[hex] = byte
 end
 
+local function is_nan(value)
+  return value ~= value
+end
+
+-- ---- writing -------------------------------------------------------------------------------------
+
 local function format_number(number)
-  if number ~= number then
+  if is_nan(number) then
     return "nan"
   elseif math.abs(number) == math.huge then
     return number > 0 and "inf" or "-inf"
@@ -140,8 +145,7 @@ local function parse_value(value, location, depth)
   for name, element in pairs(value) do
     local inner = ("%s[%s]"):format(location, cli.to_json(name))
     local key = unescape(name, inner)
-    local is_nan = key ~= key
-    if is_nan then
+    if is_nan(key) then
       reject(inner, "a key cannot be NaN")
     elseif result[key] ~= nil then
       reject(inner, "the same key appears with another spelling. Remove one of them")

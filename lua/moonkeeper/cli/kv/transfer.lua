@@ -27,13 +27,15 @@ local function starts_with(text, prefix)
   return text:sub(1, #prefix) == prefix
 end
 
+-- Returns true if the key belongs to moonkeeper itself. Neither command transfers such a key.
 local function is_own_key(key)
   for _, prefix in ipairs(UNRESERVED_OWN_PREFIXES) do
     if starts_with(key, prefix) then
       return true
     end
   end
-  -- No reserved prefix contains a null byte, so the suffix excludes the prefixes that extend the key.
+  -- This function takes a prefix, so it would also accept a key that is merely the beginning of a reserved
+  -- prefix. The null byte prevents that, because no reserved prefix contains one.
   return cli.overlaps_reserved_keys(key .. "\0")
 end
 
@@ -111,7 +113,8 @@ local function read_values(path, prefix)
   return values
 end
 
--- The version keeps the import from replacing a write, or a lease, that it has not seen.
+-- Returns a kv.Change. `record` is the key's present record, if it has one. The condition on its version
+-- keeps the import from replacing a write, or a lease, that it has not seen. Version 0 means "absent".
 local function new_change(action, key, value, record)
   local op = {
     op = action == "delete" and "delete" or "set",
@@ -194,6 +197,11 @@ end
 
 -- ---- importing -----------------------------------------------------------------------------------
 
+---@class kv.Progress
+---@field is_atomic boolean True until the import turns out to need several transactions.
+---@field written integer Number of changes that have been committed.
+
+---@param progress kv.Progress
 local function give_up_atomicity(progress)
   if progress.is_atomic then
     progress.is_atomic = false
@@ -281,6 +289,7 @@ function transfer.import(args, flags)
   if not flags.force then
     check_unprotected(changes)
   end
+  -- All batches are checked before the first is written, so that an invalid import changes nothing.
   for _, batch in ipairs(batches) do
     submit(check_ops, batch, progress)
   end

@@ -86,7 +86,7 @@ local function read_pages(name, flags)
       add_entry(root, entry)
     end
     from = page.next
-  until type(from) ~= "string"
+  until type(from) ~= "string" -- The last page has no cursor.
   return root, is_consistent
 end
 

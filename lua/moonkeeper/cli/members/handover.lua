@@ -28,7 +28,7 @@ local IS_INVOLVED =
 ---@field key string Key of its drain record.
 ---@field lease integer? Nil if the member was already draining because of `moonkeeper drain`.
 ---@field version integer? Version of the record, once this command has written it.
----@field is_draining boolean
+---@field is_draining boolean Whether the member may have a drain record, from an operator or this command.
 ---@field has_runs boolean? Whether the member had active runs when it was last asked.
 local Handover = {}
 Handover.__index = Handover
@@ -37,8 +37,9 @@ local function propose(command, args)
   return cli.request_machine("propose", "kv", command, args)
 end
 
--- The cluster refuses a removal that leaves no quorum, and no work should move in that case.
-local function leaves_quorum(status)
+-- Returns true if a majority of the other voters is online, according to the member's status. Otherwise, the
+-- cluster refuses the removal, and no work should move.
+local function keeps_quorum(status)
   local is_offline = {}
   for _, peer in ipairs(status.peers) do
     is_offline[peer.id] = not peer.online
@@ -89,7 +90,7 @@ end
 -- version. An app that has not may still start a run.
 local function find_runs(status, version)
   local has_runs = false
-  local is_known = true
+  local have_all_answered = true
   for _, app in ipairs(status.apps) do
     if app.drain and app.state ~= "failed" then
       local runs = app.drain.runs or 0 -- The first report lacks the field.
@@ -97,23 +98,25 @@ local function find_runs(status, version)
         has_runs = true
       end
       if app.drain.version < version then
-        is_known = false
+        have_all_answered = false
       end
     end
   end
-  return has_runs, is_known
+  return has_runs, have_all_answered
 end
 
--- Returns the version of the new drain record, or nil and an error.
+-- Writes the drain record, and grants the lease that it names. Returns its version, or nil and an error.
 local function write_record(self)
   local item, err = cli.request_machine("query", "kv", "get", { key = self.key })
   if not item then
     return nil, err
   end
   item = cli.decode(item)
-  -- An operator's drain must outlast a removal that fails. Writing it again repeats the order.
+  -- An operator's drain must outlast a removal that fails, so its record is written again without a lease. A
+  -- record that has a lease comes from an earlier removal.
   local record = keys.read(item.value)
-  if not record or not record.state or record.lease then
+  local is_operators_drain = record and record.state and not record.lease
+  if not is_operators_drain then
     local lease, lease_err = propose("lease_grant", { ttl_ms = LEASE_MS })
     if not lease then
       return nil, lease_err
@@ -131,6 +134,7 @@ end
 local function exit_if_stop_has_failed(self, status)
   for _, singleton in ipairs(list_singletons(status)) do
     local failure = singleton.stop_failure
+    -- A failure under an earlier drain record does not count, because the member tries again.
     if failure and failure.version >= self.version then
       self:cancel()
       cli.fail(
@@ -153,7 +157,7 @@ local function note_runs(self)
 end
 
 -- Waits until the member has handed over `work` and finished its runs. Returns what remains of `work` at the
--- time limit.
+-- time limit. That limit is ACCEPT_MS, which starts again while work is ending, up to WAIT_MAX_MS in total.
 local function wait_for_work(self, work)
   local until_ms = cli.now_ms() + WAIT_MAX_MS
   control.wait(ACCEPT_MS, POLL_MS, function()
@@ -165,12 +169,12 @@ local function wait_for_work(self, work)
     if status then
       exit_if_stop_has_failed(self, status)
       work, is_ending = list_work(status)
-      local has_runs, is_known = find_runs(status, self.version)
+      local has_runs, have_all_answered = find_runs(status, self.version)
       if has_runs and not self.has_runs then
         note_runs(self)
       end
       self.has_runs = has_runs
-      if #work == 0 and is_known and not has_runs then
+      if #work == 0 and have_all_answered and not has_runs then
         return true
       end
       is_ending = is_ending or has_runs
@@ -178,7 +182,7 @@ local function wait_for_work(self, work)
     if cli.now_ms() >= until_ms then
       return true
     end
-    return nil, is_ending
+    return nil, is_ending -- Keep waiting and, if work is ending, restart ACCEPT_MS.
   end)
   return work
 end
@@ -198,13 +202,14 @@ end
 function Handover:run()
   -- The contacted node forwards the request, so the member need not be reachable from this host.
   local status = cli.request("status", self.id)
-  if not status or not leaves_quorum(status) then
+  if not status or not keeps_quorum(status) then
     return
   end
   local work = list_work(status)
-  -- An app reports its runs only in answer to a drain record, and none has answered the next one.
-  local _, is_known = find_runs(status, math.maxinteger)
-  if #work == 0 and is_known and not self.is_draining then
+  -- An app reports its runs only in answer to a drain record, which has not been written yet. No app has
+  -- answered the highest version, so the result is true only if no app takes part in drains.
+  local _, have_all_answered = find_runs(status, math.maxinteger)
+  if #work == 0 and have_all_answered and not self.is_draining then
     return
   end
   local version, err = write_record(self)
