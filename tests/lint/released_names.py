@@ -67,7 +67,7 @@ def list_items(text):
     for kind, topic, body in re.findall(
         r"(?s)<!-- (topic|metrics|commands): (\S+) -->(.*?)<!-- end -->", text
     ):
-        for name, rest in re.findall(r"(?m)^- `([^`]+?)(?: \*)?`(.*(?:\n  .*)*)", body):
+        for name, rest in re.findall(r"(?m)^[-|] `([^`]+?)(?: \*)?`(.*(?:\n  .*)*)", body):
             item = f"{name} ({kind if kind == 'metrics' else topic})"
             is_internal = topic == "methods" and re.search(r"\):\s+Internal:", rest)
             yield INTERNAL + item if is_internal else item
