@@ -100,7 +100,8 @@ core.wrap_declared_leader_work(function(...)
   return require("moonkeeper.singleton.succession").run_leader_work(...)
 end)
 
--- Reading a misspelled name of the API raises an error that suggests the correct one.
+-- Reading a misspelled name of the API raises an error that suggests the correct one. mk.saved is exempt,
+-- because it is the script's own data, and a table that already has a metatable must keep it.
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
     names.strict(part, "mk." .. name)

@@ -43,7 +43,8 @@ local OPTIONS = with_settings({
   output_bytes = job.setting "output_bytes",
 }, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")
 
--- The hooks change how the runs of a queue appear. reporting.lua has the defaults of the other hooks.
+-- The schema for set_hooks(), with which a scheduler such as bundled:cron adapts its queue. The loop below
+-- adds the hooks that change how runs are reported, with the functions of reporting.lua as their defaults.
 local HOOKS = {
   old_keys = { type = "table" }, -- names under QUEUE/ whose keys are reported as left over from release 0.4
   -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have a result.
@@ -55,6 +56,7 @@ for name, fn in pairs(reporting) do
   HOOKS[name] = { type = "function", default = fn }
 end
 
+-- The schema of the definition of a kind.
 local DEFINITION = job.fields(
   with_settings(
     {
@@ -95,7 +97,7 @@ local SUBMIT_OPTIONS = {
 ---@field executor queue.Executor? Created by the first call of `define`, like the next two fields.
 ---@field monitor queue.Monitor?
 ---@field output queue.OutputArchive?
----@field parent table? Set by on_behalf_of().
+---@field parent table? In the result of on_behalf_of(), the attempt for which it acts.
 ---@field accept_ms integer? Time at which the trial of a deployment stops waiting for the queue.
 local Queue = {}
 Queue.__index = Queue
@@ -134,7 +136,8 @@ end
 -- queue to start, because a submission must work as soon as the deployment has succeeded.
 ---@param self queue.Queue
 local function delay_acceptance(self)
-  if self.kinds.published.is_set and self.executor.version then
+  local has_worker_record = self.executor.version ~= nil -- The executor has reached the state machine.
+  if self.kinds.published.is_set and has_worker_record then
     return nil
   end
   self.accept_ms = self.accept_ms or core.now_ms() + START_MS
@@ -179,6 +182,7 @@ local function start(self)
   end
 end
 
+-- Replaces all options. An omitted option returns to its default.
 function Queue:configure(opts)
   self.options = validate("queue " .. self.name, opts, OPTIONS)
   if not self.executor then
@@ -188,6 +192,8 @@ function Queue:configure(opts)
   self.executor:notify()
 end
 
+-- Validates the definition of a kind. Returns a copy with its defaults, its `name`, and its `policy`, which
+-- is the part that the state machine stores.
 local function read_definition(kind, definition)
   if type(definition) == "function" then
     definition = { run = definition }
@@ -216,6 +222,7 @@ function Queue:define(kinds, definition)
   if type(kinds) ~= "table" then
     kinds = { [kinds or ""] = definition or false }
   end
+  -- All definitions are validated first, so that an invalid one leaves the queue unchanged.
   local definitions = {}
   for kind, given in pairs(kinds) do
     check_name("kind", kind, KIND_BYTES_MAX)
@@ -227,7 +234,7 @@ function Queue:define(kinds, definition)
     core.reset_budget()
   end
   start(self)
-  self.accept_ms = nil
+  self.accept_ms = nil -- The new kinds have yet to be replicated, so a trial waits again.
   for kind, validated in pairs(definitions) do
     self.kinds:define(kind, validated or nil)
   end
@@ -244,25 +251,12 @@ local function propose_fenced(self, command, args, holder)
   end)
 end
 
-function Queue:submit(kind, args, opts)
-  names.check_options(opts, SUBMIT_OPTIONS, 2)
-  local request = copy(opts)
-  local holder = request.fence
-  request.kind = kind
-  request.args = args
-  request.parent = self.parent
-  if request.exclusive == nil then
-    request.exclusive = Attempt.is_in_exclusive_job()
-  end
-  request.fence = nil
-  local conflict = Store.rename_options(request)
-  if conflict then
-    core.usage_error(conflict)
-  end
+-- Proposes a submission. If the app has just started, or has yet to reach the leader, the state machine may
+-- not know the kind. The submission is then repeated with the kind's policy, for up to START_MS.
+---@param self queue.Queue
+local function propose_submission(self, kind, request, holder)
   local until_ms = core.now_ms() + START_MS
   local reply, err = propose_fenced(self, "submit", request, holder)
-  -- If the app has just started, or has yet to reach the leader, the state machine may not know the kind. The
-  -- submission is then repeated with the kind's policy: at once the first time, and later after a delay.
   local definition
   if not core.runs_as_user() then
     definition = self.kinds.definitions[kind]
@@ -271,12 +265,33 @@ function Queue:submit(kind, args, opts)
     if not definition or core.now_ms() >= until_ms then
       break
     end
-    if request.policy then
+    local has_sent_policy = request.policy ~= nil
+    if has_sent_policy then
       task.sleep(Store.RETRY_MS)
     end
     request.policy = definition.policy
     reply, err = propose_fenced(self, "submit", request, holder)
   end
+  return reply, err
+end
+
+-- Adds a run. Returns its ID, nil and whether it is a duplicate of an earlier run, or else nil and an error.
+function Queue:submit(kind, args, opts)
+  names.check_options(opts, SUBMIT_OPTIONS, 2)
+  local request = copy(opts)
+  local holder = request.fence
+  request.fence = nil -- The fence applies to the proposal, and is not an argument of the command.
+  request.kind = kind
+  request.args = args
+  request.parent = self.parent
+  if request.exclusive == nil then
+    request.exclusive = Attempt.is_in_exclusive_job()
+  end
+  local conflict = Store.rename_options(request)
+  if conflict then
+    core.usage_error(conflict)
+  end
+  local reply, err = propose_submission(self, kind, request, holder)
   if not reply then
     return nil, err
   end
@@ -284,7 +299,8 @@ function Queue:submit(kind, args, opts)
 end
 
 -- Sends a request about a run with Store.query or Store.propose. If it is denied, it is repeated with a
--- restriction to the user's own runs, for which the permission `submit` suffices.
+-- restriction to the user's own runs, for which the permission `submit` suffices. The restriction stays in
+-- `args.owner`, so that further requests with the same `args` are sent only once.
 ---@param self queue.Queue
 local function request_run(self, send, name, args, opts)
   local reply, err = send(self.store, name, args, opts)
@@ -308,6 +324,7 @@ local function identify(id)
   return { id = id }
 end
 
+-- Like query_run(), but returns nil without an error for an unknown run.
 ---@param self queue.Queue
 local function find_run(self, args)
   local run, err = query_run(self, args)
@@ -325,17 +342,19 @@ function Queue:find(kind, key)
   return find_run(self, { kind = kind, key = key })
 end
 
+local function is_final_error(err)
+  return err.code == "not_found" or err.code == "denied" or Store.is_permanent(err)
+end
+
+-- Waits up to ms for a run to finish. Returns the run, or nil and an error.
 function Queue:wait(id, ms)
   local until_ms = core.until_ms(ms) or math.huge
   local args = identify(id)
   args.finished = true -- The reply has no `id` until the run has finished.
   local run, err = query_run(self, args)
   while not run or not run.id do
-    if err then
-      local is_final = err.code == "not_found" or err.code == "denied" or Store.is_permanent(err)
-      if is_final then
-        return nil, err
-      end
+    if err and is_final_error(err) then
+      return nil, err
     end
     local has_failed = err and err.code ~= "timeout"
     if has_failed or core.is_node_stopping() then
@@ -374,6 +393,7 @@ function Queue:set_hooks(hooks)
   self.hooks = validate("queue " .. self.name, hooks, HOOKS)
 end
 
+-- Returns a view of the queue whose `submit` and `retry` fail once the attempt `parent` has ended.
 function Queue:on_behalf_of(parent)
   return setmetatable({ parent = parent }, { __index = self })
 end
@@ -420,6 +440,7 @@ end
 
 local queues = {} -- by name
 
+-- Returns the app's queue with this name, and creates the object on first use.
 return function(name)
   check_name("queue", name, QUEUE_BYTES_MAX)
   if not queues[name] then

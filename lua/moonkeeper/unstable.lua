@@ -148,6 +148,7 @@ end
 
 -- The remaining functions expose private methods, which `moonkeeper lint` would reject.
 
+--- Raises an error if this node has lost the leadership that `lead` represents.
 function unstable.lead.check(lead)
   return lead:check()
 end
@@ -279,6 +280,7 @@ function unstable.watch.progress(watch)
   return watch:progress()
 end
 
+-- Reading a misspelled name raises an error that suggests the correct one.
 for name, part in pairs(unstable) do
   if type(part) == "table" then
     names.strict(part, "mk.unstable." .. name)

@@ -37,7 +37,8 @@ end
 function cluster.is_eligible(opts, id)
   names.check_options(opts, { nodes = "table", labels = "table" }, 2)
   for name, list in pairs(opts or {}) do
-    if next(list) and not list[1] then
+    local is_map = next(list) and not list[1]
+    if is_map then
       error(name .. " must be a list of strings", 2)
     end
   end

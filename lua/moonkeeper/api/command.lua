@@ -41,9 +41,11 @@ local OPTIONS = {
 ---@field is_read boolean? True if the request may run only a read-only command.
 ---@field is_check boolean? True if the request is only to be authorized.
 
+--- The commands by name. `work_id` identifies the exclusive work, if any, that has registered a command; see
+--- src/script/tasks/exclusive.h.
 ---@type table<string, { declaration: command.Declaration, fn: function, work_id: integer }>
 local commands = {}
-local count = 0
+local commands_count = 0
 
 local function fail(code, message, ...)
   return nil, core.error(code, message:format(...))
@@ -132,7 +134,9 @@ local function run_protected(command, request)
   return ok, outcome
 end
 
--- Once a command has started, its failure is part of a successful reply, so that the call is audited.
+-- Lists the commands, or authorizes and runs one. Returns the reply, or nil and an error for a refused
+-- request. Once a command has started, its failure is part of a successful reply, so that the call is
+-- audited.
 ---@param request command.Request
 local function handle(request)
   if request.text == "" and request.is_read then
@@ -197,7 +201,7 @@ local function find_defect(name, fn, opts)
   if #core.msgpack.encode(opts) > OPTIONS_BYTES_MAX then
     return ("the options must not exceed %d bytes"):format(OPTIONS_BYTES_MAX)
   end
-  if not commands[name] and count == COMMANDS_MAX then
+  if not commands[name] and commands_count == COMMANDS_MAX then
     return ("an app can have at most %d commands"):format(COMMANDS_MAX)
   end
 end
@@ -217,10 +221,10 @@ return function(name, fn, opts)
     read_only = opts.read_only or false,
   }
   declaration.min, declaration.max = count_arguments(declaration.arguments)
-  core.check_permission(declaration.permission)
+  core.check_permission(declaration.permission) -- Raises an error if the permission is unknown.
   core.handle(core.COMMANDS_PREFIX .. core.info().app, handle)
   if not commands[name] then
-    count = count + 1
+    commands_count = commands_count + 1
   end
   commands[name] = { declaration = declaration, fn = fn, work_id = core.work_id(fn) }
 end

@@ -41,8 +41,9 @@ local sources = {}
 ---@type table<table, table<string, config.Reference>>
 local references_of = setmetatable({}, { __mode = "k" })
 
--- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
-local function strip_hidden(values)
+-- Removes the hidden settings from a new configuration, and records its references and secrets. Returns the
+-- jobs that lack a referenced value, as a list of { job, message }.
+local function extract_hidden(values)
   local missing = values[names.MISSING_SETTING] or {}
   local resolved = values[names.RESOLVED_SETTING] or {}
   values[names.HIDDEN_SETTING] = nil
@@ -85,22 +86,27 @@ function config.conceal(value)
   return copy
 end
 
+local function starts_with(keys, prefix)
+  for depth, key in ipairs(prefix) do
+    if keys[depth] ~= key then
+      return false
+    end
+  end
+  return true
+end
+
 -- Returns true if the setting at `keys` of a configuration is or contains a reference.
 function config.has_reference(values, keys)
   for _, reference in pairs(references_of[values]) do
-    local depth = 1
-    while keys[depth] ~= nil and keys[depth] == reference.keys[depth] do
-      depth = depth + 1
-    end
-    if depth > #keys then
+    if starts_with(reference.keys, keys) then
       return true
     end
   end
   return false
 end
 
--- Sets `missing_secret` in each job that strip_hidden() has returned. Raises an error unless the job has been
--- validated against a schema with that setting, because the script would otherwise use an empty secret.
+-- Sets `missing_secret` in each job that extract_hidden() has returned. Raises an error unless the job has
+-- been validated against a schema with that setting, because the script would otherwise use an empty secret.
 local function mark_missing(missing)
   for _, entry in ipairs(missing) do
     if not validator.may_lack_secret(entry.job) then
@@ -113,8 +119,11 @@ end
 -- Lookups -----------------------------------------------------------------------------------------
 
 local current = core.config()
-local initially_missing = strip_hidden(current)
+-- mark_missing() must follow the validation, so it cannot be called yet. Each function that hands the
+-- settings to the script calls it.
+local initially_missing = extract_hidden(current)
 
+-- Returns the current setting at a dotted path, or nil. A number selects a list element, as in "jobs.1".
 local function lookup(path)
   local value = current
   for key in path:gmatch "[^.]+" do
@@ -160,7 +169,7 @@ local function is_within(keys, setting)
       return false
     end
   end
-  return keys[depth] ~= nil
+  return keys[depth] ~= nil -- A final "*" needs a key to match.
 end
 
 local function is_local(keys)
@@ -229,8 +238,9 @@ local function find_public_errors(copy, schema, references)
   return is_public
 end
 
--- Returns the message for an app with secrets. An error cannot quote a secret if the same error occurs
--- without the secrets, so such errors come first and are published.
+-- Publishes the harmless errors of an app with secrets, and returns a message that lists those first. An
+-- error cannot quote a secret if it is in the set `is_public`, because it then also occurs without the
+-- secrets.
 local function publish_errors(errors, is_public)
   local public = {}
   local private = {}
@@ -242,7 +252,8 @@ local function publish_errors(errors, is_public)
     end
   end
   if #public > 0 then
-    core.mark_error_harmless(join_errors(public), #private > 0)
+    local is_partial = #private > 0
+    core.mark_error_harmless(join_errors(public), is_partial)
   end
   if #public == 0 or #private == 0 then
     return join_errors(errors)
@@ -301,7 +312,7 @@ local function register(fn, policy)
   end
   has_handler = true
   core.on_reconfigure(function(values)
-    local missing = strip_hidden(values)
+    local missing = extract_hidden(values)
     local problem = check_references(values)
     if not problem and declared_schema then
       problem = validate(values, declared_schema)
@@ -328,7 +339,8 @@ end
 
 -- Like on_change, for an fn that itself starts, changes and stops the elements of a setting. `apps deploy`
 -- names the elements by their field `key` or, if that is nil, by their keys in the setting.
----@param opts { updates: boolean?, fixed: string[]? }? A change of a `fixed` setting restarts the app.
+---@param opts { updates: boolean?, fixed: string[]? }? `updates` is true if fn changes an element without
+--- restarting it. A change of a `fixed` setting restarts the app.
 function config.on_list_change(setting, key, fn, opts)
   opts = opts or {}
   local function apply_change(new, old)

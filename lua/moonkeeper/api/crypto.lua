@@ -21,6 +21,7 @@ end
 
 -- Returns a hash of the data, or its HMAC if there is a key. With `rounds`, returns one block of PBKDF2.
 local function compute(algorithm, data, key, rounds)
+  -- step() does a part of the work, and returns the digest after the last part.
   local step = core.crypto.digester(algorithm, data, key, rounds)
   local digest
   repeat

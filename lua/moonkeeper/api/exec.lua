@@ -24,7 +24,8 @@ local exec =
 
 local STOP_SIGNAL = "TERM"
 local STOP_MS = 5000
-local START_MIN_MS = 1000 -- A shorter timeout_ms is not meant to fail a start on a busy host.
+-- timeout_ms also limits the start of a program. On a busy host, a short limit must not fail that start.
+local START_MIN_MS = 1000
 
 -- Options -----------------------------------------------------------------------------------------
 
@@ -128,7 +129,7 @@ lifecycle.set_process_stopper(function()
   wait_for_output(stop_processes(APP))
 end)
 
-local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
+local has_deferred_stop = setmetatable({}, { __mode = "k" }) -- set of owners; see register()
 
 local function has_pending_calls(processes)
   for _, p in ipairs(processes) do
@@ -159,13 +160,18 @@ local function conclude(processes)
   end
 end
 
--- The remaining calls of on_output are work of a task that succeeds. It waits for such work between two
--- deferred functions, where their time limit does not apply.
+-- Stops the processes of `owner` when the current task ends.
+--
+-- If the task is succeeding, on_output must still receive the rest of the output, which can take longer than
+-- a deferred function may run. A child with the role "work" therefore waits for those calls. A task waits for
+-- such a child between two deferred functions, where their time limit does not apply.
 local function stop_with_current_task(owner)
   task.defer(function()
-    deferred[owner] = nil -- A later deferred function may start another program.
+    has_deferred_stop[owner] = nil -- A later deferred function may start another program.
     local stopped = stop_processes(owner)
-    if not has_pending_calls(stopped) or core.standing(core.current()) ~= "succeeding" then
+    local must_deliver = has_pending_calls(stopped)
+      and core.standing(core.current()) == "succeeding"
+    if not must_deliver then
       return conclude(stopped)
     end
     local work = core.spawn_as("work", finish_output, stopped)
@@ -191,8 +197,8 @@ local function register(p, owner)
   last_number = last_number + 1
   p.number = last_number
   running[owner][p.number] = p
-  if owner ~= APP and not deferred[owner] then
-    deferred[owner] = true
+  if owner ~= APP and not has_deferred_stop[owner] then
+    has_deferred_stop[owner] = true
     stop_with_current_task(owner)
   end
   core.start_daemon(monitor, p, owner)
@@ -200,7 +206,9 @@ end
 
 local keepers = setmetatable({}, { __mode = "k" }) -- by the task whose programs they own
 
--- The function of a keeper. The programs stop when either the caller or the exclusive work ends.
+-- The function of a keeper. It ends with `caller`, or is canceled when the exclusive work ends, and the
+-- programs stop in either case. Before they do, each one that is cut short gets a `stop_error`, so that the
+-- caller does not take its exit for a success.
 local function keep_programs(caller)
   local keeper = core.current()
   stop_with_current_task(keeper) -- register() does the same in the caller, which thus waits for the stop.
@@ -219,8 +227,9 @@ local function keep_programs(caller)
   core.wait_task(caller)
 end
 
--- Returns the keeper of the current task, or nil if it needs none. Raises an error if it cannot have one.
-local function find_keeper(program)
+-- Returns the keeper of the current task, which is started if necessary, or nil if the task needs none.
+-- Raises an error if the exclusive work has already ended.
+local function ensure_keeper(program)
   if not core.needs_keeper() then
     return nil
   end
@@ -236,7 +245,8 @@ end
 
 -- Starting ----------------------------------------------------------------------------------------
 
--- Returns the options for core.process_start(). `lease` is the lease that the caller holds, if any.
+-- Returns the options for core.process_start(). `output` is as in start(), and `lease` is the lease that the
+-- caller holds, if any.
 local function build_spec(opts, output, lease)
   local env = lease and lease:environment(opts.env) or opts.env
   local spec = {
@@ -263,13 +273,13 @@ local function build_spec(opts, output, lease)
   return spec
 end
 
--- Puts a program that is about to start under the locks that the task has acquired. Returns their
--- leases, or nil and an error.
+-- Puts a program that is about to start under the locks that the task has acquired: `spec` gets their
+-- earliest deadline, and an ID by which they track the program. Returns their leases, or nil and an error.
 local function apply_holds(spec, program)
   local leases = {}
   for i, hold in ipairs(holds.list()) do
     if not hold.lease:is_valid() then
-      core.check()
+      core.check() -- A cancellation takes precedence over this error.
       local text =
         "cannot run %s: %s was lost. Acquire it again, or release it to continue without it"
       return nil, core.error("fenced", text:format(program, hold.lease.description))
@@ -293,13 +303,14 @@ local function describe_start(handle, ...)
   return { handle = handle, pid = pid, starter = is_owned_by_task and core.current() or nil }
 end
 
--- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error.
+-- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error. `output` has
+-- the treatment of `stdout` and `stderr`, with the caller's defaults applied, and an optional `sink`.
 local function start(argv, opts, output)
   local err = account.find_error(opts.user, argv[1])
   if err then
     return nil, err
   end
-  local keeper = find_keeper(argv[1])
+  local keeper = ensure_keeper(argv[1])
   -- The lease of the process's owner, or else of the owner's closest ancestor that has one.
   local lease = core.lookup_inherited(leases_by_task, keeper)
   local spec = build_spec(opts, output, lease)
@@ -308,7 +319,9 @@ local function start(argv, opts, output)
   if not leases then
     return nil, lock_err
   end
-  leases[#leases + 1] = lease
+  if lease then
+    table.insert(leases, lease)
+  end
   local started, start_err = describe_start(core.process_start(argv, spec))
   if not started then
     return nil, start_err
@@ -420,7 +433,7 @@ function exec.run(argv, opts)
     local failure = "the program did not start"
     core.mark_error_harmless(failure, PARTIAL_TEXT)
     error(core.error(err.code, ("%s failed: %s: %s"):format(argv[1], failure, err.message)))
-  elseif not p and err.code == "timeout" then
+  elseif not p and err.code == "timeout" then -- The start alone has exceeded timeout_ms.
     return { timed_out = true, truncated = false, stdout = "", stderr = "" }
   elseif not p then
     return nil, err
@@ -454,12 +467,16 @@ function exec.defer(argv, opts)
   if err then
     error(err)
   end
+  -- The environment receives the fencing token of the enclosing work.
   local env = lease and lease:environment(opts.env) or opts.env
+  if lead then
+    env = leader_tenure.environment(lead, env)
+  end
   local command = {
     argv = table.move(argv, 1, #argv, 1, {}),
     cwd = opts.cwd,
     user = opts.user,
-    env = account.environment(opts.user, lead and leader_tenure.environment(lead, env) or env),
+    env = account.environment(opts.user, env),
     drops_net_admin = opts.net_admin == false,
     timeout_ms = opts.timeout_ms,
   }

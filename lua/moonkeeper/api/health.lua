@@ -89,7 +89,7 @@ end
 ---@field changed table Event that causes an early check.
 ---@field since_ms table<string, integer> Time at which each problem of the last check first appeared.
 ---@field reported table<string, table> Problems that are being reported, by key.
----@field was_behind boolean? Whether the last attempt to confirm a problem has failed.
+---@field was_behind boolean? True if the last barrier has failed; see confirm_state().
 local Monitor = {}
 Monitor.__index = Monitor
 Monitor.__name = "monitor"
@@ -98,9 +98,10 @@ function Monitor:wake()
   self.changed:set()
 end
 
--- Returns the keys of the problems that have persisted long enough, and whether any problem has after_ms set.
+-- Records when each problem first appeared, and forgets the absent ones. Returns the keys of the *due*
+-- problems, which have lasted for after_ms or are already reported, and whether any problem has after_ms set.
 ---@param self health.Monitor
-local function find_due(self, problems)
+local function track_due(self, problems)
   local now_ms = core.now_ms()
   local since_ms = {}
   local due = {}
@@ -166,28 +167,29 @@ local function summarize_rest(keys, problems)
   }
 end
 
--- Returns true if the node applies the log, and also did so at the previous call. If it has only just caught
--- up, the check has still seen the old state.
+-- Waits for a barrier, which succeeds only if the node applies the log. Returns true if it succeeds, and the
+-- previous one did not fail. If the node has only just caught up, the check has still seen the old state.
 ---@param self health.Monitor
-local function is_state_current(self)
+local function confirm_state(self)
   local was_behind = self.was_behind
   self.was_behind = not core.request("barrier", BARRIER_MS)
   return not self.was_behind and not was_behind
 end
 
--- Unless the state is current, replaces each due problem that is inferred and new with its previous report,
--- if any. Returns true if it has done so.
+-- An inferred problem that is new, or has a new severity, may result from an outdated state. Unless the state
+-- is confirmed, this function replaces each such entry of `problems` with its previous report, or removes it
+-- if there is none. Returns true if it has done so.
 ---@param self health.Monitor
 local function revert_unconfirmed(self, problems)
   local new = {}
-  for _, key in ipairs((find_due(self, problems))) do
+  for _, key in ipairs((track_due(self, problems))) do
     local reported = self.reported[key]
     local is_new = not reported or reported.severity ~= problems[key].severity
     if is_new and problems[key].is_inferred then
       new[#new + 1] = key
     end
   end
-  if not new[1] or is_state_current(self) then
+  if not new[1] or confirm_state(self) then
     return false
   end
   for _, key in ipairs(new) do
@@ -200,7 +202,7 @@ end
 ---@param self health.Monitor
 local function replace_problems(self, problems)
   local is_unconfirmed = revert_unconfirmed(self, problems)
-  local keys, has_delay = find_due(self, problems)
+  local keys, has_delay = track_due(self, problems) -- Some problems may just have been reverted.
   local selected = {}
   if #keys > REPORTED_MAX then
     keys = prioritize(self, keys, problems)
@@ -209,6 +211,7 @@ local function replace_problems(self, problems)
   for i = 1, math.min(#keys, REPORTED_MAX) do
     selected[keys[i]] = problems[keys[i]]
   end
+  -- The resolved problems are cleared first, because they count toward the app's limit.
   for key in pairs(self.reported) do
     if not selected[key] then
       health.clear(key)
@@ -225,6 +228,8 @@ local function replace_problems(self, problems)
   return has_delay or is_unconfirmed
 end
 
+-- Runs the check after each interval or wake(). `work_id` identifies the exclusive work, if any, that has
+-- created the monitor; see src/script/tasks/exclusive.h.
 ---@param self health.Monitor
 local function check_loop(self, check, interval_ms, work_id)
   core.set_work_id(work_id)
@@ -251,6 +256,7 @@ local function check_loop(self, check, interval_ms, work_id)
   end
 end
 
+-- Causes an early check whenever a key under the prefix changes.
 ---@param self health.Monitor
 local function watch_loop(self, prefix)
   while true do

@@ -18,7 +18,8 @@ local option_types = { subject = "string", severity = { "info", "warning", "erro
 local window_end_ms = math.mininteger
 local window_count = 0 -- events in the window, including the dropped ones
 
--- Returns false if this app has exceeded its rate limit. The violation is recorded at most once per second.
+-- Counts an event, and returns false if it exceeds this app's rate limit. The first such event in a window
+-- adds a warning to the history.
 local function admit()
   local now_ms = core.now_ms()
   if now_ms >= window_end_ms then

@@ -16,12 +16,14 @@ local PARTIAL_TEXT <const> = true
 
 local http = {}
 
-local NO_FILES = {}
+local NO_FILES = {} -- the PEM texts of a request without TLS files
 local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
 local RETRY_AFTER_MAX_S = 1 << 31
 local METHOD_BYTES_MAX = 32
+local CONTROL_EXCEPT_TAB = "[\0-\8\10-\31\127]"
+-- The methods that a route can have. "*" matches any method.
 local ROUTE_METHODS = {
   ["*"] = true,
   GET = true,
@@ -89,6 +91,7 @@ local function check_options(opts, level)
   end
 end
 
+-- Returns the URL with the parameters appended to its query, which precedes any fragment.
 local function add_query(url, query)
   local parameters = encode_query(query)
   if parameters == "" then
@@ -126,7 +129,7 @@ local function flatten_headers(headers, level)
           level + 1
         )
       end
-      if tostring(value):find "[\0-\8\10-\31\127]" then
+      if tostring(value):find(CONTROL_EXCEPT_TAB) then
         local message =
           "headers: the value of %s contains a line break or another control character"
         error(message:format(name), level + 1)
@@ -259,7 +262,8 @@ local function raise_no_response(method, url, err)
   error(core.error(err.code, ("%s: %s"):format(message, err.message)))
 end
 
--- Returns the reply of core.http_request(). Access to the files counts toward the timeout.
+-- Returns { status, fields, body } as a list, or nil and an error. Reading the TLS files counts toward the
+-- timeout.
 local function send_request(method, url, fields, body, opts)
   local timeout_ms = math.ceil(opts.timeout_ms or TIMEOUT_MS)
   local pems = NO_FILES
@@ -299,6 +303,7 @@ local function request(opts, method)
     body = encode_json_body(opts.json, fields)
   end
   if opts.aws then
+    -- sign() appends headers to `fields`, and rewrites the URL.
     local signed = { method = method, url = url, fields = fields, body = body }
     require("moonkeeper.api.http.aws").sign(signed, opts.aws, core.wall_ms())
     url = signed.url
@@ -329,6 +334,7 @@ function http.request(opts)
   return request(opts, type(opts) == "table" and opts.method or "GET")
 end
 
+-- Returns a function such as http.get(url, opts).
 local function with_method(method)
   return function(url, opts)
     local given = {}
@@ -355,6 +361,7 @@ local TOO_MANY_PARAMETERS = {
   body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX),
 }
 
+-- Decodes a name or value of a query, in which a plus sign is a space. A malformed escape is left as it is.
 local function url_decode(text)
   return (
     text:gsub("+", " "):gsub("%%(%x%x)", function(digits)
@@ -418,7 +425,7 @@ local function respond(res, method)
     if method ~= "HEAD" then
       return send_body(res, headers)
     end
-    body = ""
+    body = "" -- The response to HEAD has no body, so the function is not called.
   elseif type(body) ~= "string" then
     error(
       ("response body must be a string or a function, got %s; use the field json for tables"):format(
@@ -479,7 +486,7 @@ function http.route(method, path, fn, opts)
   if type(fn) ~= "function" then
     error("route handler must be a function, got " .. type(fn), 2)
   end
-  local work_id = core.work_id(fn)
+  local work_id = core.work_id(fn) -- the exclusive work, if any, that is registering the route
   local has_warned = false
   local function handle_request(req)
     core.set_work_id(work_id)

@@ -6,6 +6,7 @@ local json = { decode = core.json.decode }
 local STRICT <const> = false -- A value that JSON cannot represent is an error.
 local INDENT_MAX = 8
 
+-- With opts.yield, the app's other tasks may run between the steps.
 function json.encode(value, opts)
   if opts ~= nil and type(opts) ~= "table" then
     error("options must be a table, got " .. type(opts), 2)

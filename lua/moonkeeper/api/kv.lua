@@ -17,6 +17,8 @@ local kv = {
   retry = subscription.retry,
 }
 
+-- The tables below give the Lua type of each option, or true for any type.
+
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)
   for name, kind in pairs(base) do
@@ -75,9 +77,9 @@ local function split_options(opts, args)
   return args, proposal
 end
 
--- *Reserved space* is an allowance beyond the storage quota, intended for small bookkeeping records.
--- Allows writes made by a subscription handler to use reserved space by default. Otherwise, a full backlog or
--- quota would prevent the handler from finishing the batch that frees the space.
+-- Lets the writes of a subscription handler use *reserved space* by default, which is an allowance beyond the
+-- storage quota for small bookkeeping records. Otherwise, a full backlog or quota would prevent the handler
+-- from finishing the batch that frees the space. Returns `args`.
 local function allow_reserved_space(args)
   args.reserve = subscription.is_in_handler()
   return args
@@ -111,6 +113,7 @@ local function get_at_revision(key, opts)
   if not record then
     return nil
   end
+  -- The record gets the form that the query returns.
   record.key = nil
   record.index = page.revision
   return record.value, nil, record
@@ -127,7 +130,7 @@ function kv.get(key, opts)
   if not found then
     return nil, err
   end
-  if not found.version then
+  if not found.version then -- The key does not exist.
     return nil
   end
   return found.value, nil, found
@@ -212,6 +215,7 @@ local function normalize_ops(ops, level)
     end
     normalized[i] = op
   end
+  -- ipairs() has skipped any other keys, whose operations would silently be lost.
   for key in pairs(ops) do
     if normalized[key] == nil then
       error(

@@ -28,7 +28,7 @@ local NOT_HELD <const> = false
 
 local lease = { scale = budget.scale }
 
-local FOREVER_MS = 1 << 40
+local FOREVER_MS = 1 << 40 -- about 35 years
 local REVOCATION_EVENT = "moonkeeper.revocation"
 
 --- The modules in lease/ implement parts of this class, and declare the fields that they maintain.
@@ -49,7 +49,8 @@ local REVOCATION_EVENT = "moonkeeper.revocation"
 ---@field holder mk.Holder? The lock or singleton that rests on the lease.
 ---@field on_loss fun(holder: mk.Holder)? See set_holder().
 ---@field span any The holder's span in the app's trace.
----@field key string? Key of that holder, or the key or prefix of a claim in progress.
+---@field key string? Key of that holder, or the key or prefix of a claim in progress. Only the lease of a
+--- lock or singleton has one.
 ---@field is_revoking boolean? True once the revocation has been sent.
 ---@field start_key string? Key to delete with a late revocation.
 ---@field unfired_timers table<string, true>? For mk.lock.with, the lines of the repeating timers that have
@@ -70,7 +71,8 @@ function Lease:remaining_ms()
   return self.expired and 0 or math.max(0, self.until_ms - core.now_ms())
 end
 
--- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
+-- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again, because
+-- this method ends a lease whose time has run out.
 function Lease:is_valid()
   if not self.expired and core.now_ms() >= self.until_ms then
     self:finish()
@@ -78,7 +80,8 @@ function Lease:is_valid()
   return not self.expired
 end
 
--- Returns true if the work under the lease was stopped because the lease could not be renewed.
+-- Returns true if the work under the lease was stopped because the lease could not be renewed. If
+-- nothing has stopped the work yet, the lease is lost once its deadline has passed.
 function Lease:is_lost()
   if self.stop_error then
     return self.stop_error.code == "fenced"
@@ -112,7 +115,7 @@ function Lease:set_holder(held, on_loss)
   self.key = held.key
   self.on_loss = on_loss
   if self.expired then
-    return
+    return -- finish() has already run, so nothing would report the end of what follows.
   end
   self.span = core.begin_span("hold", self.description)
   core.observe_lease(self.description, HELD, held.key, held.token)
@@ -198,6 +201,7 @@ function Lease:scopes()
 end
 
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
+-- A token that the caller has put in `env` is kept. Does not modify `env`.
 function Lease:environment(env)
   if not self.holder then
     if self.outer then
@@ -240,8 +244,8 @@ local function update_deadlines(self)
   end
   -- The host enforces this deadline itself, because no other task can run while the work is computing.
   if self.work and not self.expired then
-    -- The last argument asks for a cancellation if the work has no grace period.
-    core.set_expiry(self.work, deadline_ms, self.grace_ms, not self.grace_ms)
+    local cancels_at_deadline = not self.grace_ms
+    core.set_expiry(self.work, deadline_ms, self.grace_ms, cancels_at_deadline)
   end
   for _, inner in pairs(self.inner) do
     update_deadlines(inner)
@@ -257,7 +261,7 @@ end
 
 ---@param self lease.Lease
 local function bind_process(self, process)
-  local running = { process }
+  local running = { process } -- The list is rebuilt to drop the processes that have exited.
   for _, other in ipairs(self.processes) do
     if not other.exited.is_set then
       running[#running + 1] = other
@@ -300,11 +304,13 @@ local function extend(self, until_ms)
     return self:finish()
   end
   if not self:is_lost() then
+    -- The caller has computed until_ms from the time at which it sent the renewal.
     self.renewed_ms = until_ms - budget.local_ttl_ms(self.ttl_ms)
   end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
   self.renewal:set()
+  -- The event stays set for its waiters, and later ones wait for the next renewal.
   self.renewal = task.event()
 end
 
@@ -360,7 +366,9 @@ function Lease:ensure_revocation()
   end
 end
 
--- Ends the lease on this node. Returns true if a failure of the revocation must be passed to the app manager.
+-- Ends the lease on this node before its revocation is proposed. The key of a lock or singleton blocks other
+-- nodes, so the app manager must take over if that proposal fails. If a failure is likely, this function asks
+-- the app manager at once. Returns true if the caller has to ask it after a failure.
 ---@param self lease.Lease
 local function prepare_revocation(self)
   self:finish()
@@ -400,6 +408,7 @@ function Lease:await_revocation()
       end
     end,
   })
+  -- The app manager makes any further attempts for a lock or singleton, so the default timeout suffices.
   local opts = self.key and {} or request_timeout.apply()
   revoked, err = core.request("propose", "kv", "lease_revoke", { id = self.id }, opts)
   if revoked or self.key then
@@ -424,7 +433,8 @@ function Lease:__close()
   if self.work or self.is_revoking then
     return
   end
-  -- Cluster time does not advance without a quorum, so the key of a lost lease can still block others.
+  -- The lease of a lock or singleton is revoked even after it has ended on this node. Cluster time does not
+  -- advance without a quorum, so its key can still block others.
   if not self.expired or self.key then
     self:send_revocation()
   end
@@ -440,7 +450,7 @@ for name, kind in pairs(options.propose) do
   grant_options[name] = kind
 end
 
-local exit_hash -- identifies this incarnation
+local exit_hash -- hash of this node process's exit proof, which releases the leases that are bound to it
 local app_renewer = new_renewer(core.start_shared)
 
 local function new_lease(ttl_ms, opts)
@@ -512,7 +522,7 @@ function lease.get(id, opts)
   if not found then
     return nil, err
   end
-  return found.id and found
+  return found.id and found -- The reply for an unknown lease has no ID.
 end
 
 return lease

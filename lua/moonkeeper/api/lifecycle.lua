@@ -13,7 +13,7 @@ local holder = require "moonkeeper.api.lease.holder"
 local lifecycle = {}
 
 local after_removal -- the function that was passed to mk.on_remove
-local stop_processes
+local stop_processes -- set by mk.exec, which requires this module
 
 function lifecycle.on_remove(fn)
   if type(fn) ~= "function" then
@@ -36,6 +36,7 @@ core.on_end(function(cause)
   if cause == "shutdown" then
     return holder.stop_all(core.error("shutdown", "the node is shutting down"))
   end
+  -- The processes stop concurrently with the exclusive work.
   local stopping = core.spawn(stop_processes)
   local has_successor = cause == "reload" or cause == "replacement"
   holder.stop_all(core.error("canceled", "the app is being reloaded"), has_successor)

@@ -65,8 +65,9 @@ end
 
 function Lock:release()
   if self.hold then
-    -- A cancellation ends pcall(mk.exec.run, ...) before the program has stopped. It is raised again
-    -- here, which closes the lock instead of detaching that program.
+    -- A release lets running programs continue without the lock. That is wrong for a canceled task that has
+    -- caught the error, as with pcall(mk.exec.run, ...), because its program is still stopping. core.check()
+    -- then raises the error again, and __close keeps the lock until the program has ended.
     local _ <close> = self
     core.check()
     self.hold:release()
@@ -74,6 +75,7 @@ function Lock:release()
   return self.lease:revoke()
 end
 
+-- Releases an acquired lock once no program runs under it. lock.with() releases its lock by itself.
 function Lock:__close()
   if self.hold then
     self.hold:close()
@@ -94,7 +96,8 @@ local function show_warning(name)
   core.health.clear(WARNING_KEY)
 end
 
--- No work is stopped, but the script may still believe that it has the lock.
+-- A lock is *abandoned* if its tasks and programs have ended without releasing it. Its expiry stops no work,
+-- but the script may still believe that it has the lock.
 local function warn_of_abandoned_lock(name)
   core.log("warn", "lock expired because its task ended without releasing or returning it", {
     lock = name,
@@ -109,6 +112,7 @@ local function warn_of_abandoned_lock(name)
   end
 end
 
+-- Called when the lease of a lock is lost. Must not yield.
 local function on_loss(contender)
   local hold = contender.hold
   if hold and hold:is_abandoned() then
@@ -170,10 +174,14 @@ end
 -- Returns true if the current task runs under a lock with this name, whose holder may later wait for it.
 local function is_under_lock(name)
   local other = held[name]
-  if other and other.hold then
+  if not other then
+    return false
+  end
+  if other.hold then
     return other.hold.roles[core.current()] ~= nil
   end
-  local enclosing = other and core.lookup_inherited(leases_by_task)
+  -- lock.with() has taken the lock, so its lease encloses the tasks under it.
+  local enclosing = core.lookup_inherited(leases_by_task)
   while enclosing and enclosing ~= other.lease do
     enclosing = enclosing.outer
   end
@@ -182,7 +190,7 @@ end
 
 -- ---- waiting in the queue -------------------------------------------------------------------------
 
--- A far waiter must keep its place through a tolerated stall.
+-- Returns the TTL of a far waiter, which must keep its place through a tolerated stall.
 -- It renews after at most 2/3 of its TTL. Clocks may run 10% fast or slow, so the lease is valid locally for
 -- only 0.9 / 1.1 = 9/11 of the TTL. That leaves 9/11 - 2/3, or just over 1/7, for the renewal to succeed.
 local function queue_ttl_ms(contender)
@@ -272,7 +280,7 @@ local function await_change(contender, ticket, left_ms)
   })
 end
 
--- Like await_change(), but returns the ticket if it is known to be unchanged.
+-- Waits like await_change(). Returns the ticket if it is known to be unchanged, and otherwise nil.
 local function watch_ticket(contender, ticket, left_ms)
   local _, err = await_change(contender, ticket, left_ms)
   if err and err.code == "timeout" then
@@ -311,6 +319,8 @@ local function wait_until_first(contender, prefix, ttl_ms, until_ms)
       end
       return nil, core.error("timeout", "timed out waiting for lock " .. contender.name)
     end
+    -- A request with a timeout cannot deadlock. Any other must be checked repeatedly if it runs under the
+    -- same lock, because the holder may begin to wait for it later.
     if not until_ms then
       check_deadlock(contender.name, contender.line)
       left_ms = is_under_lock(contender.name) and DEADLOCK_CHECK_MS or nil
@@ -334,7 +344,8 @@ local function monitor_ticket(contender)
   local has_ended = contender.lease:wait_end(MONITOR_PAUSE_MS) -- Most locks are released by then.
   while not has_ended do
     local record, err = await_change(contender, ticket)
-    if record and not record.version then
+    local is_deleted = record and not record.version
+    if is_deleted then
       return contender.lease:finish(REVOKED)
     end
     if record then
@@ -347,21 +358,23 @@ end
 
 -- ---- acquiring ------------------------------------------------------------------------------------
 
--- Releases the lock unless ownership was transferred. A failed or canceled attempt must remove its
+-- Revokes the lease of an attempt that has not succeeded. A failed or canceled attempt must remove its
 -- ticket, which would otherwise block the queue.
 local Attempt = {
   __close = function(attempt)
-    if not attempt.transferred then
+    if not attempt.has_succeeded then
       attempt.lock.lease:__close()
     end
   end,
 }
 
+-- Creates a ticket and waits until it is first. Returns the lock.Lock, or nil and an error. `line` is the
+-- location of the request in the script.
 local function acquire(name, opts, line)
   holds.note_request(name)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
-  local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms)
+  local terms = opts.ttl_ms and opts or defaults.for_lock(opts.stall_tolerance_ms) -- { ttl_ms, renew_ms? }
   -- timeout_ms limits the wait for other holders. Even a free lock takes two writes.
   local request_ms = request_timeout.at_least(opts.timeout_ms)
   local ticket_lease, err =
@@ -391,7 +404,7 @@ local function acquire(name, opts, line)
     return nil, wait_err
   end
   core.start_daemon(monitor_ticket, contender)
-  attempt.transferred = true
+  attempt.has_succeeded = true
   held[name] = contender
   ticket_lease:set_holder(contender, on_loss)
   return contender
@@ -417,8 +430,9 @@ function lock.acquire(name, opts)
   return contender
 end
 
--- A call of lock.with(). If a planned stop ends it, the enclosing work must not count as done or as failed,
--- whatever the script makes of the error.
+-- A call of lock.with(). If a shutdown or a restart of the app cuts it short, an enclosing queue run or
+-- commit hook must count as interrupted, whatever the script makes of the error. The call is complete only if
+-- its function has ended by itself, or if the caller's timeout_ms has expired before it got the lock.
 local WithCall = {
   __close = function(call)
     local has_ended_by_itself = call.lease and call.lease.has_ended_by_itself
@@ -428,7 +442,8 @@ local WithCall = {
   end,
 }
 
--- A script that creates such a timer probably expects it to outlive the lock.
+-- Warns about the repeating timers that ended with the lock before their first call, because the script
+-- probably expects them to outlive it. Returns its remaining arguments.
 local function warn_of_unfired_timers(contender, ...)
   for _, line in ipairs(names.sorted_keys(contender.lease.unfired_timers)) do
     core.log(

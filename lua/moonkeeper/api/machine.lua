@@ -44,7 +44,8 @@ local function fetch_status(name, args, opts)
   return raft.query(name, "mk.status", args, opts)
 end
 
--- Returns an error if the app, which was written for `source`, cannot use the installed version.
+-- Returns a `conflict` error if the app, which was written for `source`, cannot use the installed version.
+-- Returns any other error if the query fails, and otherwise nil.
 local function check_compatible(name, source)
   local status, err = fetch_status(name, { source = source })
   if not status or not status.incompatibility then

@@ -102,6 +102,7 @@ local TLS_OPTIONS = {
   verify = "boolean",
 }
 
+-- Validates the TLS options and returns them as a table. The value true selects the defaults.
 local function check_tls(opts)
   if opts == true then
     return {}
@@ -126,7 +127,8 @@ end
 
 -- ---- leases --------------------------------------------------------------------------------------
 
--- Returns the time at which a lease or an enclosing one ends, or 0 if one was released. Returns nil for nil.
+-- Returns the deadline of a lease, or nil if there is no lease. If the lease or an enclosing one has already
+-- ended, returns 0, which is a time in the past.
 local function get_deadline_ms(lease)
   if not lease then
     return nil
@@ -162,6 +164,7 @@ end
 
 local watchers = setmetatable({}, { __mode = "k" }) -- for each lease, the task that runs abort_at_end()
 
+-- Starts abort_at_end() for a lease and its enclosing leases, unless it has been started already.
 local function watch_leases(lease)
   while lease and not watchers[lease] do
     watchers[lease] = core.start_daemon(abort_at_end, lease)
@@ -220,7 +223,8 @@ function Mutex:__close()
   self.is_unfinished = false
 end
 
--- Returns the mutex, which the caller releases by closing it.
+-- Returns the mutex, which the caller releases by closing it. If `is_unfinished` is true, that release aborts
+-- the connection, unless the caller has cleared the field after a success.
 local function take_mutex(mutex, is_unfinished)
   if mutex.is_taken then
     usage_error(("another task is already %s on this socket"):format(mutex.verb))
@@ -265,12 +269,12 @@ local function send(connection, data, until_ms)
       return nil, explain(connection, "send to", err)
     end
     offset = offset + (sent or 0)
-  until sent and offset == #data
+  until sent and offset == #data -- An empty datagram also needs one successful call.
   mutex.is_unfinished = false
   return #data
 end
 
--- The caller holds both mutexes.
+-- Performs the TLS handshake. Returns true, or nil and an error. The caller holds both mutexes.
 local function start_tls(connection, opts, until_ms)
   connection.uses_tls = true
   local pems, read_err = connection_files.read_tls(opts, until_ms)
@@ -293,7 +297,8 @@ local function start_tls(connection, opts, until_ms)
 end
 
 local function check_server_name(host, tls)
-  if host:find "^/" and not tls.server_name and tls.verify ~= false then
+  local is_unix_socket = host:find "^/"
+  if is_unix_socket and not tls.server_name and tls.verify ~= false then
     usage_error "TLS on a Unix socket requires server_name"
   end
 end
@@ -427,10 +432,10 @@ for _, Socket in ipairs { Tcp, Udp } do
   function Socket:close()
     local connection = self.connection
     self.connection = nil
-    -- If another task is sending, the connection is aborted, so that the peer does not take a part of the
-    -- data for the whole.
     if connection and connection.id then
-      core.socket_close(connection.id, connection.sending.is_taken)
+      -- If another task is sending, the peer must not take a part of the data for the whole.
+      local must_abort = connection.sending.is_taken
+      core.socket_close(connection.id, must_abort)
     end
     return true
   end
@@ -440,6 +445,7 @@ end
 
 -- ---- stream sockets ------------------------------------------------------------------------------
 
+-- The address can also be one string, in which case the options are the second argument.
 function Tcp:connect(host, port, opts)
   if type(port) == "table" and opts == nil then
     opts = port

@@ -33,9 +33,10 @@ function raft.propose(machine, cmd, args, opts)
   end
   names.check_options(opts, options.propose, 2)
   opts = request_timeout.apply(opts)
+  -- feedback.propose() is core.request(), but also detects a handler that triggers itself with its writes.
   local send = machine == "kv" and feedback.propose or core.request
   local result, err
-  if fence.may_apply(opts) then
+  if fence.may_apply(opts) then -- This check only spares most writes the cost of fence.propose().
     result, err = fence.propose(opts, function(resolved)
       return send("propose", machine, cmd, args, resolved)
     end)
@@ -46,7 +47,7 @@ function raft.propose(machine, cmd, args, opts)
     return result
   end
   if machine == "kv" then
-    conflicts.note(args, err)
+    conflicts.note(args, err) -- A subscription needs the cause of a conflict that its handler returns.
   end
   return nil, err
 end
@@ -76,6 +77,9 @@ local function request_approval(leader, id, ms)
   return reply, err
 end
 
+-- Transfers the leadership to the node `id`, or to any suitable node if `id` is nil or empty. Unless an
+-- operator has asked for the transfer, the leader must approve it first, so that apps cannot cause frequent
+-- elections.
 function raft.transfer_leadership(id, ms)
   ms = check_ms(ms)
   local leader = core.status().leader_id

@@ -50,8 +50,11 @@ function task.try(fn, ...)
   return raise_if_canceled(pcall(fn, ...))
 end
 
--- Returns the results of a joined task, or propagates its error. The join has passed on the locks among
--- the results, but fn may also have assigned one to a variable of the caller or to a field of an argument.
+-- Takes the results of child:join() as `...`, and returns them or raises the child's error.
+--
+-- A lock that the child has acquired passes to the caller if the caller can reach it (api/lease/holds.lua).
+-- The join has passed on the locks among the results, but fn may also have assigned one to a variable of the
+-- caller or to a field of an argument.
 local function unwrap_results(child, fn, args, ...)
   if core.failed(child) then
     error((select(2, ...)), 0)
@@ -65,6 +68,7 @@ local function call(fn, ...)
   return fn(...)
 end
 
+-- Runs fn(...) in a child task with the given role (src/script/core/role.h), and waits for it.
 local function run_block(role, fn, ...)
   local child = core.spawn_as(role, call, fn, ...)
   return unwrap_results(child, fn, { ... }, child:join())
@@ -104,6 +108,7 @@ function task.with_timeout(ms, fn, ...)
     timeout = core.error("timeout", core.explain_timeout(child, "timed out after " .. ms .. " ms"))
     core.note_timeout(math.floor(ms))
     child:cancel "with_timeout"
+    -- If a task of fn has already failed, the caller must receive that error instead of the timeout.
     if not timed.finished and core.outcome(child) ~= "child_failed" then
       core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
       return nil, timeout
@@ -115,6 +120,8 @@ function task.with_timeout(ms, fn, ...)
   if timeout and outcome == "canceled" then
     return nil, timeout
   end
+  -- "lingered" means that the child was killed only because its leftover programs or tasks did not stop in
+  -- time. The join has then returned nil and an error.
   if timed.results and outcome == "lingered" then
     core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
     holds.pass(child, core.current(), fn, { ... }, table.unpack(timed.results, 1, timed.results.n))
@@ -123,7 +130,8 @@ function task.with_timeout(ms, fn, ...)
   return unwrap_results(child, fn, { ... }, table.unpack(results, 1, results.n))
 end
 
--- The value of mk.kv.retry() is an error. Among the results of a map, a subscription would not see it.
+-- Turns the value of mk.kv.retry() into an error. A subscription looks for that value in the first two
+-- results of its handler, and would not see it in the list that a map returns.
 local function convert_retry(result, err)
   if getmetatable(result) == Retry then
     return nil, result
@@ -154,6 +162,7 @@ local function select_error(errors, count)
 end
 
 -- The function of a map's task. It starts the next call whenever one has ended, so a call needs one task.
+-- The calls fill in `results` and `errors`.
 local function run_calls(list, count, limit, fn, results, errors)
   local function call_item(index)
     local result, err = convert_retry(fn(list[index], index))
@@ -164,7 +173,9 @@ local function run_calls(list, count, limit, fn, results, errors)
   end
   local indexes = {} -- by the task of each call in progress
   local started = 0
-  local custodian -- has the locks of ended calls, which later calls would inherit from the map's own task
+  -- The locks that ended calls pass on need an owner until the map returns. Later calls would inherit them
+  -- from the map's own task, so an idle child, the *custodian*, owns them instead.
+  local custodian
   for ended = 0, count - 1 do
     while started < count and started + 1 - ended <= limit do
       started = started + 1
@@ -175,8 +186,8 @@ local function run_calls(list, count, limit, fn, results, errors)
     indexes[child] = nil
     if core.failed(child) then -- It was canceled. Any other failure has canceled this task.
       results[index], errors[index] = child:join()
-    elseif holds.list(child)[1] then
-      -- Its wait reveals the deadlock of a later call that requests one of those locks.
+    elseif holds.list(child)[1] then -- The call has ended under a lock.
+      -- The custodian waits for this task, so a later call that requests such a lock is seen to deadlock.
       custodian = custodian or core.spawn(core.wait_task, core.current())
       holds.pass(child, custodian, results[index], list[index], fn)
     end
@@ -184,7 +195,7 @@ local function run_calls(list, count, limit, fn, results, errors)
   if custodian then
     holds.pass(custodian, core.current(), results, fn, list)
   end
-  return results, fn, list
+  return results, fn, list -- The join passes the locks in these values to the caller of the map.
 end
 
 -- Calls fn(item, index) in a task for each item, at most `limit` at a time, and returns the results in order.
@@ -219,6 +230,7 @@ local function new_ring()
   return ring
 end
 
+-- Removes a waiter from its ring, unless a waker has already done so.
 local function unlink(waiter)
   if not waiter.next then
     return
@@ -240,7 +252,8 @@ local function link(ring, waiter, must_wait, subject)
   return true
 end
 
--- Returns true if the task was woken or did not need to wait, and false on timeout.
+-- Waits in the ring for up to ms if must_wait(subject) is true. Returns true if the task was woken or did not
+-- need to wait, and false on timeout.
 local function wait_in(ring, ms, must_wait, subject)
   check_timeout(ms)
   local waiter = { task = core.current(), ticket = core.ticket() }
@@ -335,6 +348,7 @@ Channel.__name = "channel"
 local function is_full(channel)
   return channel.count >= channel.capacity
 end
+
 local function is_empty(channel)
   return channel.count == 0
 end
@@ -366,7 +380,7 @@ function Channel:send(value)
     error("cannot send nil", 2)
   end
   core.reset_budget()
-  holds.send(value)
+  holds.send(value) -- A lock in the value passes to the receiver.
   while not core.call_atomic(try_push, self, value) do
     wait_in(self.senders, NO_TIMEOUT, is_full, self)
   end

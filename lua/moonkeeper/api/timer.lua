@@ -12,12 +12,18 @@ local NAME_BYTES_MAX = 128
 
 local timer = {}
 
+---@class timer.Timer
+---@field task mk.Task
+---@field is_canceled boolean?
+---@field line string? Line of the script that has created it, if it is listed in `unfired`.
+---@field unfired table<string, true>? The `unfired_timers` of the enclosing lease, until the first call.
 local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
--- mk.lock.with warns about a repeating timer that it has stopped before its first call.
-local function watch_first_call(self)
+-- Lists a repeating timer in the enclosing mk.lock.with, which warns if it stops the timer before its first
+-- call.
+local function mark_unfired(self)
   local lease = core.lookup_inherited(leases_by_task)
   self.unfired = lease and lease.unfired_timers
   if self.unfired then
@@ -26,7 +32,7 @@ local function watch_first_call(self)
   end
 end
 
-local function stop_watching(self)
+local function clear_unfired(self)
   if self.unfired then
     self.unfired[self.line] = nil
     self.unfired = nil
@@ -34,7 +40,7 @@ local function stop_watching(self)
 end
 
 function Timer:cancel()
-  stop_watching(self)
+  clear_unfired(self)
   self.is_canceled = true
   self.task:cancel("timer canceled")
 end
@@ -53,7 +59,7 @@ end
 local function run_ticks(self, tick_ms, ms, call)
   while true do
     core.sleep_until(tick_ms)
-    stop_watching(self)
+    clear_unfired(self)
     call()
     local now_ms = core.now_ms()
     tick_ms = tick_ms + ms
@@ -71,10 +77,13 @@ local function run_plain(self, ms, fn)
   run_ticks(self, core.now_ms() + ms, ms, callback.periodic("timer", fn))
 end
 
+-- A durable timer stores the start of its last successful call in the cluster, so that its schedule continues
+-- on the next holder of the work; see timer/record.lua.
 local function run_durable(self, ms, fn, name, holder)
   local record <close> = require "moonkeeper.api.timer.record"(name, fn, holder)
   record:preserve_cluster_time()
-  local left_ms = math.max(0, ms - record:open())
+  local elapsed_ms = record:open()
+  local left_ms = math.max(0, ms - elapsed_ms)
   local call = callback.periodic("timer", fn)
   run_ticks(self, core.now_ms() + left_ms, ms, function()
     local start_ms = core.cluster_time_ms()
@@ -119,14 +128,14 @@ function timer.every(ms, fn, opts)
   local name = type(opts) == "table" and opts.durable
   local holder = name and check_durable(name)
   local run = name and run_durable or run_plain
-  local self
+  local self -- The function reads this only when its task runs, which is after the assignment.
   self = start(function()
     run(self, ms, fn, name, holder)
   end, REPEATS)
   if name then
     durable_timers[name] = self
   end
-  watch_first_call(self)
+  mark_unfired(self)
   return self
 end
 

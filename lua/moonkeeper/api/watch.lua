@@ -41,7 +41,7 @@ local ALL_WATCHED_PREFIXES <const> = nil
 local ANY_KEY <const> = nil
 local NO_LAST_INDEX <const> = nil
 
-local SKIP_NO_CHANGES <const> = 0
+local SKIP_NO_CHANGES <const> = 0 -- the `history_skip` of a reader that has received nothing yet
 
 local open_watches = dispatcher.watches
 local is_readable = dispatcher.is_readable -- false while the change's log entry is still being dispatched
@@ -122,7 +122,8 @@ local function is_unchanged(watch, from, last, cache)
   local cache_key = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
   if cache[cache_key] == nil then
     local batch <close>, next_index, compacted = read_changes(watch, from, last)
-    cache[cache_key] = batch ~= nil and not compacted and not batch:next() and next_index > last
+    local is_empty = batch ~= nil and not compacted and not batch:next()
+    cache[cache_key] = is_empty and next_index > last -- A batch can end before `last`.
   end
   return cache[cache_key]
 end
@@ -171,7 +172,7 @@ local Follower = {
   end,
 }
 
--- Returns true if the follower must end, because no watch is left.
+-- Gives up the role of the follower if no watch is left. Returns true if the follower's task must then end.
 local function retire_if_idle()
   if #open_watches == 0 then
     follower = nil
@@ -275,6 +276,7 @@ end
 
 local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
 
+-- Fails the watch if repeating the request would not help. The caller repeats it after any other error.
 local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then
     watch.failure = err
@@ -389,6 +391,7 @@ local function reauthorize(watch)
   return true
 end
 
+-- Returns true if a listing must begin, or if the reader has consumed a page that is not the last.
 local function needs_page(watch)
   if watch.must_list then
     return true
@@ -429,7 +432,8 @@ local function decode(watch, queued_change)
   return event
 end
 
--- Returns true if the listing already reflects the event. Each page was read at its own index.
+-- Returns true if the listing already reflects the event. Each page was read at its own index. The first
+-- event that is newer than all pages discards them.
 function Watch:is_listed(event)
   local pages = self.pages
   if not pages then
@@ -464,7 +468,8 @@ local function is_redundant(watch, change)
   return event and watch:is_listed(event)
 end
 
--- Returns true if no further event will be delivered for the log entry at `index`.
+-- Returns true if no further event will be delivered for the log entry at `index`. To look ahead in the
+-- history, it consumes the changes there that the listing reflects.
 function Watch:is_entry_complete(index)
   -- The entry's remaining changes are in the history batch or the queue. A change that the listing reflects
   -- will not be delivered, so it does not count.
@@ -490,7 +495,7 @@ end
 --   change, true  from the history or the queue, still encoded;
 --   nil           if nothing is available.
 local function take_item(watch)
-  if needs_authorization(watch) then
+  if needs_authorization(watch) then -- Nothing is delivered until next() has checked the permission again.
     return nil
   end
   local listed = watch.listed
@@ -502,8 +507,9 @@ local function take_item(watch)
     return change, true
   elseif listed then
     local item = listed.items[listed.first]
-    if not item then
+    if not item then -- After any page but the last, next() would have requested another one.
       watch.listed = nil
+      -- The first page is the oldest, so the whole listing reflects all changes up to its index.
       return { type = "synced", index = watch.pages[1].index }
     end
     listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
@@ -545,7 +551,7 @@ function Watch:next(ms)
   local until_ms = core.until_ms(ms)
   core.reset_budget()
   while not self.closed do
-    self.ready:clear()
+    self.ready:clear() -- This precedes the checks, so that wait_ready() misses no later change.
     if self.failure then
       self:close()
       break
@@ -583,7 +589,7 @@ function Watch:next(ms)
       end
     end
   end
-  return nil, self.failure or nil
+  return nil, self.failure or nil -- The field is false if the watch was closed normally.
 end
 
 -- ---- private methods for the bundled scripts -----------------------------------------------------
@@ -607,7 +613,8 @@ local function is_following(watch)
   return not is_catching_up and not needs_authorization(watch)
 end
 
--- Returns true if the reader has nothing to do. While its queue is empty, new changes may go to `deliver`.
+-- Clears `ready`, and returns true if the reader has nothing to do. If its queue is also empty, sets
+-- `idle_from`, which allows new changes to go to `deliver`.
 local function prepare_to_wait(watch)
   local change = watch.queue[watch.queue.first]
   watch.ready:clear()

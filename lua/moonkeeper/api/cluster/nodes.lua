@@ -35,20 +35,21 @@ local is_drained = {} -- set of the draining nodes that have been declared safe 
 local removals = {} -- { version, lease } by node ID, for the drain records of `members remove`
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
-local is_missing_here = {} -- by account name; this node knows that before its record says so
+local is_missing_here = {} -- accounts that this host lacks, which it knows before its record says so
 local listeners = {}
 local is_watching = false
 local synced = task.event()
 
 -- ---- view ----------------------------------------------------------------------------------------
 
+-- Updates the view from one control record, whose name is the part of its key after mk.control/node/.
 local function apply(name, record, version)
   record = record or {} -- A deletion has the same effect as an empty record.
   local node, field = name:match "^(.*)/(%l+)$"
-  local owner, user = name:match "^(.*)/account=(.+)$"
+  local account_node, user = name:match "^(.*)/account=(.+)$"
   if user then
     accounts[user] = accounts[user] or {}
-    accounts[user][owner] = record.is_allowed or nil
+    accounts[user][account_node] = record.is_allowed or nil
   elseif field == "labels" then
     labels[node] = record.labels
   elseif field == "drain" then
@@ -221,7 +222,8 @@ end
 
 local reporters = {}
 
--- Returns the reasons, and the number of active runs. A queue adds that number to its list as `runs`.
+-- Calls the functions of on_drain(). Returns the reasons for which the drain must wait, and the number of
+-- active runs. The function of a queue adds that number to its list as the field `runs`.
 local function collect_reasons()
   local reasons = {}
   local runs = 0
@@ -240,8 +242,9 @@ local function collect_reasons()
   return reasons, runs
 end
 
--- The report names the drain record that it answers. `moonkeeper drain` can therefore tell an app that has
--- finished its work from one that has not seen the record yet and may still start more.
+-- Publishes the reasons in the app's status. The report has the version of the drain record that it answers,
+-- or 0 for none. `moonkeeper drain` can therefore tell an app that has finished its work from one that has
+-- not seen the record yet and may still start more.
 local function report_loop(changed)
   while true do
     changed:clear()
@@ -267,7 +270,7 @@ function nodes.on_drain(fn)
   end
   reporters[#reporters + 1] = fn
   if #reporters > 1 then
-    return
+    return -- The first registration has started the reports.
   end
   local changed = task.event()
   core.publish_status("drain", { version = 0, count = 0, reasons = core.array {} })

@@ -32,6 +32,7 @@ end
 ---@field metatable table? The original metatable of `parent`.
 ---@field values table
 
+-- Returns the unchecked values by the table that contains them, with what is needed to restore that table.
 ---@param validation config.Errors
 ---@return config_check.Group[]
 local function group_unchecked(validation)
@@ -66,7 +67,7 @@ end
 
 -- Makes it an error to read the values.
 local function make_unreadable(parent, values)
-  local length = #parent
+  local length = #parent -- Removing an element must not change the length of a list.
   for key in pairs(values) do
     parent[key] = nil
   end

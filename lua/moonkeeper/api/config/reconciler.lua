@@ -37,7 +37,8 @@ function Reconciler:start(name, encoded)
   }
 end
 
--- Returns true if only the placement has changed, and the instance has adopted the new one.
+-- If only the placement has changed, offers the new one to the action `place`. Returns true if it is
+-- accepted.
 function Reconciler:try_place(running, encoded)
   if not self.actions.place then
     return false
@@ -60,7 +61,8 @@ function Reconciler:try_place(running, encoded)
   return true
 end
 
--- Returns true if an instance can keep running with its new entry, which is nil after a removal.
+-- Returns true if an instance can keep running with its new entry, which is nil after a removal. A new
+-- placement is applied here, whereas start_wanted() calls the action `update`.
 function Reconciler:try_keep(running, encoded)
   if not encoded then
     return false
@@ -71,7 +73,7 @@ function Reconciler:try_keep(running, encoded)
   return self:try_place(running, encoded)
 end
 
--- Returns the names of the instances that must stop, in order.
+-- Applies the changes of placement. Returns the sorted names of the instances that must stop.
 function Reconciler:list_obsolete(wanted)
   local obsolete = {}
   for name, running in pairs(self.running) do
@@ -115,7 +117,7 @@ end
 ---@param waiting string[] Names of the entries to handle, in the order of the list.
 ---@param stops reconciler.Stops
 function Reconciler:start_wanted(waiting, wanted, stops)
-  local restarts = {}
+  local restarts = {} -- stops.pending as it is now, before any instance has left it
   for name in pairs(stops.pending) do
     restarts[name] = true
   end

@@ -63,7 +63,7 @@ local attributes = {
   "values",
 }
 local has_bounds = { number = true, integer = true, string = true }
-local check_schema
+local check_schema -- It is mutually recursive with check_rule().
 
 local function fail(text, ...)
   error("declare: " .. text:format(...), 0)
@@ -95,6 +95,7 @@ local function check_format(path, rule)
   end
 end
 
+-- `unique` is true to compare the elements of a list, or else names the field by which they are compared.
 local function check_unique(path, rule)
   local items = rule.items
   local compares_items = items and rule.unique == true

@@ -79,7 +79,7 @@ function checks.one_of(path, value, rule)
   fail(path, "must be one of %s, got %s", table.concat(rule.one_of, ", "), tostring(value))
 end
 
-local function report(path, problem)
+local function raise_problem(path, problem)
   if problem then
     error(("config: %s: %s"):format(path, error_text(problem)), 0)
   end
@@ -96,7 +96,7 @@ local function to_reference_path(path)
 end
 
 -- Only the type of a placeholder can be checked. If the rule names a value that the script is sure to
--- accept, that value replaces the placeholder.
+-- accept, that value replaces the placeholder in the settings, at `keys`.
 function checks.placeholder(path, value, rule, errors, keys)
   checks.type(path, value, rule)
   if rule.default ~= nil then
@@ -113,18 +113,23 @@ end
 function checks.custom(path, value, rule, errors)
   local has_real_values = not errors.is_public and not next(errors.unchecked)
   if has_real_values then
-    report(path, callback.call_check(rule.check, value, path))
+    raise_problem(path, callback.call_check(rule.check, value, path))
   else
-    report(path, require("moonkeeper.api.config.check").find_problem(rule, value, path, errors))
+    raise_problem(
+      path,
+      require("moonkeeper.api.config.check").find_problem(rule, value, path, errors)
+    )
   end
 end
 
+-- Applies a rule to a value. Raises an error if the value itself is invalid, and adds the errors of its
+-- fields and elements to `errors`.
 ---@param errors config.Errors
 local function check_value(path, value, rule, errors)
-  local reference = next(errors.unchecked) and errors.unchecked[to_reference_path(path)]
-  if reference then
-    if reference.is_placeholder then
-      checks.placeholder(path, value, rule, errors, reference.keys)
+  local unchecked = next(errors.unchecked) and errors.unchecked[to_reference_path(path)]
+  if unchecked then
+    if unchecked.is_placeholder then
+      checks.placeholder(path, value, rule, errors, unchecked.keys)
     end
     return
   end
@@ -155,7 +160,7 @@ local function check_value(path, value, rule, errors)
     checks.unique(path, value, rule.unique, errors.unchecked)
   end
   if rule.format then
-    report(path, schemas.FORMATS[rule.format].find_problem(value))
+    raise_problem(path, schemas.FORMATS[rule.format].find_problem(value))
   end
   if rule.check then
     checks.custom(path, value, rule, errors)
@@ -172,6 +177,7 @@ end
 
 local keys_of_schema = setmetatable({}, { __mode = "k" }) -- caches list_valid_keys() for long lists
 
+-- Returns the sorted names of the settings in a schema, except for the removed ones.
 local function list_valid_keys(schema)
   local keys = {}
   for _, key in ipairs(tree.list_key_names(schema)) do
@@ -303,6 +309,7 @@ end
 
 --- Validates the settings, and fills in their defaults.
 ---@param references table<string, config.Reference>
+---@param is_public boolean? See config.Errors.
 ---@return config.Errors
 function validator.list_errors(values, schema, references, is_public)
   local errors = { values = values, unchecked = {}, is_public = is_public }

@@ -56,14 +56,14 @@ local BLOCKED_REMEDY = "Do not let on_output wait for a channel that is no longe
 ---@field captured table<string, string[]> Chunks of each stream that mk.exec.run captures.
 ---@field max_bytes integer? Limit of each of those streams.
 ---@field is_quiet boolean? True if the logged streams are read, but kept out of the log.
----@field on_output function?
+---@field on_output function? The script's function that receives each chunk of output.
 ---@field starter mk.Task? The task that has started it, unless the process belongs to the app.
 ---@field stop_error mk.Error? Set if the end of some exclusive work has stopped the program of its callback.
 ---@field sink function? Receives each chunk for the library, even after the starter has been canceled.
 ---@field open_calls integer Number of calls of on_output or the sink that have not returned.
 ---@field output_error any First error of on_output or of a reader.
 ---@field interruption mk.Error? Set if a call of on_output was canceled with the starter.
----@field tail_bytes integer?
+---@field tail_bytes integer? Amount of output to keep for Process:tail().
 ---@field recent string? Last tail_bytes of both streams.
 ---@field recent_errors string? Last tail_bytes of stderr.
 ---@field last_errors string Last LAST_ERRORS_BYTES of stderr.
@@ -104,6 +104,8 @@ local function get_status(p)
   return p.status
 end
 
+-- An error of on_output must not go unnoticed. Unless mk.exec.run or Process:wait returns it first, the
+-- starter fails with it when it ends.
 local function add_unreceived(p)
   local list = unreceived[p.starter] or {}
   unreceived[p.starter] = list
@@ -112,6 +114,7 @@ local function add_unreceived(p)
   end
 end
 
+-- Records the first error in handling the output.
 local function fail_output(p, err)
   if p.output_error then
     return
@@ -136,7 +139,7 @@ local function receive_output_error(p)
   return p.output_error
 end
 
---- Returns the error that on_output leaves to the current task, or nil.
+--- Returns the first error of on_output that the current task has not received from its programs, or nil.
 function process.find_unreceived_error()
   local list = unreceived[core.current()]
   local p = list and list[1]
@@ -146,7 +149,8 @@ end
 -- Returns true if the output cannot end before the current task does, because on_output is waiting for it.
 local function is_within_on_output(p)
   for _, reader in ipairs(p.readers) do
-    if core.lookup_inherited { [reader] = true } or core.is_awaited_by(reader) then
+    local is_under_reader = core.lookup_inherited { [reader] = true }
+    if is_under_reader or core.is_awaited_by(reader) then
       return true
     end
   end
@@ -165,7 +169,7 @@ function process.wait_for_output(p, ms)
   return true
 end
 
---- Returns true if a function has yet to receive some of the output.
+--- Returns true if on_output or the sink has yet to receive some of the output.
 function process.has_pending_calls(p)
   if not p.on_output and not p.sink then
     return false
@@ -188,10 +192,10 @@ function process.cancel_on_output(p, reason)
   end
 end
 
--- Waits until ON_OUTPUT_MS after since_ms. Returns true if on_output has not finished by then.
-local function is_on_output_late(p, since_ms)
+-- Waits for on_output, if there is one, until ON_OUTPUT_MS after since_ms. Returns false on timeout.
+local function await_on_output(p, since_ms)
   local left_ms = math.max(0, since_ms + ON_OUTPUT_MS - core.now_ms())
-  return p.on_output and not process.wait_for_output(p, left_ms)
+  return not p.on_output or process.wait_for_output(p, left_ms)
 end
 
 -- Returns true if the program has received the stop signal, or was ended by a signal, as with Process:kill.
@@ -202,7 +206,7 @@ end
 -- Waits for the rest of the output of a process that has exited. If the process had to be stopped, its
 -- starter may no longer serve on_output, which therefore has a time limit.
 local function await_last_output(p, since_ms)
-  if was_stopped(p) and is_on_output_late(p, since_ms) then
+  if was_stopped(p) and not await_on_output(p, since_ms) then
     local cause = "on_output has not finished within a minute after its program was stopped"
     core.mark_error_harmless(cause, PARTIAL_TEXT)
     fail_output(p, core.error("timeout", ("%s: %s. %s"):format(p.program, cause, BLOCKED_REMEDY)))
@@ -211,10 +215,10 @@ local function await_last_output(p, since_ms)
   process.wait_for_output(p)
 end
 
---- Waits for the rest of the output, on behalf of a starter whose function has returned. If on_output has
---- no time limit, `status` warns instead.
+--- Waits for the rest of the output, on behalf of a starter whose function has returned. If the program has
+--- exited by itself, on_output has no time limit, and `status` shows a warning after ON_OUTPUT_MS instead.
 function process.finish_output(p, since_ms)
-  if was_stopped(p) or not is_on_output_late(p, since_ms) then
+  if was_stopped(p) or await_on_output(p, since_ms) then
     return await_last_output(p, since_ms)
   end
   local line = core.locate(p.on_output)
@@ -232,7 +236,7 @@ function process.finish_output(p, since_ms)
   process.wait_for_output(p)
 end
 
--- Returns false on timeout.
+-- Waits up to ms for the exit. On timeout, records the wait for note_timeout() and returns false.
 local function wait_for_exit(p, ms)
   if p.exited:wait(ms) then
     return true
@@ -265,9 +269,10 @@ function Process:kill(signal)
   core.process_signal(self.handle, signal or "KILL")
 end
 
--- Charges a wait that has timed out, and the time that the program has taken to stop, to the starter's
--- timeouts. Called only for a program that is stopped, because a script may also use a time limit merely to
--- do something else between its waits.
+-- The runtime counts the time that a task loses to timeouts (src/script/tasks/stalls.h). This function adds a
+-- wait for the program that has timed out, and the time that the program has taken to stop. It is called only
+-- for a program that is stopped, because a script may also use a time limit merely to do something else
+-- between its waits.
 local function note_timeout(p)
   if p.timed_out_ms and p.starter then
     local stop_ms = p.stopping_ms and core.now_ms() - p.stopping_ms or 0
@@ -335,11 +340,12 @@ local function read(p, stream, ms)
   return data
 end
 
--- An error does not end the reading, and the next chunk is passed on as usual.
+-- Passes a chunk to fn, which is on_output or the sink, and reports any error. An error does not end the
+-- reading, and the next chunk is passed on as usual.
 local function call_with_output(p, fn, data)
   p.open_calls = p.open_calls + 1
   local ok, failure, _, trace = callback.try(callback.call, fn, data)
-  p.open_calls = p.open_calls - 1 -- A cancellation skips this.
+  p.open_calls = p.open_calls - 1 -- A cancellation skips this, which on_reader_failed() relies on.
   if ok then
     return
   elseif is_end_of_work[failure] then -- The output belongs to work that is stopping.
@@ -366,7 +372,7 @@ function process.find_sandbox_hint(p)
 end
 
 -- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
--- read, unless on_output is the caller.
+-- read, unless on_output is the caller. "..." precedes the text if earlier output has been dropped.
 function Process:tail()
   if self.exited.is_set and not is_within_on_output(self) then
     await_last_output(self, core.now_ms())
@@ -470,7 +476,8 @@ end
 local function store(p, stream, data)
   local chunks = p.captured[stream]
   if chunks and data then
-    local room_bytes = p.max_bytes - (p.offset[stream] - #data)
+    local previous_bytes = p.offset[stream] - #data -- read() has already counted this chunk.
+    local room_bytes = p.max_bytes - previous_bytes
     if room_bytes > 0 then
       chunks[#chunks + 1] = data:sub(1, room_bytes)
     end
@@ -511,7 +518,8 @@ local function on_reader_failed(p, err)
   end
 end
 
--- Runs as a daemon task. The end of a reader includes the deferred functions of on_output.
+-- Runs as a daemon task. Waits for the stream's reader, if there is one, including the deferred functions of
+-- on_output. Then reads whatever is left of the stream.
 local function drain(p, stream, reader)
   local _ <close> = set_on_exit(p.drained[stream])
   if reader then
@@ -521,7 +529,7 @@ local function drain(p, stream, reader)
     end
   end
   if not p.has_ended[stream] then
-    p.captured[stream] = nil
+    p.captured[stream] = nil -- A capture is unfinished only if its reader has failed, so it is dropped.
     read_to_end(p, stream, p.sink)
   end
 end
@@ -532,6 +540,8 @@ local function start_reading(p, stream)
     reader = core.spawn_reader(read_for_starter, p, stream)
     table.insert(p.readers, reader)
   end
+  -- The event is stored last. If the task cannot be started, nothing must wait for an event that is never
+  -- set.
   local drained = task.event()
   core.start_daemon(drain, p, stream, reader)
   p.drained[stream] = drained
@@ -631,7 +641,8 @@ local function append_hint(result, hint)
   end
 end
 
---- Returns the mk.RunResult of a process once it has exited.
+--- Implements mk.exec.run for a started process: captures its output, writes its input, and stops it after
+--- timeout_ms. Returns the mk.RunResult. Raises its `stop_error`, or an error in handling the output.
 function process.await_result(p, opts)
   local _ <close> = label_wait(p)
   local result = { timed_out = false, truncated = false }
@@ -645,8 +656,9 @@ function process.await_result(p, opts)
   if opts.stdin then
     core.start_daemon(write_input, p, opts.stdin)
   end
-  result.timed_out = not wait_for_exit(p, opts.timeout_ms) or not p.status
-  local status = p:stop()
+  local has_exited = wait_for_exit(p, opts.timeout_ms)
+  result.timed_out = not has_exited or not p.status -- An abandoned process has no status.
+  local status = p:stop() -- This sends no signal if the process has exited.
   await_last_output(p, core.now_ms())
   local output_error = receive_output_error(p) or p.interruption
   if p.stop_error or output_error then

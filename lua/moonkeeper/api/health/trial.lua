@@ -55,8 +55,9 @@ function Trial:fail(reason)
   )
 end
 
---- Returns the trial of the calling app's version, or nil if that version is not on trial. A node loads such
---- a version only after it has applied the entry with which it joins the rollout, so a local read suffices.
+--- Returns the trial of the calling app's version, or nil if that version is not on trial or the query fails.
+--- A node loads such a version only after it has applied the entry with which it joins the rollout, so a
+--- local read suffices.
 function trial.find()
   local info = core.info()
   if not info.app_version then

@@ -24,6 +24,11 @@ end
 
 -- The calls share a task, so their deferred functions accumulate until `follow` ends. One such call may be a
 -- deliberate setup, but a second one is reported.
+---@class follow.DeferCheck
+---@field fn function The script's function.
+---@field defers integer Number of the task's deferred functions after the previous call.
+---@field calls integer Number of calls that have changed that number.
+---@field key string? Key of the health problem, once it is reported.
 local DeferCheck = {}
 DeferCheck.__index = DeferCheck
 
@@ -58,7 +63,7 @@ end
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 ---@param retrier callback.Retrier
----@param detector feedback.Detector
+---@param detector feedback.Detector Reports a function that keeps triggering itself with its writes.
 local function deliver(prefix, retrier, detector, defer_check, versions)
   local watch <close>, err = open_watch(prefix, { initial = true })
   if not watch then
@@ -70,7 +75,7 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
       return
     end
     versions[name] = version
-    retrier:call(name, name, value, version)
+    retrier:call(name, name, value, version) -- The name is both the retrier's key and fn's first argument.
     defer_check:after_call()
   end
   while true do
@@ -83,8 +88,9 @@ local function deliver(prefix, retrier, detector, defer_check, versions)
     defer_check:after_call()
     local event, watch_err = watch:next(next_retry_in_ms)
     if not event then
-      if not watch_err or watch_err.code ~= "timeout" then
-        return
+      local is_retry_due = watch_err and watch_err.code == "timeout"
+      if not is_retry_due then
+        return -- The watch has failed or is closed.
       end
     elseif event.type == "gap" then
       listed = {}

@@ -3,6 +3,11 @@
 -- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly reads the
 -- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
 -- follows a command that this node has applied.
+--
+-- A batch can be delivered twice. A write of the handler may then fail with `conflict` or `exists`, which
+-- counts as a success (util/conflicts.lua). However, the handler may have returned at that error and skipped
+-- the rest of the batch. The batch is therefore *split*: it is delivered again one transaction at a time, and
+-- a transaction with the same result is delivered one change at a time.
 local callback = require "moonkeeper.util.callback"
 local conflicts = require "moonkeeper.util.conflicts"
 local core = require "moonkeeper.core"
@@ -49,7 +54,7 @@ local subscription = {}
 
 local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that call handlers
 
--- Returns true if the current task is a subscription handler or one of its descendants.
+-- Returns true if the current task is a subscription handler or one of its descendants, and otherwise nil.
 function subscription.is_in_handler()
   if not next(delivering) then
     return nil
@@ -146,7 +151,8 @@ end
 
 Consumer.__close = Consumer.clear_report
 
--- Repeats a request until it succeeds. Returns nil and an error if the failure is permanent.
+-- Repeats a request about this subscription until it succeeds. `send` is raft.propose or raft.query.
+-- Returns nil and an error if the failure is permanent.
 function Consumer:request(send, name, args, opts)
   args.name = self.name
   args.app = self.app
@@ -167,7 +173,8 @@ function Consumer:propose(name, args)
   return self:request(raft.propose, name, args, { fence = self.lead })
 end
 
--- Waits for a batch of at most `limit` changes.
+-- Waits for a batch of at most `limit` changes, or else of one transaction. The version of the backlog is its
+-- last sequence number plus 1, so the query blocks while all changes have been acknowledged.
 function Consumer:read_batch(limit)
   return self:request(
     raft.query,
@@ -177,8 +184,9 @@ function Consumer:read_batch(limit)
   )
 end
 
--- Returns a retry request, SPLIT, or any other value if the batch has been handled. Raises the error of the
--- handler.
+-- Passes the items to the handler. Returns the value of mk.kv.retry() if the handler has asked for a retry,
+-- SPLIT if it may have skipped some changes, or any other value if it has handled them. Raises the handler's
+-- error.
 function Consumer:call_handler(items, is_partial)
   if not items[1] then
     return nil
@@ -200,7 +208,7 @@ function Consumer:call_handler(items, is_partial)
   elseif getmetatable(err) == Retry then -- The handler has returned the results of mk.task.map.
     return err
   end
-  core.check_results(result, err)
+  core.check_results(result, err) -- Raises a returned error, except for `conflict` and `exists`.
   if not result and conflicts.is_lost_update(err) then
     core.mark_error_harmless(LOST_UPDATE, PARTIAL_TEXT)
     error(("%s (%s)"):format(LOST_UPDATE, error_text(err)), 0)
@@ -208,7 +216,8 @@ function Consumer:call_handler(items, is_partial)
   if result or not err then
     return result
   end
-  -- Only the errors of repeated writes remain. Such an error may have ended the handler's loop early.
+  -- Only the errors of repeated writes remain. Such an error may have ended the handler's loop early, unless
+  -- it comes from mk.task.map over the whole batch, which continues after an error.
   local has_handled_all = #items == 1 or core.map_errors()[changes] == err
   if has_handled_all then
     return result
@@ -216,6 +225,7 @@ function Consumer:call_handler(items, is_partial)
   return SPLIT
 end
 
+-- The backlog never divides a transaction, so a limit of 1 yields one transaction.
 function Consumer:find_batch_limit()
   local is_split = self.split_until and self.acknowledged < self.split_until
   return is_split and 1 or self.settings.batch
@@ -232,7 +242,8 @@ end
 function Consumer:attempt_batch(items)
   if not self.next_change then
     local ok, result, text = self:supervise_call(items)
-    if result ~= SPLIT or items[1].index ~= items[#items].index then
+    local must_split_transaction = result == SPLIT and items[1].index == items[#items].index
+    if not must_split_transaction then
       return ok, result, text
     end
     self.next_change = 1
@@ -333,6 +344,7 @@ function Consumer:run()
     if not has_subscribed or err.code == "too_large" then
       error(err, 0)
     end
+    -- `fenced` means that the subscription was deleted and created again, so consume() only needs its new ID.
     if err.code ~= "fenced" then
       self:report(tostring(err), "Remove the subscription from the app, or restart the app.")
       self:await_recreation()
@@ -369,7 +381,8 @@ function subscription.subscribe(name, prefix, handler, opts)
   if core.runs_as_user() then
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
   end
-  -- This call must not wait, so the check follows the main chunk. The previous version stops only after that.
+  -- check_prefix() waits for a query, which this call must not do, so the check is deferred to the end of the
+  -- main chunk. That is early enough, because the previous version of the app stops only afterward.
   if core.info().app_version and core.is_declaring() then
     task.defer(function()
       check_prefix(name, prefix)

@@ -59,6 +59,7 @@ budget.GRACE_MS = 2000 -- default of a singleton
 local TIMEOUT_MIN_MS = 200
 budget.TIMEOUT_MAX_MS = 10000
 
+-- The part of an outage that follows the stall.
 local RECOVERY_MS = budget.OUTAGE_MS - core.info().stall_tolerance_ms
 
 -- Like OUTAGE_MS, for work that may have its own stall_tolerance_ms.
@@ -84,7 +85,8 @@ function budget.local_ttl_ms(ttl_ms)
   return ttl_ms * SLOW_RATE // FAST_RATE
 end
 
--- The inverse of local_ttl_ms(): returns a TTL that lasts at least local_ms on the local clock.
+-- The inverse of local_ttl_ms(): returns a TTL that lasts at least local_ms on the local clock. Adding 1
+-- makes up for the rounding of the division.
 function budget.add_drift_allowance(local_ms)
   return local_ms * FAST_RATE // SLOW_RATE + 1
 end
@@ -103,6 +105,7 @@ local function usable_ms(settings, cleanup_ms)
   return budget.local_ttl_ms(settings.ttl_ms) - budget.reserve_ms(settings.ttl_ms, cleanup_ms)
 end
 
+-- Returns the shortest acceptable renewal window. It holds at least two of the user's renewal intervals.
 local function window_min_ms(settings)
   return math.max(settings.ttl_ms // WINDOW_MIN_DIVISOR, 2 * (settings.renew_ms or 0))
 end
@@ -142,6 +145,7 @@ function budget.survived_outage_ms(settings, cleanup_ms)
   return window_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms)
 end
 
+-- Returns true if the work is certain to survive the outage that a change of leader causes.
 local function outlasts_election(settings, cleanup_ms)
   return usable_ms(settings, cleanup_ms) >= window_min_ms(settings)
     and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
@@ -165,7 +169,8 @@ function budget.find_shortest_ms(condition)
   return low * STEP_MS
 end
 
--- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
+-- Returns the longest cleanup with which the holder outlasts an election, which is one step less than the
+-- shortest with which it does not. The result is negative if there is none.
 local function cleanup_max_ms(settings)
   return budget.find_shortest_ms(function(cleanup_ms)
     return not outlasts_election(settings, cleanup_ms)
@@ -189,6 +194,8 @@ function budget.default_timeout_ms(settings, cleanup_ms)
   return math.min(math.max(timeout_ms, TIMEOUT_MIN_MS), budget.TIMEOUT_MAX_MS)
 end
 
+-- Returns a message that suggests the shortest sufficient TTL and, if that would also help, a shorter
+-- cleanup.
 local function describe_election_error(settings, cleanup_ms)
   local ttl_ms = budget.find_shortest_ms(function(ttl_ms)
     local grace_ms = settings.grace_ms

@@ -6,6 +6,10 @@
 --
 -- A command is armed once its supervisor has started, due once the work has ended, and finished once
 -- its last supervisor has exited. A negative exit status is the signal that has killed a supervisor.
+--
+-- A command with a `user` is executed by the *runner* of that account, a separate service. The *cleanup
+-- proof* is a secret that releases the lease. If the node crashes, its *guardian* process reveals that secret
+-- once the commands have succeeded.
 local budget = require "moonkeeper.api.lease.budget"
 local core = require "moonkeeper.core"
 local holds = require "moonkeeper.api.lease.holds"
@@ -74,8 +78,9 @@ local function trigger(command)
   core.process_signal(command.handle, "KILL")
 end
 
+-- Starts a supervisor and stores it in `command.handle`. Raises an error on failure.
 local function start_supervisor(lease, command)
-  local id
+  local id -- identifies the supervisor to the enclosing locks, which wait for it as for any program
   for _, hold in ipairs(command.holds or {}) do
     id = id or core.process_scope()
     hold:add_program(id)
@@ -96,7 +101,7 @@ local function start_supervisor(lease, command)
       position = command.position,
       secret = lease.proof.secret,
       description = command.description,
-      token = lease.leader_token,
+      token = lease.leader_token, -- Only a tenure of leader-only work has one.
     },
   })
   if not handle then
@@ -109,6 +114,8 @@ local function start_supervisor(lease, command)
   end
 end
 
+-- Replaces a supervisor that a signal has ended with `status`. Returns false if no other one can be started.
+--
 -- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
 -- the handle were released before the replacement supervisor started, the lease could be released early
 -- without the command having run.
@@ -122,7 +129,9 @@ local function replace_supervisor(lease, command, status)
   if not pcall(start_supervisor, lease, command) then
     return false
   end
-  if command.user and status ~= -core.signal_number "PIPE" then
+  -- SIGPIPE means that the runner has exited. After any other signal, it may still be running the command.
+  local may_still_run = command.user and status ~= -core.signal_number "PIPE"
+  if may_still_run then
     -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
     command.unconfirmed = command.unconfirmed or killed
   else
@@ -135,7 +144,7 @@ end
 -- If a command has run, its supervisor reports one of these outcomes, followed by the end of the output.
 local OUTCOMES = { "exit status %d+", "killed by signal %d+", "timed out" }
 
--- Returns a supervisor's report without the command's output.
+-- Logs the command's output from a line of its supervisor, and returns the text for the health problem.
 local function move_output_to_log(command, line)
   for _, pattern in ipairs(OUTCOMES) do
     local outcome, output = line:match("^(" .. pattern .. "): (.*)")
@@ -187,8 +196,9 @@ local function record_result(command, status)
   command.has_failed = status ~= 0 or command.unconfirmed ~= nil
 end
 
--- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
--- command, so one command is kept until the outermost lease is released.
+-- Waits until a finished command is no longer needed, which is normally when its lease is released. However,
+-- enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
+-- command, so one successful command is kept until the outermost lease is released.
 local function wait_for_release(lease, command)
   local outermost = lease
   while outermost.outer do
@@ -234,6 +244,7 @@ local function renew_with_proof(lease)
     local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
     lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
   end
+  -- A renewal that was already under way does not carry the proof, so one may not suffice.
   repeat
     if not lease:renew() then
       return false
@@ -286,8 +297,8 @@ local function reserve_time(lease, command)
   cleanup.add(lease, command)
 end
 
--- A default lease has a fixed amount of room for cleanup. Any further time is
--- taken from the renewal window.
+-- A default TTL has a fixed amount of room for cleanup. Any further time is taken from the renewal window, so
+-- the work may no longer survive a stall of stall_tolerance_ms.
 local function warn_if_tolerance_is_lost(lease)
   local outage_ms = budget.outage_ms(lease.stall_tolerance_ms)
   if budget.survived_outage_ms(lease, lease.cleanup_ms) >= outage_ms then
@@ -304,7 +315,7 @@ local function warn_if_tolerance_is_lost(lease)
   })
 end
 
--- The command runs only when the last run under the shared lease has ended.
+-- The runs of a queue share a lease, so a command that one of them defers runs only after the last has ended.
 local function warn_of_shared_lease(lease)
   local cause =
     "a function of the queue %s calls mk.exec.defer, whose command can run after the next run has started"
@@ -326,8 +337,9 @@ function cleanup.register(lease, command, level)
   if lease.queue_name then
     warn_of_shared_lease(lease)
   end
-  -- An acquired lock can enclose unrelated leases, so it cannot share their proofs. No command reveals
-  -- its own proof, so it must expire after a crash.
+  -- After a crash, an enclosing lock of mk.lock.acquire must not be released before the command has run. It
+  -- can enclose unrelated leases, so it cannot share their proofs. It is therefore bound to a proof of its
+  -- own, which no command reveals, and has to expire.
   command.holds = holds.list_enclosing(lease.work)
   for _, hold in ipairs(command.holds) do
     if not hold.lease.has_cleanup_proof then
@@ -346,7 +358,7 @@ function cleanup.register(lease, command, level)
   lease:renew_soon() -- The renewal interval may have become shorter.
 end
 
--- Runs a lease's cleanup commands and returns true if all of them succeeded.
+-- Runs a lease's cleanup commands, the newest first, and returns true if all of them succeeded.
 function cleanup.run_all(lease)
   local succeeded = true
   for i = #lease.cleanups, 1, -1 do
