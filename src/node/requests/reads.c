@@ -308,6 +308,7 @@ static bool can_apply_entries(struct node *n)
 
 static void block_poll(struct node *n, struct pending_read *x, struct bytes prefix)
 {
+    x->was_held = false;
     /* The prefixes of a script host can change at any time, so its poll checks every entry. On a
      * node that cannot continue, waiting for an index makes reads_serve() report the reason. */
     if (x->watched_only || !can_apply_entries(n)) {
@@ -446,6 +447,7 @@ static void serve_query(struct node *n, struct pending_read *x)
     }
     if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
+        x->was_held = false;
         state_watch(n->state, x->read_set);
         read_queue_append(&n->reads.unchanged, x);
         return;

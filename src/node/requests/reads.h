@@ -42,7 +42,7 @@ struct pending_read {
     bool watched_only;       /* See struct read_request. */
     uint64_t recorded_bytes; /* kv_history.recorded_bytes when the read arrived. */
     bool was_woken;          /* Has run again after it blocked. */
-    bool was_held;           /* Was delayed by the caller's backpressure. */
+    bool was_held;           /* Was delayed by backpressure since it arrived or last blocked. */
     struct kv_range_read range;
     struct node_caller caller;
     raft_index min_index; /* read_request.index */

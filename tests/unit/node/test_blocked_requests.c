@@ -25,17 +25,23 @@ static struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
+static void call_with_backpressure(struct node *n, const char *method, const char *params,
+                                   struct caller *caller)
+{
+    struct buffer encoded = {0};
+    assert_int_equal(json_to_msgpack(bytes_of_string(params), &encoded, NULL), ERR_OK);
+    node_call_from(n, bytes_of_string(method), buffer_bytes(&encoded),
+                   &(struct node_caller){.reply = on_reply, .ctx = caller, .can_receive = takes});
+    buffer_close(&encoded);
+}
+
 static void get(struct cluster *c, uint32_t host, const char *level, struct caller *caller)
 {
     char params[128];
-    struct buffer encoded = {0};
     snprintf(params, sizeof params,
              "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"%s\",\"timeout_ms\":500}]", level);
     *caller = (struct caller){.takes = false};
-    assert_int_equal(json_to_msgpack(bytes_of_string(params), &encoded, NULL), ERR_OK);
-    node_call_from(node_of(c, host), bytes_of_string("query"), buffer_bytes(&encoded),
-                   &(struct node_caller){.reply = on_reply, .ctx = caller, .can_receive = takes});
-    buffer_close(&encoded);
+    call_with_backpressure(node_of(c, host), "query", params, caller);
 }
 
 static void backpressure_blocks_only_that_callers_reads(void **ctx)
@@ -88,6 +94,33 @@ static void deferred_read_does_not_time_out_on_resume(void **ctx)
     assert_true(cluster_run(c, 100 * MS));
     assert_int_equal(caller.reply.count, 1);
     assert_int_equal(caller.reply.err, ERR_OK);
+    rig_end(c);
+}
+
+static void deferred_read_times_out_once_it_waits_for_a_write(void **ctx)
+{
+    (void)ctx;
+    static const struct {
+        const char *method, *params;
+        enum err err;
+    } reads[] = {
+        {"query", "[\"kv\",\"get\",{\"key\":\"k\"},{\"changed_from\":0,\"timeout_ms\":500}]",
+         ERR_TIMEOUT},
+        {"changes", "[\"k\",1,500]", ERR_OK},
+    };
+    struct cluster *c = rig_start(1);
+    for (size_t i = 0; i < sizeof reads / sizeof reads[0]; i++) {
+        struct caller caller = {.takes = false};
+        call_with_backpressure(node_of(c, 0), reads[i].method, reads[i].params, &caller);
+        assert_true(cluster_run(c, 100 * MS));
+        caller.takes = true;
+        node_drained(node_of(c, 0));
+        assert_true(cluster_run(c, 300 * MS));
+        assert_int_equal(caller.reply.count, 0);
+        assert_true(cluster_run(c, 200 * MS));
+        assert_int_equal(caller.reply.count, 1);
+        assert_int_equal(caller.reply.err, reads[i].err);
+    }
     rig_end(c);
 }
 
@@ -276,6 +309,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(backpressure_blocks_only_that_callers_reads),
         cmocka_unit_test(deferred_read_does_not_time_out_on_resume),
+        cmocka_unit_test(deferred_read_times_out_once_it_waits_for_a_write),
         cmocka_unit_test(query_waits_for_minimum_index),
         cmocka_unit_test(long_poll_does_not_delay_shutdown),
         cmocka_unit_test(a_read_that_ignores_the_soft_limit_resumes_above_it),
