@@ -153,6 +153,7 @@ static void finish_resync(struct node *n)
         snapshot_take_renew(n); /* Persist the new state so that it survives a restart. */
     } else {
         n->snapshot_take.not_before_index = before;
+        reads_on_rollback(n);
     }
     log_info(n->ports.log, "state resynchronized", log_u64("index", in->last.index),
              log_u64("before", before));

@@ -96,6 +96,13 @@ struct pending_read *read_queue_first(const struct read_queue *queue)
     return TAILQ_EMPTY(queue) ? NULL : TAILQ_FIRST(&TAILQ_FIRST(queue)->reads);
 }
 
+bool read_is_released(const struct reads *r, const struct pending_read *x)
+{
+    const struct read_queue *queue = x->batch->queue;
+    return x->kind != READ_INDEX && queue != &r->fresh && queue != &r->requested &&
+           queue != &r->indexed;
+}
+
 /* ---- Lanes ----------------------------------------------------------------------------------- */
 
 static struct read_lane *find_lane(const struct read_lanes *lanes, share_id user,

@@ -1,5 +1,5 @@
 /* The queues through which pending reads move, and the lanes in which they wait for their turn.
- * Private to reads.c and read_index.c.
+ * Private to this directory.
  *
  * A queue is a list of batches. The reads of a batch wait for the same event, so that they move
  * from one queue to the next in constant time.
@@ -38,6 +38,8 @@ void read_batch_remove(struct pending_read *x);
 void read_queue_append(struct read_queue *queue, struct pending_read *x);
 /* Returns the first read of a queue, or NULL. */
 struct pending_read *read_queue_first(const struct read_queue *queue);
+/* Returns true if the read has waited for its index to be applied, and that wait is over. */
+bool read_is_released(const struct reads *r, const struct pending_read *x);
 
 /* Each user has separate lanes, so that a pause of one does not delay the reads in another. */
 enum read_lane_kind {

@@ -319,6 +319,24 @@ static void block_poll(struct node *n, struct pending_read *x, struct bytes pref
     }
 }
 
+void reads_on_rollback(struct node *n)
+{
+    struct reads *r = &n->reads;
+    struct pending_read *x;
+    TAILQ_FOREACH (x, &r->all, review_link) {
+        if (!read_is_released(r, x) || x->batch->index <= n->apply.last_applied) {
+            continue;
+        }
+        unblock_poll(n, x);
+        if (x->read_set != NULL) {
+            state_unwatch(n->state, x->read_set);
+        }
+        x->was_held = false;
+        x->wanted_bytes = 0;
+        read_batch_add(read_batch_at_index(&r->indexed, x->batch->index), x);
+    }
+}
+
 /* ---- serving -------------------------------------------------------------------------------- */
 
 /* Decodes the query and rechecks the user's permissions. */

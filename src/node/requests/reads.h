@@ -110,6 +110,8 @@ void reads_cancel(struct node *n, uint64_t request_id);
 void reads_round(struct node *n);
 void reads_on_result(struct node *n, const struct raft_read_result *result);
 void reads_leader_changed(struct node *n);
+/* Makes reads wait for their indexes again after the state has been rolled back. */
+void reads_on_rollback(struct node *n);
 /* Fails reads that are waiting for future entries. Called during shutdown. */
 void reads_fail_blocked(struct node *n);
 /* While reason is not NULL, client reads that wait for a future write fail with ERR_NOT_LEADER and

@@ -259,6 +259,9 @@ static void on_restored(void *ctx, uint32_t host, struct raft_pos last)
                     "snapshot moved the applied index back from %llu to %llu",
                     (unsigned long long)h->last_applied, (unsigned long long)last.index);
     }
+    if (last.index < h->last_applied) {
+        h->applied_cluster_time_ms = 0; /* A rollback applies earlier entries again. */
+    }
     h->last_applied = last.index;
     safety_log_restored(s, host, last.index);
 }

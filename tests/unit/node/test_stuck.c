@@ -237,6 +237,40 @@ static void node_resyncs_if_snapshot_includes_skipped_entry(void **ctx)
     check_skip_of_applied_entry(true);
 }
 
+/* The rollback wakes the query, and restores a snapshot that predates its key. */
+static void blocking_query_does_not_observe_a_rollback(void **ctx)
+{
+    (void)ctx;
+    static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]";
+    struct poison p = {.hosts = 6};
+    struct cluster *c = start(&p);
+    make_leader(c, 0);
+    assert_int_equal(rig_call(c, 0, "snapshot", "[]").err, ERR_OK);
+    assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);
+    char query[128];
+    snprintf(query, sizeof query,
+             "[\"kv\",\"get\",{\"key\":\"k\"},{\"changed_from\":%llu,\"timeout_ms\":600000}]",
+             (unsigned long long)node_last_applied(sim_process_node(cluster_host(c, 0))));
+    struct reply given, changed;
+    rig_send(c, 0, "query", query, &changed);
+    propose_poison(c, &given);
+    rig_await(c, &given, 5 * SECOND);
+    sim_process_pause(cluster_host(c, 0));
+    EVENTUALLY(c, stuck_at(c, 1) != 0 && stuck_at(c, 2) != 0);
+    const raft_index at = stuck_at(c, 1);
+    assert_true(cluster_run(c, 5 * SECOND));
+    assert_int_equal(request_skip(c, 1, at, true), ERR_OK);
+    sim_process_resume(cluster_host(c, 0));
+    EVENTUALLY(c, cluster_has_converged(c) &&
+                      node_last_applied(sim_process_node(cluster_host(c, 0))) > at);
+    assert_no_value(rig_call(c, 0, "query", "[\"kv\",\"get\",{\"key\":\"a\"}]"));
+    assert_int_equal(changed.count, 0);
+    assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);
+    rig_await(c, &changed, SECOND);
+    assert_int_equal(changed.err, ERR_OK);
+    rig_end(c);
+}
+
 /* The resynced state is ahead of the node's log, and the leader has compacted the missing entries.
  * The leader's snapshot must replace the resynced state. */
 static void leader_snapshot_replaces_pending_resync(void **ctx)
@@ -341,6 +375,7 @@ int main(void)
         cmocka_unit_test(stuck_node_resyncs_from_healthy_peer),
         cmocka_unit_test(node_rolls_back_skipped_entry),
         cmocka_unit_test(node_resyncs_if_snapshot_includes_skipped_entry),
+        cmocka_unit_test(blocking_query_does_not_observe_a_rollback),
         cmocka_unit_test(leader_is_ready_after_resync),
         cmocka_unit_test(leader_snapshot_replaces_pending_resync),
         cmocka_unit_test(leader_snapshot_can_arrive_during_rollback),
