@@ -345,12 +345,16 @@ bool node_may_diverge_at(const struct node *n, raft_index index);
 /* Queue sizes, checked by the simulator. */
 struct node_load {
     uint64_t pending, pending_bytes;     /* Commands awaiting a reply, except renewals. */
+    uint64_t renewals;                   /* Renewals awaiting a reply. */
     uint64_t forwarded, forwarded_bytes; /* Forwarded commands awaiting the next batch. */
     uint64_t reads, reads_bytes;
     uint64_t held_appends; /* Largest number of appends waiting for disk reads for any one peer. */
     uint64_t cache_bytes;  /* Size of the entry bodies in the log cache. */
 };
 struct node_load node_load(const struct node *n);
+/* Asserts the invariants of the pending proposals and reads. Call it between events. It takes time in
+ * proportion to their number, so only the simulator does. */
+void node_check_requests(const struct node *n);
 /* Explains why this node cannot apply the log, or returns NULL if it is not stuck. */
 const char *node_stuck_reason(const struct node *n);
 /* Returns a message that explains why this node is quarantined (quarantine.h) and how to recover,

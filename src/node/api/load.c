@@ -16,6 +16,7 @@ struct node_load node_load(const struct node *n)
     return (struct node_load){
         .pending = n->proposals.count - n->proposals.renewals_count,
         .pending_bytes = n->proposals.bytes,
+        .renewals = n->proposals.renewals_count,
         .forwarded = n->proposals.forwarded_count,
         .forwarded_bytes = n->proposals.forwarded_bytes,
         .reads = n->reads.count,

@@ -13,7 +13,7 @@ struct keyed_pending {
     UT_hash_handle hh;
 };
 
-static struct pending **ring_slot(struct proposals *p, uint64_t seq)
+static struct pending **ring_slot(const struct proposals *p, uint64_t seq)
 {
     return &p->ring[seq & (p->ring_capacity - 1)];
 }
@@ -40,7 +40,7 @@ void pending_assign_seq(struct proposals *p, struct pending *x)
     *ring_slot(p, x->seq) = x;
 }
 
-struct pending *pending_find(struct proposals *p, const uint8_t *session, uint64_t seq)
+struct pending *pending_find(const struct proposals *p, const uint8_t *session, uint64_t seq)
 {
     if (seq == 0) {
         struct keyed_pending *k;

@@ -45,7 +45,6 @@ struct pending {
     node_reply_fn reply;
     void *ctx;
 };
-TAILQ_HEAD(pending_list, pending);
 
 struct keyed_pending; /* Defined in pending.c. */
 
@@ -167,7 +166,7 @@ void pending_assign_seq(struct proposals *p, struct pending *x);
 /* Registers x under its idempotency key. Returns false if it was attached to an existing call. */
 bool pending_register_key(struct proposals *p, struct pending *x);
 /* Returns the pending command, or NULL. */
-struct pending *pending_find(struct proposals *p, const uint8_t *session, uint64_t seq);
+struct pending *pending_find(const struct proposals *p, const uint8_t *session, uint64_t seq);
 /* Completes and frees x and all calls that share its key. */
 void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply);
 void pending_reply_error(struct node *n, struct pending *x, enum err err);

@@ -30,16 +30,6 @@ enum {
     GUARANTEED_BYTES = 16 << 10,
 };
 
-/* A window exists while it has pending commands. */
-struct send_window {
-    TAILQ_ENTRY(send_window) link;
-    share_id user;
-    bool has_renewals, has_internal_renewals;
-    uint64_t sent_weight, sent_bytes; /* totals of the admitted commands */
-    uint32_t sent_count;
-    struct pending_list waiting;
-};
-
 void send_windows_init(struct send_windows *all)
 {
     *all = (struct send_windows){.limit_bytes = LIMIT_BYTES_MIN};

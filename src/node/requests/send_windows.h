@@ -24,7 +24,17 @@
 
 struct machine_request;
 struct pending;
-struct send_window;
+TAILQ_HEAD(pending_list, pending);
+
+/* A window exists while it has pending commands. */
+struct send_window {
+    TAILQ_ENTRY(send_window) link;
+    share_id user;
+    bool has_renewals, has_internal_renewals;
+    uint64_t sent_weight, sent_bytes; /* totals of the admitted commands */
+    uint32_t sent_count;
+    struct pending_list waiting;
+};
 
 enum { SEND_COSTS_COUNT = 1024 };
 

@@ -82,6 +82,9 @@ struct host_model {
     raft_index promised_index;
     uint64_t promised_hash; /* prefix hash at promised_index */
 
+    /* load.c */
+    uint64_t unchecked_events; /* events since the last node_check_requests() */
+
     /* hooks.c */
     struct applied_entry *applied; /* by log index */
     size_t applied_count, applied_capacity;

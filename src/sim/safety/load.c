@@ -27,6 +27,18 @@ static uint64_t cache_bytes_max(const struct safety *s)
     return l->cache_bytes + l->uncommitted_bytes + l->window_bytes + l->append_bytes + SLACK_BYTES;
 }
 
+/* The check visits every request, so it skips one event for each. Its cost per event is then
+ * constant. */
+static void check_requests(struct host_model *h, const struct node_load *load)
+{
+    const uint64_t requests = load->pending + load->renewals + load->forwarded + load->reads;
+    h->unchecked_events++;
+    if (h->unchecked_events > requests) {
+        h->unchecked_events = 0;
+        node_check_requests(h->node);
+    }
+}
+
 void safety_load_check(struct safety *s, uint32_t host)
 {
     const struct safety_limits *l = &s->options.limits;
@@ -39,4 +51,5 @@ void safety_load_check(struct safety *s, uint32_t host)
     check_bound(s, host, "bytes of reads", load.reads_bytes, PENDING_BYTES_MAX);
     check_bound(s, host, "appends waiting for log reads", load.held_appends, HELD_APPENDS_MAX);
     check_bound(s, host, "bytes of entries in memory", load.cache_bytes, cache_bytes_max(s));
+    check_requests(&s->hosts[host], &load);
 }
