@@ -5,6 +5,7 @@
  * A leader with a full disk transfers leadership to a voter with free space. Because a failed
  * transfer can cost a term, the leader ignores brief shortages, backs off between attempts, and
  * transfers only if a reachable quorum has space. */
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
@@ -43,14 +44,13 @@ bool disk_full_allows_append(const struct node *n, const struct raft_append *app
 raft_index disk_full_last_index(struct node *n)
 {
     raft_status(n->raft, &n->status);
-    raft_index durable = n->status.durable_index;
-    return durable > n->commit_index ? durable : n->commit_index;
+    return max_u64(n->status.durable_index, n->commit_index);
 }
 
 /* ---- Peer status ----------------------------------------------------------------------------- */
 
-/* If so many voters report a full disk that no quorum has space, returns the time when the first of
- * those reports expires. Otherwise returns 0. */
+/* Returns 0 if a quorum has space. Otherwise, returns the time at which the first report of a full
+ * disk expires. */
 static uint64_t quorum_full_until_us(struct node *n)
 {
     uint64_t now_us = node_now(n), until_us = UINT64_MAX;
@@ -62,7 +62,7 @@ static uint64_t quorum_full_until_us(struct node *n)
         if (p.voter && link != NULL && now_us < link->full_until_us &&
             now_us - link->full_since_us >= GRACE_US) {
             full++;
-            until_us = until_us < link->full_until_us ? until_us : link->full_until_us;
+            until_us = min_u64(until_us, link->full_until_us);
         }
     }
     return voters - full > voters / 2 ? 0 : until_us;
@@ -88,10 +88,11 @@ const char *disk_full_reason(const struct node *n)
         return disk_full_local_reason(n);
     }
     uint64_t until_us = n->disk_full.quorum_full_until_us;
-    return until_us != 0 && node_now(n) < until_us && node_is_leader(n)
-               ? "too many nodes have full disks or unwritable data directories; writes are "
-                 "rejected until a majority can store them"
-               : NULL;
+    if (until_us != 0 && node_now(n) < until_us && node_is_leader(n)) {
+        return "too many nodes have full disks or unwritable data directories; writes are "
+               "rejected until a majority can store them";
+    }
+    return NULL;
 }
 
 static void notify_peers(struct node *n, const char *method)
@@ -147,22 +148,21 @@ static void on_transfer_done(void *ctx, const struct node_reply *reply)
 
 static void transfer_leadership(struct node *n, uint64_t now_us)
 {
-    struct disk_full *r = &n->disk_full;
+    struct disk_full *d = &n->disk_full;
     raft_id to = pick_successor(n, now_us);
     if (to == 0) {
-        r->next_attempt_us = now_us + POLL_US;
-        if (!r->logged_no_target) {
-            r->logged_no_target = true;
+        d->next_attempt_us = now_us + POLL_US;
+        if (!d->logged_no_target) {
+            d->logged_no_target = true;
             log_error(n->ports.log, "log cannot grow and too few reachable voters have space; free "
                                     "space on a majority to resume writes");
         }
         return;
     }
-    r->logged_no_target = false;
-    r->last_target = to;
-    r->backoff_us = r->backoff_us == 0 ? BACKOFF_US_MIN : 2 * r->backoff_us;
-    r->backoff_us = r->backoff_us < BACKOFF_US_MAX ? r->backoff_us : BACKOFF_US_MAX;
-    r->next_attempt_us = now_us + r->backoff_us;
+    d->logged_no_target = false;
+    d->last_target = to;
+    d->backoff_us = min_u64(max_u64(2 * d->backoff_us, BACKOFF_US_MIN), BACKOFF_US_MAX);
+    d->next_attempt_us = now_us + d->backoff_us;
     log_warn(n->ports.log, "log cannot grow; transferring leadership",
              log_text("to", members_name(n, to)));
     transfer_evacuate(n, to, TRANSFER_TIMEOUT_US, on_transfer_done, n);
@@ -175,41 +175,38 @@ static bool can_transfer(const struct node *n)
 
 static uint64_t next_transfer_us(const struct node *n)
 {
-    uint64_t grace_end_us = n->disk_full.changed_us + GRACE_US;
-    return grace_end_us > n->disk_full.next_attempt_us ? grace_end_us
-                                                       : n->disk_full.next_attempt_us;
+    return max_u64(n->disk_full.changed_us + GRACE_US, n->disk_full.next_attempt_us);
 }
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
 static void on_status_changed(struct node *n, uint64_t now_us)
 {
-    struct disk_full *r = &n->disk_full;
-    bool lasted = now_us - r->changed_us >= BACKOFF_US_MIN;
-    if (!r->full && lasted) {
-        *r = (struct disk_full){0};
+    struct disk_full *d = &n->disk_full;
+    if (!d->full && now_us - d->changed_us >= BACKOFF_US_MIN) {
+        *d = (struct disk_full){0}; /* This shortage is unrelated to the previous one. */
     }
-    r->full = !r->full;
-    r->changed_us = now_us;
-    r->logged_no_target = false;
-    notify_peers(n, r->full ? "disk_full" : "disk_available");
-    if (r->full) {
-        r->poll_us = now_us + GRACE_US / 2; /* Recheck before transferring leadership. */
+    d->full = !d->full;
+    d->changed_us = now_us;
+    d->logged_no_target = false;
+    notify_peers(n, d->full ? "disk_full" : "disk_available");
+    if (d->full) {
+        d->poll_us = now_us + GRACE_US / 2; /* Recheck before transferring leadership. */
     }
     node_request_round(n);
 }
 
 void disk_full_tick(struct node *n, uint64_t now_us)
 {
-    struct disk_full *r = &n->disk_full;
-    if (r->full != disk_full_locally(n)) {
+    struct disk_full *d = &n->disk_full;
+    if (d->full != disk_full_locally(n)) {
         on_status_changed(n, now_us);
     }
-    if (!r->full) {
+    if (!d->full) {
         return;
     }
-    if (now_us >= r->poll_us) {
-        r->poll_us = now_us + POLL_US;
+    if (now_us >= d->poll_us) {
+        d->poll_us = now_us + POLL_US;
         store_poll(n->store);
         notify_peers(n, "disk_full");
         node_request_round(n);
@@ -221,13 +218,12 @@ void disk_full_tick(struct node *n, uint64_t now_us)
 
 uint64_t disk_full_deadline(const struct node *n)
 {
-    const struct disk_full *r = &n->disk_full;
-    if (r->full != disk_full_locally(n)) {
+    const struct disk_full *d = &n->disk_full;
+    if (d->full != disk_full_locally(n)) {
         return node_now(n);
     }
-    if (!r->full) {
+    if (!d->full) {
         return UINT64_MAX;
     }
-    uint64_t try_us = can_transfer(n) ? next_transfer_us(n) : UINT64_MAX;
-    return r->poll_us < try_us ? r->poll_us : try_us;
+    return can_transfer(n) ? min_u64(d->poll_us, next_transfer_us(n)) : d->poll_us;
 }

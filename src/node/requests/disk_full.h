@@ -11,8 +11,8 @@ struct disk_full {
     bool full;           /* as of the last tick */
     uint64_t changed_us; /* Time when full last changed. */
     uint64_t poll_us;    /* Time of the next disk poll and peer notification. */
-    uint64_t
-        quorum_full_until_us; /* Leader: no quorum has free space until this time; otherwise 0. */
+    /* On the leader, the time until which no quorum has free space, or 0. */
+    uint64_t quorum_full_until_us;
     /* Leadership transfer state. */
     uint64_t next_attempt_us; /* Earliest time of the next attempt. */
     uint64_t backoff_us;      /* Current backoff, or 0. */

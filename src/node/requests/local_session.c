@@ -3,6 +3,7 @@
  * replaced after a long idle period. */
 #include <string.h>
 
+#include "base/assert.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
@@ -11,8 +12,8 @@ static void create_session(struct node *n)
     int64_t cluster_time_ms = node_cluster_time_ms(n);
     struct proposals *p = &n->proposals;
     entropy_fill(n->ports.entropy, p->session, sizeof p->session);
-    p->session[0] |= 1; /* never all zero */
-    p->opened_ms = cluster_time_ms > 0 ? cluster_time_ms : 1;
+    p->session[0] |= 1;                                       /* never all zero */
+    p->opened_ms = cluster_time_ms > 0 ? cluster_time_ms : 1; /* 0 means no session. */
     p->used_us = node_now(n);
     p->next_seq = 1;
     p->ring_low = 1;
@@ -36,7 +37,9 @@ void local_session_ensure(struct node *n)
 void local_session_replace(struct node *n)
 {
     struct proposals *p = &n->proposals;
+    ASSERT(p->opened_ms != 0);
     log_info(n->ports.log, "session expired; opening a new session");
+    /* Move the sent commands to the front of the queue, so that all keep their order. */
     TAILQ_CONCAT(&p->sent, &p->queued, link);
     TAILQ_CONCAT(&p->queued, &p->sent, link);
     if (p->ring != NULL) {

@@ -40,11 +40,17 @@ void pending_assign_seq(struct proposals *p, struct pending *x)
     *ring_slot(p, x->seq) = x;
 }
 
+static struct keyed_pending *find_key(const struct proposals *p, const uint8_t *key)
+{
+    struct keyed_pending *k;
+    HASH_FIND(hh, p->keyed, key, ENTRY_SESSION_BYTES, k);
+    return k;
+}
+
 struct pending *pending_find(const struct proposals *p, const uint8_t *session, uint64_t seq)
 {
     if (seq == 0) {
-        struct keyed_pending *k;
-        HASH_FIND(hh, p->keyed, session, ENTRY_SESSION_BYTES, k);
+        const struct keyed_pending *k = find_key(p, session);
         return k != NULL ? k->first : NULL;
     }
     if (memcmp(session, p->session, ENTRY_SESSION_BYTES) != 0 || seq < p->ring_low ||
@@ -66,8 +72,7 @@ static void list_remove(struct proposals *p, struct pending *x)
 static void table_remove(struct proposals *p, struct pending *x)
 {
     if (x->keyed) {
-        struct keyed_pending *k;
-        HASH_FIND(hh, p->keyed, x->session, ENTRY_SESSION_BYTES, k);
+        struct keyed_pending *k = find_key(p, x->session);
         ASSERT(k != NULL);
         HASH_DEL(p->keyed, k);
         free(k);
@@ -94,7 +99,7 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     p->renewals_count -= x->is_renewal;
     send_window_leave(&p->windows, x, node_now(n));
     if (p->windows.waiting_count > 0) {
-        node_request_round(n);
+        node_request_round(n); /* A waiting command may fit now. */
     }
     share_release(&x->bytes_claim);
     p->bytes -= x->counted_bytes;
@@ -146,13 +151,12 @@ static void hand_over_command(struct pending *x)
     x->counted_bytes = counted_bytes;
 }
 
-/* Makes the next call with the same key the primary. */
+/* Makes the next call with the same key the first. */
 static void promote_duplicate(struct proposals *p, struct pending *x)
 {
     struct pending *successor = x->next_same_key;
     successor->previous_same_key = NULL;
-    struct keyed_pending *k;
-    HASH_FIND(hh, p->keyed, x->session, ENTRY_SESSION_BYTES, k);
+    struct keyed_pending *k = find_key(p, x->session);
     ASSERT(k != NULL);
     k->first = successor;
     successor->sent = x->sent;
@@ -164,7 +168,7 @@ static void promote_duplicate(struct proposals *p, struct pending *x)
     TAILQ_REMOVE(list, x, link);
 }
 
-/* Makes the next call with the same key the primary and sends its own command, whose fence may be
+/* Makes the next call with the same key the first and sends its own command, whose fence may be
  * newer. */
 static void retry_duplicate(struct node *n, struct pending *x)
 {
@@ -197,19 +201,20 @@ void pending_reply(struct node *n, struct pending *x, const struct node_reply *r
 
 void pending_expire(struct node *n, struct pending *x, enum err err)
 {
+    ASSERT(!x->slot.is_waiting);
     struct proposals *p = &n->proposals;
     struct pending *first = pending_find(p, x->session, x->seq);
     if (x == first && x->next_same_key == NULL) {
         pending_reply_error(n, x, err);
         return;
     }
-    if (x == first && x->arrival != 0) {
+    if (x != first) {
+        chain_remove(x);
+    } else if (x->arrival != 0) { /* The fence of x must not decide the outcome of another call. */
         retry_duplicate(n, x);
-    } else if (x == first) {
+    } else {
         hand_over_command(x);
         promote_duplicate(p, x);
-    } else {
-        chain_remove(x);
     }
     complete_call(n, x, &(struct node_reply){.err = err});
 }

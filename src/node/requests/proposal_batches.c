@@ -4,6 +4,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
@@ -58,11 +59,11 @@ static void batch_add_proposal(struct node *n, struct entry *e)
 
 /* A batch is accepted atomically, so it must stay well below the core's limit on uncommitted
  * bytes. */
-static bool batch_full(const struct node *n)
+static bool is_batch_full(const struct node *n)
 {
     uint32_t limit = n->options.raft.uncommitted_bytes_max / 2;
     return n->proposals.batch.count >= BATCH_ENTRIES_MAX ||
-           n->bodies.size >= (limit < BATCH_BYTES_MAX ? limit : BATCH_BYTES_MAX);
+           n->bodies.size >= min_u64(limit, BATCH_BYTES_MAX);
 }
 
 static void batch_add_forwarder(struct batch *b, raft_id from)
@@ -102,7 +103,7 @@ static void batch_build(struct node *n)
     }
     const struct forwarded *f;
     STAILQ_FOREACH (f, &p->forwarded, link) {
-        if (batch_full(n)) {
+        if (is_batch_full(n)) {
             break;
         }
         struct entry e;
@@ -116,7 +117,7 @@ static void batch_build(struct node *n)
     }
     struct pending *x;
     TAILQ_FOREACH (x, &p->queued, link) {
-        if (batch_full(n)) {
+        if (is_batch_full(n)) {
             break;
         }
         record_first_send(x, times.cluster_time_ms);
@@ -220,10 +221,11 @@ static void batch_accepted(struct node *n)
     struct proposals *p = &n->proposals;
     if (p->batch.has_machine) {
         p->install_kv = false;
-        /* First entry in the batch. */
         p->install_index = raft_last_index(n->raft) + 1 - p->batch.count;
     }
-    p->opening_sent |= p->batch.has_opening;
+    if (p->batch.has_opening) {
+        p->opening_sent = true;
+    }
     batch_drop_forwarded(p, p->batch.forwarded_count);
     mark_sent(n, p->batch.pending_count);
 }
@@ -295,13 +297,10 @@ static void propose_batches(struct node *n)
 
 static const struct entry no_times; /* The leader assigns the timestamps. */
 
-/* Forwards one frame of commands. Returns false if the queue is empty. */
-static bool forward_batch(struct node *n, raft_id leader)
+/* Forwards one frame of queued commands. */
+static void forward_batch(struct node *n, raft_id leader)
 {
     struct proposals *p = &n->proposals;
-    if (TAILQ_EMPTY(&p->queued)) {
-        return false;
-    }
     struct buffer entries = {0};
     struct buffer entry = {0};
     int64_t cluster_time_ms = node_cluster_time_ms(n);
@@ -334,31 +333,30 @@ static bool forward_batch(struct node *n, raft_id leader)
     buffer_close(&params);
     buffer_close(&entry);
     buffer_close(&entries);
-    return true;
 }
 
 /* Returns true if all queued commands are batchable and their delay has not expired. */
-static bool should_delay_batch(struct node *n)
+static bool should_delay_batch(const struct node *n)
 {
-    struct proposals *p = &n->proposals;
-    bool waits = p->delay_until_us > node_now(n) && STAILQ_EMPTY(&p->forwarded);
-    const struct pending *x = waits ? TAILQ_FIRST(&p->queued) : NULL;
-    while (x != NULL && x->batchable) {
-        x = TAILQ_NEXT(x, link);
+    const struct proposals *p = &n->proposals;
+    if (p->delay_until_us <= node_now(n) || !STAILQ_EMPTY(&p->forwarded)) {
+        return false;
     }
-    waits = waits && x == NULL;
-    p->delay_until_us = waits ? p->delay_until_us : 0;
-    return waits;
+    const struct pending *x;
+    TAILQ_FOREACH (x, &p->queued, link) {
+        if (!x->batchable) {
+            return false;
+        }
+    }
+    return true;
 }
 
 void batch_round(struct node *n)
 {
-    if (n->failed) {
+    if (n->failed || should_delay_batch(n)) {
         return;
     }
-    if (should_delay_batch(n)) {
-        return;
-    }
+    n->proposals.delay_until_us = 0;
     const char *full_reason = disk_full_reason(n);
     if (full_reason != NULL) {
         reject_no_space(n, full_reason);
@@ -371,7 +369,8 @@ void batch_round(struct node *n)
     }
     const struct peer_link *link = peers_find(n, n->leader);
     if (link != NULL && link->up) {
-        while (forward_batch(n, n->leader)) {
+        while (!TAILQ_EMPTY(&n->proposals.queued)) {
+            forward_batch(n, n->leader);
         }
     }
 }

@@ -1,14 +1,16 @@
 /* Proposal lifecycle.
  *
- * A command waits for its window (send_windows.h), is queued, and is then sent, which means appended locally or forwarded to the leader.
- * It completes when its entry is applied on this node. Sent commands are retransmitted after a
- * leader change or reconnection, and sessions ensure that they take effect only once. */
+ * A command waits for its window (send_windows.h), is queued, and is then sent, which means
+ * appended locally or forwarded to the leader. It completes when its entry is applied on this node.
+ * Sent commands are retransmitted after a leader change or reconnection, and sessions ensure that
+ * they take effect only once. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/fence.h"
 
@@ -80,12 +82,7 @@ void proposals_close(struct node *n)
 {
     struct proposals *p = &n->proposals;
     proposals_fail_all(n);
-    struct forwarded *f;
-    while ((f = STAILQ_FIRST(&p->forwarded)) != NULL) {
-        STAILQ_REMOVE_HEAD(&p->forwarded, link);
-        slice_close(&f->body);
-        free(f);
-    }
+    batch_drop_forwarded(p, p->forwarded_count);
     free(p->ring);
     free(p->batch.sizes_bytes);
     p->ring = NULL;
@@ -94,16 +91,11 @@ void proposals_close(struct node *n)
 
 /* ---- Admission ------------------------------------------------------------------------------- */
 
-static void reject_with_message(struct node *n, const struct proposal *q, enum err err,
-                                const char *message)
+static void reject_proposal(struct node *n, const struct proposal *q, enum err err,
+                            const char *message)
 {
     n->counters.proposals[err]++;
     node_reply_later(n, q->reply, q->ctx, &(struct node_reply){.err = err, .message = message});
-}
-
-static void reject_proposal(struct node *n, const struct proposal *q, enum err err)
-{
-    reject_with_message(n, q, err, err == ERR_STUCK ? n->stuck.text : NULL);
 }
 
 /* When too much work is pending, long-running commands are rejected before they enter the log,
@@ -134,7 +126,7 @@ static share_id get_share_id(const struct proposal *q)
     return q->user != NULL || is_renewal(q) ? share_id_of(q->user) : q->app;
 }
 
-/* Renewals have a capacity of their own, so other commands cannot exhaust it. Clients cannot
+/* Renewals have a separate capacity, so other commands cannot exhaust it. Clients cannot
  * exhaust it for the locks and singletons of scripts either. */
 static bool has_capacity(const struct node *n, const struct proposal *q)
 {
@@ -157,14 +149,16 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, stru
     }
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
     uint64_t size = q->machine.size + get_payload_size(q);
-    uint64_t weight = size > weight_min ? size : weight_min;
-    if (budget_admits(q->account, size) &&
-        (x->is_renewal ? share_acquire(&p->renewals_pool, user, 1, &x->bytes_claim)
-                       : share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim))) {
-        budget_charge_set(&x->charge, q->account, sizeof *x + size);
-        return true;
+    if (!budget_admits(q->account, size)) {
+        return false;
     }
-    return false;
+    struct share_pool *pool = x->is_renewal ? &p->renewals_pool : &p->bytes_pool;
+    const uint64_t weight = x->is_renewal ? 1 : max_u64(size, weight_min);
+    if (!share_acquire(pool, user, weight, &x->bytes_claim)) {
+        return false;
+    }
+    budget_charge_set(&x->charge, q->account, sizeof *x + size);
+    return true;
 }
 
 static struct pending *pending_new(const struct proposal *q)
@@ -221,57 +215,38 @@ static void queue_command(struct node *n, struct pending *x)
     node_request_round(n);
 }
 
-void proposals_add(struct node *n, const struct proposal *q)
+/* Checks the conditions that do not depend on the user. May set *message on an error. */
+static enum err check_admission(struct node *n, const struct proposal *q, const char **message)
 {
-    struct proposals *p = &n->proposals;
     if (n->failed || shutdown_rejects_requests(n)) {
-        reject_proposal(n, q, ERR_SHUTDOWN);
-        return;
+        return ERR_SHUTDOWN;
     }
     /* Sources have their own limit, so that no setting keeps out a built-in state machine. */
     if (q->kind != ENTRY_MACHINE && get_payload_size(q) > n->options.proposal_bytes_max) {
-        reject_proposal(n, q, ERR_TOO_LARGE);
-        return;
+        return ERR_TOO_LARGE;
     }
     if (!has_capacity(n, q)) {
-        reject_proposal(n, q, ERR_BUSY);
-        return;
+        return ERR_BUSY;
     }
     if (!q->forward && !node_is_leader(n)) {
-        reject_proposal(n, q, ERR_NOT_LEADER);
-        return;
+        return ERR_NOT_LEADER;
     }
-    const char *full_reason =
-        disk_full_reason(n); /* Replying requires applying the entry locally. */
-    if (full_reason != NULL) {
-        reject_with_message(n, q, ERR_NO_SPACE, full_reason);
-        return;
+    /* Even a follower must store and apply the entry before it can reply. */
+    *message = disk_full_reason(n);
+    if (*message != NULL) {
+        return ERR_NO_SPACE;
     }
     if (n->stuck.at != 0) {
-        reject_proposal(n, q, ERR_STUCK);
-        return;
+        *message = n->stuck.text;
+        return ERR_STUCK;
     }
-    const share_id user = get_share_id(q);
-    /* The bundled scripts share the estimates of administrators, and cannot do without kv. */
-    const uint64_t instructions = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv")
-                                      ? send_windows_estimate(&p->windows, q->request)
-                                      : 0;
-    if (exceeds_cost_limit(n, instructions)) {
-        reject_with_message(
-            n, q, ERR_BUSY,
-            "too many expensive commands are pending for this state machine; retry shortly");
-        return;
-    }
-    struct pending *x = pending_new(q);
-    x->instructions = instructions;
-    if (!charge(n, q, user, x)) {
-        reject_with_message(n, q, ERR_BUSY,
-                            q->user != NULL ? SHARE_EXCEEDED("pending commands")
-                                            : APP_SHARE_EXCEEDED("pending commands"));
-        free(x);
-        return;
-    }
-    copy_content(x, q);
+    return ERR_OK;
+}
+
+/* Adds an admitted call to the counters and lists from which complete_call() removes it. */
+static void track_call(struct node *n, const struct proposal *q, struct pending *x, uint64_t now_us)
+{
+    struct proposals *p = &n->proposals;
     p->instructions += x->instructions;
     p->count++;
     p->renewals_count += x->is_renewal;
@@ -284,8 +259,41 @@ void proposals_add(struct node *n, const struct proposal *q)
         x->leader_term = raft_current_term(n->raft);
         TAILQ_INSERT_TAIL(&p->unforwarded, x, unforwarded_link);
     }
-    const uint64_t now_us = node_now(n);
     wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
+}
+
+void proposals_add(struct node *n, const struct proposal *q)
+{
+    struct proposals *p = &n->proposals;
+    const char *message = NULL;
+    const enum err err = check_admission(n, q, &message);
+    if (err != ERR_OK) {
+        reject_proposal(n, q, err, message);
+        return;
+    }
+    const share_id user = get_share_id(q);
+    /* The bundled scripts share the estimates of administrators, and cannot do without kv. */
+    const uint64_t instructions = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv")
+                                      ? send_windows_estimate(&p->windows, q->request)
+                                      : 0;
+    if (exceeds_cost_limit(n, instructions)) {
+        reject_proposal(
+            n, q, ERR_BUSY,
+            "too many expensive commands are pending for this state machine; retry shortly");
+        return;
+    }
+    struct pending *x = pending_new(q);
+    x->instructions = instructions;
+    if (!charge(n, q, user, x)) {
+        reject_proposal(n, q, ERR_BUSY,
+                        q->user != NULL ? SHARE_EXCEEDED("pending commands")
+                                        : APP_SHARE_EXCEEDED("pending commands"));
+        free(x);
+        return;
+    }
+    copy_content(x, q);
+    const uint64_t now_us = node_now(n);
+    track_call(n, q, x, now_us);
     /* A retry joins the original command, so it adds nothing to the log. */
     if ((x->keyed && pending_find(p, x->session, 0) != NULL) ||
         send_window_enter(&p->windows, user, q->request, x, now_us)) {
@@ -307,7 +315,7 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
     struct proposals *p = &n->proposals;
     struct entry e;
     if (!node_is_leader(n) || p->forwarded_count >= FORWARDED_MAX ||
-        p->forwarded_bytes + body.size > FORWARDED_BYTES_MAX || entry_decode(body, &e) != 0 ||
+        p->forwarded_bytes + body.size > FORWARDED_BYTES_MAX || entry_decode(body, &e) != ERR_OK ||
         (e.kind != ENTRY_COMMAND && e.kind != ENTRY_SESSION && e.kind != ENTRY_MACHINE)) {
         return; /* The sender will retransmit. */
     }
@@ -335,7 +343,7 @@ void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, en
 {
     struct pending *x = pending_find(&n->proposals, session, seq);
     if (x == NULL || !x->sent || x->sends != 1) {
-        return;
+        return; /* Another copy of the command may still commit. */
     }
     const char *message =
         err == ERR_NO_SPACE
@@ -469,11 +477,12 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
 
 /* Decides whether the built-in kv state machine must be installed or upgraded. Hashes are compared
  * first, because loading the source takes milliseconds and would delay failover. */
-static void check_kv_installed(struct node *n)
+static void decide_kv_installation(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct bytes source = bytes_of(n->options.kv_source, n->options.kv_source_size);
-    p->kv_is_undecided = p->kv_is_new = false;
+    p->kv_is_undecided = false;
+    p->kv_is_new = false;
     p->kv_cluster_version = n->cluster_version.current;
     if (source.data == NULL) {
         return;
@@ -502,7 +511,8 @@ static void check_kv_installed(struct node *n)
     /* After a restart, the leader may not have replayed the installation yet. */
     p->kv_is_undecided = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
                          n->hook_events.ready_term != raft_current_term(n->raft);
-    p->install_kv = p->kv_is_new = !p->kv_is_undecided;
+    p->kv_is_new = !p->kv_is_undecided;
+    p->install_kv = p->kv_is_new;
 }
 
 static bool is_kv_entry_pending(const struct node *n)
@@ -515,7 +525,7 @@ void proposals_review_kv(struct node *n)
     const struct proposals *p = &n->proposals;
     if ((p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current) &&
         node_is_leader(n) && !is_kv_entry_pending(n)) {
-        check_kv_installed(n);
+        decide_kv_installation(n);
         if (!p->kv_is_undecided) {
             node_request_round(n);
         }
@@ -528,7 +538,7 @@ bool proposals_is_installing_kv(const struct node *n)
     return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
 }
 
-/* Fails the calls that were meant only for a leadership that has ended. If they were sent again, they
+/* Fails the calls that were meant only for an earlier leadership. If they were sent again, they
  * could overwrite what a later leader has written. */
 static void fail_unforwarded(struct node *n)
 {
@@ -539,7 +549,7 @@ static void fail_unforwarded(struct node *n)
         if (x->slot.is_waiting) {
             pending_reply_error(n, x, ERR_NOT_LEADER);
         } else {
-            /* Of the calls that share an idempotency key, only the first counts the sends. */
+            /* Only the first call with an idempotency key counts the sends. */
             const bool was_appended = pending_find(p, x->session, x->seq)->sends > 0;
             pending_expire(n, x, was_appended ? ERR_OUTCOME_UNKNOWN : ERR_NOT_LEADER);
         }
@@ -555,16 +565,15 @@ void proposals_leader_changed(struct node *n)
     p->install_kv = p->kv_is_new = p->kv_is_undecided = false;
     p->install_index = 0;
     if (node_is_leader(n)) {
-        check_kv_installed(n);
+        decide_kv_installation(n);
     } else {
         batch_drop_forwarded(p, p->forwarded_count);
     }
 }
 
 /* Resolves a sent command that a snapshot may cover. If the command's session or key has expired,
- * the outcome is unknown and a retry could execute the command twice. lost is true if the local
- * session has expired. */
-static void resolve_pending(struct node *n, struct pending *x, bool lost)
+ * the outcome is unknown and a retry could execute the command twice. */
+static void resolve_pending(struct node *n, struct pending *x, bool is_session_lost)
 {
     struct entry e = {.kind = x->kind,
                       .seq = x->seq,
@@ -575,18 +584,18 @@ static void resolve_pending(struct node *n, struct pending *x, bool lost)
     enum session_verdict verdict = sessions_check(&n->sessions, &e, &outcome);
     if (verdict == SESSION_DUPLICATE) {
         reply_applied(n, x, verdict, &outcome);
-    } else if (verdict == SESSION_EXPIRED && (x->keyed || lost)) {
+    } else if (verdict == SESSION_EXPIRED && (x->keyed || is_session_lost)) {
         reply_outcome_unknown(n, x);
     }
 }
 
-static void resolve_all_pending(struct node *n, struct pending_list *list, bool lost)
+static void resolve_all_pending(struct node *n, struct pending_list *list, bool is_session_lost)
 {
     struct pending *x = TAILQ_FIRST(list);
     while (x != NULL) {
         struct pending *next = TAILQ_NEXT(x, link);
         if (x->sends > 0 && x->kind == ENTRY_COMMAND) {
-            resolve_pending(n, x, lost);
+            resolve_pending(n, x, is_session_lost);
         }
         x = next;
     }
@@ -597,11 +606,11 @@ void proposals_on_snapshot_installed(struct node *n)
     struct proposals *p = &n->proposals;
     p->open = p->opened_ms != 0 && sessions_has(&n->sessions, p->session);
     /* A session lasts at least ttl_ms after it is opened. */
-    bool lost = p->opened_ms != 0 && !p->open &&
-                n->apply.cluster_time_ms - p->opened_ms >= n->sessions.ttl_ms;
-    resolve_all_pending(n, &p->sent, lost);
-    resolve_all_pending(n, &p->queued, lost);
-    if (lost) {
+    const bool is_session_lost = p->opened_ms != 0 && !p->open &&
+                                 n->apply.cluster_time_ms - p->opened_ms >= n->sessions.ttl_ms;
+    resolve_all_pending(n, &p->sent, is_session_lost);
+    resolve_all_pending(n, &p->queued, is_session_lost);
+    if (is_session_lost) {
         local_session_replace(n);
     }
     requeue_sent(n);
@@ -692,5 +701,5 @@ uint64_t proposals_deadline(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
     uint64_t at = wheel_slot_deadline(&p->deadlines); /* Each tick also retries proposals. */
-    return p->delay_until_us != 0 && p->delay_until_us < at ? p->delay_until_us : at;
+    return p->delay_until_us != 0 ? min_u64(at, p->delay_until_us) : at;
 }

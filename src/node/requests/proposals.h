@@ -1,6 +1,6 @@
 /* Tracks proposed commands until they complete. Implemented in proposals.c, pending.c (lookup
- * table), local_session.c (deduplication) and proposal_batches.c (batching and forwarding). Private
- * to src/node. */
+ * table), local_session.c (deduplication) and proposal_batches.c (batching and forwarding).
+ * invariants.c describes the legal states. Private to src/node. */
 #ifndef MK_NODE_REQUESTS_PROPOSALS_H
 #define MK_NODE_REQUESTS_PROPOSALS_H
 
@@ -39,10 +39,10 @@ struct pending {
     struct budget_charge charge;
     struct window_slot slot;
     struct wheel_timer deadline;
-    uint64_t sent_us;
+    uint64_t sent_us;      /* Time of the latest send. */
     uint32_t sends;        /* If 0, the command cannot have committed. */
     int64_t first_sent_ms; /* Cluster time of the first send. */
-    node_reply_fn reply;
+    node_reply_fn reply;   /* NULL if nobody waits for the result. */
     void *ctx;
 };
 
@@ -64,15 +64,16 @@ struct batch {
     uint32_t forwarded_count;             /* Entries from the forwarded list. */
     raft_id forwarders[RAFT_MEMBERS_MAX]; /* Distinct nodes waiting for the commit. */
     uint32_t forwarders_count;
-    bool has_machine, has_opening;
-    bool is_config; /* The batch is a single configuration entry. */
+    bool has_machine; /* The first entry installs kv. */
+    bool has_opening; /* An entry opens the local session. */
+    bool is_config;   /* The batch is a single configuration entry. */
 };
 
 struct proposals {
     /* The session of this process (sessions.h). */
     uint8_t session[ENTRY_SESSION_BYTES];
     int64_t opened_ms; /* Cluster time at creation, or 0 if there is no session. */
-    uint64_t used_us;
+    uint64_t used_us;  /* Time at which the latest command was queued. */
     uint64_t next_seq;
     bool open;         /* The opening entry has been applied. */
     bool opening_sent; /* Sent to the current leader. */
@@ -133,7 +134,8 @@ void proposals_init(struct node *n);
 void proposals_close(struct node *n);
 /* Fails all pending commands at shutdown. */
 void proposals_fail_all(struct node *n);
-void proposals_add(struct node *n, const struct proposal *p);
+/* Admits a command, or rejects it at the end of the round. */
+void proposals_add(struct node *n, const struct proposal *q);
 /* Queues the commands that now fit into their users' windows. */
 void proposals_admit_waiting(struct node *n);
 /* Queues an encoded entry on the leader. from is the forwarding node. */
@@ -170,7 +172,7 @@ struct pending *pending_find(const struct proposals *p, const uint8_t *session, 
 /* Completes and frees x and all calls that share its key. */
 void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply);
 void pending_reply_error(struct node *n, struct pending *x, enum err err);
-/* Fails only x, leaving other calls with the same key pending. */
+/* Fails only x, leaving other calls with the same key pending. x must not be waiting for its window. */
 void pending_expire(struct node *n, struct pending *x, enum err err);
 
 /* local_session.c */
@@ -190,6 +192,7 @@ void local_session_encode_opening(struct node *n, const struct entry *times, str
 void batch_round(struct node *n);
 /* Adds the proposed batch to the log cache as entries [lo, hi). */
 void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_index hi);
+/* Frees the oldest `count` forwarded commands. */
 void batch_drop_forwarded(struct proposals *p, uint32_t count);
 /* Timestamps and proposes a single entry. config is the new membership, or NULL. Errors: NO_SPACE
  * or any raft_effects.result. */

@@ -59,7 +59,7 @@ enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg
     struct buffer record = {0};
     write_array(&record, 2);
     write_u64(&record, limit_bytes);
-    write_u64(&record, (used_bytes > limit_bytes ? used_bytes : limit_bytes) + QUOTA_RESERVE_BYTES);
+    write_u64(&record, max_u64(used_bytes, limit_bytes) + QUOTA_RESERVE_BYTES);
     enum err e =
         state_set(n->state, bytes_of(record_key, sizeof record_key), buffer_bytes(&record));
     ASSERT(e == ERR_OK);
@@ -79,7 +79,7 @@ static bool is_nearly_full(const struct node *n)
     return state_charged_bytes(n->state) * 100 >= n->quota.limits.limit_bytes * WARNING_PERCENT;
 }
 
-/* Returns true if there is no room for a small write, or for the latest one that was refused. */
+/* Returns true if there is no room for a small write, or for the latest refused write. */
 static bool is_exhausted(const struct node *n)
 {
     const uint64_t needed_bytes = max_u64(machines_refused_bytes(n->machines), SMALL_WRITE_BYTES);

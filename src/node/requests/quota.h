@@ -1,7 +1,7 @@
-/* Replicated limit on the total data size of all state machines. Private to this directory.
+/* Replicated limit on the total data size of all state machines. Private to src/node.
  *
  * This module stores the limit and reports on it; machines_apply() enforces it. Session records
- * have a fixed budget of their own (sessions.h). If they shared the quota, recording the outcome
+ * have a separate, fixed budget (sessions.h). If they shared the quota, recording the outcome
  * of a delete could use more space than the delete frees.
  *
  *     00 'q'   [limit_bytes, reserve_limit_bytes]; absent until the quota is first set */

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "node/requests/read_queues.h"
 #include "wire/reader.h"
@@ -32,7 +33,9 @@ static uint64_t start_request(struct reads *r, enum read_level level)
     for (struct read_batch *b = TAILQ_FIRST(&r->fresh); b != NULL; b = next) {
         next = TAILQ_NEXT(b, link);
         if (b->level == level) {
-            token = token != 0 ? token : ++r->next_token;
+            if (token == 0) {
+                token = ++r->next_token;
+            }
             b->token = token;
             read_batch_move(b, &r->requested);
         }
@@ -58,7 +61,7 @@ static void on_read_index(struct node *n, uint64_t token, raft_index index)
     struct reads *r = &n->reads;
     struct read_batch *b;
     while ((b = find_requested_batch(r, token)) != NULL) {
-        b->index = b->index < index ? index : b->index;
+        b->index = max_u64(b->index, index); /* The caller may have requested a later index. */
         if (b->index_only) {
             read_batch_move(b, &r->ready);
         } else {
@@ -96,8 +99,8 @@ static void on_leader_reply(void *ctx, const struct node_reply *reply)
     struct index_request q = *(struct index_request *)ctx;
     free(ctx);
     struct node *n = q.n;
+    /* If the token differs, the leader has changed since the request was sent. */
     if (n->reads.request_token == q.token) {
-        /* If the token differs, a request to a newer leader is outstanding. */
         n->reads.request_token = 0;
     }
     struct reader r = reader_of(reply->result);
@@ -123,7 +126,7 @@ static void request_from_leader(struct node *n)
     write_u64(&params, REQUEST_TIMEOUT_US / 1000);
     write_text(&params, b->level == READ_LEASE ? "lease" : "linearizable");
     struct index_request *q = NEW(struct index_request);
-    *q = (struct index_request){.n = n, .token = b->token};
+    *q = (struct index_request){.n = n, .token = r->request_token};
     peer_rpc_request(n, n->leader, "read_index", buffer_bytes(&params), REQUEST_TIMEOUT_US,
                      on_leader_reply, q);
     buffer_close(&params);

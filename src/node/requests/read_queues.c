@@ -4,6 +4,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 
 /* ---- Batches --------------------------------------------------------------------------------- */
 
@@ -108,11 +109,13 @@ bool read_is_released(const struct reads *r, const struct pending_read *x)
 static struct read_lane *find_lane(const struct read_lanes *lanes, share_id user,
                                    enum read_lane_kind kind)
 {
-    struct read_lane *lane = TAILQ_FIRST(lanes);
-    while (lane != NULL && (lane->user != user || lane->kind != kind)) {
-        lane = TAILQ_NEXT(lane, link);
+    struct read_lane *lane;
+    TAILQ_FOREACH (lane, lanes, link) {
+        if (lane->user == user && lane->kind == kind) {
+            return lane;
+        }
     }
-    return lane;
+    return NULL;
 }
 
 void read_lanes_add(struct reads *r, share_id user, enum read_lane_kind kind,
@@ -175,7 +178,7 @@ uint64_t read_lanes_deadline(const struct reads *r)
     uint64_t at_us = UINT64_MAX;
     const struct read_lane *lane;
     TAILQ_FOREACH (lane, &r->paused_lanes, link) {
-        at_us = lane->resume_us < at_us ? lane->resume_us : at_us;
+        at_us = min_u64(at_us, lane->resume_us);
     }
     return at_us;
 }

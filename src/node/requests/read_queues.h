@@ -64,7 +64,7 @@ void read_lanes_add(struct reads *r, share_id user, enum read_lane_kind kind,
 /* Returns the lane whose turn it is, or NULL if every lane is empty or paused. */
 struct read_lane *read_lanes_next(struct reads *r);
 void read_lanes_pause(struct reads *r, struct read_lane *lane, uint64_t until_us);
-/* Resumes the lanes whose pause has ended. Returns true if there was one. */
+/* Resumes the lanes whose pause is over. Returns true if any lane was resumed. */
 bool read_lanes_resume(struct reads *r, uint64_t now_us);
 /* Returns the time at which the next pause ends, or UINT64_MAX. */
 uint64_t read_lanes_deadline(const struct reads *r);

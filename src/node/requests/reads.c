@@ -15,8 +15,8 @@
 #include "wire/writer.h"
 
 enum {
-    RETRY_US = 20000, /* Retry interval for rejected requests. */
-    HELD_US = 1000000,
+    RETRY_US = 20000,  /* Retry interval for rejected requests. */
+    HELD_US = 1000000, /* Extension of the deadline of a read that backpressure has delayed. */
     SLICE_US = 1000,
     PAUSE_US_MAX = 100000,
     /* A lane that has spent WASTED_US_MAX on reads that blocked again pauses for a multiple of that
@@ -154,55 +154,65 @@ static bool has_capacity(struct node *n, const struct read_request *q)
     return r->count < n->options.pending_max && bytes <= QUERY_BYTES_MAX;
 }
 
-static enum err check_admission(struct node *n, const struct read_request *q)
+/* May set *message on an error. */
+static enum err check_admission(struct node *n, const struct read_request *q, const char **message)
 {
     if (n->failed || shutdown_rejects_requests(n)) {
         return ERR_SHUTDOWN;
     }
     if (n->stuck.at != 0 && q->kind != READ_INDEX && q->level != READ_LOCAL) {
+        *message = n->stuck.text;
         return ERR_STUCK; /* The read index would never be applied. */
     }
     if (n->reads.stale_reason != NULL && !q->caller.is_script &&
         (q->awaits_change || q->long_poll)) {
+        *message = n->reads.stale_reason;
         return ERR_NOT_LEADER;
     }
     return has_capacity(n, q) ? ERR_OK : ERR_BUSY;
 }
 
-/* Charges the read to its user. Each read has a minimum weight, so a single pool limits both the
- * number of reads and their total size. */
-static bool charge(struct node *n, const struct read_request *q, struct pending_read *x)
+/* Claims the read's share of each pool that applies to it. Each read has a minimum weight, so a
+ * single pool limits both the number of reads and their total size. The caller must release the
+ * claims even on failure. */
+static bool acquire_shares(struct node *n, const struct read_request *q, struct pending_read *x)
 {
     struct reads *r = &n->reads;
-    uint64_t weight_min = QUERY_BYTES_MAX / n->options.pending_max;
-    uint64_t weight = q->query.size > weight_min ? q->query.size : weight_min;
+    const uint64_t weight = max_u64(q->query.size, QUERY_BYTES_MAX / n->options.pending_max);
+    if (!share_acquire(&r->bytes_pool, x->owner, weight, &x->bytes_claim)) {
+        return false;
+    }
+    if (may_wait(n, q) && !share_acquire(&r->waiting_pool, x->user, weight, &x->waiting_claim)) {
+        return false;
+    }
+    const bool is_future = q->index > node_last_pos(n).index + 1;
+    return !is_future || share_acquire(&r->future_pool, x->user, 1, &x->future_claim);
+}
+
+/* Charges the read to its user. Returns false if the user is at a limit. */
+static bool charge(struct node *n, const struct read_request *q, struct pending_read *x)
+{
     x->user = share_id_of(q->caller.user);
     x->owner = q->caller.user != NULL ? x->user : q->caller.app;
     if (x->owner == SHARE_EXEMPT) {
         return true;
     }
-    if (budget_admits(q->caller.account, q->query.size) &&
-        share_acquire(&r->bytes_pool, x->owner, weight, &x->bytes_claim) &&
-        (!may_wait(n, q) || share_acquire(&r->waiting_pool, x->user, weight, &x->waiting_claim)) &&
-        (q->index <= node_last_pos(n).index + 1 ||
-         share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
-        size_t bytes = sizeof *x + q->query.size + (q->awaits_change ? sizeof *x->read_set : 0);
-        budget_charge_set(&x->charge, q->caller.account, bytes);
-        return true;
+    if (!budget_admits(q->caller.account, q->query.size) || !acquire_shares(n, q, x)) {
+        share_release(&x->bytes_claim);
+        share_release(&x->waiting_claim);
+        return false;
     }
-    share_release(&x->bytes_claim);
-    share_release(&x->waiting_claim);
-    return false;
+    size_t bytes = sizeof *x + q->query.size + (q->awaits_change ? sizeof *x->read_set : 0);
+    budget_charge_set(&x->charge, q->caller.account, bytes);
+    return true;
 }
 
 void reads_add(struct node *n, const struct read_request *q)
 {
     struct reads *r = &n->reads;
-    enum err err = check_admission(n, q);
+    const char *message = NULL;
+    const enum err err = check_admission(n, q, &message);
     if (err != ERR_OK) {
-        const char *message = err == ERR_STUCK        ? n->stuck.text
-                              : err == ERR_NOT_LEADER ? r->stale_reason
-                                                      : NULL;
         node_reply_later(n, q->caller.reply, q->caller.ctx,
                          &(struct node_reply){.err = err, .message = message});
         return;
@@ -262,7 +272,7 @@ static void unblock_poll(struct node *n, struct pending_read *x)
     if (!waiter_is_woken(&x->poll, &from)) {
         from = n->apply.last_applied + 1;
     }
-    x->version = from > x->version ? from : x->version;
+    x->version = max_u64(x->version, from);
     waiters_remove(&n->history.polls, &x->poll);
 }
 
@@ -288,13 +298,14 @@ static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struc
     uint64_t end_us = 0;
     struct pending_read *x;
     while ((x = take(n)) != NULL) {
-        /* A read usually completes when it is woken, and must not wait behind those that do not. */
+        /* A read usually completes when it is woken, and must not wait behind reads that block again. */
         read_lanes_add(&n->reads, x->owner, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW,
                        x);
         x->was_woken = true;
         uint64_t now_us = node_now(n);
-        end_us = end_us != 0 ? end_us : now_us + SLICE_US;
-        if (now_us > end_us) {
+        if (end_us == 0) {
+            end_us = now_us + SLICE_US;
+        } else if (now_us > end_us) {
             return true;
         }
     }
@@ -634,12 +645,12 @@ static void serve_lanes(struct node *n)
     uint64_t now_us = node_now(n);
     if (now_us > end_us + SLICE_US) {
         uint64_t overrun_us = now_us - end_us;
-        r->lanes_resume_us = now_us + (overrun_us < PAUSE_US_MAX ? overrun_us : PAUSE_US_MAX);
+        r->lanes_resume_us = now_us + min_u64(overrun_us, PAUSE_US_MAX);
     }
 }
 
 /* Cancels the read if its caller has disconnected, should use another node, or has lost permission. */
-static void review(struct node *n, struct pending_read *x)
+static void review_read(struct node *n, struct pending_read *x)
 {
     bool awaits_write =
         x->read_set != NULL || x->long_poll || x->min_index > node_last_pos(n).index;
@@ -668,7 +679,7 @@ static void review_slice(struct node *n)
         if (x != NULL) {
             TAILQ_REMOVE(&r->all, x, review_link);
             TAILQ_INSERT_TAIL(&r->all, x, review_link);
-            review(n, x);
+            review_read(n, x);
         }
     }
 }
@@ -712,8 +723,8 @@ bool reads_serve(struct node *n)
     if (!TAILQ_EMPTY(&r->indexed) && disk_full_locally(n)) {
         reject_no_space(n);
     }
-    while (n->stuck.at != 0 && (b = TAILQ_FIRST(&r->indexed)) != NULL) {
-        complete_read(n, TAILQ_FIRST(&b->reads),
+    while (n->stuck.at != 0 && !TAILQ_EMPTY(&r->indexed)) {
+        complete_read(n, read_queue_first(&r->indexed),
                       &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
     }
     if (!has_work(r)) {
@@ -784,8 +795,8 @@ uint64_t reads_deadline(const struct node *n)
 {
     const struct reads *r = &n->reads;
     uint64_t at = min_u64(wheel_deadline(&r->deadlines), read_lanes_deadline(r));
-    if (r->lanes_resume_us != 0 && r->lanes_resume_us < at) {
-        at = r->lanes_resume_us;
+    if (r->lanes_resume_us != 0) {
+        at = min_u64(at, r->lanes_resume_us);
     }
-    return TAILQ_EMPTY(&r->fresh) || r->retry_us > at ? at : r->retry_us;
+    return TAILQ_EMPTY(&r->fresh) ? at : min_u64(at, r->retry_us);
 }

@@ -74,7 +74,7 @@ struct reads {
     uint64_t request_token;         /* Token of the outstanding request to the leader, or 0. */
     uint64_t retry_us;              /* Next time to retry the fresh queue. */
     struct share_pool bytes_pool;   /* all reads, weighted by size */
-    struct share_pool waiting_pool; /* those that may wait for a write, with the same weights */
+    struct share_pool waiting_pool; /* reads that may wait for a write, with the same weights */
     struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
     struct read_lanes lanes, paused_lanes; /* See read_queues.h. */
     TAILQ_HEAD(, pending_read) all;        /* least recently reviewed first */
@@ -107,6 +107,7 @@ void reads_fail_all(struct node *n);
 void reads_add(struct node *n, const struct read_request *r);
 /* Fails the read with this node_caller.request_id with ERR_CANCELED, and closes its cursor. */
 void reads_cancel(struct node *n, uint64_t request_id);
+/* Requests a read index for the reads that need one. */
 void reads_round(struct node *n);
 void reads_on_result(struct node *n, const struct raft_read_result *result);
 void reads_leader_changed(struct node *n);

@@ -22,7 +22,7 @@ struct renewal_notices {
 
 /* Records the session of a command that a peer has forwarded. */
 void renewal_notices_on_forwarded(struct node *n, raft_id from, const struct entry *e);
-/* Sends a notice if necessary. result is that of a command that has succeeded. */
+/* Sends a notice if necessary. The command must have succeeded with this result. */
 void renewal_notices_on_applied(struct node *n, const struct entry *e, struct bytes result);
 /* Handles the notification "renewed": [session, seq, result]. */
 void renewal_notices_receive(struct node *n, raft_id from, struct bytes params);

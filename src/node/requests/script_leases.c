@@ -30,16 +30,20 @@ static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_
 /* Orders the slots by how little is lost when they are reused. */
 static bool is_less_valuable(const struct release_proof *a, const struct release_proof *b)
 {
-    return a->is_verified != b->is_verified ? b->is_verified : a->until_us < b->until_us;
+    if (a->is_verified != b->is_verified) {
+        return b->is_verified;
+    }
+    return a->until_us < b->until_us;
 }
 
 void script_leases_on_proof(struct node *n, const uint8_t secret[16], bool is_verified)
 {
     struct script_leases *s = &n->script_leases;
     uint64_t now_us = node_now(n);
-    struct release_proof fresh = {.n = n, .until_us = now_us + RETENTION_US}, *victim = NULL;
+    struct release_proof fresh = {.n = n, .until_us = now_us + RETENTION_US};
     hash_secret(secret, fresh.hash);
     fresh.is_verified = is_verified || machine_kv_has_bound_lease(n->state, fresh.hash);
+    struct release_proof *victim = NULL;
     for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
         p->is_verified = p->is_verified && now_us < p->until_us;
         if (strcmp(p->hash, fresh.hash) == 0) {
@@ -85,9 +89,10 @@ static void propose_revocation(struct node *n, struct release_proof *p)
 
 static void read_guardian_proofs(struct node *n)
 {
-    uint32_t *seen = &n->script_leases.revealed_seen, count = n->ports.page->revealed_count;
+    uint32_t *seen = &n->script_leases.revealed_seen;
+    const uint32_t count = n->ports.page->revealed_count;
     if (count - *seen > GUARDIAN_SECRETS_MAX) {
-        *seen = count - GUARDIAN_SECRETS_MAX;
+        *seen = count - GUARDIAN_SECRETS_MAX; /* The ring has overwritten the older secrets. */
     }
     for (; *seen != count; ++*seen) {
         script_leases_on_proof(n, n->ports.page->revealed[*seen % GUARDIAN_SECRETS_MAX], true);
@@ -102,7 +107,9 @@ void script_leases_round(struct node *n)
         return;
     }
     uint64_t now_us = node_now(n);
-    s->until_us = now_us < s->until_us ? s->until_us : 0;
+    if (now_us >= s->until_us) {
+        s->until_us = 0;
+    }
     for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
         if (now_us < p->until_us && now_us >= p->retry_us &&
             machine_kv_has_bound_lease(n->state, p->hash)) {
@@ -114,7 +121,9 @@ void script_leases_round(struct node *n)
 void script_leases_check_health(struct node *n, struct problems *out)
 {
     int32_t pid = n->ports.page->unkillable;
-    pid = pid != 0 ? pid : n->ports.page->orphan;
+    if (pid == 0) {
+        pid = n->ports.page->orphan;
+    }
     if (pid == GUARDIAN_PID_OF_RUNNER) {
         problem_set_remedy(problems_add(out, PROBLEM_PROCESS_UNKILLABLE, "",
                                         "a program of another account cannot be killed; its job "
@@ -150,11 +159,12 @@ void script_leases_write_cleanup_proof(struct node *n, struct buffer *out)
 uint64_t script_leases_kv_version(const struct node *n)
 {
     struct machine_info info;
-    uint64_t version = 0;
     for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
-        version = strcmp(info.name, "kv") == 0 ? (uint64_t)info.version : version;
+        if (strcmp(info.name, "kv") == 0) {
+            return info.version;
+        }
     }
-    return version;
+    return 0;
 }
 
 void script_leases_write_kv_version(struct node *n, struct buffer *out)

@@ -45,7 +45,7 @@ void script_leases_write_cleanup_proof(struct node *n, struct buffer *out);
 uint64_t script_leases_kv_version(const struct node *n);
 void script_leases_write_kv_version(struct node *n, struct buffer *out);
 /* Calls "propose" on the leader, so that the reply does not depend on the local disk. The request
- * is not retransmitted. Errors: NOT_LEADER (no link to a leader), and those of "propose". */
+ * is not retransmitted. Errors: NOT_LEADER (no link to a leader), and the errors of "propose". */
 void script_leases_propose_remotely(struct node *n, struct bytes params, node_reply_fn reply,
                                     void *ctx);
 

@@ -53,8 +53,12 @@ static bool has_predictable_cost(const struct machine_request *q)
 static uint32_t get_cost_index(share_id user, const struct machine_request *q)
 {
     enum { HALF = SEND_COSTS_COUNT / 2 };
-    if (q == NULL ||
-        (user == SHARE_EXEMPT ? bytes_is(q->machine, "kv") : has_predictable_cost(q))) {
+    if (q == NULL) {
+        return 0;
+    }
+    const bool is_weighed_by_size =
+        user == SHARE_EXEMPT ? bytes_is(q->machine, "kv") : has_predictable_cost(q);
+    if (is_weighed_by_size) {
         return 0;
     }
     const uint64_t seed = XXH3_64bits_withSeed(q->machine.data, q->machine.size, user);
@@ -91,7 +95,8 @@ void send_window_record_cost(struct send_windows *all, const struct pending *x,
         cost->instructions = get_cost(all, slot->cost_index, now_us);
         observed = max_u64(observed, WINDOW_BYTES / GROWTH_FACTOR / slot->position);
     }
-    *cost = (struct send_cost){(7 * cost->instructions + observed) / 8, now_us};
+    *cost = (struct send_cost){.instructions = (7 * cost->instructions + observed) / 8,
+                               .updated_us = now_us};
 }
 
 void send_windows_forget_costs(struct send_windows *all)
@@ -130,15 +135,15 @@ static struct send_window *find_or_add_window(struct send_windows *all, share_id
     const bool is_internal_renewal = x->is_renewal && x->is_internal;
     struct send_window *w;
     TAILQ_FOREACH (w, &all->list, link) {
-        if (w->user == user && w->has_renewals == x->is_renewal &&
-            w->has_internal_renewals == is_internal_renewal) {
+        if (w->user == user && w->is_for_renewals == x->is_renewal &&
+            w->is_for_internal_renewals == is_internal_renewal) {
             return w;
         }
     }
     w = NEW(struct send_window);
     w->user = user;
-    w->has_renewals = x->is_renewal;
-    w->has_internal_renewals = is_internal_renewal;
+    w->is_for_renewals = x->is_renewal;
+    w->is_for_internal_renewals = is_internal_renewal;
     TAILQ_INIT(&w->waiting);
     TAILQ_INSERT_TAIL(&all->list, w, link);
     return w;
@@ -164,6 +169,7 @@ static void admit(struct send_windows *all, struct window_slot *slot, uint64_t n
     w->sent_weight += slot->weight;
     w->sent_bytes += slot->bytes;
     all->sent_bytes += slot->bytes;
+    /* The window has had its turn. */
     TAILQ_REMOVE(&all->list, w, link);
     TAILQ_INSERT_TAIL(&all->list, w, link);
 }
@@ -221,12 +227,12 @@ void send_window_leave(struct send_windows *all, struct pending *x, uint64_t now
         w->sent_weight -= x->slot.weight;
         w->sent_bytes -= x->slot.bytes;
         all->sent_bytes -= x->slot.bytes;
-        if (!w->has_renewals) {
+        if (!w->is_for_renewals) {
             update_limit(all, &x->slot, now_us);
         }
     }
     x->slot = (struct window_slot){0};
-    if (w->sent_weight == 0 && w->sent_bytes == 0 && TAILQ_EMPTY(&w->waiting)) {
+    if (w->sent_count == 0 && TAILQ_EMPTY(&w->waiting)) {
         TAILQ_REMOVE(&all->list, w, link);
         free(w);
     }
@@ -235,14 +241,17 @@ void send_window_leave(struct send_windows *all, struct pending *x, uint64_t now
 bool send_window_must_retain(const struct send_windows *all, const struct pending *x)
 {
     const struct send_window *w = x->slot.window;
-    return w != NULL &&
-           (w->user != SHARE_EXEMPT || (!w->has_renewals && all->sent_bytes >= all->limit_bytes));
+    return w != NULL && (w->user != SHARE_EXEMPT ||
+                         (!w->is_for_renewals && all->sent_bytes >= all->limit_bytes));
 }
 
 struct pending *send_windows_admit(struct send_windows *all, uint64_t now_us)
 {
-    struct send_window *w = all->waiting_count > 0 ? TAILQ_FIRST(&all->list) : NULL;
-    for (; w != NULL; w = TAILQ_NEXT(w, link)) {
+    if (all->waiting_count == 0) {
+        return NULL;
+    }
+    struct send_window *w;
+    TAILQ_FOREACH (w, &all->list, link) {
         struct pending *x = TAILQ_FIRST(&w->waiting);
         if (x != NULL && can_send(all, &x->slot)) {
             TAILQ_REMOVE(&w->waiting, x, link);

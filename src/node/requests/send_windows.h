@@ -11,7 +11,7 @@
  *   - All windows together send only as many bytes as the cluster has recently completed in half a
  *     second, so the log stays short on a slow link or disk. The windows take turns.
  *
- * Commands of one user keep their order, except that lease renewals have a window of their own, to
+ * Commands of one user keep their order, except that lease renewals have a separate window, to
  * which the second limit does not apply. The renewals of scripts do not share it with any client. */
 #ifndef MK_NODE_REQUESTS_SEND_WINDOWS_H
 #define MK_NODE_REQUESTS_SEND_WINDOWS_H
@@ -30,7 +30,7 @@ TAILQ_HEAD(pending_list, pending);
 struct send_window {
     TAILQ_ENTRY(send_window) link;
     share_id user;
-    bool has_renewals, has_internal_renewals;
+    bool is_for_renewals, is_for_internal_renewals;
     uint64_t sent_weight, sent_bytes; /* totals of the admitted commands */
     uint32_t sent_count;
     struct pending_list waiting;
@@ -57,8 +57,7 @@ struct send_windows {
 struct window_slot {
     struct send_window *window;
     uint64_t weight, bytes;
-    uint32_t
-        position; /* number of admitted commands in the window, when this one became the last */
+    uint32_t position;   /* send_window.sent_count just after the admission */
     uint32_t cost_index; /* in send_windows.costs, or 0 if the cost is proportional to the size */
     uint64_t admitted_us, completed_bytes; /* the time and send_windows' counter at admission */
     bool is_waiting; /* The command has no sequence number and is on no other list. */

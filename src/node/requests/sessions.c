@@ -11,8 +11,11 @@
 
 enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* Maximum encoded sizes. */
 
+/* Offsets in a key of the expiration index, which is the longest key. */
+enum { EXPIRY_TIME_AT = 3, EXPIRY_ID_AT = EXPIRY_TIME_AT + 8 };
+
 struct key_text {
-    uint8_t text[2 + 8 + 1 + ENTRY_SESSION_BYTES];
+    uint8_t text[EXPIRY_ID_AT + ENTRY_SESSION_BYTES];
     size_t size;
 };
 
@@ -31,7 +34,7 @@ static struct key_text record_key(char kind, const uint8_t *id)
 
 static struct key_text expiry_key(int64_t expiry_ms, char kind, const uint8_t *id)
 {
-    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind}, .size = 3};
+    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind}, .size = EXPIRY_TIME_AT};
     for (int shift = 56; shift >= 0; shift -= 8) {
         k.text[k.size++] = (uint8_t)((uint64_t)expiry_ms >> shift);
     }
@@ -139,6 +142,7 @@ static void close_first_gap(struct session_record *r)
     remove_range(r, 0);
 }
 
+/* Adds a number that is not in the record, merging the ranges that become adjacent. */
 static void session_add(struct session_record *r, uint64_t seq)
 {
     uint32_t at = 0;
@@ -204,7 +208,7 @@ static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms
     out->size = c.key.size;
     uint64_t time = 0;
     for (int i = 0; i < 8; i++) {
-        time = time << 8 | out->text[3 + i];
+        time = time << 8 | out->text[EXPIRY_TIME_AT + i];
     }
     *expiry_ms = (int64_t)time;
     return true;
@@ -397,7 +401,7 @@ static uint64_t expire_records(struct sessions *s, char kind, int64_t time_ms, u
             (expiry_ms > time_ms && removed >= excess)) {
             break;
         }
-        struct key_text record = record_key(kind, expiry.text + 11);
+        struct key_text record = record_key(kind, expiry.text + EXPIRY_ID_AT);
         if (kind == 'k') {
             refund_outcome(s, &record);
         }

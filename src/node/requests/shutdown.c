@@ -9,6 +9,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
@@ -18,7 +19,7 @@ enum { POLL_US = 5000 };
 enum { RETRANSFER_US = 5000000 };
 /* Minimum length of the hooks stage, so that the script host has time to extend the deadline. */
 enum { HOOKS_MIN_US = 1000000 };
-enum { LONG_GRACE_US = 10000000 };
+enum { LONG_GRACE_US = 10000000 }; /* See transfer_begin(). */
 
 /* ---- transfer ------------------------------------------------------------------------------- */
 
@@ -75,6 +76,7 @@ static void complete_transfer(struct node *n, enum err err, const char *message)
 static void transfer_start(struct node *n)
 {
     struct transfer *t = &n->transfer;
+    ASSERT(t->active);
     t->waiting_for_work = false;
     t->deadline_us = min_u64(t->deadline_us, node_now(n) + t->timeout_us);
     struct raft_event event = {
@@ -101,9 +103,11 @@ static void on_leadership_confirmed(void *ctx, const struct node_reply *reply)
     bool is_leader = node_is_leader(c.n) && raft_current_term(c.n->raft) == c.term;
     struct buffer name = {0};
     write_text(&name, c.n->name);
-    struct node_reply response = {.err = reply->err != ERR_OK ? reply->err : ERR_NOT_LEADER};
-    if (reply->err == ERR_OK && is_leader) {
-        response = (struct node_reply){.result = buffer_bytes(&name)};
+    struct node_reply response = {.result = buffer_bytes(&name)};
+    if (reply->err != ERR_OK) {
+        response = (struct node_reply){.err = reply->err};
+    } else if (!is_leader) {
+        response = (struct node_reply){.err = ERR_NOT_LEADER};
     }
     node_reply(c.n, c.reply, c.ctx, &response);
     buffer_close(&name);
@@ -121,14 +125,22 @@ static void confirm_leadership(struct node *n, uint64_t timeout_us, node_reply_f
                                         .caller = {.reply = on_leadership_confirmed, .ctx = c}});
 }
 
+static void reject_transfer(struct node *n, node_reply_fn reply, void *ctx, enum err err,
+                            const char *message)
+{
+    node_reply_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
+}
+
 void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                     void *ctx)
 {
     struct transfer *t = &n->transfer;
-    if (t->active || !node_is_leader(n)) {
-        enum err err = t->active ? ERR_BUSY : ERR_NOT_LEADER;
-        const char *message = t->active ? "a leadership transfer is in progress" : NULL;
-        node_reply_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
+    if (t->active) {
+        reject_transfer(n, reply, ctx, ERR_BUSY, "a leadership transfer is in progress");
+        return;
+    }
+    if (!node_is_leader(n)) {
+        reject_transfer(n, reply, ctx, ERR_NOT_LEADER, NULL);
         return;
     }
     if (target == n->id) {
@@ -136,17 +148,15 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         return;
     }
     if (peers_has_withdrawn(n, target)) {
-        const char *message = "cannot transfer leadership: the state of the target has diverged. "
-                              "Run moonkeeper status for the remedy";
-        node_reply_later(n, reply, ctx,
-                         &(struct node_reply){.err = ERR_REJECTED, .message = message});
+        reject_transfer(n, reply, ctx, ERR_REJECTED,
+                        "cannot transfer leadership: the state of the target has diverged. "
+                        "Run moonkeeper status for the remedy");
         return;
     }
     /* A target that is about to connect is worth a short interruption of the work, but not a long one. */
     if (has_leader_work(n) && transfer_grace_us(n) > LONG_GRACE_US && !has_successor(n, target)) {
-        const char *message = "cannot transfer leadership: the target must be a connected voter";
-        node_reply_later(n, reply, ctx,
-                         &(struct node_reply){.err = ERR_NOT_FOUND, .message = message});
+        reject_transfer(n, reply, ctx, ERR_NOT_FOUND,
+                        "cannot transfer leadership: the target must be a connected voter");
         return;
     }
     *t = (struct transfer){
@@ -191,6 +201,7 @@ bool transfer_can_evacuate(const struct node *n)
 void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                        void *ctx)
 {
+    ASSERT(transfer_can_evacuate(n));
     if (!n->transfer.active) {
         transfer_begin(n, target, timeout_us, reply, ctx);
     }
@@ -275,7 +286,9 @@ raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struc
     const struct membership *members = members_current(n);
     uint32_t first = 0;
     for (uint32_t i = 0; i < members->count; i++) {
-        first = members->at[i].id == after ? i + 1 : first;
+        if (members->at[i].id == after) {
+            first = i + 1;
+        }
     }
     for (uint32_t i = 0; i < members->count; i++) {
         const struct membership_member *m = &members->at[(first + i) % members->count];
@@ -287,6 +300,7 @@ raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struc
     return 0;
 }
 
+/* Starts a transfer if this node leads. Returns true if the shutdown need not wait for one. */
 static bool poll_transfer(struct node *n, raft_id target)
 {
     if (n->is_removed || !has_successor(n, 0)) {
@@ -436,7 +450,7 @@ uint64_t shutdown_deadline(const struct node *n)
 {
     uint64_t at = n->transfer.active ? n->transfer.deadline_us : UINT64_MAX;
     if (is_stopping(n)) {
-        at = at < n->shutdown.poll_us ? at : n->shutdown.poll_us;
+        at = min_u64(at, n->shutdown.poll_us);
     }
     return at;
 }

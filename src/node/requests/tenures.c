@@ -25,7 +25,7 @@ bool tenure_barrier_poll(const struct node *n, struct tenure_barrier *barrier)
         if (proposals_has_fenced_until(n, barrier->arrival)) {
             return false;
         }
-        /* Forwarded commands and those that have timed out can still be in the log. */
+        /* Forwarded and timed-out commands can still be in the log. */
         barrier->index = raft_last_index(n->raft);
     }
     return n->apply.last_applied >= barrier->index;
@@ -90,7 +90,7 @@ struct bytes tenures_resolve_fence(struct node *n, struct bytes payload)
     if (!fence_tenure_parse(origin.fence_key, &tenure)) {
         return payload;
     }
-    /* The command is appended even so. It may be a retransmission of one that has succeeded, and
+    /* The command is appended even so. It may be a retransmission of a successful command, and
      * only its session can tell. */
     if (!is_tenure_open(&n->tenures, tenure) && origin.fence == n->hook_events.ready_index) {
         origin.fence = FENCE_TENURE_ENDED;

@@ -54,7 +54,7 @@ uint64_t node_users_generation(const struct node *n)
 static enum err read_page(struct node *n, struct bytes after, struct errmsg *errmsg)
 {
     struct buffer args = {0};
-    write_map(&args, 1u + (after.size > 0));
+    write_map(&args, after.size > 0 ? 2 : 1);
     write_bool_field(&args, "hashes", true);
     if (after.size > 0) {
         write_text(&args, "after");
@@ -112,6 +112,7 @@ static void index_page(struct users *u, struct bytes page)
 {
     struct reader r = reader_of(view_get(page, "users"));
     uint32_t count = read_array(&r);
+    /* Each user has at most two tokens. */
     u->all = alloc_resize(u->all, u->count + 2 * count + 1, sizeof *u->all);
     for (uint32_t i = 0; i < count; i++) {
         struct bytes row = read_raw(&r);
@@ -143,11 +144,14 @@ static enum err reload_users(struct node *n, struct errmsg *errmsg)
         u->is_current = true;
         return ERR_OK;
     }
-    for (uint32_t i = 0; e == ERR_OK && i < pages; i++) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    for (uint32_t i = 0; i < pages; i++) {
         index_page(u, bytes_of(u->pages.data + starts[i], starts[i + 1] - starts[i]));
     }
-    u->is_current = e == ERR_OK;
-    return e;
+    u->is_current = true;
+    return ERR_OK;
 }
 
 /* Returns true if this node has applied an entry from the current leader, and therefore has all
@@ -232,10 +236,12 @@ struct user_audit *users_find_audit(struct node *n, struct bytes name)
 
 void users_check_health(struct node *n, struct problems *out)
 {
+    if (!n->users.is_current) {
+        return; /* An outdated cache can have tokens that have been revoked. */
+    }
     uint64_t now_us = node_now(n);
     uint32_t count_max = out->count + WARNINGS_MAX;
-    /* An outdated cache can have tokens that have been revoked. */
-    for (uint32_t i = 0; n->users.is_current && i < n->users.count && out->count < count_max; i++) {
+    for (uint32_t i = 0; i < n->users.count && out->count < count_max; i++) {
         const struct known_user *known = &n->users.all[i];
         if (now_us >= known->warn_until_us) {
             continue;
@@ -315,7 +321,10 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
         return users_authorize(n, &account, q, errmsg);
     }
     enum err e = n->users.is_current ? ERR_OK : reload_users(n, errmsg);
-    for (uint32_t i = 0; e == ERR_OK && i < n->users.count; i++) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    for (uint32_t i = 0; i < n->users.count; i++) {
         const struct known_user *known = &n->users.all[i];
         if (bytes_equal(known->user.name, id) ||
             bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
@@ -327,9 +336,6 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
             }
             return users_authorize(n, &user, q, errmsg);
         }
-    }
-    if (e != ERR_OK) {
-        return e;
     }
     return err_format(errmsg, ERR_DENIED, "the user has been removed");
 }
