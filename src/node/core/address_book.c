@@ -82,7 +82,9 @@ bool address_book_merge(struct address_book *book, const struct membership *memb
         const struct membership_member *m = &source->at[i];
         struct address_record record = {.id = m->id, .version = m->address_version};
         memcpy(record.address, m->address, sizeof record.address);
-        changed |= record.version > 0 && add_record(book, members, &record);
+        if (record.version > 0 && add_record(book, members, &record)) {
+            changed = true;
+        }
     }
     return changed;
 }
@@ -105,17 +107,31 @@ static const char *parse_record(const char *line, struct address_record *out)
     return rest + size + 1;
 }
 
+/* Returns false if the text is malformed. */
+static bool parse_book(const char *text, struct address_book *out)
+{
+    while (*text != 0) {
+        if (out->count == RAFT_MEMBERS_MAX) {
+            return false;
+        }
+        text = parse_record(text, &out->at[out->count++]);
+        if (text == NULL) {
+            return false;
+        }
+    }
+    return true;
+}
+
 enum err address_book_load(const struct fs_port *fs, const struct log *log,
                            struct address_book *out, struct errmsg *errmsg)
 {
     struct buffer text = {0};
     *out = (struct address_book){.count = 0};
     enum err e = small_file_read(fs, file_name, &text, errmsg);
-    const char *line = e == ERR_OK ? buffer_text(&text) : "";
-    while (line != NULL && *line != 0) {
-        line = out->count < RAFT_MEMBERS_MAX ? parse_record(line, &out->at[out->count++]) : NULL;
+    if (e == ERR_OK && !parse_book(buffer_text(&text), out)) {
+        e = ERR_CORRUPT;
     }
-    if (line == NULL || e == ERR_CORRUPT || e == ERR_IO) {
+    if (e == ERR_CORRUPT || e == ERR_IO) {
         log_warn(log,
                  "ignoring a damaged file; if peers are unreachable, rerun moonkeeper members "
                  "update --offline",

@@ -9,7 +9,7 @@ void catch_up_on_message(struct node *n, const struct raft_message *m)
         return;
     }
     c->term = m->term;
-    c->index = m->append.commit_index > c->index ? m->append.commit_index : c->index;
+    c->index = max_u64(c->index, m->append.commit_index);
 }
 
 bool node_has_caught_up(const struct node *n)
@@ -35,7 +35,7 @@ static bool is_founder(const struct node *n)
            membership_find(&first, n->id) != NULL;
 }
 
-/* A node starts at the end of the log that it had. One that had none starts where it joins, and a
+/* A node starts at the end of the log that it had. A node without a log starts where it joins, and a
  * founding member has joined at the first entry, however late it hears from the leader. Entries that
  * a snapshot has replaced in the meantime count as earlier ones. */
 static raft_index find_start_index(const struct node *n)

@@ -1,3 +1,4 @@
+#include "base/min.h"
 #include "node/node_internal.h"
 
 void leader_contact_on_message(struct node *n, const struct raft_message *m)
@@ -6,23 +7,21 @@ void leader_contact_on_message(struct node *n, const struct raft_message *m)
         m->term != raft_current_term(n->raft)) {
         return;
     }
-    struct leader_contact *s = &n->leader_contact;
+    struct leader_contact *c = &n->leader_contact;
     uint64_t now_us = node_now(n);
-    if (s->term != m->term) {
-        *s = (struct leader_contact){.term = m->term, .last_contact_us = now_us};
+    if (c->term != m->term) {
+        *c = (struct leader_contact){.term = m->term, .last_contact_us = now_us};
         return;
     }
-    uint64_t gap_us = now_us - s->last_contact_us;
-    s->longest_us = gap_us > s->longest_us ? gap_us : s->longest_us;
-    s->last_contact_us = now_us;
+    c->longest_us = max_u64(c->longest_us, now_us - c->last_contact_us);
+    c->last_contact_us = now_us;
 }
 
 uint64_t leader_contact_longest_us(const struct node *n)
 {
-    const struct leader_contact *s = &n->leader_contact;
-    if (s->last_contact_us == 0 || s->term != raft_current_term(n->raft) || node_is_leader(n)) {
+    const struct leader_contact *c = &n->leader_contact;
+    if (c->last_contact_us == 0 || c->term != raft_current_term(n->raft) || node_is_leader(n)) {
         return 0;
     }
-    uint64_t present_us = node_now(n) - s->last_contact_us;
-    return present_us > s->longest_us ? present_us : s->longest_us;
+    return max_u64(c->longest_us, node_now(n) - c->last_contact_us);
 }

@@ -40,9 +40,9 @@ static void finish_save(struct executor_job *job)
         log_error(m->n->ports.log,
                   "cannot record the quarantine; copy the data directory before restarting",
                   log_text("file", m->name), log_text("err", err_message(m->job_result)));
-    }
-    if (m->job_result != ERR_OK || m->job_value != m->value) {
-        m->retry_us = node_now(m->n) + (m->job_result != ERR_OK ? RETRY_US : 0);
+        m->retry_us = node_now(m->n) + RETRY_US;
+    } else if (m->job_value != m->value) { /* The value changed during the write. */
+        m->retry_us = node_now(m->n);
     }
 }
 

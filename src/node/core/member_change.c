@@ -52,22 +52,22 @@ static enum err invite_by_address(struct membership *m, const struct member_chan
     }
     const struct membership_member *known = find_name(m, change->name);
     struct membership_invitation *invited = find_invitation(m, change->name);
+    if (known != NULL && strcmp(known->address, change->address) == 0) {
+        return ERR_EXISTS;
+    }
     if (known != NULL) {
-        return strcmp(known->address, change->address) == 0
-                   ? ERR_EXISTS
-                   : err_format(
-                         errmsg, ERR_CONFLICT,
-                         "cannot add %s: it is already a member at %s. To change its address, "
-                         "use moonkeeper members update",
-                         change->name, known->address);
+        return err_format(errmsg, ERR_CONFLICT,
+                          "cannot add %s: it is already a member at %s. To change its address, "
+                          "use moonkeeper members update",
+                          change->name, known->address);
     }
     const char *owner = find_member_by_address(m, change->address);
+    if (owner != NULL && strcmp(owner, change->name) == 0) {
+        return ERR_EXISTS;
+    }
     if (owner != NULL) {
-        return strcmp(owner, change->name) == 0
-                   ? ERR_EXISTS
-                   : err_format(errmsg, ERR_CONFLICT,
-                                "%s is the peer address of another member, %s", change->address,
-                                owner);
+        return err_format(errmsg, ERR_CONFLICT, "%s is the peer address of another member, %s",
+                          change->address, owner);
     }
     if (invited == NULL && m->count + m->invited_count == RAFT_MEMBERS_MAX) {
         return err_format(errmsg, ERR_TOO_LARGE,
@@ -224,6 +224,14 @@ static enum err check_new_member(const struct membership *m, const struct member
     return ERR_OK;
 }
 
+static enum err existing_member_error(const char *name, const char *address, struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_CONFLICT,
+                      "%s is already a member at %s; to replace it, run on a member: "
+                      "moonkeeper members replace %s",
+                      name, address, name);
+}
+
 static enum err add_member(struct membership *m, struct membership_invitation *invited,
                            const struct member_change *change, struct errmsg *errmsg)
 {
@@ -245,13 +253,11 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
         next_name(m, member.name);
     }
     const char *owner = find_member_by_address(m, member.address);
-    if (find_name(m, member.name) != NULL || owner != NULL) {
-        return err_format(errmsg, ERR_CONFLICT,
-                          "%s is already a member at %s; to replace it, run on a member: "
-                          "moonkeeper members replace %s",
-                          owner != NULL ? owner : member.name,
-                          owner != NULL ? member.address : "another address",
-                          owner != NULL ? owner : member.name);
+    if (owner != NULL) {
+        return existing_member_error(owner, member.address, errmsg);
+    }
+    if (find_name(m, member.name) != NULL) {
+        return existing_member_error(member.name, "another address", errmsg);
     }
     const struct membership_invitation *other = find_invitation(m, member.name);
     if (other != NULL && (other != invited || invited->uses > 1)) {
@@ -414,9 +420,10 @@ static enum err promote_or_remove(struct membership *m, const struct member_chan
     if (invited != NULL) {
         return ERR_BUSY;
     }
-    bool already_removed = removes && membership_name_was_removed(m, change->name);
-    return already_removed ? ERR_EXISTS
-                           : unknown_member_error(m, change->name, errmsg); /* Retried request. */
+    if (removes && membership_name_was_removed(m, change->name)) {
+        return ERR_EXISTS; /* A retried request. */
+    }
+    return unknown_member_error(m, change->name, errmsg);
 }
 
 enum err member_change_apply(struct membership *m, const struct member_change *change,

@@ -32,13 +32,19 @@ const struct membership *members_current(const struct node *n)
     return &n->members.stack[n->members.count - 1].members;
 }
 
+/* Returns the position in the stack of the configuration that is in effect at index. */
+static size_t find_config(const struct members *m, raft_index index)
+{
+    size_t at = m->count - 1;
+    while (at > 0 && m->stack[at].index > index) {
+        at--;
+    }
+    return at;
+}
+
 const struct membership *members_at(const struct node *n, raft_index index)
 {
-    size_t i = n->members.count - 1;
-    while (i > 0 && n->members.stack[i].index > index) {
-        i--;
-    }
-    return &n->members.stack[i].members;
+    return &n->members.stack[find_config(&n->members, index)].members;
 }
 
 void members_replace(struct node *n, raft_index index, const struct membership *members)
@@ -83,20 +89,12 @@ void members_truncate(struct node *n, raft_index from)
     }
 }
 
-/* Drops the configurations that precede a committed one. */
-static void drop_configs_before(struct members *m, size_t at)
-{
-    m->count -= at;
-    memmove(m->stack, m->stack + at, m->count * sizeof *m->stack);
-}
-
 void members_compact(struct node *n, raft_index index)
 {
-    size_t at = n->members.count - 1;
-    while (at > 0 && n->members.stack[at].index > index) {
-        at--;
-    }
-    drop_configs_before(&n->members, at);
+    struct members *m = &n->members;
+    const size_t superseded = find_config(m, index);
+    m->count -= superseded;
+    memmove(m->stack, m->stack + superseded, m->count * sizeof *m->stack);
 }
 
 const struct membership *members_committed(const struct node *n)
@@ -107,7 +105,9 @@ const struct membership *members_committed(const struct node *n)
 const char *members_name(const struct node *n, raft_id id)
 {
     const struct membership_member *m = membership_find(members_current(n), id);
-    m = m != NULL ? m : membership_find(&n->roster.received.members, id);
+    if (m == NULL) {
+        m = membership_find(&n->roster.received.members, id);
+    }
     return m != NULL ? m->name : "";
 }
 
@@ -120,9 +120,10 @@ const char *members_address(const struct node *n, raft_id id)
 bool node_has_member_key(const struct node *n, const uint8_t key[MEMBER_KEY_BYTES])
 {
     const struct membership *members = members_current(n);
-    bool found = false;
     for (uint32_t i = 0; i < members->count; i++) {
-        found = found || membership_has_key(&members->at[i], key);
+        if (membership_has_key(&members->at[i], key)) {
+            return node_check_key(n, 0, key) == ERR_OK; /* The roster may know of its removal. */
+        }
     }
-    return found && node_check_key(n, 0, key) == ERR_OK;
+    return false;
 }

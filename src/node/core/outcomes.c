@@ -39,7 +39,8 @@ void outcomes_set_end(struct outcomes *o, raft_index last_applied)
 
 struct slice outcomes_export(const struct outcomes *o)
 {
-    const size_t count = min_u64(o->list.size, EXPORTED_MAX), omitted = o->list.size - count;
+    const size_t count = min_u64(o->list.size, EXPORTED_MAX);
+    const size_t omitted = o->list.size - count;
     struct buffer out = {0};
     write_array(&out, 2);
     write_u64(&out, o->first + omitted);

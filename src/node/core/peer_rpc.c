@@ -99,7 +99,7 @@ void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, s
 enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_call *q,
                                        struct bytes params)
 {
-    if (n->peer_rpc.count >= WAITING_MAX / 2) { /* Reserve half for normal-priority requests. */
+    if (peer_rpc_is_half_full(n)) { /* Reserve half for normal-priority requests. */
         return ERR_BUSY;
     }
     prepare_request(n, q, params);
@@ -129,14 +129,20 @@ void peer_rpc_notify_urgently(struct node *n, raft_id to, const char *method, st
 
 /* ---- receiving ------------------------------------------------------------------------------ */
 
-void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m)
+static struct peer_rpc_pending *find_request(const struct node *n, raft_id to, uint32_t msgid)
 {
     struct peer_rpc_pending *r;
     TAILQ_FOREACH (r, &n->peer_rpc.waiting, link) {
-        if (r->msgid == m->msgid && r->to == from) {
-            break;
+        if (r->msgid == msgid && r->to == to) {
+            return r;
         }
     }
+    return NULL;
+}
+
+void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m)
+{
+    struct peer_rpc_pending *r = find_request(n, from, m->msgid);
     if (r == NULL) {
         return; /* The request has timed out. */
     }

@@ -84,70 +84,72 @@ struct peer_set {
     uint32_t count;
 };
 
-static bool peer_set_contains(const struct peer_set *r, raft_id id)
+static bool peer_set_contains(const struct peer_set *set, raft_id id)
 {
-    uint32_t i = 0;
-    while (i < r->count && r->peers[i].id != id) {
-        i++;
+    for (uint32_t i = 0; i < set->count; i++) {
+        if (set->peers[i].id == id) {
+            return true;
+        }
     }
-    return i < r->count;
+    return false;
 }
 
-static void peer_set_add(const struct node *n, struct peer_set *r, raft_id id, const char *name,
+static void peer_set_add(const struct node *n, struct peer_set *set, raft_id id, const char *name,
                          const char *address)
 {
     /* Skip any other member that has this node's address, because this node has replaced that
      * member. */
     bool is_own = id == n->id || (address[0] != 0 && strcmp(address, n->peer_address) == 0);
-    if (!is_own && r->count < PEER_LINKS_MAX && (id == 0 || !peer_set_contains(r, id))) {
-        r->peers[r->count++] = (struct transport_peer){.id = id, .name = name, .address = address};
+    if (!is_own && set->count < PEER_LINKS_MAX && (id == 0 || !peer_set_contains(set, id))) {
+        set->peers[set->count++] =
+            (struct transport_peer){.id = id, .name = name, .address = address};
     }
 }
 
 /* Adds the nodes whose IDs are not known yet: initial members and invited nodes. */
-static void add_unidentified_peers(const struct node *n, struct peer_set *r)
+static void add_unidentified_peers(const struct node *n, struct peer_set *set)
 {
     for (uint32_t i = 0; i < n->bootstrap.initial.count; i++) {
         if (peers_needs_initial_member(n, i)) {
-            peer_set_add(n, r, 0, n->bootstrap.initial.at[i].name,
+            peer_set_add(n, set, 0, n->bootstrap.initial.at[i].name,
                          n->bootstrap.initial.at[i].address);
         }
     }
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->invited_count; i++) {
         if (!membership_has_token(&members->invited[i])) {
-            peer_set_add(n, r, 0, members->invited[i].name, members->invited[i].address);
+            peer_set_add(n, set, 0, members->invited[i].name, members->invited[i].address);
         }
     }
 }
 
 /* Call with the newest membership first: the first address added for a member is used. */
-static void reach_members(struct node *n, struct peer_set *r, const struct membership *members)
+static void add_member_peers(struct node *n, struct peer_set *set, const struct membership *members)
 {
     for (uint32_t i = 0; i < members->count; i++) {
         const struct membership_member *m = &members->at[i];
-        if (!peer_set_contains(r, m->id) && !roster_was_removed(n, m->id)) {
-            peer_set_add(n, r, m->id, m->name, address_book_resolve(&n->address_book, m));
+        if (!peer_set_contains(set, m->id) && !roster_was_removed(n, m->id)) {
+            peer_set_add(n, set, m->id, m->name, address_book_resolve(&n->address_book, m));
         }
     }
 }
 
 void peers_sync_members(struct node *n)
 {
-    struct peer_set r = {.count = 0};
+    struct peer_set set = {.count = 0};
     if (roster_members(n) != NULL) {
-        reach_members(n, &r, roster_members(n));
+        add_member_peers(n, &set, roster_members(n));
     }
     /* Include every configuration since the last committed one. A leader that is being removed
      * needs acknowledgments to commit its removal. */
     for (size_t i = n->members.count; i-- > 0;) {
-        reach_members(n, &r, &n->members.stack[i].members);
+        add_member_peers(n, &set, &n->members.stack[i].members);
     }
-    add_unidentified_peers(n, &r);
+    add_unidentified_peers(n, &set);
     /* Free former peers, unless they have a disk read in progress. */
     for (uint32_t i = n->peers.links_count; i-- > 0;) {
         struct peer_link *link = n->peers.links[i];
-        if (peer_set_contains(&r, link->id)) {
+        if (peer_set_contains(&set, link->id)) {
             continue;
         }
         peers_stop_snapshot(n, link);
@@ -157,13 +159,13 @@ void peers_sync_members(struct node *n)
             n->peers.links[i] = n->peers.links[--n->peers.links_count];
         }
     }
-    for (uint32_t i = 0; i < r.count; i++) {
-        if (r.peers[i].id != 0) {
-            ensure_link(n, r.peers[i].id);
+    for (uint32_t i = 0; i < set.count; i++) {
+        if (set.peers[i].id != 0) {
+            ensure_link(n, set.peers[i].id);
         }
     }
     if (n->started) {
-        n->ports.transport->set_peers(n->ports.transport->ctx, r.peers, r.count);
+        n->ports.transport->set_peers(n->ports.transport->ctx, set.peers, set.count);
         guardian_page_write_peers(n);
     }
 }
@@ -187,8 +189,11 @@ bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame)
     struct slice copy = slice_copy(frame);
     bool taken = transport_send_low_priority(n->ports.transport, to, copy);
     slice_close(&copy);
-    n->counters.messages_sent += taken;
-    n->counters.messages_dropped += !taken;
+    if (taken) {
+        n->counters.messages_sent++;
+    } else {
+        n->counters.messages_dropped++;
+    }
     return taken;
 }
 
@@ -319,18 +324,28 @@ static void on_read_done(struct store_read *read)
     struct peer_link *link = (struct peer_link *)((char *)read - offsetof(struct peer_link, read));
     struct node *n = read->ctx;
     struct held_append *held = STAILQ_FIRST(&link->held);
-    bool rest = false;
-    if (held != NULL && read->err == ERR_OK) {
-        rest = send_held(n, link, held);
-    } else if (held != NULL) {
+    if (held != NULL && read->err != ERR_OK) {
         on_read_failed(n, link, held);
-    }
-    if (held != NULL && !rest) {
+        drop_first_held(link);
+    } else if (held != NULL && !send_held(n, link, held)) {
         drop_first_held(link);
     }
     store_read_close(read);
     link->reading = false; /* Cleared last, because the flag keeps the link from being freed. */
     drain_held_appends(n, link);
+}
+
+static void read_entries(struct node *n, struct peer_link *link, const struct raft_append *append)
+{
+    link->reading = true;
+    link->read = (struct store_read){
+        .lo = append->prev.index + 1,
+        .hi = append->prev.index + 1 + append->count,
+        .bytes_max = READ_BYTES_MAX,
+        .done = on_read_done,
+        .ctx = n,
+    };
+    store_read(n->store, &link->read);
 }
 
 /* Sends queued appends from the cache and starts a disk read on the first cache miss. */
@@ -339,38 +354,33 @@ static void drain_held_appends(struct node *n, struct peer_link *link)
     if (link->reading || n->failed) {
         return;
     }
-    struct held_append *held;
-    while ((held = STAILQ_FIRST(&link->held)) != NULL &&
-           (!is_still_leader(n, held) || !link->up || send_append_from_cache(n, &held->message))) {
+    while (!STAILQ_EMPTY(&link->held)) {
+        const struct held_append *held = STAILQ_FIRST(&link->held);
+        const bool is_wanted = is_still_leader(n, held) && link->up;
+        if (is_wanted && !send_append_from_cache(n, &held->message)) {
+            read_entries(n, link, &held->message.append);
+            return;
+        }
         drop_first_held(link);
     }
-    if (held == NULL) {
-        return;
-    }
-    link->reading = true;
-    link->read = (struct store_read){
-        .lo = held->message.append.prev.index + 1,
-        .hi = held->message.append.prev.index + 1 + held->message.append.count,
-        .bytes_max = READ_BYTES_MAX,
-        .done = on_read_done,
-        .ctx = n,
-    };
-    store_read(n->store, &link->read);
 }
 
 /* Drops queued appends superseded by a retransmission from prev, except for one with a read in
  * progress. */
 static void drop_superseded(struct peer_link *link, raft_index prev)
 {
-    struct held_append *held = STAILQ_FIRST(&link->held), *next;
-    for (held = link->reading && held != NULL ? STAILQ_NEXT(held, link) : held; held != NULL;
-         held = next) {
-        next = STAILQ_NEXT(held, link);
+    struct held_append *held = STAILQ_FIRST(&link->held);
+    if (held != NULL && link->reading) {
+        held = STAILQ_NEXT(held, link);
+    }
+    while (held != NULL) {
+        struct held_append *next = STAILQ_NEXT(held, link);
         if (held->message.append.prev.index >= prev) {
             STAILQ_REMOVE(&link->held, held, held_append, link);
             link->held_count--;
             free(held);
         }
+        held = next;
     }
 }
 

@@ -65,7 +65,7 @@ void peers_init(struct peers *s);
 void peers_close(struct node *n);
 void peers_send(struct node *n, const struct raft_message *m);
 void peers_send_frame(struct node *n, raft_id to, struct bytes frame);
-/* Sends a small frame ahead of those that wait for a congested link. */
+/* Sends a small frame ahead of the frames that wait for a congested link. */
 void peers_send_urgent(struct node *n, raft_id to, struct bytes frame);
 /* Sends a frame at low priority. Returns false if it was dropped. */
 bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame);

@@ -1,4 +1,4 @@
-/* Decides which peers this node trusts. Private to this directory.
+/* Decides which peers this node trusts. Private to src/node.
  *
  * The log alone is not enough. A new or lagging node must accept a leader that its log does not list
  * yet (thesis §4.1), and must reject removed members that its log still lists. It therefore also
@@ -21,7 +21,7 @@ struct roster_state {
 void roster_load(struct node *n);
 /* Returns the members of the received roster, or NULL if it has expired or there is none. */
 const struct membership *roster_members(const struct node *n);
-/* Returns the members of the received roster if it is ahead of the log, or else those of the log. */
+/* Returns the members of the received roster if it is ahead of the log, and otherwise the current members. */
 const struct membership *roster_newest_members(const struct node *n);
 /* Returns the newest record of a trusted member, or NULL. Valid until the membership changes. */
 const struct membership_member *roster_find(const struct node *n, raft_id id);
