@@ -26,13 +26,15 @@ void apply_close(struct node *n)
 
 /* ---- Applying an entry ----------------------------------------------------------------------- */
 
+static const uint8_t fencing_key[] = {MACHINES_KEY_SYSTEM, 'f'};
+
 /* Stores the fencing token in the state so that snapshots include it. */
 static void save_fencing_token(struct node *n, raft_index index)
 {
-    static const uint8_t key[] = {MACHINES_KEY_SYSTEM, 'f'};
     struct buffer value = {0};
     write_u64(&value, index);
-    enum err e = state_set(n->state, bytes_of(key, sizeof key), buffer_bytes(&value));
+    enum err e =
+        state_set(n->state, bytes_of(fencing_key, sizeof fencing_key), buffer_bytes(&value));
     ASSERT(e == ERR_OK);
     buffer_close(&value);
     n->apply.fencing_token = index;
@@ -40,9 +42,8 @@ static void save_fencing_token(struct node *n, raft_index index)
 
 void apply_load_fencing_token(struct node *n)
 {
-    static const uint8_t key[] = {MACHINES_KEY_SYSTEM, 'f'};
     struct bytes value;
-    if (state_get(n->state, bytes_of(key, sizeof key), &value)) {
+    if (state_get(n->state, bytes_of(fencing_key, sizeof fencing_key), &value)) {
         struct reader r = reader_of(value);
         n->apply.fencing_token = read_u64(&r);
     }
@@ -200,7 +201,7 @@ static struct entry qualify_key(const struct entry *e)
     return qualified;
 }
 
-static bool has_qualified_key(const struct entry *e)
+static bool has_idempotency_key(const struct entry *e)
 {
     static const uint8_t no_key[ENTRY_SESSION_BYTES];
     return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0;
@@ -210,10 +211,10 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
                                           const struct entry *e, struct outcome *outcome,
                                           struct errmsg *errmsg)
 {
-    bool rejected = skip_lookup(n, pos.index) == SKIP_COMMITTED;
+    bool is_skipped = skip_lookup(n, pos.index) == SKIP_COMMITTED;
     /* Do not look up a skipped command's idempotency key, because the stored outcome may have
      * caused the crash. */
-    if (rejected && e->seq == 0) {
+    if (is_skipped && e->seq == 0) {
         outcome->err = err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE);
         outcome->message = bytes_of_string(errmsg->text);
         return SESSION_FRESH;
@@ -221,14 +222,14 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
     const struct entry *if_fenced = e;
     struct entry qualified;
-    if (verdict == SESSION_FRESH && has_qualified_key(e)) {
+    if (verdict == SESSION_FRESH && has_idempotency_key(e)) {
         qualified = qualify_key(e);
         if_fenced = &qualified;
         verdict = sessions_check(&n->sessions, if_fenced, outcome);
     }
     if (verdict == SESSION_FRESH) {
-        outcome->err = rejected ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
-                                : run_command(n, pos, e, errmsg);
+        outcome->err = is_skipped ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
+                                  : run_command(n, pos, e, errmsg);
     } else if (verdict == SESSION_EXPIRED) {
         outcome->err = ERR_EXPIRED;
     } else {
@@ -263,10 +264,11 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
     struct outcome outcome = {.err = ERR_OK};
     enum session_verdict verdict = SESSION_FRESH;
     buffer_clear(&n->apply.result);
-    bool rejected = skip_lookup(n, pos.index) == SKIP_COMMITTED;
+    bool is_skipped = skip_lookup(n, pos.index) == SKIP_COMMITTED;
     bool is_internal =
         e->kind == ENTRY_NOOP || e->kind == ENTRY_SESSION || e->kind == ENTRY_VERSION;
-    switch (rejected && is_internal ? ENTRY_TIME : e->kind) {
+    /* A skipped internal entry only advances the time. A skipped command needs an outcome. */
+    switch (is_skipped && is_internal ? ENTRY_TIME : e->kind) {
     case ENTRY_NOOP:
         save_fencing_token(n, pos.index);
         break;
@@ -294,7 +296,7 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
         stuck_failed(n, pos.index, e, errmsg.text);
         return;
     }
-    if (rejected) {
+    if (is_skipped) {
         skip_record(n, pos.index);
         skip_complete(n, pos.index);
     }
@@ -316,8 +318,8 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
     proposals_applied(n, e, verdict, &outcome);
     change_applied(n, pos);
     if (e->kind == ENTRY_NOOP && node_is_leader(n) && pos.term == raft_current_term(n->raft)) {
-        hook_events_leader_ready(n,
-                                 pos.index); /* The leader is ready once its no-op commits (§8). */
+        /* The leader is ready once its no-op commits (§8). */
+        hook_events_leader_ready(n, pos.index);
     }
     if (e->kind == ENTRY_MACHINE) {
         node_request_round(n); /* Reads may be waiting for this state machine. */
@@ -330,8 +332,8 @@ static void on_read_done(struct store_read *read)
 {
     struct node *n = read->ctx;
     n->apply.reading = false;
-    bool failed =
-        read->err != ERR_OK && !err_is_transient(read->err); /* Transient errors are retried. */
+    /* The next round retries a transient error. A snapshot may have made the entries unnecessary. */
+    const bool failed = read->err != ERR_OK && !err_is_transient(read->err);
     if (failed && read->lo > n->apply.last_applied) {
         apply_stop(n, read->err, read->errmsg.text);
         return;
@@ -378,6 +380,14 @@ static uint64_t choose_slice_us(const struct apply *a, uint64_t now_us)
     return min_u64(max_u64(other_work_us, SLICE_US), SLICE_US_MAX);
 }
 
+/* Returns false in the common case, in which stuck_check_entry() would accept the entry. */
+static bool may_get_stuck(const struct node *n, raft_index index, const struct entry *e)
+{
+    return n->skips.count > 0 || index == n->stuck.suspect || n->stuck.at != 0 ||
+           e->kind == ENTRY_VERSION || n->cluster_version.current < MACHINES_CLUSTER_VERSION_MIN ||
+           n->cluster_version.current > n->cluster_version.supported;
+}
+
 bool apply_slice(struct node *n)
 {
     struct apply *a = &n->apply;
@@ -398,12 +408,7 @@ bool apply_slice(struct node *n)
             apply_stop(n, ERR_CORRUPT, "cannot decode log entry");
             break;
         }
-        /* Skip the stuck check in the common case. */
-        bool needs_check = n->skips.count > 0 || pos.index == n->stuck.suspect ||
-                           n->stuck.at != 0 || e.kind == ENTRY_VERSION ||
-                           n->cluster_version.current < MACHINES_CLUSTER_VERSION_MIN ||
-                           n->cluster_version.current > n->cluster_version.supported;
-        if (needs_check && !stuck_check_entry(n, pos.index, &e)) {
+        if (may_get_stuck(n, pos.index, &e) && !stuck_check_entry(n, pos.index, &e)) {
             stopped = true;
             break;
         }
@@ -414,7 +419,7 @@ bool apply_slice(struct node *n)
             break;
         }
         apply_entry(n, pos, &e, body.size);
-        if (a->last_applied != pos.index) {
+        if (a->last_applied != pos.index) { /* The entry has failed locally; see stuck_failed(). */
             stopped = true;
             break;
         }

@@ -89,7 +89,7 @@ static void reply_from_cache(struct node *n, uint64_t request_id, raft_index fro
 }
 
 /* Returns the number of entries that can be delivered. An entry is applied before it is durable, so
- * the disk may still have had one that it replaces. The state may also have been rolled back. */
+ * the disk may still have had the entry that it replaces. The state may also have been rolled back. */
 static uint32_t count_valid(const struct node *n, const struct store_read *read)
 {
     uint32_t count = 0;

@@ -69,7 +69,7 @@ void divergence_on_state_replaced(struct node *n, bool is_saved)
     n->divergence.repaired_index = is_saved ? n->apply.last_applied : wrong + 1;
 }
 
-/* Tries the voters in turn, because one that is connected may still be unable to lead. */
+/* Tries the voters in turn, because a connected voter may still be unable to lead. */
 static void transfer_leadership(struct node *n)
 {
     const raft_id to = transfer_next_voter(n, n->divergence.successor, NULL);

@@ -1,4 +1,4 @@
-/* Handles a node whose state differs from that of a majority (hash_check.h). Private to src/node.
+/* Handles a node whose state differs from the majority's (hash_check.h). Private to src/node.
  *
  * The node is quarantined (quarantine.h) and gives its state to no peer. Its log is intact, so it
  * still votes and replicates. It also campaigns, because it may have the longest log of a quorum,

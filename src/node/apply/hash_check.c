@@ -14,7 +14,7 @@
 enum { CHECK_INTERVAL_US = 10000000, REPLY_TIMEOUT_US = 2000000 };
 
 static void start_check(struct node *n, raft_index index);
-static void clear_replies(struct hash_check *a);
+static void clear_replies(struct hash_check *h);
 
 /* ---- sums ----------------------------------------------------------------------------------- */
 
@@ -154,7 +154,7 @@ static struct slice sums_at(struct node *n, raft_index index)
 }
 
 /* Compares the first sum, the hash of the whole state. */
-static bool same_state(struct bytes a, struct bytes b)
+static bool is_same_state(struct bytes a, struct bytes b)
 {
     struct reader x = reader_of(a), y = reader_of(b);
     read_array(&x);
@@ -212,38 +212,39 @@ bool hash_check_has_diverged(const struct node *n, raft_id id)
 
 static void format_divergence(struct node *n)
 {
-    struct hash_check *a = &n->hash_check;
+    struct hash_check *h = &n->hash_check;
     struct buffer names = {0};
-    for (uint32_t i = 0; i < a->diverged_count; i++) {
-        buffer_add_format(&names, "%s%s", i > 0 ? ", " : "", members_name(n, a->diverged[i]));
+    for (uint32_t i = 0; i < h->diverged_count; i++) {
+        buffer_add_format(&names, "%s%s", i > 0 ? ", " : "", members_name(n, h->diverged[i]));
     }
     snprintf(
-        a->text, sizeof a->text,
+        h->text, sizeof h->text,
         "after entry %" PRIu64
         " the state of %s differs from the majority%s%s; save a copy of its data directory and "
         "report the bug, then resync it: moonkeeper snapshot resync --endpoints ITS-CLIENT-ADDRESS",
-        a->diverged_index, buffer_text(&names), a->machine[0] != 0 ? ", in machine " : "",
-        a->machine);
+        h->diverged_index, buffer_text(&names), h->machine[0] != 0 ? ", in machine " : "",
+        h->machine);
     buffer_close(&names);
 }
 
 static void record_result(struct node *n, const struct hash_check *result)
 {
-    struct hash_check *a = &n->hash_check;
+    struct hash_check *h = &n->hash_check;
     bool unchanged =
-        a->diverged_index != 0 && result->diverged_index != 0 &&
-        a->diverged_count == result->diverged_count &&
-        memcmp(a->diverged, result->diverged, a->diverged_count * sizeof a->diverged[0]) == 0;
-    bool resolved = a->diverged_index != 0 && result->diverged_index == 0;
-    a->diverged_index = unchanged ? a->diverged_index
-                                  : result->diverged_index; /* Keep the index of first detection. */
-    a->diverged_count = result->diverged_count;
-    memcpy(a->diverged, result->diverged, sizeof a->diverged);
-    text_copy(a->machine, sizeof a->machine, result->machine);
-    if (a->diverged_index != 0 && !unchanged) {
+        h->diverged_index != 0 && result->diverged_index != 0 &&
+        h->diverged_count == result->diverged_count &&
+        memcmp(h->diverged, result->diverged, h->diverged_count * sizeof h->diverged[0]) == 0;
+    bool resolved = h->diverged_index != 0 && result->diverged_index == 0;
+    if (!unchanged) { /* Otherwise, keep the index of the first detection. */
+        h->diverged_index = result->diverged_index;
+    }
+    h->diverged_count = result->diverged_count;
+    memcpy(h->diverged, result->diverged, sizeof h->diverged);
+    text_copy(h->machine, sizeof h->machine, result->machine);
+    if (h->diverged_index != 0 && !unchanged) {
         format_divergence(n);
-        log_error(n->ports.log, a->text, log_u64("entry", a->diverged_index),
-                  log_text("machine", a->machine));
+        log_error(n->ports.log, h->text, log_u64("entry", h->diverged_index),
+                  log_text("machine", h->machine));
     } else if (resolved) {
         log_info(n->ports.log, "state divergence resolved");
     }
@@ -291,12 +292,14 @@ static void broadcast_result(struct node *n, const struct hash_check *result)
 /* Returns the number of voters that have reported this state. */
 static uint32_t count_voters_with(const struct node *n, struct slice sums)
 {
-    const struct hash_check *a = &n->hash_check;
+    const struct hash_check *h = &n->hash_check;
     uint32_t count = 0;
-    for (uint32_t i = 0; i < a->replies_count; i++) {
-        const struct membership_member *m = membership_find(members_current(n), a->replies[i].id);
-        count +=
-            m != NULL && m->voter && same_state(slice_bytes(sums), slice_bytes(a->replies[i].sums));
+    for (uint32_t i = 0; i < h->replies_count; i++) {
+        const struct membership_member *m = membership_find(members_current(n), h->replies[i].id);
+        if (m != NULL && m->voter &&
+            is_same_state(slice_bytes(sums), slice_bytes(h->replies[i].sums))) {
+            count++;
+        }
     }
     return count;
 }
@@ -304,13 +307,13 @@ static uint32_t count_voters_with(const struct node *n, struct slice sums)
 /* Returns the most common state among the voters. The local reply comes first and wins ties. */
 static const struct hash_check_reply *find_most_common(const struct node *n)
 {
-    const struct hash_check *a = &n->hash_check;
-    const struct hash_check_reply *best = &a->replies[0];
+    const struct hash_check *h = &n->hash_check;
+    const struct hash_check_reply *best = &h->replies[0];
     uint32_t best_count = 0;
-    for (uint32_t i = 0; i < a->replies_count; i++) {
-        uint32_t count = count_voters_with(n, a->replies[i].sums);
+    for (uint32_t i = 0; i < h->replies_count; i++) {
+        uint32_t count = count_voters_with(n, h->replies[i].sums);
         if (count > best_count) {
-            best = &a->replies[i];
+            best = &h->replies[i];
             best_count = count;
         }
     }
@@ -322,31 +325,31 @@ static raft_index last_checkpoint(const struct node *n)
     return n->apply.last_applied - n->apply.last_applied % HASH_CHECK_INTERVAL;
 }
 
-static void clear_replies(struct hash_check *a)
+static void clear_replies(struct hash_check *h)
 {
-    for (uint32_t i = 0; i < a->replies_count; i++) {
-        slice_close(&a->replies[i].sums);
+    for (uint32_t i = 0; i < h->replies_count; i++) {
+        slice_close(&h->replies[i].sums);
     }
-    a->replies_count = 0;
-    a->check_index = 0;
-    a->check_number++;
+    h->replies_count = 0;
+    h->check_index = 0;
+    h->check_number++;
 }
 
 static void publish_result(struct node *n, struct bytes expected)
 {
-    struct hash_check *a = &n->hash_check;
+    struct hash_check *h = &n->hash_check;
     struct hash_check result = {0};
-    for (uint32_t i = 0; i < a->replies_count; i++) {
-        struct bytes sums = slice_bytes(a->replies[i].sums);
-        if (!same_state(sums, expected)) {
-            result.diverged_index = a->check_index;
-            result.diverged[result.diverged_count++] = a->replies[i].id;
+    for (uint32_t i = 0; i < h->replies_count; i++) {
+        struct bytes sums = slice_bytes(h->replies[i].sums);
+        if (!is_same_state(sums, expected)) {
+            result.diverged_index = h->check_index;
+            result.diverged[result.diverged_count++] = h->replies[i].id;
             find_diverged_machine(sums, expected, result.machine);
         }
     }
     /* Agreement is announced too, because the members may hold an earlier leader's result. */
-    bool all = a->replies_count == members_current(n)->count;
-    if (result.diverged_index != 0 || all) {
+    const bool has_all_replies = h->replies_count == members_current(n)->count;
+    if (result.diverged_index != 0 || has_all_replies) {
         broadcast_result(n, &result);
         record_result(n, &result);
     }
@@ -354,7 +357,7 @@ static void publish_result(struct node *n, struct bytes expected)
 
 static void finish_check(struct node *n)
 {
-    struct hash_check *a = &n->hash_check;
+    struct hash_check *h = &n->hash_check;
     const struct slice common = find_most_common(n)->sums;
     const struct membership *members = members_current(n);
     uint32_t voters = 0;
@@ -362,11 +365,11 @@ static void finish_check(struct node *n)
         voters += members->at[i].voter;
     }
     bool is_majority = 2 * count_voters_with(n, common) > voters;
-    bool differs = !same_state(slice_bytes(a->replies[0].sums), slice_bytes(common));
+    bool differs = !is_same_state(slice_bytes(h->replies[0].sums), slice_bytes(common));
     if (node_is_leader(n)) {
         publish_result(n, slice_bytes(common));
     }
-    clear_replies(a);
+    clear_replies(h);
     if (is_majority && differs) {
         divergence_on_detected(n);
     }
@@ -382,17 +385,17 @@ static void on_reply(void *ctx, const struct node_reply *reply)
 {
     const struct check_request q = *(struct check_request *)ctx;
     free(ctx);
-    struct hash_check *a = &q.n->hash_check;
-    if (a->check_number != q.number) {
+    struct hash_check *h = &q.n->hash_check;
+    if (h->check_number != q.number) {
         return;
     }
     struct reader r = reader_of(reply->result);
     struct bytes sums = reply->err == ERR_OK ? read_bin(&r, SIZE_MAX) : (struct bytes){0};
-    if (sums.size > 0 && r.err == ERR_OK && a->replies_count < RAFT_MEMBERS_MAX) {
-        a->replies[a->replies_count++] =
+    if (sums.size > 0 && r.err == ERR_OK && h->replies_count < RAFT_MEMBERS_MAX) {
+        h->replies[h->replies_count++] =
             (struct hash_check_reply){.id = q.id, .sums = slice_copy(sums)};
     }
-    if (--a->waiting == 0) {
+    if (--h->waiting == 0) {
         finish_check(q.n);
     }
 }
@@ -401,19 +404,21 @@ static void on_reply(void *ctx, const struct node_reply *reply)
  * lag behind, so the second most recent checkpoint is used. */
 static raft_index choose_index(struct node *n)
 {
-    struct hash_check *a = &n->hash_check;
-    raft_index now = n->apply.last_applied, before = a->last_index;
-    a->last_index = now;
-    return now - before < HASH_CHECK_INTERVAL || now < 2 * HASH_CHECK_INTERVAL
-               ? now
-               : last_checkpoint(n) - HASH_CHECK_INTERVAL;
+    struct hash_check *h = &n->hash_check;
+    const raft_index applied = n->apply.last_applied;
+    const bool is_idle = applied - h->last_index < HASH_CHECK_INTERVAL;
+    h->last_index = applied;
+    if (is_idle || applied < 2 * HASH_CHECK_INTERVAL) {
+        return applied;
+    }
+    return last_checkpoint(n) - HASH_CHECK_INTERVAL;
 }
 
 /* Compares the states at index, or at the last checkpoint if this node has moved on. */
 static void start_check(struct node *n, raft_index index)
 {
-    struct hash_check *a = &n->hash_check;
-    clear_replies(a);
+    struct hash_check *h = &n->hash_check;
+    clear_replies(h);
     struct slice own = sums_at(n, index);
     if (own.size == 0) {
         index = last_checkpoint(n);
@@ -422,9 +427,9 @@ static void start_check(struct node *n, raft_index index)
     if (own.size == 0) {
         return;
     }
-    a->check_index = index;
-    a->waiting = 0;
-    a->replies[a->replies_count++] = (struct hash_check_reply){.id = n->id, .sums = own};
+    h->check_index = index;
+    h->waiting = 0;
+    h->replies[h->replies_count++] = (struct hash_check_reply){.id = n->id, .sums = own};
     struct buffer params = {0};
     write_array(&params, 1);
     write_u64(&params, index);
@@ -433,8 +438,8 @@ static void start_check(struct node *n, raft_index index)
         const struct peer_link *link = peers_find(n, members->at[i].id);
         if (link != NULL && link->up && !peer_rpc_is_full(n)) {
             struct check_request *q = NEW(struct check_request);
-            *q = (struct check_request){.n = n, .id = link->id, .number = a->check_number};
-            a->waiting++;
+            *q = (struct check_request){.n = n, .id = link->id, .number = h->check_number};
+            h->waiting++;
             peer_rpc_request(n, link->id, "state_compare", buffer_bytes(&params), REPLY_TIMEOUT_US,
                              on_reply, q);
         }

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
@@ -33,50 +34,50 @@ void machine_timers_close(struct node *n)
     n->machine_timers = (struct machine_timers){0};
 }
 
-static void clear_timers(struct machine_timers *w)
+static void clear_timers(struct machine_timers *t)
 {
-    w->count = 0;
-    w->earliest_us = w->record_us = UINT64_MAX;
+    t->count = 0;
+    t->earliest_us = t->record_us = UINT64_MAX;
 }
 
-static struct wake *add_timer(struct machine_timers *w, const char *machine)
+static struct wake *add_timer(struct machine_timers *t, const char *machine)
 {
-    ARRAY_MAKE_ROOM(w->list, w->count, w->capacity, 4);
-    struct wake *wake = &w->list[w->count++];
+    ARRAY_MAKE_ROOM(t->list, t->count, t->capacity, 4);
+    struct wake *wake = &t->list[t->count++];
     *wake = (struct wake){.due_us = UINT64_MAX};
     memcpy(wake->machine, machine, sizeof wake->machine);
     return wake;
 }
 
-static void set_due_time(struct machine_timers *w, struct wake *wake, uint64_t due_us)
+static void set_due_time(struct machine_timers *t, struct wake *wake, uint64_t due_us)
 {
     wake->due_us = due_us;
-    if (due_us < w->earliest_us) {
-        w->earliest_us = due_us;
+    if (due_us < t->earliest_us) {
+        t->earliest_us = due_us;
     }
 }
 
 /* Discards wake-up times, which each new entry invalidates, but keeps recent failures. A failing
  * wake() can use its entire instruction budget, so retrying it after every entry would starve
  * heartbeats. */
-static void invalidate_timers(struct machine_timers *w, uint64_t now_us)
+static void invalidate_timers(struct machine_timers *t, uint64_t now_us)
 {
-    size_t count = w->count;
-    clear_timers(w);
+    size_t count = t->count;
+    clear_timers(t);
     for (size_t i = 0; i < count; i++) {
-        if (w->list[i].failed && now_us < w->list[i].due_us) {
-            w->list[w->count] = w->list[i];
-            set_due_time(w, &w->list[w->count], w->list[i].due_us);
-            w->count++;
+        if (t->list[i].failed && now_us < t->list[i].due_us) {
+            t->list[t->count] = t->list[i];
+            set_due_time(t, &t->list[t->count], t->list[i].due_us);
+            t->count++;
         }
     }
 }
 
 /* Returns true if wake() recently failed for this version of the state machine. */
-static bool has_failed(const struct machine_timers *w, const struct machine_info *info)
+static bool has_failed(const struct machine_timers *t, const struct machine_info *info)
 {
-    for (size_t i = 0; i < w->count; i++) {
-        const struct wake *wake = &w->list[i];
+    for (size_t i = 0; i < t->count; i++) {
+        const struct wake *wake = &t->list[i];
         if (wake->failed && wake->version == info->version &&
             strcmp(wake->machine, info->name) == 0) {
             return true;
@@ -85,24 +86,24 @@ static bool has_failed(const struct machine_timers *w, const struct machine_info
     return false;
 }
 
-static struct wake_throttle *find_throttle(const struct machine_timers *w, struct bytes machine)
+static struct wake_throttle *find_throttle(const struct machine_timers *t, struct bytes machine)
 {
-    for (size_t i = 0; i < w->throttles_count; i++) {
-        if (bytes_equal(bytes_of_string(w->throttles[i].machine), machine)) {
-            return &w->throttles[i];
+    for (size_t i = 0; i < t->throttles_count; i++) {
+        if (bytes_equal(bytes_of_string(t->throttles[i].machine), machine)) {
+            return &t->throttles[i];
         }
     }
     return NULL;
 }
 
-/* The pause grows with the cost of the command. */
+/* Starts the pause that follows a wake command. The pause grows with the cost of the command. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
                             const struct errmsg *errmsg)
 {
-    static const char wake[] = "\x91\xa4wake";
-    struct machine_timers *w = &n->machine_timers;
+    static const char wake[] = "\x91\xa4wake"; /* ["wake"] in MessagePack */
+    struct machine_timers *t = &n->machine_timers;
     struct wake_throttle *throttle =
-        w->throttles_count > 0 ? find_throttle(w, command->machine) : NULL;
+        t->throttles_count > 0 ? find_throttle(t, command->machine) : NULL;
     if (throttle == NULL || !bytes_equal(command->payload, bytes_of_string(wake))) {
         return;
     }
@@ -118,7 +119,7 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
         log_warn(n->ports.log, "state machine requests wake-ups continuously; throttling",
                  log_text("machine", throttle->machine));
     }
-    if (err != ERR_OK && err != ERR_MACHINE_ERROR && log_limit_allows(&w->rejected, now_us)) {
+    if (err != ERR_OK && err != ERR_MACHINE_ERROR && log_limit_allows(&t->rejected, now_us)) {
         log_warn(n->ports.log, "state machine rejected its wake command",
                  log_text("machine", throttle->machine), log_text("reason", errmsg->text));
     }
@@ -137,7 +138,7 @@ static bool depends_on_wall_clock(struct node *n, size_t i, struct machine_posit
 
 static void poll_machine(struct node *n, size_t i, const struct machine_info *info)
 {
-    struct machine_timers *w = &n->machine_timers;
+    struct machine_timers *t = &n->machine_timers;
     struct errmsg errmsg;
     const struct machine_position now = {.index = n->apply.last_applied,
                                          .term = n->machine_timers.term,
@@ -147,68 +148,70 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
     if (errmsg.text[0] != '\0') {
         machine_errors_add(n, bytes_of_string(info->name), &errmsg);
-        struct wake *failed = add_timer(w, info->name);
+        struct wake *failed = add_timer(t, info->name);
         failed->version = info->version;
         failed->failed = true;
-        set_due_time(w, failed, node_now(n) + FAILED_US);
+        set_due_time(t, failed, node_now(n) + FAILED_US);
     }
     /* The end of a dispute causes another poll. Leases expire by cluster time, and do not wait. */
-    if (!wanted || (w->was_clock_disputed && depends_on_wall_clock(n, i, now, in_ms))) {
+    if (!wanted || (t->was_clock_disputed && depends_on_wall_clock(n, i, now, in_ms))) {
         return;
     }
     in_ms = in_ms < WAIT_MAX_MS ? in_ms : WAIT_MAX_MS;
     uint64_t due_us = node_now(n) + (in_ms > 0 ? (uint64_t)in_ms * 1000 : 0);
-    const struct wake_throttle *throttle = find_throttle(w, bytes_of_string(info->name));
-    set_due_time(w, add_timer(w, info->name),
-                 throttle != NULL && throttle->until_us > due_us ? throttle->until_us : due_us);
+    const struct wake_throttle *throttle = find_throttle(t, bytes_of_string(info->name));
+    if (throttle != NULL) {
+        due_us = max_u64(due_us, throttle->until_us);
+    }
+    set_due_time(t, add_timer(t, info->name), due_us);
 }
 
 void machine_timers_round(struct node *n)
 {
-    struct machine_timers *w = &n->machine_timers;
+    struct machine_timers *t = &n->machine_timers;
     raft_term term = raft_current_term(n->raft);
     if (!node_is_leader(n) || n->hook_events.ready_term != term || n->apply.failed ||
         n->ports.page->crashes.wakes > 0) {
-        clear_timers(w);
-        w->term = 0;
-        w->throttles_count = 0;
+        clear_timers(t);
+        t->term = 0;
+        t->throttles_count = 0;
         return;
     }
     const bool is_clock_disputed = node_is_clock_disputed(n);
-    if (w->term == term && w->polled_index == n->apply.last_applied &&
-        w->was_clock_disputed == is_clock_disputed) {
+    if (t->term == term && t->polled_index == n->apply.last_applied &&
+        t->was_clock_disputed == is_clock_disputed) {
         return;
     }
-    w->was_clock_disputed = is_clock_disputed;
-    if (w->term == term) {
-        invalidate_timers(w, node_now(n));
+    t->was_clock_disputed = is_clock_disputed;
+    if (t->term == term) {
+        invalidate_timers(t, node_now(n));
     } else {
-        clear_timers(w);
+        clear_timers(t);
     }
-    w->term = term;
-    w->polled_index = n->apply.last_applied;
+    t->term = term;
+    t->polled_index = n->apply.last_applied;
     struct machine_info info;
     guardian_page_set_work(n, GUARDIAN_WORK_WAKE);
     for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
-        if (!has_failed(w, &info)) {
+        if (!has_failed(t, &info)) {
             poll_machine(n, i, &info);
         }
     }
     guardian_page_set_work(n, GUARDIAN_WORK_NONE);
-    if (w->earliest_us != UINT64_MAX || sessions_have_expirations(&n->sessions)) {
-        w->record_us = node_now(n) + RECORD_US;
+    if (t->earliest_us != UINT64_MAX || sessions_have_expirations(&n->sessions)) {
+        t->record_us = node_now(n) + RECORD_US;
     }
 }
 
 /* Creates a throttle when the leader wakes a state machine. Wake commands from clients do not
  * create one. */
-static void add_throttle(struct machine_timers *w, const char *machine)
+static void add_throttle(struct machine_timers *t, const char *machine)
 {
-    if (find_throttle(w, bytes_of_string(machine)) != NULL) {
+    if (find_throttle(t, bytes_of_string(machine)) != NULL) {
         return;
     }
-    w->throttles = alloc_resize(w->throttles, w->throttles_count + 1, sizeof *w->throttles);
-    struct wake_throttle *throttle = &w->throttles[w->throttles_count++];
+    t->throttles = alloc_resize(t->throttles, t->throttles_count + 1, sizeof *t->throttles);
+    struct wake_throttle *throttle = &t->throttles[t->throttles_count++];
     *throttle = (struct wake_throttle){0};
     memcpy(throttle->machine, machine, strlen(machine));
 }
@@ -231,29 +234,30 @@ static void propose_wake(struct node *n, const char *machine)
 
 void machine_timers_tick(struct node *n, uint64_t now_us)
 {
-    struct machine_timers *w = &n->machine_timers;
-    if (now_us >= w->record_us) {
+    struct machine_timers *t = &n->machine_timers;
+    if (now_us >= t->record_us) {
         struct raft_pos at;
-        w->record_us = now_us + (batch_propose_time(n, &at) == ERR_OK ? RECORD_US : RETRY_US);
+        const enum err err = batch_propose_time(n, &at);
+        t->record_us = now_us + (err == ERR_OK ? RECORD_US : RETRY_US);
     }
-    if (now_us < w->earliest_us) {
+    if (now_us < t->earliest_us) {
         return;
     }
-    w->earliest_us = UINT64_MAX;
-    for (size_t i = 0; i < w->count; i++) {
-        if (now_us >= w->list[i].due_us) {
-            propose_wake(n, w->list[i].machine);
-            w->list[i].failed = false; /* Poll again when the entry is applied. */
-            w->list[i].due_us = now_us + RETRY_US;
+    t->earliest_us = UINT64_MAX;
+    for (size_t i = 0; i < t->count; i++) {
+        if (now_us >= t->list[i].due_us) {
+            propose_wake(n, t->list[i].machine);
+            t->list[i].failed = false; /* Poll again when the entry is applied. */
+            t->list[i].due_us = now_us + RETRY_US;
         }
-        if (w->list[i].due_us < w->earliest_us) {
-            w->earliest_us = w->list[i].due_us;
+        if (t->list[i].due_us < t->earliest_us) {
+            t->earliest_us = t->list[i].due_us;
         }
     }
 }
 
 uint64_t machine_timers_deadline(const struct node *n)
 {
-    const struct machine_timers *w = &n->machine_timers;
-    return w->earliest_us < w->record_us ? w->earliest_us : w->record_us;
+    const struct machine_timers *t = &n->machine_timers;
+    return min_u64(t->earliest_us, t->record_us);
 }

@@ -37,8 +37,12 @@ static void on_scrubbed(void *ctx, struct store_scrubbed step)
     struct node *n = ctx;
     struct scrub *s = &n->repair.scrub;
     s->bytes += step.bytes;
-    s->completed += step.is_last;
-    s->state = step.is_last ? SCRUB_IDLE : SCRUB_PAUSING;
+    if (step.is_last) {
+        s->completed++;
+        s->state = SCRUB_IDLE;
+    } else {
+        s->state = SCRUB_PAUSING;
+    }
     const bool rests = step.is_last && s->completed >= s->wanted;
     s->due_us = node_now(n) +
                 (rests ? scrub_pause_us(s) : SCRUB_STEP_US_MIN + step.bytes / SCRUB_BYTES_PER_US);

@@ -29,17 +29,17 @@ struct repair {
     uint64_t findings; /* Value of store_damage.findings that has been handled. */
     uint64_t start_us; /* Time of the first finding of the current repair. */
     uint64_t due_us;   /* Time of the next step of the repair. */
-    uint64_t
-        verifying_scrub; /* Number of the scrub that ends VERIFYING, or 0 until it is requested. */
-    uint32_t relapses;   /* Verifications that have failed in the current repair. */
-    raft_id successor;   /* Target of the last transfer, or 0. */
-    uint64_t completed;  /* Number of repairs since startup. */
-    uint64_t end_us;     /* Time at which the last one was completed. */
+    /* Number of the scrub that ends VERIFYING, or 0 until it is requested. */
+    uint64_t verifying_scrub;
+    uint32_t relapses;  /* Verifications that have failed in the current repair. */
+    raft_id successor;  /* Target of the last transfer, or 0. */
+    uint64_t completed; /* Number of repairs since startup. */
+    uint64_t end_us;    /* Time at which the last one was completed. */
 };
 
 void repair_init(struct node *n);
 /* Requests a scrub that begins after this call. Returns the value that scrub.completed will have when
- * it has ended. */
+ * that scrub is complete. */
 uint64_t repair_request_scrub(struct node *n);
 /* Returns true if a snapshot of the current state would advance the repair. */
 bool repair_needs_snapshot(const struct node *n);

@@ -117,19 +117,19 @@ static void reject_request(struct node *n, const struct skip_request *q, enum er
 
 static void finish_request(struct node *n, enum err err, const char *message)
 {
-    struct pending_skip *a = &n->pending_skip;
-    if (!a->active) {
+    struct pending_skip *pending = &n->pending_skip;
+    if (!pending->active) {
         return;
     }
-    a->active = false;
+    pending->active = false;
     struct buffer result = {0};
     if (err == ERR_OK) {
         write_map(&result, 2);
-        write_u64_field(&result, "index", a->request.target);
-        write_u64_field(&result, "at", a->at.index);
+        write_u64_field(&result, "index", pending->request.target);
+        write_u64_field(&result, "at", pending->at.index);
     }
     node_reply_later(
-        n, a->request.reply, a->request.ctx,
+        n, pending->request.reply, pending->request.ctx,
         &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&result)});
     buffer_close(&result);
 }
@@ -195,14 +195,14 @@ static enum err check_request(struct node *n, const struct skip_request *q, stru
 
 void skip_begin(struct node *n, const struct skip_request *q)
 {
-    struct pending_skip *a = &n->pending_skip;
+    struct pending_skip *pending = &n->pending_skip;
     struct errmsg errmsg = {""};
     enum err e = check_request(n, q, &errmsg);
     if (e != ERR_OK) {
         reject_request(n, q, e, errmsg.text);
         return;
     }
-    if (a->active || skip_lookup(n, q->target) != SKIP_NONE) {
+    if (pending->active || skip_lookup(n, q->target) != SKIP_NONE) {
         reject_request(n, q, ERR_BUSY,
                        "the entry is already being skipped; check moonkeeper status");
         return;
@@ -219,7 +219,7 @@ void skip_begin(struct node *n, const struct skip_request *q)
     }
     log_warn(n->ports.log, "skipping log entry at operator request", log_u64("entry", q->target),
              log_u64("by", at.index));
-    *a = (struct pending_skip){
+    *pending = (struct pending_skip){
         .active = true, .request = *q, .at = at, .deadline_us = node_now(n) + q->timeout_us};
 }
 

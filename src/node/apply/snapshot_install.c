@@ -82,16 +82,26 @@ static void abort_install(struct node *n, enum err err, const struct errmsg *err
 
 /* ---- Switching to the new state -------------------------------------------------------------- */
 
+/* Switches to the state that has been built. Errors: see machines_reload(). The switch is complete
+ * even then, and the caller must stop the node. */
+static enum err switch_state(struct node *n, struct errmsg *errmsg)
+{
+    const struct snapshot_install *in = &n->snapshot_install;
+    enum err e = state_restore_end(n->state, NULL); /* on_load_done() verified the hash. */
+    ASSERT(e == ERR_OK);
+    hash_check_restore_end(n);
+    e = machines_reload(n->machines, errmsg);
+    apply_on_state_replaced(n, in->last.index, &in->meta);
+    return e;
+}
+
+/* Replaces the state and the log. */
 static void finish_install(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
     raft_index before = n->apply.last_applied;
-    enum err e = state_restore_end(n->state, NULL); /* on_load_done() verified the hash. */
-    ASSERT(e == ERR_OK);
-    hash_check_restore_end(n);
     struct errmsg errmsg = {""};
-    enum err reload_err = machines_reload(n->machines, &errmsg);
-    apply_on_state_replaced(n, in->last.index, &in->meta);
+    const enum err reload_err = switch_state(n, &errmsg);
     n->snapshot_take.log_bytes = 0;
     n->snapshot_take.apply_us = 0;
     n->compacted_index = in->last.index;
@@ -131,12 +141,8 @@ static void finish_resync(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
     raft_index before = n->apply.last_applied;
-    enum err e = state_restore_end(n->state, NULL);
-    ASSERT(e == ERR_OK);
-    hash_check_restore_end(n);
     struct errmsg errmsg = {""};
-    enum err reload_err = machines_reload(n->machines, &errmsg);
-    apply_on_state_replaced(n, in->last.index, &in->meta);
+    const enum err reload_err = switch_state(n, &errmsg);
     members_apply_through(n, in->last.index);
     in->stage = INSTALL_NONE;
     if (n->options.observer.restored != NULL) {
@@ -172,6 +178,7 @@ static void on_published(struct store_install *install)
 {
     struct node *n = install->ctx;
     struct snapshot_install *in = &n->snapshot_install;
+    ASSERT(in->stage == INSTALL_PUBLISHING);
     if (install->err != ERR_OK) {
         /* The store has already reported a fatal error. */
         state_restore_cancel(n->state);
@@ -188,6 +195,7 @@ static void on_published(struct store_install *install)
 static void publish(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
+    ASSERT(in->stage == INSTALL_FETCHING);
     in->stage = INSTALL_PUBLISHING;
     in->install = (struct store_install){.done = on_published, .ctx = n};
     store_install(n->store, &in->install);
@@ -280,6 +288,7 @@ static void on_block_read(struct store_load *load)
 {
     struct node *n = load->ctx;
     struct snapshot_install *in = &n->snapshot_install;
+    ASSERT(in->stage == INSTALL_LOADING);
     if (load->err != ERR_OK) {
         abort_install(n, load->err, &load->errmsg);
     } else if (load->end) {
@@ -317,7 +326,7 @@ bool snapshot_install_slice(struct node *n)
     return false;
 }
 
-static void load(struct node *n, bool incoming)
+static void begin_loading(struct node *n, bool incoming)
 {
     struct snapshot_install *in = &n->snapshot_install;
     in->load = (struct store_load){.incoming = incoming, .done = on_block_read, .ctx = n};
@@ -348,7 +357,7 @@ void snapshot_install_state_only(struct node *n, bool incoming)
     in->start_us = node_now(n);
     in->last = (struct raft_pos){.index = s->last.index, .term = s->last.term};
     if (s->last.index > 0) {
-        load(n, incoming);
+        begin_loading(n, incoming);
         return;
     }
     in->meta = (struct snapshot_meta){0};
@@ -397,7 +406,7 @@ static void on_chunk_stored(struct store_receive *receive)
         if (receive->end) {
             in->last = last;
             in->state_only = false;
-            load(n, true);
+            begin_loading(n, true);
         }
     }
     slice_close(&chunk->receive.bytes);

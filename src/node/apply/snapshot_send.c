@@ -1,5 +1,5 @@
 /* Streams the current snapshot to followers. */
-#include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 
 enum {
@@ -27,7 +27,7 @@ static uint64_t backoff_us(const struct node *n, const struct snapshot_stream *s
     for (uint32_t i = 0; i < s->restarts && us < RESTART_WAIT_MAX_US; i++) {
         us *= 2;
     }
-    return us < RESTART_WAIT_MAX_US ? us : RESTART_WAIT_MAX_US;
+    return min_u64(us, RESTART_WAIT_MAX_US);
 }
 
 static struct peer_link *stream_link(struct snapshot_stream *s)
@@ -211,13 +211,20 @@ static void rewind_stream(struct node *n, struct snapshot_stream *s, uint64_t of
         return;
     }
     uint64_t retry_us = s->moved_us + backoff_us(n, s);
-    if (s->restarts++ > 0) {
+    s->restarts++;
+    if (s->restarts > 1) {
         s->backing_off = true;
         s->due_us = retry_us;
     }
     if (offset_bytes == 0) {
         restart_transfer(n, s, retry_us);
     }
+}
+
+static bool is_sending(const struct snapshot_stream *s, struct raft_pos last)
+{
+    return s->active && s->held != NULL && !s->releasing && s->held->last.index == last.index &&
+           s->held->last.term == last.term;
 }
 
 void snapshot_send_on_message(struct node *n, const struct raft_message *m)
@@ -228,9 +235,7 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
     }
     struct peer_link *link = peers_find(n, m->from);
     const struct raft_install_snapshot_reply *reply = &m->install_snapshot_reply;
-    if (link == NULL || !link->stream.active || link->stream.held == NULL ||
-        link->stream.releasing || reply->last.index != link->stream.held->last.index ||
-        reply->last.term != link->stream.held->last.term) {
+    if (link == NULL || !is_sending(&link->stream, reply->last)) {
         return;
     }
     struct snapshot_stream *s = &link->stream;

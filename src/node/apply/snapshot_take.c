@@ -1,9 +1,9 @@
-/* Snapshot creation. */
+/* Decides when a snapshot is due, and has the disk thread save a copy-on-write root of the state. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
-#include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "store/snapshot/format.h"
 #include "wire/writer.h"
@@ -22,6 +22,15 @@ void snapshot_take_init(struct node *n)
     STAILQ_INIT(&n->snapshot_take.waiters);
 }
 
+static void complete_waiter(struct node *n, struct snapshot_waiter *w,
+                            const struct node_reply *reply)
+{
+    STAILQ_REMOVE(&n->snapshot_take.waiters, w, snapshot_waiter, link);
+    n->snapshot_take.waiters_count--;
+    node_reply_later(n, w->reply, w->ctx, reply);
+    free(w);
+}
+
 static void complete_waiters(struct node *n, raft_index upto, const struct node_reply *reply)
 {
     struct snapshot_take *t = &n->snapshot_take;
@@ -29,10 +38,7 @@ static void complete_waiters(struct node *n, raft_index upto, const struct node_
     while (w != NULL) {
         struct snapshot_waiter *next = STAILQ_NEXT(w, link);
         if (w->min_index <= upto) {
-            STAILQ_REMOVE(&t->waiters, w, snapshot_waiter, link);
-            t->waiters_count--;
-            node_reply_later(n, w->reply, w->ctx, reply);
-            free(w);
+            complete_waiter(n, w, reply);
         }
         w = next;
     }
@@ -116,9 +122,10 @@ static void on_save_failed(struct node *n, const struct store_save *save)
     for (uint32_t i = 0; i < t->failures && wait_us < RETRY_MAX_US; i++) {
         wait_us *= 2;
     }
-    t->retry_us = node_now(n) + (wait_us < RETRY_MAX_US ? wait_us : RETRY_MAX_US);
+    t->retry_us = node_now(n) + min_u64(wait_us, RETRY_MAX_US);
     t->not_before_us = t->retry_us;
-    if (t->failures++ == 0 && save->err != ERR_CANCELED) {
+    t->failures++;
+    if (t->failures == 1 && save->err != ERR_CANCELED) {
         log_warn(n->ports.log, "cannot save snapshot; the log will grow until a snapshot succeeds",
                  log_text("err", err_name(save->err)), log_text("reason", save->errmsg.text));
     }
@@ -280,12 +287,9 @@ void snapshot_take_tick(struct node *n, uint64_t now_us)
     while (w != NULL) {
         struct snapshot_waiter *next = STAILQ_NEXT(w, link);
         if (now_us >= w->deadline_us) {
-            STAILQ_REMOVE(&t->waiters, w, snapshot_waiter, link);
-            t->waiters_count--;
-            node_reply_later(n, w->reply, w->ctx,
-                             &(struct node_reply){.err = ERR_TIMEOUT,
-                                                  .message = "the snapshot is still being saved"});
-            free(w);
+            complete_waiter(n, w,
+                            &(struct node_reply){.err = ERR_TIMEOUT,
+                                                 .message = "the snapshot is still being saved"});
         }
         w = next;
     }
@@ -301,7 +305,7 @@ uint64_t snapshot_take_deadline(const struct node *n)
     uint64_t at = t->retry_us != 0 ? t->retry_us : UINT64_MAX;
     const struct snapshot_waiter *w;
     STAILQ_FOREACH (w, &t->waiters, link) {
-        at = w->deadline_us < at ? w->deadline_us : at;
+        at = min_u64(at, w->deadline_us);
     }
     return at;
 }

@@ -47,8 +47,9 @@ static struct state_export **find_free_slot(struct node *n)
     return NULL;
 }
 
+/* Starts an export in the slot, which is NULL if none is free. */
 static enum err begin_export(struct node *n, const struct snapshot_chunk_request *q,
-                             struct state_export ***slot, struct errmsg *errmsg)
+                             struct state_export **slot, struct errmsg *errmsg)
 {
     struct store_pos last = {.index = n->apply.last_applied};
     if (!snapshot_is_state_complete(n) || last.index < max_u64(q->min, 1)) {
@@ -59,11 +60,11 @@ static enum err begin_export(struct node *n, const struct snapshot_chunk_request
     if (q->last.index != 0 && (q->last.index != last.index || q->last.term != last.term)) {
         return err_format(errmsg, ERR_EXPIRED, "the requested state is no longer available");
     }
-    *slot = find_free_slot(n);
-    if (*slot == NULL) {
+    if (slot == NULL) {
         return err_format(errmsg, ERR_BUSY, "cannot read the state: too many backups are running");
     }
-    struct state_export *x = **slot = NEW(struct state_export);
+    struct state_export *x = NEW(struct state_export);
+    *slot = x;
     struct buffer meta = {0};
     snapshot_encode_current_meta(n, &meta);
     x->root = state_snapshot_take(n->state);
@@ -92,9 +93,12 @@ enum err state_export_read(struct node *n, const struct snapshot_chunk_request *
                            struct buffer *out, struct errmsg *errmsg)
 {
     struct state_export **slot = find_export(n, request);
-    enum err err = slot != NULL ? ERR_OK : begin_export(n, request, &slot, errmsg);
-    if (err != ERR_OK) {
-        return err;
+    if (slot == NULL) {
+        slot = find_free_slot(n);
+        const enum err err = begin_export(n, request, slot, errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
     }
     struct state_export *x = *slot;
     struct bytes chunk = next_chunk(x);
@@ -127,7 +131,9 @@ uint64_t state_export_deadline(const struct node *n)
     uint64_t at = UINT64_MAX;
     for (size_t i = 0; i < STATE_EXPORTS_MAX; i++) {
         const struct state_export *x = n->state_exports.at[i];
-        at = x != NULL ? min_u64(at, x->expires_us) : at;
+        if (x != NULL) {
+            at = min_u64(at, x->expires_us);
+        }
     }
     return at;
 }

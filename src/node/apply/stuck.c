@@ -194,9 +194,9 @@ struct status_request {
 
 static void on_peer_status(void *ctx, const struct node_reply *reply)
 {
-    const struct status_request a = *(struct status_request *)ctx;
+    const struct status_request request = *(struct status_request *)ctx;
     free(ctx);
-    struct peer_link *link = peers_find(a.n, a.id);
+    struct peer_link *link = peers_find(request.n, request.id);
     if (link == NULL || reply->err != ERR_OK) {
         return;
     }
@@ -205,7 +205,7 @@ static void on_peer_status(void *ctx, const struct node_reply *reply)
     for (uint32_t i = 0; i < fields && r.err == ERR_OK; i++) {
         if (bytes_is(read_str(&r, SIZE_MAX), "last_applied")) {
             link->applied = read_u64(&r);
-            link->applied_until_us = node_now(a.n) + REPORT_TTL_US;
+            link->applied_until_us = node_now(request.n) + REPORT_TTL_US;
         } else {
             read_skip(&r);
         }
@@ -217,9 +217,10 @@ static void poll_peers(struct node *n)
     for (uint32_t i = 0; i < n->peers.links_count && !peer_rpc_is_full(n); i++) {
         const struct peer_link *link = n->peers.links[i];
         if (link->up) {
-            struct status_request *a = NEW(struct status_request);
-            *a = (struct status_request){.n = n, .id = link->id};
-            peer_rpc_request(n, link->id, "status", (struct bytes){0}, POLL_US, on_peer_status, a);
+            struct status_request *request = NEW(struct status_request);
+            *request = (struct status_request){.n = n, .id = link->id};
+            peer_rpc_request(n, link->id, "status", (struct bytes){0}, POLL_US, on_peer_status,
+                             request);
         }
     }
 }
@@ -259,14 +260,18 @@ void stuck_round(struct node *n)
     }
 }
 
+static bool has_applied_entry(struct node *n, raft_id peer)
+{
+    raft_index applied;
+    return stuck_peer_applied(n, peer, &applied) && applied >= stuck_required_index(n);
+}
+
 static void try_resync(struct node *n)
 {
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
-        raft_index applied;
-        raft_id id = members->at[i].id;
-        if (id != n->id && stuck_peer_applied(n, id, &applied) &&
-            applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id) &&
+        const raft_id id = members->at[i].id;
+        if (id != n->id && has_applied_entry(n, id) && !hash_check_has_diverged(n, id) &&
             !peers_has_withdrawn(n, id)) {
             resync_begin(n, id);
             return;
@@ -275,12 +280,6 @@ static void try_resync(struct node *n)
 }
 
 /* ---- Leadership transfer --------------------------------------------------------------------- */
-
-static bool has_applied_entry(struct node *n, raft_id peer)
-{
-    raft_index applied;
-    return stuck_peer_applied(n, peer, &applied) && applied >= stuck_required_index(n);
-}
 
 static void transfer_leadership(struct node *n, uint64_t now_us)
 {
