@@ -34,7 +34,8 @@ local function add_versions(versions, write, key)
   if write.key == key then
     versions[#versions + 1] = write.if_version
   end
-  local comparisons = write.otherwise == nil and write.compare -- Only these can cause a conflict.
+  -- If the transaction has `otherwise`, a failed comparison selects that branch and causes no conflict.
+  local comparisons = write.otherwise == nil and write.compare
   for _, comparison in ipairs(get_list(comparisons)) do
     if type(comparison) == "table" and comparison.key == key then
       versions[#versions + 1] = find_compared_version(comparison)
@@ -64,8 +65,8 @@ function conflicts.begin_batch(items)
   batches[core.current()] = versions
 end
 
---- Returns true for a `conflict` that a repeated delivery cannot explain. In a subscription, that includes
---- the conflicts that no write of a key has returned.
+--- Returns true for a `conflict` that a repeated delivery cannot explain. A conflict that note() has not seen
+--- does not come from the key-value store, and counts as a lost update only within a subscription.
 function conflicts.is_lost_update(err)
   if type(err) ~= "table" or err.code ~= "conflict" then
     return false
@@ -80,6 +81,7 @@ function conflicts.is_lost_update(err)
       return true
     end
   end
+  -- If the write has required no version, another kind of condition has failed.
   return #required_versions[err] == 0
 end
 

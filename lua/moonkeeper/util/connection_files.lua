@@ -1,5 +1,5 @@
--- The threads for HTTP and for sockets serve all apps, so they must not wait for a hung mount. An app
--- therefore reads the TLS files that a connection needs on a separate thread.
+-- Reads the TLS files that a connection needs. The threads for HTTP and for sockets serve all apps, so they
+-- must not wait for a hung mount. An app therefore reads the files beforehand, on a separate thread.
 local core = require "moonkeeper.core"
 
 local TLS_OPTIONS = { "ca_file", "cert_file", "key_file" }
@@ -27,6 +27,7 @@ function connection_files.read_tls(opts, until_ms)
         return nil,
           core.error("invalid", ("cannot read %s %s: the file is empty"):format(name, path))
       end
+      -- Equal long strings are separate objects in Lua, so the earlier one is kept and reused.
       if pem ~= latest[name] then
         latest[name] = pem
       end

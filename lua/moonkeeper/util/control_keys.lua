@@ -70,8 +70,8 @@ local FIELDS = {
 }
 
 --- Returns the record in a stored value, or nil if it is not a table. Operators can store anything, so every
---- reader calls this function. It omits each field of the wrong type, and also returns the name of the
---- omitted field that sorts first. Undeclared fields are kept.
+--- reader calls this function. It omits each field of the wrong type, and keeps undeclared fields. The second
+--- result is the name of an omitted field, if any: the first in alphabetical order.
 function keys.read(value)
   if type(value) ~= "table" then
     return nil

@@ -22,9 +22,10 @@ end
 
 --- Moves to the next page and returns it, or nil and an error.
 ---
---- A read within a transaction is opened beforehand with the option `prepare`, which only checks and measures
---- it. Only the first call on such a cursor has arguments. They select the state after the log entry
---- `revision` and the first `change_count` changes of the next entry.
+--- The arguments are for a *prepared* cursor, which serves a read within a transaction. It is opened before
+--- the commit with the argument `prepare`, which only checks and measures the range. The first advance() then
+--- selects the state to read: that after the log entry `revision` and the first `change_count` changes of the
+--- next entry. All other calls have no arguments.
 function Cursor:advance(revision, change_count)
   local page, err =
     core.request_records("range_next", self.page.cursor, self.page.offset, revision, change_count)

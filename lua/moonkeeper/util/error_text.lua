@@ -10,12 +10,13 @@ local LENIENT <const> = true
 ---@return string
 return function(err)
   local text = tostring(err)
-  if type(err) ~= "table" or not text:find "^%a+: 0x%x+$" then
+  local is_table_address = type(err) == "table" and text:find "^%a+: 0x%x+$"
+  if not is_table_address then
     return text
   end
-  local ok, json = pcall(core.json.encode, err, NO_INDENT, LENIENT)
+  local ok, json_or_reason = pcall(core.json.encode, err, NO_INDENT, LENIENT)
   if ok then
-    return json
+    return json_or_reason
   end
-  return tostring(rawget(err, "message") or json)
+  return tostring(rawget(err, "message") or json_or_reason)
 end

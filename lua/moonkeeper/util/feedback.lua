@@ -13,12 +13,16 @@ local WRITES_MAX = 10000 -- Further writes are not traced until the function has
 ---@field echo_ms integer? Time at which it received the key, if that was an echo.
 ---@field since_ms integer? Start of the loop, which is the second of the consecutive echoes.
 
+---@class feedback.Call One call of the function, which handles a batch of changes.
+---@field causes table<string, feedback.Cause> By key.
+---@field has_news boolean? True if the batch has a change by another writer.
+
 ---@class feedback.Detector
 ---@field task mk.Task The task that makes the calls.
 ---@field fn function The function whose line is reported.
----@field call { causes: table<string, feedback.Cause>, has_news: boolean? } The latest call, with the cause
---- of each key. `has_news` is true if it has a change by another writer.
----@field writes { index: integer, call: table }[] Queue of the writes that the function has yet to pass.
+---@field call feedback.Call The latest call.
+---@field writes { index: integer, call: feedback.Call }[] Queue of the function's writes. A write is dropped
+--- once a change with a higher log index has been received.
 ---@field first integer Position of the oldest write.
 ---@field last integer Position of the newest write.
 local Detector = {}
@@ -26,9 +30,10 @@ Detector.__index = Detector
 
 local feedback = {}
 
-local NO_ECHO = {}
+local NO_ECHO = {} -- the cause of a key whose change is not an echo
 local detectors = setmetatable({}, { __mode = "k" }) -- by the task that makes the calls
-local calls = setmetatable({}, { __mode = "k" }) -- by other task, the latest call at its first write
+-- By each task that a call has spawned, the call that was the latest when that task first wrote.
+local calls = setmetatable({}, { __mode = "k" })
 
 --- Returns a detector for the calls that the current task makes of fn. Declare it with <close>.
 function feedback.new(fn)
@@ -43,11 +48,13 @@ function Detector:__close()
   detectors[self.task] = nil
 end
 
+--- Starts the record of the next call. Must precede receive() for the changes of that call.
 function Detector:begin_call()
   self.call = { causes = {} }
 end
 
---- Notes a change that the next call handles. `index` is its log index, or nil.
+--- Notes a change that the next call handles, and reports a loop if the change proves one. `index` is the log
+--- index of the change, or nil.
 function Detector:receive(key, index)
   local write = self.writes[self.first]
   while write and index and write.index < index do
@@ -56,6 +63,7 @@ function Detector:receive(key, index)
     write = self.writes[self.first]
   end
   local is_own = write and write.index == index
+  -- The change is an echo if the call that wrote it was handling the same key.
   local previous = is_own and write.call.causes[key]
   if not previous then
     self.call.causes[key] = self.call.causes[key] or NO_ECHO
@@ -65,16 +73,18 @@ function Detector:receive(key, index)
   local now_ms = core.now_ms()
   local cause = { echo_ms = now_ms, since_ms = previous.since_ms }
   self.call.causes[key] = cause
+  -- The echo may be a reaction to another writer, so it only passes on the start of an existing loop.
   if write.call.has_news then
     return
   end
   cause.since_ms = cause.since_ms or now_ms
   if now_ms - cause.since_ms >= LOOP_MS then
-    -- The warning must not end between two turns of a slow loop.
+    -- The report lasts for at least two turns, so that it does not end between the turns of a slow loop.
     core.health.report_loop(self.fn, math.max(LOOP_MS, 2 * (now_ms - previous.echo_ms)))
   end
 end
 
+-- Queues the write of a successful command. Returns the results of core.request() unchanged.
 local function note_write(self, call, result, ...)
   local index = type(result) == "table" and result.index
   if index and self.last - self.first < WRITES_MAX then

@@ -14,7 +14,9 @@ function lagging.explain(status)
   if not status or status.role == "leader" then
     return nil
   end
-  local first -- The first such problem is quoted, because a cause is listed before its symptoms.
+  -- Only a problem in STOPS_APPLYING proves that the node lags. The text nevertheless quotes the first
+  -- problem of either set, because a cause is listed before its symptoms.
+  local first
   for _, problem in ipairs(status.problems) do
     if STOPS_APPLYING[problem.code] or CAN_STOP_APPLYING[problem.code] then
       first = first or problem

@@ -1,5 +1,5 @@
 -- Validation of option and field names, with spelling suggestions. An unknown name is an error, because a
--- misspelled option would otherwise be ignored.
+-- misspelled option would otherwise be ignored. The module also defines the names of the hidden settings.
 local names = {}
 
 -- The next three names are keys that moonkeeper adds to an app's settings. A *reference* is a setting that
@@ -35,7 +35,7 @@ local function distance(a, b)
   return row[#b]
 end
 
--- Returns the closest known name, or nil. A missing suffix such as "_ms" counts as one edit.
+-- Returns the closest known name, or nil if none is close. A missing suffix such as "_ms" is one edit.
 function names.nearest(name, known)
   local best, best_distance
   for _, candidate in ipairs(known) do
@@ -137,7 +137,7 @@ function names.raise_unknown(t, where, name, level)
   error(("unknown field %s.%s; %s"):format(where, tostring(name), hint), level + 1)
 end
 
--- Makes reading an unknown field of t an error.
+-- Makes reading an unknown field of t an error. `where` is the name of t in the message. Returns t.
 function names.strict(t, where)
   return setmetatable(t, {
     __index = function(_, name)

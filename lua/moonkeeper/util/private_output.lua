@@ -1,10 +1,10 @@
--- The output of a program can contain secrets, so it goes only to the app's log. Problems, events and keys
--- need less permission than the log, and name the command that shows the output instead.
+-- The output of a program can contain secrets, so it goes only to the app's log. Reading problems, events and
+-- keys needs less permission than reading the log, so they only name the command that shows the output.
 local core = require "moonkeeper.core"
 
 local private_output = {}
 
---- Appends that command to the description of a failure.
+--- Appends the command that shows the log to the description of a failure.
 function private_output.refer_to_log(failure)
   return ("%s; for its output, run moonkeeper apps logs %s"):format(failure, core.info().app)
 end

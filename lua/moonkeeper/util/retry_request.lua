@@ -1,6 +1,8 @@
 -- The metatable of the values that mk.kv.retry() returns.
 return {
-  is_retry = true, -- for the host, which treats such a result of any other callback as an error
+  -- The script host reads this field. If a callback that does not support mk.kv.retry() returns such a value,
+  -- the host treats it as an error.
+  is_retry = true,
   __tostring = function(self)
     return self.message
   end,

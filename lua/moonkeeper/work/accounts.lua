@@ -17,15 +17,17 @@ local accounts = {}
 
 local me = core.info().id
 local uses = {} -- by account name, a set with one { job } for each call of use()
-local monitor
+local monitor -- the health monitor that calls check(), from the first use() of an account on
 
 -- Checks an account on this host and tells api.cluster.nodes. Returns a cause and a remedy if it is missing.
-local function find_problem(user)
+local function check_account(user)
   local cause, remedy = account.find_problem(user)
   nodes.set_account_missing(user, cause ~= nil)
   return cause, remedy
 end
 
+-- Updates this node's record of an account if it is out of date. If the write fails, the next check repeats
+-- it.
 local function publish(user, is_allowed)
   if nodes.has_account(me, user) == is_allowed then
     return
@@ -38,7 +40,7 @@ local function publish(user, is_allowed)
   )
 end
 
-local function count_nodes(job)
+local function count_allowed_nodes(job)
   local count = 0
   for _, member in ipairs(core.members()) do
     if nodes.allows(job, member.id) then
@@ -54,14 +56,17 @@ end
 local function find_severity(user)
   local severity, code
   for use in pairs(uses[user] or {}) do
-    if nodes.allows { nodes = use.job.nodes, labels = use.job.labels } then
+    local would_run_here = nodes.allows { nodes = use.job.nodes, labels = use.job.labels }
+    if would_run_here then
       if not nodes.has_account_node(use.job) then
         return "error"
       end
       severity = "warning"
-      if use.job.is_leader_only then -- Elections take no notice of accounts.
+      -- Elections take no notice of accounts, so this node may become the leader and be unable to run the
+      -- job.
+      if use.job.is_leader_only then
         code = "work_at_risk"
-      elseif not code and count_nodes(use.job) == 1 then
+      elseif not code and count_allowed_nodes(use.job) == 1 then
         code = "no_standby"
       end
     end
@@ -70,13 +75,14 @@ local function find_severity(user)
   return severity, code
 end
 
+-- Publishes the state of each account in use, and returns the health problems.
 local function check()
   if not nodes.is_synced() then
     return nil
   end
   local problems = {}
   for _, user in ipairs(names.sorted_keys(uses)) do
-    local cause, remedy = find_problem(user)
+    local cause, remedy = check_account(user)
     publish(user, cause == nil)
     local severity, code
     if cause then
@@ -110,7 +116,8 @@ function accounts.use(job)
   end
   if not uses[user] then
     uses[user] = {}
-    find_problem(user) -- The record is not kept up to date while no job needs the account.
+    -- An account is not checked while no job needs it, so api.cluster.nodes may have an outdated result.
+    check_account(user)
     monitor:wake()
   end
   uses[user][use] = true

@@ -4,8 +4,8 @@
 -- NAME itself has no checksum. If it has no copy, as when release 0.5 has written it, it is
 -- assumed to be intact.
 --
--- A copy consists of the digest of the data, the digest of the data that it replaces, a digest of these two,
--- and the data. The caller must not change one file from two tasks at once.
+-- A copy consists of a header and the data. The header has the digest of the data, the digest of the data
+-- that it replaces, and a digest of these two. The caller must not change one file from two tasks at once.
 local core = require "moonkeeper.core"
 local crypto = require "moonkeeper.api.crypto"
 
@@ -19,6 +19,7 @@ local function path_of_copy(path)
   return (path:gsub("[^/]+$", ".mk-new-copy-%0"))
 end
 
+-- Returns a short checksum. A file that is missing or unreadable has nil as its data, and a fixed checksum.
 local function digest(data)
   if not data then
     return ("-"):rep(DIGEST_BYTES)
@@ -26,7 +27,7 @@ local function digest(data)
   return crypto.hash("sha256", data):sub(1, DIGEST_BYTES)
 end
 
--- Returns the two digests and the unverified data, or nothing if the header is damaged.
+-- Returns the two digests and the unverified data, or nothing if `copy` is nil or its header is damaged.
 local function parse_copy(copy)
   local ok, current_digest, previous_digest, check, start = pcall(string.unpack, HEADER, copy)
   if ok and check == digest(current_digest .. previous_digest) then
@@ -42,6 +43,7 @@ end
 ---@return boolean? is_damage False if a crash or an upgrade can explain the stale file.
 function checked_file.read(path)
   local copy_path = path_of_copy(path)
+  -- `busy` says nothing about the state of a file, so it must not be taken for damage below.
   local copy, copy_err = core.fs.read(copy_path)
   if copy_err and copy_err.code == "busy" then
     return nil, copy_err
@@ -66,8 +68,8 @@ function checked_file.read(path)
     return data, nil, path, not is_interrupted_write
   end
 
-  -- The copy is damaged. If its header is lost too, the file cannot be verified, and is assumed to be
-  -- intact unless it is empty.
+  -- The copy is damaged or unreadable. If its header is lost too, the file cannot be verified, and is assumed
+  -- to be intact unless it is empty.
   local is_verified = digest(plain) == current_digest
   local is_assumed_intact = not current_digest and plain ~= nil and plain ~= ""
   if is_verified or is_assumed_intact then

@@ -20,7 +20,9 @@ local VERBS = { "run", "start", "up", "exec", "play", "launch" }
 
 local containers = {}
 
--- The client can follow a wrapper such as `env`, and options can precede the verb.
+-- Returns the words by which one shell command hands work to a daemon, such as "docker run", or nil. All
+-- words are searched, because the client can follow a wrapper such as `env`, and options can precede the
+-- verb.
 local function find_in_command(command)
   local client
   for word in command:gmatch "[^%s'\"`()]+" do
@@ -40,7 +42,7 @@ end
 --- Returns the text of a warning if argv, or shell code within it, has such a command. The text quotes no
 --- argument, because arguments can be secret.
 function containers.find_warning(argv)
-  local text = table.concat(argv, " "):gsub("\\\n", " ")
+  local text = table.concat(argv, " "):gsub("\\\n", " ") -- joins continued lines
   for command in text:gmatch "[^;&|\n]+" do
     local found = find_in_command(command)
     if found then

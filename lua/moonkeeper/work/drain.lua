@@ -2,20 +2,25 @@
 -- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
 --
 -- A node can be stopped if the quorum survives without it, it does not lead, its singletons have
--- stayed up elsewhere, and its apps report nothing to wait for. Its drain record has three states:
+-- stayed up elsewhere (see work.stability), and its apps report nothing to wait for. Its drain record has
+-- three states:
 --
---   pending     the node hands over its work, but takes back work that fails elsewhere
---   complete    the node takes no work back
---   undrained   the node works normally
+--   pending     `state` and `is_pending`   the node hands over its work, but takes back what fails elsewhere
+--   complete    only `state`               the node takes no work back
+--   undrained   neither field              the node works normally
 --
 -- The caller writes first_record(), creates a check with that record's version, and repeats
 -- find_obstacles() until it returns no reason. It then writes completion(), calls advance(), and
 -- repeats the check.
+--
+-- The functions named check_* append sentences to the list `reasons`. Their arguments `cluster` and `node`
+-- are described at Check:find_obstacles(), and `version` and `index` at drain.Check.
 local lagging = require "moonkeeper.util.lagging"
 
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
--- The apps' part of a status can be this much older than the rest, such as the node's role.
+-- The apps' part of a status can be this much older than the rest, such as the node's role. A check must
+-- therefore find no obstacle for this long.
 local CONFIRM_MS = 400
 local IS_STARTING = { app_starting = true, catching_up = true }
 
@@ -42,11 +47,13 @@ function drain.completion(id)
   return record
 end
 
---- Returns the record with which a command replaces `current`. A node that has been declared safe to stop, by
---- any release, may be under maintenance, and must not take work back. A record with a lease belongs to
---- `members remove`, which declares no such thing.
+--- Returns the record with which a drain command replaces the node's `current` one, which may be nil.
+---
+--- A complete drain stays complete: the node has been declared safe to stop, may be under maintenance, and
+--- must not take work back. A record with a lease belongs to `members remove`, which declares no such thing.
 function drain.first_record(id, current)
-  if current and current.state and not current.is_pending and not current.lease then
+  local is_complete = current and current.state and not current.is_pending
+  if is_complete and not current.lease then
     return drain.completion(id)
   end
   return drain.record(id, true)
@@ -74,6 +81,7 @@ local function list_other_members(cluster, node)
   return others
 end
 
+-- Returns the status of the leader, or nil.
 local function find_leader(cluster)
   for _, member in ipairs(cluster.nodes) do
     if member.status and member.status.role == "leader" then
@@ -168,21 +176,24 @@ local function check_leadership(reasons, cluster, node)
   add(reasons, "%s is still the leader%s", node.id, hint)
 end
 
--- A singleton that is idle, or that does not work on this node anyway, does not depend on the node.
--- `singleton` is its status on the draining node, and `successor` that on the node that now runs it, if
--- any. In the states "standby" and "failing", the node has not noticed the drain and could still take
--- the singleton. In "draining", it has noticed and is not the holder, but would take the singleton back
--- while `is_fallback` is set. `is_futile` means that its last attempt failed without getting anywhere.
+-- Adds a reason if a singleton still depends on the draining node. `singleton` is its status on that node,
+-- and `successor` its status on the node that now runs it, if any.
+--
+-- In the states "standby" and "failing", the node has not noticed the drain and could still take the
+-- singleton. In "draining", it has noticed and is not the holder, but would take the singleton back while
+-- `is_fallback` is set.
 local function check_singleton(reasons, node, singleton, successor)
   local name = singleton.name
   local state = singleton.state
   if singleton.is_idle and state ~= "stopping" then
     return
   end
+  -- The last attempt failed without getting anywhere, so the singleton does not work on this node anyway.
   if singleton.is_futile and state == "draining" then
     return
   end
   local is_holding = state == "running" or state == "starting"
+  -- A lagging node has not seen the drain, so the lack of another node is not the cause.
   if is_holding and lagging.describe(node.status) then
     add(reasons, "singleton %s is still running on %s", name, node.id)
   elseif is_holding then
@@ -201,6 +212,7 @@ local function check_singleton(reasons, node, singleton, successor)
   end
 end
 
+-- Returns the text for a failure, or nil if there is none or if it precedes this drain.
 local function describe_failure(singleton, failure, version)
   if not failure or failure.version < version then
     return nil
@@ -240,6 +252,7 @@ end
 -- Adds the reasons that follow from the node's health problems. Returns why the drain has failed, or nil.
 local function check_problems(reasons, node, version)
   for _, problem in ipairs(node.status.problems) do
+    -- The subject of this problem is the version of the drain record for which the handover has failed.
     if problem.code == "drain_failed" and tonumber(problem.subject) >= version then
       return problem.cause
     end
@@ -274,7 +287,8 @@ local function check_apps(reasons, cluster, node, version)
   return nil
 end
 
--- The other reasons can be mere consequences, so these come first.
+-- Adds a reason for each member that does not apply the log. These come first, because the other reasons can
+-- be mere consequences.
 local function prepend_lagging_nodes(reasons, cluster)
   for _, member in ipairs(cluster.nodes) do
     local text = lagging.describe(member.status)

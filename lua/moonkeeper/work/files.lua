@@ -8,6 +8,8 @@ local program = require "moonkeeper.work.program"
 
 local REPLY_BYTES_MAX = 5 << 20 -- exceeds the encoding of the largest file
 
+-- Performs an operation in a `moonkeeper file` process. That command reads the data from stdin, and prints
+-- the result in MessagePack, or else an error code and a message.
 local function run_as(user, operation, path, data, opts)
   local argv = {
     "sh",
@@ -17,11 +19,12 @@ local function run_as(user, operation, path, data, opts)
     operation,
     path,
     tostring(#(data or "")),
-    opts.mode,
+    opts.mode, -- These two are optional, but `ownership` requires `mode`, so the list has no gap.
     opts.ownership,
   }
   if not user then
-    table.insert(argv, "--stay-root") -- Only `user = "root"` becomes the owner of a directory.
+    -- As root, the command would otherwise act as the owner of the directory. Only `user = "root"` does that.
+    table.insert(argv, "--stay-root")
   end
   local result, err = exec.run(argv, { user = user, stdin = data, max_bytes = REPLY_BYTES_MAX })
   if not result then
@@ -58,7 +61,8 @@ return function(user, operation, path, data, opts)
   end
   local is_real = not core.info().simulated
   opts = opts or {}
-  -- Looking up a name can block on the network, so the node leaves it to a process even without a user.
+  -- `ownership` and "inspect" look up names of accounts, which can block on the network. The node therefore
+  -- leaves them to a process even without a user.
   local needs_process = user or core.is_root() or opts.ownership or operation == "inspect"
   if is_real and needs_process then
     return run_as(user, operation, path, data, opts)

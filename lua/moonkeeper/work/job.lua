@@ -28,6 +28,7 @@ local RENEWALS_PER_LEASE = 8
 
 local job = {}
 
+-- The settings that every job can have: those of its program, and those that select its nodes.
 local shared_fields = {}
 for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
   for name, rule in pairs(fields) do
@@ -69,6 +70,7 @@ local OPTIONAL_FIELDS = {
   missing_secret = { type = "string" },
 }
 
+-- Raises an error at the caller of job.setting() or job.fields().
 local function reject_setting(name)
   error(("'%s' is not a shared job setting"):format(name), 3)
 end
@@ -106,7 +108,8 @@ function job.find_conflict(settings)
   return job.find_cleanup_error(settings) or defaults.find_tolerance_error(settings)
 end
 
--- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
+-- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure. The optional
+-- `directory` is added to package.path, and stays there.
 function job.load_handler(handler, directory)
   local pattern = directory and directory .. "/?.lua;"
   if pattern and not package.path:find(pattern, 1, true) then
@@ -124,7 +127,8 @@ function job.load_handler(handler, directory)
   return nil, ("cannot load handler %s: no such function"):format(handler)
 end
 
--- Returns a schema with the selected shared settings and the script's own, which take precedence.
+-- Returns a schema with the shared settings and the script's own, which take precedence. `selected` lists the
+-- names of the shared settings to include, by default all.
 function job.fields(own, selected)
   local fields = {}
   if selected then

@@ -21,7 +21,7 @@ program.FIELDS = {
   stop_ms = { type = "integer", min = 0 },
 }
 
-local spawn_options = {
+local SPAWN_OPTIONS = {
   env = "table",
   values = "table",
   nice = "number",
@@ -39,7 +39,7 @@ local function expand(argv, values)
     return argv
   end
   local function replace(dollar, name)
-    return dollar == "" and values[name]
+    return dollar == "" and values[name] -- After false or nil, gsub keeps the match.
   end
   local expanded = {}
   for i, text in ipairs(argv) do
@@ -87,7 +87,7 @@ local function merge_environment(spec, opts)
   return env
 end
 
--- Returns the arguments for mk.exec.
+-- Returns the arguments for mk.exec, and extends the grace period of the current task to cover stop_ms.
 local function prepare(spec, opts)
   local stop_ms = spec.stop_ms or opts.stop_ms
   -- A canceled task would otherwise be killed after five seconds, together with its program.
@@ -117,7 +117,7 @@ end
 -- started nothing. For `sink`, see exec.spawn_with_sink().
 function program.spawn(spec, opts)
   opts = opts or {}
-  names.check_options(opts, spawn_options, 2)
+  names.check_options(opts, SPAWN_OPTIONS, 2)
   if spec.missing_secret then
     return nil, core.error("not_found", spec.missing_secret)
   end

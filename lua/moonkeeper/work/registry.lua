@@ -21,9 +21,10 @@ local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once al
 ---@field id string Identity in all versions of the app.
 ---@field title string Name in messages.
 ---@field placement mk.Placement
----@field is_stopped fun(): boolean?
+---@field is_stopped fun(): boolean? Whether an operator has ordered the work to stop.
 ---@field has_orders fun(): boolean? Whether the node has read the orders on which is_stopped() depends.
----@field is_down (fun(is_first: boolean): boolean)? Jobs and kinds lack this function and the next.
+---@field is_down (fun(is_first: boolean): boolean)? Jobs and kinds lack this function and the next. For
+--- `is_first`, see registry.fetch().
 ---@field judge (fun(trial: work_registry.Trial): string?, string?)? Returns the same as registry.judge().
 
 ---@class work_registry.Trial
@@ -35,7 +36,7 @@ local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once al
 
 local registry = {}
 
-local by_id = {}
+local by_id = {} ---@type table<string, work_registry.Work>
 local is_listening = false
 
 local function topic_of(app)
@@ -113,6 +114,7 @@ local function is_exempt(work, is_first)
   return work.is_down and work.is_down(is_first)
 end
 
+-- Returns the answer to registry.fetch().
 local function list_states(is_first)
   local states = {}
   for _, id in ipairs(names.sorted_keys(by_id)) do
@@ -132,6 +134,7 @@ local function judge_work(work, trial)
     return nil
   end
   local can_start, failure, is_doubtful = review_placement(work)
+  -- A missing account fails the trial only after the nodes have had time to publish theirs.
   local accounts_due_ms = (trial.began_ms or math.huge) + ACCOUNTS_MS
   if is_doubtful and core.now_ms() < accounts_due_ms then
     return nil, failure
@@ -143,6 +146,7 @@ local function judge_work(work, trial)
   if failure then
     return failure
   end
+  -- Old work is exempt while all of its nodes are offline or draining, but new work is not.
   local is_new = not trial.previous[work.id]
   local must_run = can_start or is_new
   if work.judge and must_run then
@@ -150,6 +154,8 @@ local function judge_work(work, trial)
   end
 end
 
+-- Returns the answer to registry.judge(): the first `failure`, or else the first reason for a `delay`, if
+-- any.
 local function judge_all(trial)
   if not nodes.is_synced() then
     return { delay = "the labels of the nodes are not known yet" }
@@ -181,7 +187,7 @@ function registry.add(work)
   local placement = work.placement
   local is_restricted = placement.nodes or placement.labels or placement.user
   if not is_restricted and not work.judge then
-    return function() end
+    return function() end -- Such work cannot fail a trial.
   end
   if is_restricted then
     core.declare_work {

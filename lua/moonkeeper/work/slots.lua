@@ -8,8 +8,9 @@ local POLL_MS = 250 -- interval at which the other callers check whether they sh
 
 local slots = {}
 
--- Each waiting caller has a place, { at_front, has_left }. A place whose caller has left stays in the
--- queue until it reaches the front, so the first place always belongs to a caller that is waiting.
+-- Each waiting caller has a place, { at_front, has_left }. A place whose caller has left is dropped when it
+-- reaches the front, so the first place always belongs to a caller that is waiting. The queue is changed
+-- within core.call_atomic(), so that a task that is killed cannot leave it half updated.
 local queue = { first = 1, last = 0 }
 
 local function join(place)

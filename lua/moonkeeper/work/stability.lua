@@ -15,7 +15,7 @@
 local stability = { MIN_MS = 2000, LONG_MS = 10000, RELAPSE_MS = 600000 }
 
 local TOLERANCE_MS = 5000 -- Tenures whose lengths differ by less have ended at the same point.
--- A longer tenure may pause on purpose, so only its timeouts count as waiting.
+-- A tenure that is longer than this may pause on purpose, so only its timeouts count as waiting.
 local PAUSING_MAX_MS = 300000
 
 --- Returns how long the next tenure must last to count as a recovery, or nil if this one was not futile.
@@ -24,8 +24,8 @@ function stability.required_ms(tenure, previous_ms)
   if tenure.worked_ms < stability.LONG_MS then
     return 2 * tenure.worked_ms
   end
-  local is_short = tenure.worked_ms <= PAUSING_MAX_MS + TOLERANCE_MS
-  local waited_ms = is_short and tenure.stall_ms or tenure.timeouts_ms
+  local counts_all_stalls = tenure.worked_ms <= PAUSING_MAX_MS + TOLERANCE_MS
+  local waited_ms = counts_all_stalls and tenure.stall_ms or tenure.timeouts_ms
   local is_repetition = previous_ms and math.abs(tenure.worked_ms - previous_ms) < TOLERANCE_MS
   local has_mostly_waited = 2 * waited_ms > tenure.worked_ms
   if is_repetition and has_mostly_waited then
