@@ -26,7 +26,8 @@ local config = mk.config.declare {
   stall_timeout_ms = { type = "integer", default = 30000, min = 100 },
 }
 
--- Each client of a fleet keeps about 30 KiB in the heap. etcd.capacity reads the limit when it is loaded.
+-- Each connected client keeps about 30 KiB in the heap, so a large fleet needs more than the usual limit. The
+-- limit must be raised before the modules below are loaded, because etcd.capacity reads it then.
 require("moonkeeper.core").double_heap_limit()
 -- The actions of this app are the requests of its clients, so its trace has only errors.
 require("moonkeeper.core").trace_only_errors()
@@ -100,6 +101,7 @@ local methods = {
   ["Health/Check"] = { unary = health.check, is_public = true },
   ["Health/Watch"] = { stream = health.watch, is_public = true },
 }
+-- The schema has all services in the package etcdserverpb, but clients call these three in other packages.
 local PACKAGES = { Lock = "v3lockpb", Election = "v3electionpb", Health = "grpc.health.v1" }
 
 local by_grpc_path = {}
@@ -142,12 +144,14 @@ mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
 -- The health is read with the script's permissions, because probes have no token.
 mk.http.route("GRPC", "/grpc.health.v1.Health/:method", serve_grpc, { permission = "public" })
 
--- A user's requests are queued per route, and renewals must not wait behind writes.
+-- A user's requests are queued per route. Renewals must not wait behind writes, so they have routes of their
+-- own, in both protocols.
 local KEEP_ALIVE = methods["Lease/LeaseKeepAlive"]
 mk.http.route("GRPC", "/etcdserverpb.Lease/LeaseKeepAlive", function(req)
   return grpc.serve(KEEP_ALIVE, req)
 end, AS_USER)
 
+-- The JSON gateway, under each of the prefixes that releases of etcd have used.
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
   mk.http.route("POST", prefix .. "/*call", function(req)
     local method = by_json_path[req.params.call]

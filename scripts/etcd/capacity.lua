@@ -14,7 +14,8 @@ local RENEWAL_STREAM_UNITS = 11 -- Unlike other streams, it has no second long-l
 local WATCH_UNITS = 6
 local WATCH_KEY_BYTES_PER_UNIT = 512
 local UNITS_MAX = core.heap_limit() // 4 * 3 // UNIT_BYTES
-local RENEWAL_RESERVE_UNITS = UNITS_MAX // 16 -- in addition, so that watches cannot cost a client its leases
+-- Renewals may use this much beyond UNITS_MAX, so that watches cannot cost a client its leases.
+local RENEWAL_RESERVE_UNITS = UNITS_MAX // 16
 
 --- Returns the units of a stream. A JSON stream retains its requests.
 function capacity.stream_units(method, req)
@@ -28,7 +29,7 @@ function capacity.watch_units(request)
   return WATCH_UNITS + key_bytes // WATCH_KEY_BYTES_PER_UNIT
 end
 
-local total = 0
+local total = 0 -- units of all claims
 local totals_by_user = {}
 
 local function add_units(user, units)
@@ -39,6 +40,7 @@ local function add_units(user, units)
   end
 end
 
+-- Must run within core.call_atomic(), so that a task that is killed cannot leave the totals inconsistent.
 local function resize(claim, units)
   add_units(claim.user, units - claim.units)
   claim.units = units
@@ -68,14 +70,16 @@ function capacity.has_room(user, is_renewal)
   return (totals_by_user[user] or 0) < 2 * free
 end
 
---- Raises an error if the user may not create another watch. UNAVAILABLE would end the whole stream.
+--- Raises an error if the user may not create another watch. Unlike other temporary errors, it does not have
+--- the status UNAVAILABLE, because etcd.watch would then end the whole stream.
 function capacity.check(user)
   if not capacity.has_room(user) then
     messages.fail(codes.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
   end
 end
 
---- Reserves capacity for a user. The result must be assigned to a <close> variable.
+--- Reserves capacity for a user, without checking has_room(). The result must be assigned to a <close>
+--- variable.
 function capacity.claim(user, units)
   local claim = setmetatable({ user = user, units = 0 }, Claim)
   claim:add(units)

@@ -12,8 +12,8 @@ cluster.VERSION = "3.5.13"
 
 local ALARM_ACTIVATE = 1
 
--- Programs under `moonkeeper run` and unauthenticated clients see only the address that they
--- already use. Patroni lists the members before it authenticates.
+-- Handles MemberList. The method is public, because Patroni lists the members before it authenticates.
+-- Unauthenticated clients and programs under `moonkeeper run` see only the address that they already use.
 function cluster.list_members(_, req)
   local members = {}
   local is_under_run_command = req.headers["moonkeeper-run"] ~= nil

@@ -2,7 +2,8 @@
 -- "leader" always means that client, and never the Raft leader. etcd reports the errors of this service with
 -- the status UNKNOWN.
 --
--- A `place` describes a candidate's key.
+-- A `place` is the etcd.Place of a candidate. A `leader` in a request is the LeaderKey that Campaign has
+-- returned.
 local capacity = require "etcd.capacity"
 local codes = require "etcd.codes"
 local lock = require "etcd.lock"
@@ -16,7 +17,7 @@ local function campaign_response(place, header)
   return {
     header = header,
     leader = {
-      name = place.prefix:sub(1, -2),
+      name = place.prefix:sub(1, -2), -- without the slash
       key = place.key,
       rev = place.created,
       lease = place.lease,
@@ -28,7 +29,8 @@ function election.campaign(request, req)
   return lock.acquire(request, request.value or "", req, campaign_response)
 end
 
--- Runs an operation on the key of a campaign, unless that key has been deleted since.
+-- Runs an operation on the key of a campaign, unless that key has been deleted since. In that case, the empty
+-- branch `otherwise` runs, so that the result has succeeded = false instead of being a conflict.
 local function change_key(leader, op)
   op.key = leader.key
   return lock.propose("txn", {
@@ -98,6 +100,8 @@ local function report(observer, record, revision)
   return leader_response(record, revision)
 end
 
+-- Reads the current leader into the observer. Returns the response for it, or nil if there is nothing to
+-- send.
 local function read_leader(observer)
   local found = lock.find { prefix = observer.prefix, sort = "created" }
   observer.key = nil
@@ -124,11 +128,12 @@ local function read_change(observer, watch)
   if change.type == "set" then
     return report(observer, change, change.index)
   end
-  watch:close()
+  watch:close() -- The leader's key has been deleted.
   return nil
 end
 
--- Reports each value of one leader. Without a leader, the first key that is written becomes the leader.
+-- Reports each value of one leader, and returns when the leader must be read again.
+-- Without a leader, the first key that is written becomes the leader.
 local function follow_leader(observer)
   local watch <close> =
     messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))

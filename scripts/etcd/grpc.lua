@@ -20,7 +20,8 @@ local EQUIVALENTS = {
   Snapshot = "backup",
 }
 
--- A message is preceded by a byte that tells whether it is compressed, and by its size.
+-- Returns the texts that precede and follow a message. It is preceded by a byte that tells whether it is
+-- compressed, and by its size.
 local function frame(size)
   return (">BI4"):pack(0, size), ""
 end
@@ -47,6 +48,8 @@ local function status_of(err, req)
   return { ["grpc-status"] = err.grpc_code, ["grpc-message"] = err.message:gsub("%c", " ") }
 end
 
+-- Returns the HTTP response of a streaming call. The server later calls its `body` to run the stream, and
+-- then sends its `trailers`.
 local function open_stream(method, req)
   local response = {}
   function response.body(send, receive)

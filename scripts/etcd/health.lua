@@ -33,12 +33,12 @@ function health.check(request)
 end
 
 -- All watches share one request to the node, so that their number does not affect it.
-local latest
+local latest -- the status from the last poll, which is reused until expires_ms
 local expires_ms = 0
 local is_polling = false
 local polled = mk.task.event()
--- Closing this value ends a poll. That also happens in a canceled task, which cannot use a channel, so the
--- mutex consists of a flag and an event.
+-- is_polling and `polled` form a mutex, which closing this value releases. A channel could not serve as the
+-- mutex, because a canceled task must release it too, and cannot use a channel.
 local POLLING = setmetatable({}, {
   __close = function()
     is_polling = false
@@ -81,10 +81,10 @@ function health.watch(stream)
   if not stream.req.authenticated then
     admit_anonymous()
   end
-  local has_status = is_known(stream.receive() or {})
+  local is_known_service = is_known(stream.receive() or {})
   local sent
   while true do
-    local status = has_status and poll_status() or SERVICE_UNKNOWN
+    local status = is_known_service and poll_status() or SERVICE_UNKNOWN
     if status ~= sent then
       stream:send { status = status }
     end

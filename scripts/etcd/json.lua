@@ -33,6 +33,7 @@ local SEQUENCE_REQUESTS_MAX = 128
 
 -- ---- requests ------------------------------------------------------------------------------------
 
+-- The JSON mapping accepts the name of a field both as it is declared and in camel case.
 for _, fields in pairs(protobuf.types) do
   for _, field in ipairs(fields) do
     field.camel_case = field.name:gsub("_(%l)", string.upper)
@@ -139,10 +140,10 @@ local function decode(type_name, text)
   return read_message(object, type_name, { elements = LIST_ELEMENTS_MAX })
 end
 
--- Returns an iterator that decodes a sequence of objects. No valid string in a streaming request contains a
--- brace.
+-- Returns an iterator that decodes a sequence of objects. Balancing the braces is enough to find the end of
+-- an object, because no valid string in a streaming request contains a brace.
 local function iterate_sequence(type_name, text)
-  local position = 1
+  local position = 1 -- start of the next object, or nil after the last one
   return function()
     if not position then
       return nil
@@ -206,6 +207,8 @@ local function frame_plain()
   return "", ""
 end
 
+-- Validates the first request while an error can still set the HTTP status. Returns a function(send) that
+-- runs the stream from its beginning.
 local function open_stream(method, req)
   transport.check_stream_request(req.body)
   local read_first = iterate_sequence(method.input, req.body)
@@ -219,6 +222,7 @@ local function open_stream(method, req)
   end
 end
 
+-- Returns the HTTP response for a gRPC error. A denied client that has no user is told to authenticate.
 local function error_response(err, req)
   if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = messages.NO_USER

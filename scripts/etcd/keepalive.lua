@@ -25,7 +25,7 @@ local FOR_RENEWAL <const> = true -- may use the capacity that is reserved for re
 ---@field is_open boolean Whether IDs can still be added.
 ---@field units integer Capacity that it holds.
 ---@field due mk.TaskEvent Set when the batch should start.
----@field done mk.TaskEvent
+---@field done mk.TaskEvent Set when its responses have been sent.
 
 -- Sends the responses for the first IDs, as many as the reply covers. Returns the remaining IDs. A response
 -- omits TTL if its lease has expired.
@@ -42,6 +42,8 @@ local function renew(ids)
   return core.request("renew_leases", ids)
 end
 
+-- The task of a batch. It renews the leases once the batch is due, responds after all earlier batches have
+-- responded, and then makes the next batch due.
 local function run_batch(stream, batches, batch)
   batch.due:wait()
   batch.is_open = false
@@ -78,7 +80,8 @@ local function start_batch(batch)
   batch.due:set()
 end
 
--- Waits if the stream may not hold more requests. Flow control then stops the client.
+-- Adds a request to the open batch. Waits if the stream may not hold more requests, so that flow control
+-- stops the client.
 local function add_request(stream, batches, request)
   local batch = batches[#batches]
   if not batch or not batch.is_open then
@@ -90,12 +93,14 @@ local function add_request(stream, batches, request)
     if #batches == BATCHES_MAX then
       batches[1].done:wait()
     end
-  elseif #batch.ids == SMALL_BATCH_IDS and capacity.has_room(stream.req.user, FOR_RENEWAL) then
-    batch.units = LARGE_BATCH_UNITS
-    stream.claim:add(batch.units)
   elseif #batch.ids == SMALL_BATCH_IDS then
-    start_batch(batch)
-    batch.done:wait()
+    if capacity.has_room(stream.req.user, FOR_RENEWAL) then
+      batch.units = LARGE_BATCH_UNITS
+      stream.claim:add(batch.units)
+    else
+      start_batch(batch)
+      batch.done:wait()
+    end
   end
 end
 

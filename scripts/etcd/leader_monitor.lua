@@ -1,5 +1,6 @@
--- Ends the streams that require a leader when the node is stale. One task serves all streams, because a task
--- for each would take a large part of the heap.
+-- Ends the streams that require a leader when the node is *stale*, that is, when it has been unable to keep
+-- up with the log for a few seconds. One task serves all streams, because a task for each would take a
+-- large part of the heap.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
@@ -11,7 +12,7 @@ local tasks_by_stream = {}
 local has_streams = mk.task.event()
 local has_had_leader = false
 
---- Call at startup and after each election.
+--- Notes whether the node has a leader. Must be called at startup and after each election.
 function leader_monitor.observe()
   has_had_leader = has_had_leader or mk.raft.status().leader_id ~= nil
 end
@@ -41,11 +42,12 @@ local function end_streams()
   for stream, task in pairs(ending) do
     stream:mark_leader_lost()
     task:cancel "the node has no leader"
-    mk.task.checkpoint() -- A canceled task has only a short time to unwind.
+    -- A canceled task has only a short time to unwind, so it gets to run before many more are canceled.
+    mk.task.checkpoint()
   end
 end
 
---- Does not return.
+--- Polls the health of the node while there are streams to end. Does not return.
 function leader_monitor.run()
   while true do
     has_streams:wait()

@@ -1,4 +1,5 @@
--- The etcd lease API, mapped to kv leases. TTLs are in seconds.
+-- The etcd lease API, mapped to kv leases. TTLs are in seconds. In a request, an ID of 0 is the same as no
+-- ID.
 local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"

@@ -88,7 +88,8 @@ local function leave(place)
     return
   end
   local compare = { { key = place.key, version = place.written } }
-  -- An older key may belong to the owner, who has merely repeated its call.
+  -- Unless another key was ahead, a key that existed before this call may belong to the owner, who has merely
+  -- repeated its call. In that case, only a key that this call has created is removed.
   if not place.has_predecessor then
     table.insert(compare, { key = place.key, created = place.written })
   end
@@ -101,12 +102,16 @@ local function leave(place)
   )
 end
 
--- Writes the key even if it exists, which keeps its position and protects it from leave(). If the
--- outcome is unknown, the key is left to its lease, because only the revision tells whose write it is. A
--- client's cancellation does not interrupt this function; it takes effect only if the call has to wait.
+-- Writes the key of a call and returns its place. leave() runs when the current task ends.
+--
+-- The key is written even if it exists. That keeps its position, and protects it from the leave() of an
+-- earlier call. If the outcome is unknown, the key is left to its lease, because only the revision tells
+-- whose write it is. A client's cancellation does not interrupt this function; it takes effect only if the
+-- call has to wait.
 local function join(request, value, req)
   local prefix = lock.prefix_of(request)
   local id = lock.lease_of(request.lease, req)
+  -- etcd formats a negative ID with a sign, whereas %x would give its two's complement.
   local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
   local written = lock.propose("set", { key = key, value = value, lease = id }).index
   local place = { prefix = prefix, key = key, lease = id, written = written }
@@ -152,6 +157,7 @@ local function take_ownership(place, opts)
   return result.index
 end
 
+-- Finds the key directly ahead of a place, as lock.find() does. check_place() must have set place.created.
 -- A local read is sufficient, because no key can join ahead of one that the node has applied.
 local function find_predecessor(place)
   return lock.find({
@@ -168,7 +174,7 @@ local function wait_for_change(key, from)
   local watch <close> = messages.check(mk.kv.watch(key, { from_index = from }))
   mk.unstable.watch.set_options(watch, {
     first_key = key,
-    end_key = key .. "\0",
+    end_key = key .. "\0", -- the next possible key, so that the range has only this one
     keeps_values_encoded = true,
   })
   repeat
@@ -178,7 +184,8 @@ local function wait_for_change(key, from)
   until change or err.code ~= "timeout"
 end
 
--- Each waiter watches only its predecessor, so a release wakes one of them.
+-- Waits until no key is ahead, and returns the result of take_ownership(). Each waiter watches only its
+-- predecessor, so a release wakes one of them.
 local function wait_for_ownership(place, req)
   local _ <close> = capacity.claim(req.user, capacity.watch_units(place))
   local found = lock.retry(find_predecessor, place)
@@ -198,7 +205,7 @@ function lock.acquire(request, value, req, respond)
     place.is_owner = true
     return respond(place, messages.header(revision))
   end
-  check_place(place, LOCAL_READ)
+  check_place(place, LOCAL_READ) -- sets place.created
   if find_predecessor(place).item then
     place.has_predecessor = true
     return function()

@@ -133,7 +133,7 @@ function messages.id_of(name)
   for i = 1, #name do
     hash = (hash ~ name:byte(i)) * FNV_PRIME
   end
-  return hash & math.maxinteger
+  return hash & math.maxinteger -- IDs are unsigned in etcd.
 end
 
 local cluster_id = messages.id_of(mk.info().cluster)
@@ -185,7 +185,8 @@ local function to_json(encoded)
 end
 
 -- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. A table value has the form
--- { bytes }: a list whose only element is the MessagePack encoding of the stored table.
+-- { bytes }: a list whose only element is the MessagePack encoding of the stored table. `key` is needed only
+-- if the record lacks its key.
 function messages.record(item, key)
   local value = item.value
   if type(value) == "table" then
@@ -223,7 +224,8 @@ function messages.records(req, type_name, field)
   return list
 end
 
--- Maps each KeyValue field to the corresponding field of a kv record.
+-- Maps each KeyValue field to the corresponding field of a kv record. The map results from converting a
+-- record in which each field has its own name as its value.
 local RECORD_KEYS = messages.record {
   key = "key",
   value = "value",
@@ -233,7 +235,8 @@ local RECORD_KEYS = messages.record {
   lease = "lease",
 }
 
--- Appends a packed page of kv records to a list of KeyValues. Non-string values become JSON.
+-- Appends a page of kv records to a list of KeyValues. The page is *packed*, that is, still encoded as the
+-- node has sent it. Non-string values become JSON.
 function messages.add_records(list, items)
   local done, err = list:add_packed(items, RECORD_KEYS)
   if not done and err.code == "invalid" then -- The page has a non-string value, and nothing was added.

@@ -28,6 +28,7 @@ local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
 local KEYS_INLINE <const> = true
 local KEYS_BY_CURSOR <const> = false
 
+-- The kv operator for each value of Compare.result.
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
 -- The etcd and kv field names for each comparison target.
 local FIELDS = {
@@ -43,11 +44,11 @@ local FIELDS = {
 ---@field is_inline boolean Whether the state machine returns the records of single keys.
 ---@field reads table<table, {cursor: mk.Cursor, list: userdata, revision: integer?}> Keyed by request.
 ---@field errors table<string, table> Errors of the "abort" operations, by the message of the operation.
----@field errors_count integer
+---@field errors_count integer Number of these errors.
 ---@field read_options table? Options for the next cursor. Only the first read must be linearizable.
 ---@field bytes integer Estimated size of the reads in the branch that is being converted.
 ---@field puts table[] Put requests that have been converted.
----@field has_writes boolean
+---@field has_writes boolean? Whether any branch writes. Otherwise, the transaction runs as a query.
 ---@field revision integer After execution, the revision that the transaction started from.
 ---@field changes integer Number of key changes that precede the response that is being built.
 local Plan = {}
@@ -60,6 +61,14 @@ end
 
 -- ---- cursors -------------------------------------------------------------------------------------
 
+-- Returns true if a key is within the bounds that range.bounds() has added to `args`.
+local function is_in_range(key, args)
+  if args.from and key >= args.from then
+    return not args.to or key < args.to
+  end
+  return key == args.key
+end
+
 -- Estimates the encoded size of a prepared range, including the keys that the transaction adds to it.
 ---@param self etcd.Plan
 local function estimate_bytes(self, args, page)
@@ -68,11 +77,7 @@ local function estimate_bytes(self, args, page)
     return messages.estimate_bytes(self.req, size)
   end
   for _, put in ipairs(self.puts) do
-    local is_in_range = put.key == args.key
-    if args.from and put.key >= args.from then
-      is_in_range = not args.to or put.key < args.to
-    end
-    if is_in_range then
+    if is_in_range(put.key, args) then
       size.records = size.records + 1
       size.bytes = size.bytes + #put.key
       if put.value and not args.keys_only then
@@ -243,7 +248,9 @@ local function convert_branch(self, requests)
     local kind, request = plan.unwrap(wrapped)
     local op, err = messages.try(convert[kind], self, request)
     if err then
-      if err.grpc_code ~= codes.OUT_OF_RANGE and err.grpc_code ~= codes.RESOURCE_EXHAUSTED then
+      local is_range_error = err.grpc_code == codes.OUT_OF_RANGE
+        or err.grpc_code == codes.RESOURCE_EXHAUSTED
+      if not is_range_error then
         error(err, 0)
       end
       -- The error counts only if this branch runs. The message of the abort identifies it.
@@ -251,7 +258,7 @@ local function convert_branch(self, requests)
       op = { op = "abort", message = "range error " .. self.errors_count }
       self.errors[op.message] = err
     end
-    ops[#ops + 1] = op
+    ops[#ops + 1] = op -- nil for a read that uses a cursor
   end
   return ops
 end
@@ -294,7 +301,8 @@ function respond.txn(self, request, next_result)
   return { succeeded = result.succeeded, responses = responses }
 end
 
--- Returns the response, or nil and the error of the kv transaction.
+-- Returns the response, or nil and the error of the kv transaction. Raises all other errors, including that
+-- of an "abort" operation.
 local function try_execute(request, req, is_inline)
   local self <close> = setmetatable({
     req = req,
@@ -307,7 +315,7 @@ local function try_execute(request, req, is_inline)
     changes = 0,
   }, Plan)
   local args = convert.txn(self, request)
-  args.op = nil
+  args.op = nil -- Only a nested transaction has this field.
   local result, err = messages.request(self.has_writes and "propose" or "query", "txn", args)
   if not result then
     local range_error = self.errors[err.message]
@@ -322,7 +330,7 @@ local function try_execute(request, req, is_inline)
   end
   if self.has_writes then
     req.committed_at = result.index
-    self.revision = result.index - 1
+    self.revision = result.index - 1 -- The index is that of the transaction's own log entry.
   else
     self.revision = result.index
   end

@@ -77,6 +77,7 @@ end
 
 -- Converts a RangeRequest to the arguments of a cursor.
 function range.arguments(request)
+  -- No record can satisfy a negative maximum. The count ignores the filters, so it is still needed.
   local excludes_all = (request.max_mod_revision or 0) < 0 or (request.max_create_revision or 0) < 0
   return range.bounds(request, {
     packed = true,
@@ -125,6 +126,8 @@ function range.handle(request, req)
   -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory before any of
   -- them is complete.
   if first.cursor then -- There are more pages.
+    -- The estimate is slightly high, so it is capped: only the size of the data itself proves that the
+    -- response is too large.
     local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
     messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))
   end

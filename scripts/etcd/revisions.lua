@@ -1,11 +1,13 @@
--- Creates empty revisions for canceled watches. A read-only user cannot append to the log, so a task with
--- the script's own permissions does that. Concurrent callers share one log entry.
+-- Creates empty revisions, at which the client of a canceled watch can resume if the history lacks even the
+-- latest revision. A read-only user cannot append to the log, so a task with the script's own permissions
+-- does that. Concurrent callers share one log entry.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
 local revisions = {}
 
 local wanted = mk.task.event()
+-- The current or next proposal. It has its `revision`, if any, once `done` is set.
 local attempt = { done = mk.task.event() }
 
 --- Returns a revision that has no changes, or nil if the cluster cannot commit one.
@@ -22,7 +24,7 @@ function revisions.run()
   while true do
     wanted:wait()
     local result = messages.request("propose", "txn", { ops = mk.array {} })
-    wanted:clear()
+    wanted:clear() -- The callers that have arrived in the meantime have joined this attempt.
     attempt.revision = result and result.index
     attempt.done:set()
     attempt = { done = mk.task.event() }

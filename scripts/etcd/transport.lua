@@ -36,7 +36,7 @@ local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
 local NO_REQUESTS <const> = nil -- in place of Stream.receive
 
---- Raises an error if the call must be rejected before its request is parsed.
+--- Begins a call in its handler's task. Raises an error if it must be rejected before its request is parsed.
 function transport.admit(method, req)
   req.task = core.current()
   req.query = nil -- No method has parameters, and a stream would retain them.
@@ -46,15 +46,16 @@ function transport.admit(method, req)
   if not req.requires_leader or mk.raft.status().leader_id then
     return
   end
-  -- The Go client abandons a watch permanently after "no leader", which must not happen at a restart.
+  -- The Go client abandons a watch permanently after "no leader", which must not happen at a restart. A
+  -- stream therefore gets another message until the node has lost a leader that it had.
   if method.unary or leader_monitor.has_lost_leader() then
     messages.raise { code = "not_leader" }
   end
   messages.fail(codes.UNAVAILABLE, "cannot open the stream yet: the cluster is electing a leader")
 end
 
--- Waits until the client can take more data. A task that blocked with a chunk in hand would keep it in the
--- Lua heap, which all users share and no user's budget covers.
+-- Waits until the client can take more data, by sending an empty chunk. A task that blocked with a real chunk
+-- would keep it in the Lua heap, which all users share and no user's budget covers.
 local function await_window(send)
   return send ""
 end
@@ -71,7 +72,7 @@ end
 -- not reported as a failure of the app.
 local function abort(req, reason)
   req.task:cancel(reason)
-  mk.task.event():wait()
+  mk.task.event():wait() -- Nothing sets this event, so only the cancellation ends the wait.
 end
 
 --- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
@@ -144,6 +145,7 @@ local function begin_call(method, req, decode, frame)
   req.body = nil -- The handler may wait for a long time.
   local result, err = messages.try(run_unary, method, req, request, frame)
   req.headers = nil -- The client may take a long time to read the response.
+  -- The original error could make the client believe that the request has had no effect.
   if err and req.committed_at then
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(codes.UNAVAILABLE, message:format(req.committed_at, err.message))
@@ -166,9 +168,9 @@ end
 ---@field id integer Identifies the stream to the HTTP server.
 ---@field output string Type of the responses.
 ---@field send_chunk function The protocol's `send`.
----@field frame function
+---@field frame function The protocol's `frame`.
 ---@field mutex table Its `slot` is a channel of size 1, which is full while a task holds the lock.
----@field is_locked boolean
+---@field is_locked boolean Whether a task holds the lock.
 ---@field has_lost_leader boolean? Whether etcd.leader_monitor has ended the stream.
 ---@field claim table The stream's capacity; see capacity.claim.
 ---@field receive fun(): table? Waits for the next request. Returns nil after the last one.
@@ -195,7 +197,7 @@ function Stream:await_window()
 end
 
 --- Sends a small response, given as two encoded parts, if that requires no wait. Returns whether it did. The
---- caller must hold the lock, unless the stream is not locked.
+--- lock must be either free or held by the caller.
 function Stream:offer(first, second)
   local prefix, suffix = self.frame(#first + #second)
   return core.http_offer(self.id, prefix, first, second, suffix)
@@ -266,6 +268,8 @@ local function run_handler(method, stream)
   if method.open then
     method.open(stream)
   end
+  -- etcd.leader_monitor ends a stream by canceling the task of this scope. This task survives, and can
+  -- report the reason to the client.
   local ok, err = pcall(mk.task.scope, run_scope, method, stream)
   if stream.has_lost_leader then
     messages.raise { code = "not_leader" }
@@ -320,7 +324,8 @@ function transport.call(method, req, decode, frame)
   if encoded then
     return encoded
   end
-  -- The wait has the limits of a stream, but sends no status: a client may take that for success.
+  -- The wait has the limits of a stream. Unlike a stream, it sends no HTTP status until it has ended,
+  -- because a client may take an early status for success.
   messages.check(core.http_defer())
   return transport.collect_stream(waiting_method, req, NO_REQUESTS, frame)
 end

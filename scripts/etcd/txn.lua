@@ -78,6 +78,7 @@ end
 local function check_duplicates(ops)
   local puts = {}
   local deletes = {}
+  -- opposite_puts has the keys of the other branch, which have already been checked and added.
   local function add(key, opposite_puts)
     if opposite_puts and opposite_puts[key] then
       return
@@ -88,8 +89,9 @@ local function check_duplicates(ops)
     end
     puts[key] = true
   end
+  -- The deletions are collected first, because a put conflicts with them regardless of the order.
   for _, op in ipairs(ops or {}) do
-    deletes[#deletes + 1] = op.request_delete_range
+    deletes[#deletes + 1] = op.request_delete_range -- nil for other operations
   end
   for _, op in ipairs(ops or {}) do
     if op.request_txn then
@@ -162,6 +164,8 @@ local function delete_batch(request, req, prev_kvs)
   return result
 end
 
+-- Handles DeleteRange. A range with more than plan.DELETE_MAX keys takes several commands, so its deletion
+-- is not atomic.
 function txn.delete(request, req)
   range.check_key(request)
   if range.is_single(request) then

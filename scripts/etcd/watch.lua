@@ -46,7 +46,7 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@class etcd.Session
 ---@field stream etcd.Stream
 ---@field watchers table<integer, etcd.Watcher> Open watches by ID.
----@field next_id integer
+---@field next_id integer First candidate for the ID of a watch whose client does not choose one.
 ---@field revision integer Highest revision sent. Clients resume from a progress report, so a report must not
 ---  contain a lower revision.
 ---@field is_half_closed? boolean Whether the client has sent its last request.
@@ -59,11 +59,11 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field session etcd.Session
 ---@field id integer
 ---@field request table The WatchCreateRequest.
----@field first_key string
+---@field first_key string Inclusive.
 ---@field end_key string? Exclusive.
 ---@field variant string Format of the responses, with "+" if they contain previous values.
 ---@field excluded table<integer, true>|false Filtered event types.
----@field feed mk.Watch
+---@field feed mk.Watch? nil until the watcher's task has opened it.
 ---@field created integer Revision at which the watch was created.
 ---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
@@ -77,13 +77,13 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 local function prefix_of(request)
   local first = request.key
   local last = request.range_end
-  local size = 0
   if range.is_single(request) then
     return first
   end
   if last == "\0" then
     return ""
   end
+  local size = 0
   while size < #first and first:byte(size + 1) == last:byte(size + 1) do
     size = size + 1
   end
@@ -106,6 +106,7 @@ local function bounds_of(request)
   return request.key, request.range_end
 end
 
+-- Returns true if a change is within the range of a watch, and its type is not filtered.
 local function matches(watcher, change)
   local excluded = watcher.excluded
   local end_key = watcher.end_key
@@ -160,6 +161,7 @@ local function add_next_event(watcher, events)
   if not change or watcher.is_compacted then
     return nil, err
   end
+  -- With no events left to send, everything before this change has been sent.
   if #events == 0 then
     skip_to(watcher, change.index)
   end
@@ -169,6 +171,7 @@ local function add_next_event(watcher, events)
   return change.index, nil, change.last
 end
 
+-- Sends `events` as one response. The caller holds the stream's lock.
 local function write_events(session, watcher, events, revision, is_fragment)
   session.revision = math.max(session.revision, revision)
   watcher.is_quiet = false
@@ -180,8 +183,8 @@ local function write_events(session, watcher, events, revision, is_fragment)
   }
 end
 
--- Adds the events of the next revision, all of which become available at the same time. Sends them
--- immediately if the response must be fragmented.
+-- Adds the events of the next revision, all of which become available at the same time. If the revision
+-- must be fragmented, sends all of its fragments, including the last, and leaves `events` empty.
 ---@return integer? revision nil after an error or a gap.
 ---@return table? err
 local function add_revision(session, watcher, events)
@@ -248,12 +251,12 @@ local function send_available(session, watcher)
       if is_complete and latest then
         flush(session, watcher, events, latest)
       end
-      if err and err.code ~= "timeout" then
+      if not err then
+        return "interrupted" -- by a gap
+      elseif err.code ~= "timeout" then
         return "failed", err
-      elseif err and is_complete then
-        return "drained"
       end
-      return "interrupted"
+      return is_complete and "drained" or "interrupted"
     end
     if not can_batch(session, watcher, events, revision) then
       flush(session, watcher, events, revision)
@@ -329,7 +332,7 @@ local function encode_shared(session, watcher)
     "WatchResponse",
     { header = messages.header(shared.changes[1].index), events = events }
   )
-  if type(encoded) == "userdata" then
+  if type(encoded) == "userdata" then -- A large result is a buffer outside the heap, which must be freed.
     encoded:clear()
   end
   local fits = type(encoded) == "string"
@@ -337,7 +340,9 @@ local function encode_shared(session, watcher)
   return shared[watcher.variant]
 end
 
--- Concatenating two protobuf messages merges their fields. In JSON, only the ID 0 can be omitted.
+-- Returns the value of watcher.id_field. Concatenating two protobuf messages merges their fields. Nothing
+-- can be appended to a JSON response, so it can be shared only by watches with the ID 0, which may be
+-- omitted.
 local function encode_id(format, id)
   if id == 0 then
     return ""
@@ -443,6 +448,8 @@ end
 
 -- ---- watch tasks ---------------------------------------------------------------------------------
 
+-- Ends a watch unless it has already ended, and tells the client. `response` has the fields that give the
+-- reason.
 local function close_watcher(session, watcher, response)
   local _ <close> = session.stream:lock()
   if not is_open(session, watcher) then
@@ -453,7 +460,7 @@ local function close_watcher(session, watcher, response)
     watcher.feed:close()
   end
   if session.relay then
-    session.relay.ready:set()
+    session.relay.ready:set() -- The relay task may have to end with the last watch.
   end
   response.header = messages.header()
   response.watch_id = watcher.id
@@ -494,6 +501,7 @@ end
 local function find_resumable_revision(watcher)
   local revision = mk.raft.status().last_applied
   local prefix = prefix_of(watcher.request)
+  -- Requests the changes of that one revision, only to learn whether the history has them.
   local _ <close>, _, is_lost =
     core.changes(prefix, revision, NO_WAIT, watcher.first_key, watcher.end_key, revision)
   -- After a snapshot or a very large entry, the history lacks even that revision.
@@ -503,7 +511,8 @@ local function find_resumable_revision(watcher)
   return revision
 end
 
--- A watch that is interrupted within a revision starts again at that revision.
+-- The task of a watcher, which runs until the watch is closed. After a gap, it closes the watch as
+-- compacted. A watch that is interrupted within a revision starts again at that revision, with a new feed.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
   if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
@@ -546,11 +555,13 @@ local function try_report_stream(session, target)
   return true
 end
 
+-- Sends the periodic reports, and begins the next progress interval.
 local function report_quiet_watchers(session)
   local _ <close> = session.stream:lock()
   for id, watcher in pairs(session.watchers) do
     if watcher.request.progress_notify and watcher.is_quiet then
       local revision = progress_of(watcher)
+      -- A watch that is still catching up, or that starts at a future revision, has no progress to report.
       if revision >= watcher.created and revision <= mk.raft.status().last_applied then
         session.revision = math.max(session.revision, revision)
         session.stream:write { header = messages.header(revision), watch_id = id }
@@ -602,7 +613,8 @@ local function reduce_filters(request)
   return excluded
 end
 
--- Checks that the user may read the range. Returns the node's current revision.
+-- Checks that the user may read the range, and returns the node's current revision. Replaces an empty key
+-- in the request with the lowest possible key.
 local function authorize(request)
   if (request.key or "") == "" then
     request.key = "\0" -- same as etcd
@@ -626,10 +638,12 @@ local function choose_id(session, requested)
   return id
 end
 
+-- Validates a WatchCreateRequest, and returns a watcher that create() completes and starts. Raises a gRPC
+-- error if the request is refused.
 local function new_watcher(session, request)
   local excluded = reduce_filters(request) -- The list must not stay in memory while authorize() waits.
   local current_revision = authorize(request)
-  local start = request.start_revision or 0
+  local start = request.start_revision or 0 -- 0 stands for the next revision.
   local has_end = not range.is_single(request) and request.range_end ~= "\0"
   if has_end and request.key >= request.range_end then
     messages.fail(codes.INVALID_ARGUMENT, "mvcc: watcher range is empty")
@@ -667,6 +681,7 @@ local function create(session, request)
       cancel_reason = err.message,
     }
   end
+  -- The lock keeps events and progress reports from preceding the response that announces the watch.
   local _ <close> = stream:lock()
   session.watchers[watcher.id] = watcher
   stream:write { header = messages.header(watcher.created), watch_id = watcher.id, created = true }
@@ -724,7 +739,7 @@ function watch.serve(stream, progress_interval_ms)
   end
   session.is_half_closed = true
   if session.relay then
-    session.relay.ready:set()
+    session.relay.ready:set() -- The relay task must end if no watch is left.
   end
 end
 
