@@ -10,6 +10,7 @@ local monitor = require "backup.monitor"
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local CLOCK_POLL_MS = 1000 -- polling interval while the wall clock is wrong
 local PROBE_MS = 1000 -- interval for checking the directory during a backup
+local AHEAD_MS = 60000 -- A recorded time that is further ahead of the clock counts as being in the future.
 local RETRY_MS = 60000 -- first delay of the exponential backoff
 local RETRY_MAX_MS = 3600000
 local OUTPUT_BYTES = 512 -- output of a failed command that is reported
@@ -22,7 +23,8 @@ local OUTPUT_BYTES = 512 -- output of a failed command that is reported
 ---@field err string? Why that attempt failed.
 ---@field completed integer? Number of successful attempts.
 ---@field failed integer? Number of failed attempts.
----@field pending { at_ms: integer, files: table<string, string> }? The backup that has yet to succeed.
+---@field pending { at_ms: integer, files: table<string, string> }? The backup that has yet to succeed: the
+--- time of its first attempt, and the files that its attempts have written, by node.
 
 local settings = mk.config.declare({
   directory = { type = "string", required = true, min = 1 },
@@ -83,10 +85,11 @@ local function run(label, argv, user, stdin_file)
   return nil, mk.unstable.private_output.describe(failure, output)
 end
 
--- Lists the backup directory, and returns true unless that blocks. The backup command has timeout_ms, by
--- default an hour, and cannot tell that its directory hangs. `status`, however, reports a file call of this
--- app that blocks there.
+-- Lists the backup directory in order to expose a hung mount, and returns true unless that blocks. The backup
+-- command would merely wait for timeout_ms, by default an hour, whereas `status` reports a file call of an
+-- app that blocks.
 local function probe_directory()
+  -- mk.fs rejects a path with an empty, "." or ".." component.
   local path = settings.directory:gsub("/+", "/"):gsub("(.)/$", "%1")
   local is_absolute = path:find "^/"
   local has_dot_component = (path .. "/"):find "/%.%.?/"
@@ -96,10 +99,10 @@ local function probe_directory()
   return true
 end
 
--- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
+-- Runs `moonkeeper backup` with these arguments. Returns the file path, or nil and an error message.
 local function run_backup(...)
   local argv = { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... }
-  -- A process that waits for a hung mount can be unkillable, and would then delay a transfer.
+  -- A process that waits for a hung mount can be unkillable, and would then delay a leadership transfer.
   if not mk.task.with_timeout(settings.timeout_ms, probe_directory) then
     return nil, "the directory does not respond"
   end
@@ -119,7 +122,7 @@ end
 -- Returns true if an attempt has already been made for the current scheduled time. An attempt whose time is
 -- in the future does not count.
 local function is_retry(pending, now_ms)
-  if not pending or pending.at_ms > now_ms + POLL_MS then
+  if not pending or pending.at_ms > now_ms + AHEAD_MS then
     return false
   end
   return now_ms < (schedule:next(pending.at_ms) or math.huge)
@@ -128,7 +131,7 @@ end
 -- Returns the path of the backup for the current scheduled time, or nil and an error message.
 --
 -- Only the first attempt applies `keep`, and a retry reuses the file if this host can read it. Retries would
--- otherwise displace the older backups. last.pending has the time of the first attempt and the files by node.
+-- otherwise displace the older backups. Updates last.pending and saves the record.
 local function obtain_file(lead, last, now_ms)
   local file, reason
   if is_retry(last.pending, now_ms) then
@@ -159,7 +162,8 @@ local function upload(file)
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
   local label = mk.unstable.config.conceal(settings.argv[1])
-  -- A pipe would end if the node crashed, and the command would take a part of the file for the whole.
+  -- The file itself becomes stdin. A pipe would end if the node crashed, and the command would take a part of
+  -- the file for the whole.
   local uploaded, reason = run(label, argv, settings.user, file)
   if not uploaded then
     return nil, reason
@@ -175,7 +179,7 @@ local function load_last(lead, now_ms)
     error(err)
   end
   last = last or {}
-  if not last.at_ms or last.at_ms > now_ms + POLL_MS then
+  if not last.at_ms or last.at_ms > now_ms + AHEAD_MS then
     last.at_ms = now_ms
     save(lead, last)
   end
@@ -219,6 +223,7 @@ end
 monitor.start(KEY, schedule)
 
 mk.while_leader("backup", function(lead)
+  -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "backup" then
     assert(mk.kv.protect(settings.prefix .. "/"))
   end

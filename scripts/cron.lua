@@ -188,7 +188,8 @@ local function patience_ms(name)
   return math.min(RETURN_MS, (next_ms or math.huge) - now_ms)
 end
 
--- All jobs are checked before any is changed. A run in progress is not affected.
+-- Applies the settings to the queue and to `configured`. All jobs are checked before any is changed. A run in
+-- progress is not affected.
 local function apply(new)
   if new.max_per_node and new.concurrency then
     error("config: concurrency is the former name of max_per_node; remove concurrency", 0)
@@ -201,7 +202,9 @@ local function apply(new)
     if not is_same then
       definitions[job.name] = build_definition(job)
     end
-    mk.unstable.task.reset_budget() -- A checkpoint would end the check that precedes a deployment.
+    -- Many jobs could exceed the CPU budget. mk.task.checkpoint() is no alternative, because it would end the
+    -- check that precedes a deployment.
+    mk.unstable.task.reset_budget()
   end
   queue:configure {
     slots = new.max_per_node or new.concurrency or MAX_PER_NODE,
@@ -268,6 +271,7 @@ end)
 clock.start()
 
 mk.while_leader("cron", function(lead)
+  -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "cron" then
     assert(mk.kv.protect(settings.prefix .. "/"))
   end

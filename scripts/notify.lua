@@ -34,7 +34,7 @@ local receiver = require "notify.receiver"
 -- An event that is delayed for this long causes a health problem of that severity.
 local WARNING_MS = 30000
 local ERROR_MS = 600000
-local RECHECK_MS = 1000 -- for a recovery that is not true at present
+local RECHECK_MS = 1000 -- interval for checking the events that must wait; see notify.direct
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "notify" },
@@ -134,7 +134,7 @@ end
 -- IDs of events that were delivered but are not yet recorded as accepted. They prevent a duplicate
 -- delivery if the leader's lease lapses and resumes in the same term.
 local accepted_here = saved.accepted
-local is_saved = false
+local is_saved = false -- true once a reload has taken `saved`, so that later changes do not reach the new app
 
 mk.on_reload(function()
   is_saved = true
@@ -152,20 +152,25 @@ end, { name = "notify" })
 local given_up =
   mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
 
--- The problem lasts until the receiver responds again, even if the event is abandoned. In a reason that
--- release 0.6 has stored, a space and the output of the program follow the exit code.
+-- Reports a health problem if an event is delayed for too long. The problem lasts until the receiver responds
+-- again, even if the event is abandoned.
 local function report_delay(delay_ms, reason)
   if delay_ms < WARNING_MS then
     return
   end
+  -- In a reason that release 0.6 has stored, a space and the output of the program follow the exit code. That
+  -- output can contain secrets.
+  local public_reason = reason:match "^(exit code %w+) " or reason
   mk.health.report(events.DELIVERY_PROBLEM, {
     severity = delay_ms < ERROR_MS and "warning" or "error",
-    cause = "notifications cannot be delivered: " .. (reason:match "^(exit code %w+) " or reason),
+    cause = "notifications cannot be delivered: " .. public_reason,
     remedy = "Repair the receiver, or correct its url, headers or argv",
   })
 end
 
----@class notify.Sender Delivers the events, one at a time, while this node is the leader.
+--- Delivers the events, one at a time, while this node is the leader. An `item` is an entry of the outbox:
+--- its `value` is the event, and `since_ms` is the time from which its delay counts.
+---@class notify.Sender
 ---@field lead mk.Holder
 ---@field outbox notify.Outbox
 ---@field backoff notify.Backoff
@@ -204,6 +209,7 @@ function Sender:deliver(item)
     return 0
   end
   local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, self.lead.token)
+  -- The acceptance is noted before the leadership is checked, because that check can end this task.
   accepted_here[event.id] = accepted or nil
   if accepted and is_saved then
     mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id })
@@ -228,6 +234,7 @@ function Sender:deliver(item)
   return wait_ms
 end
 
+-- Returns the items that need not wait, and restarts the delay of the others.
 local function select_due(pending, must_wait)
   local due = {}
   for _, item in ipairs(pending) do
@@ -253,6 +260,7 @@ function Sender:step()
   if #pending == 0 then
     return nil
   end
+  -- An event that announces a recovery must wait while the problem is back.
   local must_wait = direct.new_recovery_check()
   pending = select_due(pending, must_wait)
   if #pending == 0 then
@@ -276,6 +284,7 @@ function Sender:step()
   if was_throttled and self.outbox:summarize(pending) then
     return 0
   end
+  -- A summary can contain events that must wait by now. They become separate events again.
   if self.outbox:extract(pending[1], must_wait) then
     return 0
   end
@@ -297,6 +306,7 @@ function Sender:deliver_forever(changed)
   end
 end
 
+-- Removes the IDs from accepted_here whose events the outbox no longer has as pending.
 function Sender:forget_recorded_deliveries()
   for id in pairs(accepted_here) do
     if not self.outbox:is_pending(id) then
@@ -306,12 +316,13 @@ function Sender:forget_recorded_deliveries()
 end
 
 mk.while_leader("notify", function(lead)
+  -- Nodes protect the keys under the default prefix by themselves.
   if settings.prefix ~= "notify" then
     assert(mk.kv.protect(settings.prefix .. "/"))
   end
   mk.task.spawn(rejected_events.monitor, rejected_events)
   if not settings.events[1] then
-    return
+    return -- The app only forwards changes to keys.
   end
   mk.task.defer(function()
     mk.health.clear(events.DELIVERY_PROBLEM)

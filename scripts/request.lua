@@ -31,7 +31,7 @@ local NAME_BYTES_MAX = 255 -- length of an idempotency key
 local RESPONSE_MS = 1000 -- time to send a response after timeout_ms has passed
 local TRIM_INTERVAL_MS = 10000
 local PAGE_KEYS = 1000 -- keys listed per query
-local BATCH = 100 -- keys deleted per command
+local BATCH_KEYS = 100 -- keys deleted per command
 
 -- HTTP statuses by error code, for the errors whose message is passed on.
 local STATUSES = { invalid = 400, too_large = 413, rejected = 422, quota_exceeded = 507 }
@@ -48,7 +48,8 @@ local function error_response(status, code, message)
   return json_response(status, { error = { code = code, message = message } })
 end
 
--- `stored` may be any table, because another user may have replaced the value.
+-- Returns true if two requests have the same method, query and body. `stored` may be any table, because
+-- another user may have replaced the value.
 local function is_same_request(stored, received)
   if type(stored.query) ~= "table" then
     return false
@@ -84,7 +85,8 @@ local function store_named(key, value)
   return nil, get_err or err
 end
 
--- Stores a request with one command. Followers forward it to the leader automatically.
+-- Stores a request with one command, which a follower forwards to the leader. Returns a table with the
+-- `key` of the request, or nil and an error.
 local function store(req, idempotency_key)
   local value = { method = req.method, query = req.query, body = req.body, node = mk.info().id }
   if idempotency_key then
@@ -178,10 +180,11 @@ end
 if settings.keep then
   mk.while_leader("request", function(lead)
     while true do
-      local ops, count = plan_trim()
-      for i = 1, count, BATCH do
-        local batch = table.move(ops, i, math.min(i + BATCH - 1, count), 1, {})
-        mk.kv.txn(batch, { fence = lead })
+      local ops, excess = plan_trim()
+      for first = 1, excess, BATCH_KEYS do
+        local last = math.min(first + BATCH_KEYS - 1, excess)
+        local batch = table.move(ops, first, last, 1, {})
+        mk.kv.txn(batch, { fence = lead }) -- After a failure, the next pass finds these keys again.
       end
       mk.task.sleep(TRIM_INTERVAL_MS)
     end

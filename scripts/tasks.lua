@@ -92,7 +92,7 @@ local schema = {
   rebalance_ms = NOT_MOVED,
 }
 for _, name in ipairs(SHARED_WITH_QUEUE) do
-  schema[name] = schema[name] or setting(name)
+  schema[name] = schema[name] or setting(name) -- `history` has its own rule above.
 end
 
 local settings = mk.config.declare(schema, {
@@ -152,7 +152,8 @@ local function build_definition(new, name, kind)
   return definition
 end
 
--- All kinds are checked before any is changed. Running tasks are not affected.
+-- Applies the settings to the queue. All kinds are checked before any is changed. Running tasks are not
+-- affected.
 local function apply(new)
   local conflict = mk.unstable.lease.defaults.find_tolerance_error(new)
   if conflict then
@@ -171,6 +172,7 @@ local function apply(new)
   for _, definition in pairs(wanted) do
     definition.retry_ms = definition.retry_ms or new.retry_ms
     definition.leader = definition.leader or new.leader
+    -- These two settings are alternatives, so a kind that has either one inherits neither.
     if not definition.lease_ms and not definition.stall_tolerance_ms then
       definition.lease_ms = new.lease_ms
       definition.stall_tolerance_ms = new.stall_tolerance_ms

@@ -35,6 +35,7 @@ local function wake_all()
   end
 end
 
+-- Returns the health problems. The first destination of a service serves as the subject of its problem.
 local function list_problems()
   local problems = {}
   for _, running in pairs(services) do

@@ -145,7 +145,7 @@ local function run_program(worker, singleton)
     )
   end
   mk.unstable.singleton.set_pid(singleton, process.pid)
-  singleton:set_starting(worker.check ~= nil)
+  singleton:set_starting(worker.check ~= nil) -- With a check, the worker is starting until that passes.
   if worker.check then
     mk.task.spawn(monitor_health, worker, singleton, process)
   end
@@ -154,6 +154,7 @@ local function run_program(worker, singleton)
   singleton:fail(mk.unstable.job.describe_exit(status, process))
 end
 
+-- Returns the timing of the worker's lease, from lease_ms if that is set, and otherwise from the defaults.
 ---@return lease.Terms
 local function choose_terms(worker)
   local lease_ms = worker.lease_ms

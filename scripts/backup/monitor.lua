@@ -24,7 +24,7 @@ local last_success = mk.metrics.gauge(
 local last_duration =
   mk.metrics.gauge("backup_last_duration_seconds", nil, { help = "Duration of the last attempt." })
 
-local function export(last)
+local function export_metrics(last)
   completed:set(last.completed or 0)
   failed:set(last.failed or 0)
   last_success:set(last.file and last.at_ms // 1000 or 0)
@@ -39,6 +39,8 @@ local function due_ms(last, schedule)
   return schedule:next(last.at_ms or 0) or math.huge
 end
 
+-- Returns a problem if the last attempt has failed, or if a backup is due and the leader does not confirm
+-- on `topic` that it runs this app.
 local function find_problem(last, schedule, topic)
   if last.err then
     local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
@@ -68,7 +70,7 @@ local function start(key, schedule)
     if err then
       return nil
     end
-    export(last or {})
+    export_metrics(last or {})
     return { backup = find_problem(last or {}, schedule, key) }
   end, { interval_ms = INTERVAL_MS, prefix = key })
 end

@@ -33,6 +33,7 @@ function clock.reader(on_step)
   return setmetatable({ offset_ms = offset_ms(), on_step = on_step }, Reader)
 end
 
+-- Calls on_step() if the clock has been stepped since the last call, or if the time of distrust has ended.
 function Reader:detect_step()
   if self.suspect_until_ms and mk.time.now_ms() >= self.suspect_until_ms then
     self.suspect_until_ms = nil
@@ -70,6 +71,7 @@ end
 -- the monotonic time of that moment.
 local origin
 
+-- Records `origin` in the background. The barrier brings this node's term and cluster time up to date.
 function clock.start()
   mk.task.spawn(function()
     while not mk.raft.barrier() do

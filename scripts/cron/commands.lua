@@ -16,7 +16,7 @@ local YEAR_10000_MS = 253402300800000
 local DEFAULT_LIMIT = 1000 -- slots that `simulate` lists
 local OVERDUE_MS = 60 * 1000 -- time after which `list` points out a slot that has not been processed
 local EMPTY_CELL = { "-", "dim" } -- A cell of a table is a text, or { text, style }.
-local PREFIX = { "prefix", "PREFIX", "prefix of the app (default: cron)" }
+local PREFIX_FLAG = { "prefix", "PREFIX", "prefix of the app (default: cron)" }
 local STYLES = {
   ok = "good",
   running = "good",
@@ -44,7 +44,7 @@ local function extract_slot(run_id)
   return run_id:match "/(.*)"
 end
 
-local function open(flags)
+local function open_queue(flags)
   return Queue.open("cron", flags)
 end
 
@@ -75,8 +75,9 @@ local function read_job(name, value)
   return job, err
 end
 
--- A job is listed even if this host cannot parse its schedule, for example because of a missing
--- time zone. `row` is a reply to the query `kind`, or an element of one to `kinds`.
+-- Returns the cron.ListedJob for `row`, which is a reply to the query `kind`, or an element of one to
+-- `kinds`. If this host cannot parse the schedule, for example because of a missing time zone, the function
+-- prints an error and still returns the job.
 local function convert_kind(name, row)
   local job, err = read_job(name, view.job(name, row.kind))
   job.state.waits_for = row.waits_for
@@ -90,9 +91,10 @@ local function convert_kind(name, row)
   return job
 end
 
+-- Returns the jobs of the cluster. A removed job is included for as long as it has runs.
 local function fetch_jobs(flags)
   local jobs = {}
-  for _, row in ipairs(open(flags):list_kinds()) do
+  for _, row in ipairs(open_queue(flags):list_kinds()) do
     local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
     if not is_gone then
       jobs[#jobs + 1] = convert_kind(row.name, row)
@@ -101,8 +103,9 @@ local function fetch_jobs(flags)
   return jobs
 end
 
--- A misspelled `tz` would silently produce the wrong times. It is not an error, because the file may be a
--- draft with only schedules, or belong to a modified copy of the script.
+-- Warns if bundled:cron would reject the settings, because a misspelled name such as `tz` would silently
+-- produce the wrong times. It is not an error, because the file may be a draft with only schedules, or belong
+-- to a modified copy of the script.
 local function warn_if_invalid(path, settings)
   local config, unchecked = references.substitute(settings, { checks_defaults = false })
   local message = check.find_error("cron", { path = "bundled:cron", files = {} }, config, unchecked)
@@ -111,6 +114,7 @@ local function warn_if_invalid(path, settings)
   end
 end
 
+-- Returns the jobs that a configuration file defines. Fails if there are none.
 local function load_jobs(path)
   local jobs = {}
   local may_configure_node <const> = true
@@ -118,7 +122,7 @@ local function load_jobs(path)
   if not file.apps then
     warn_if_invalid(path, file)
   end
-  -- The file is the configuration of either a node or a deployed app.
+  -- The file is the configuration of a node, which has `apps`, or else the settings of one app.
   for number, app in ipairs(file.apps or { { config = file } }) do
     local config = app.config
     local where = file.apps and ("apps[%d].config."):format(number) or ""
@@ -150,12 +154,12 @@ local function require_job(jobs, name)
   return job
 end
 
--- Returns a job and the reply that it was read from. Reads all jobs only in order to suggest another name.
+-- Returns a job and the reply that it was read from. Fails if there is no such job.
 local function fetch_job(flags, name)
-  local queue = open(flags)
+  local queue = open_queue(flags)
   local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
   if err and err.code == "not_found" then
-    require_job(fetch_jobs(flags), name)
+    require_job(fetch_jobs(flags), name) -- Fails, and suggests a similar name.
   end
   return convert_kind(name, queue:check(reply, err)), reply
 end
@@ -307,9 +311,10 @@ end
 local function print_failure_output(runs)
   local last = {}
   for _, run in ipairs(runs) do
-    -- The runs are in the order of their slots, and a backfill has an earlier one.
+    -- The runs are in the order of their slots, but `cron run --slot` can start an old slot at any time.
     local is_later = (run.started_ms or math.huge) >= (last.started_ms or 0)
-    if run.node and run.state ~= "running" and is_later then
+    local has_finished_attempt = run.node and run.state ~= "running"
+    if has_finished_attempt and is_later then
       last = run
     end
   end
@@ -322,7 +327,8 @@ local function print_failure_output(runs)
   end
 end
 
--- Returns the runs of a job. For a manual run, the queue stores the time of the request as slot_ms.
+-- Returns the runs of a job, each with the time of its slot in slot_ms. The slot of a manual run has the form
+-- TIME+SUFFIX. The queue stores the time of the request as its slot_ms, which is replaced with TIME here.
 local function list_runs(queue, job)
   local runs = queue:list("runs", { kind = job.name })
   for _, run in ipairs(runs) do
@@ -334,14 +340,14 @@ end
 
 local function show_history(args, flags)
   local job = fetch_job(flags, args[1])
-  local runs = list_runs(open(flags), job)
-  local rows = {}
+  local runs = list_runs(open_queue(flags), job)
   for i, run in ipairs(runs) do
     runs[i] = view.run(run)
   end
   if cli.output ~= "table" then
     return cli.print(runs)
   end
+  local rows = {}
   for i, run in ipairs(runs) do
     local started = math.tointeger(run.started_ms)
     rows[i] = {
@@ -363,8 +369,9 @@ local function is_plain_time(text)
   return text:find "^%d+%-%d+%-%d+" and not text:find "Z%+"
 end
 
--- Returns the run with this slot, or with this time, as in `cron history`. Without either, returns the
--- run that started last.
+-- Returns the run that `slot` names, or nil. `slot` is the slot or the ID of a run, or a time as `cron
+-- history` shows it, in whole seconds. If several runs match, or if `slot` is nil, returns the one that
+-- started last.
 local function find_run(queue, job, slot)
   if slot then
     local exact = queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
@@ -388,7 +395,7 @@ local function find_run(queue, job, slot)
 end
 
 local function show_logs(args, flags)
-  local queue = open(flags)
+  local queue = open_queue(flags)
   local job, reply = fetch_job(flags, args[1])
   local slot = args[2]
   local current = reply.kind.current
@@ -409,19 +416,22 @@ local function show_logs(args, flags)
   logs.show(queue, run, flags)
 end
 
-local function confirm(message, record)
+-- Prints the outcome of a command: the message for people, or the record in the other output formats.
+local function print_outcome(message, record)
   if cli.output == "table" then
     return print(message)
   end
   cli.print(record)
 end
 
--- Any time is accepted, because the schedule may have been different then.
+-- Returns the time of --slot. A time outside the schedule causes only a warning, because the schedule may
+-- have been different then.
 local function parse_slot(job, text)
   local slot_ms = job.schedule:parse(text)
   if slot_ms < 0 or slot_ms >= YEAR_10000_MS then
     cli.usage_error "--slot must be in the years 1970 to 9999, in UTC"
   end
+  -- next() returns the first slot after its argument, hence the - 1.
   if not job.is_unparsed and job.schedule:next(slot_ms - 1) ~= slot_ms then
     local time = job.schedule:text(slot_ms)
     cli.note(("warning: %s is not one of the scheduled times of %s"):format(time, job.name))
@@ -430,7 +440,7 @@ local function parse_slot(job, text)
 end
 
 local function run_job(args, flags)
-  local queue = open(flags)
+  local queue = open_queue(flags)
   local job, reply = fetch_job(flags, args[1])
   -- The present time comes from the cluster, because this host's clock may differ. The queue adds a suffix
   -- that makes the slot unique.
@@ -449,7 +459,7 @@ local function run_job(args, flags)
       "To see its runs, run " .. see_history
     )
   elseif not flags.wait then
-    return confirm(
+    return print_outcome(
       "run requested; check its status with: " .. see_history,
       { slot = slot, state = created.state, changed = true }
     )
@@ -457,7 +467,7 @@ local function run_job(args, flags)
   local record = view.run(queue:wait(created.id))
   record.changed = true
   if record.state == "ok" then
-    return confirm(("the run %s succeeded on %s"):format(slot, record.node), record)
+    return print_outcome(("the run %s succeeded on %s"):format(slot, record.node), record)
   end
   if cli.output == "json" then
     cli.print(record)
@@ -483,14 +493,14 @@ local function pause(args, flags)
       format_command(flags, "cancel " .. job.name)
     )
   end
-  local changed = open(flags):command("pause", { kind = job.name }).changed
-  confirm(message, { state = "paused", changed = changed })
+  local changed = open_queue(flags):command("pause", { kind = job.name }).changed
+  print_outcome(message, { state = "paused", changed = changed })
 end
 
 local function resume(args, flags)
   local job = fetch_job(flags, args[1])
-  local changed = open(flags):command("resume", { kind = job.name }).changed
-  confirm(job.name .. (changed and " is resumed" or " is not paused"), { changed = changed })
+  local changed = open_queue(flags):command("resume", { kind = job.name }).changed
+  print_outcome(job.name .. (changed and " is resumed" or " is not paused"), { changed = changed })
 end
 
 -- The command names the run, so that it cannot hit a later one if this run ends in the meantime.
@@ -498,25 +508,25 @@ local function cancel(args, flags)
   local job, reply = fetch_job(flags, args[1])
   local current = reply.kind.current
   if not current then
-    return confirm(job.name .. " has no run to cancel", { changed = false })
+    return print_outcome(job.name .. " has no run to cancel", { changed = false })
   end
   local slot = extract_slot(current.id)
-  local canceled = open(flags):command("cancel", { id = current.id })
+  local canceled = open_queue(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
   if canceled.state == "running" then
-    open(flags):await_cancellation { id = current.id }
+    open_queue(flags):await_cancellation { id = current.id }
     message = ("stopped the run %s on %s"):format(slot, canceled.node)
   end
-  confirm(message, { slot = slot, changed = canceled.changed })
+  print_outcome(message, { slot = slot, changed = canceled.changed })
 end
 
 local function purge(args, flags)
   local job = fetch_job(flags, args[1])
   local count = 0
   for _, state in ipairs { "done", "failed", "canceled", "skipped" } do
-    count = count + open(flags):command("purge", { kind = job.name, state = state }).count
+    count = count + open_queue(flags):command("purge", { kind = job.name, state = state }).count
   end
-  confirm("deleted " .. cli.plural(count, "run"), { count = count, changed = count > 0 })
+  print_outcome("deleted " .. cli.plural(count, "run"), { count = count, changed = count > 0 })
 end
 
 -- ---- simulate ------------------------------------------------------------------------------------
@@ -553,7 +563,8 @@ local function find_earliest(cursors)
   return first
 end
 
-local function describe_change(seconds)
+-- Returns the cell for the column CLOCKS, which marks a daylight saving time change before a slot.
+local function describe_clock_change(seconds)
   if seconds == 0 then
     return ""
   end
@@ -600,9 +611,9 @@ local function simulate(args, flags)
     cursor = find_earliest(cursors)
   end
   cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
-    return { row.time, row.tz, row.job, describe_change(row.clock_change_s) }
+    return { row.time, row.tz, row.job, describe_clock_change(row.clock_change_s) }
   end)
-  if cursor then
+  if cursor then -- The limit has ended the loop.
     cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot")))
   elseif #rows == 0 and not flags.to then
     cli.note "there are no slots within a day; to look further, use --to"
@@ -619,7 +630,7 @@ return {
     run = list_jobs,
     summary = "list jobs with their state, next slot and last result",
     about = "List jobs with their state, next slot and last result. Times are in each job's time zone.",
-    flags = { PREFIX, cli.READ_FLAG },
+    flags = { PREFIX_FLAG, cli.READ_FLAG },
   },
   {
     name = "history",
@@ -628,7 +639,7 @@ return {
     run = show_history,
     summary = "show the recent runs of a job",
     about = "Show the recent runs of a job, oldest first. The `history` settings limit their number.",
-    flags = { PREFIX, cli.READ_FLAG },
+    flags = { PREFIX_FLAG, cli.READ_FLAG },
   },
   {
     name = "logs",
@@ -639,7 +650,7 @@ return {
     summary = "print the output of a run",
     about = "Print the output of the latest run of a job, or of a SLOT that `cron history` lists. The output "
       .. "is read from the node that ran the program.",
-    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
+    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX_FLAG },
   },
   {
     name = "run",
@@ -660,7 +671,7 @@ return {
         false,
         "wait for the run, at most for an explicit --timeout; fail unless it succeeds",
       },
-      PREFIX,
+      PREFIX_FLAG,
     },
   },
   {
@@ -671,7 +682,7 @@ return {
     summary = "stop scheduling a job",
     about = "Skip the slots of a job until it is resumed, even if the app is deployed again. A run in "
       .. "progress continues, and `cron run` still works.",
-    flags = { PREFIX },
+    flags = { PREFIX_FLAG },
   },
   {
     name = "resume",
@@ -680,7 +691,7 @@ return {
     run = resume,
     summary = "schedule a paused job again",
     about = "Schedule a paused job again from its next slot. The slots of the pause do not run.",
-    flags = { PREFIX },
+    flags = { PREFIX_FLAG },
   },
   {
     name = "cancel",
@@ -690,7 +701,7 @@ return {
     summary = "stop the current run of a job",
     about = "Stop the run in progress on whichever node it runs, or else drop the oldest queued run. The run "
       .. "is not retried. Later slots are not affected.",
-    flags = { PREFIX },
+    flags = { PREFIX_FLAG },
   },
   {
     name = "purge",
@@ -699,7 +710,7 @@ return {
     run = purge,
     summary = "delete the history of a job",
     about = "Delete the finished runs of a job. A removed job is then no longer listed.",
-    flags = { PREFIX },
+    flags = { PREFIX_FLAG },
   },
   {
     name = "simulate",
@@ -719,7 +730,7 @@ return {
       { "to", "TIME", "end of the range (default: one day after the start)" },
       { "limit", "N", "maximum number of slots (default: 1000)" },
       { "config", "FILE", "read jobs from a configuration file instead of the cluster", "c" },
-      PREFIX,
+      PREFIX_FLAG,
     },
   },
 }

@@ -18,8 +18,9 @@ local delegate = {}
 ---@field run string ID of the cron run that submits the task.
 ---@field key string Idempotency key of the task.
 
-local function format_key(queue, name)
-  return ("%s/delegated/%s"):format(queue.name, name)
+-- Returns the key of a job's delegation or, if job_name is "", the prefix of all such keys.
+local function format_key(queue_name, job_name)
+  return ("%s/delegated/%s"):format(queue_name, job_name)
 end
 
 -- Cancels the task of an earlier run if it has not finished, and waits for its end.
@@ -80,7 +81,7 @@ function delegate.build_function(queue, job)
   return function(_, run)
     local parent = { queue = queue.name, id = run.id, token = run.token }
     local target = mk.unstable.queue.on_behalf_of(target_queue, parent)
-    local record_key = format_key(queue, run.kind)
+    local record_key = format_key(queue.name, run.kind)
     local key = reserve_idempotency_key(
       record_key,
       { queue = target.name, kind = settings.kind, run = run.id }
@@ -90,6 +91,7 @@ function delegate.build_function(queue, job)
     if not id then
       return nil, err
     end
+    -- If the attempt is stopped or fails before the task has ended, the task is canceled with it.
     local finished
     mk.task.defer(function()
       if not finished then
@@ -126,24 +128,29 @@ local function is_gone(queue, name)
   return reply.kind.is_removed and reply.kind.running == 0
 end
 
--- Local reads are sufficient, because this node has applied the claim of the run.
+-- Makes one try of delegate.stop_abandoned(), and raises an error on failure. Local reads are sufficient,
+-- because this node has applied the claim of the run.
 local function discard_abandoned(queue, configured, run)
+  -- Tasks that were submitted under another `prefix`.
   for _, name in ipairs(prefixes.await_others(queue, run)) do
-    for _, record in ipairs(assert(mk.kv.list(format_key({ name = name }, ""), LOCAL))) do
+    for _, record in ipairs(assert(mk.kv.list(format_key(name, ""), LOCAL))) do
       discard(record.key, record)
     end
   end
-  local own_key = format_key(queue, run.kind)
+  -- The task of this job, if it no longer has the setting `task`.
+  local own_key = format_key(queue.name, run.kind)
   local _, err, own = mk.kv.get(own_key, LOCAL)
   assert(not err, err)
   local job = configured[run.kind]
   if own and not (job and job.task) then
     discard(own_key, own)
   end
+  -- Tasks of removed jobs. A job is new until its first success, and may be a removed one under another
+  -- name.
   if not run.is_kind_new then
     return
   end
-  local prefix = format_key(queue, "")
+  local prefix = format_key(queue.name, "")
   for _, record in ipairs(assert(mk.kv.list(prefix, LOCAL))) do
     local name = record.key:sub(#prefix + 1)
     if not configured[name] and is_gone(queue, name) then

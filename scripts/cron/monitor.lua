@@ -96,8 +96,10 @@ function monitor.on_result(run)
   record_event(run)
 end
 
--- Series outlive a restart of the app, so they must be opened before they can be removed.
+-- Updates the time series of a job, or removes them if it is obsolete. Series outlive a restart of the app,
+-- so they must be opened before they can be removed.
 local function export_metrics(name, record, is_obsolete)
+  -- A value of nil removes the series.
   local function set(metric, value, outcome)
     local open = metric:find "_total$" and mk.metrics.counter or mk.metrics.gauge
     local series = open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
@@ -165,7 +167,7 @@ local function find_deadline(record, job)
   local cursor = record.cursor or {}
   local schedule = mk.cron.parse(job.schedule, { tz = job.tz })
   if cursor.schedule ~= job.schedule or cursor.tz ~= job.tz then
-    return math.huge
+    return math.huge -- The leader has not adopted this schedule yet.
   end
   local due_ms = find_due_slot(record, schedule)
   if not due_ms then
@@ -195,7 +197,8 @@ local function is_behind_schedule(record)
   if current.node and not current.is_stopping then
     return record.queued > 0
   end
-  -- One queued run is normal here. It is either the current run itself or about to replace it.
+  -- The current run is waiting or stopping, so one queued run is normal: the current run itself, or the one
+  -- that is about to replace it.
   return record.queued > 1
 end
 
@@ -241,6 +244,8 @@ end
 -- Returns a problem if the job is failing, behind schedule or overdue.
 local function describe_health(kind, job)
   local obstacle = describe_obstacle(kind)
+  -- kind.is_overdue() takes the time that is left, and also arranges a new examination for when it runs
+  -- out.
   local is_overdue = kind.is_late
     or kind.is_overdue(find_deadline(kind.record, job) - mk.unstable.cluster.median_wall_ms())
   if not obstacle and not is_overdue then
@@ -330,7 +335,8 @@ local function describe_scheduling(kind, job)
   local cursor = kind.record.cursor or {}
   local now_ms = mk.unstable.cluster.median_wall_ms()
   local remedy = "Check that the leader runs this app with the same jobs, and see its log"
-  if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
+  local is_before_deployment = cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS
+  if is_before_deployment then
     remedy = (
       "The clock shows a time before the deployment at %s. Correct the clock or, if it was wrong "
       .. "then, pause and resume the job"

@@ -7,7 +7,7 @@
 --   skip    The job was paused.
 --
 -- A slot is *due* once its time has come, and *late* once it is older than the job's window_ms. The
--- time for which the leader has delayed a slot does not count.
+-- time for which the leader has delayed a slot, a cron.Delay, does not count.
 local mk = require "moonkeeper"
 local spans = require "cron.spans"
 
@@ -42,7 +42,8 @@ function plan.due(schedule, after_ms, now_ms, limit)
   while at and at <= now_ms do
     count = count + 1
     slots[count] = at
-    slots[count - limit - 1] = nil -- One slot beyond the limit is kept for `after_ms`.
+    -- Older slots are forgotten to save memory. One beyond the limit is kept, and becomes `after_ms`.
+    slots[count - limit - 1] = nil
     if count % SLOTS_PER_CHECKPOINT == 0 then
       mk.task.checkpoint()
     end

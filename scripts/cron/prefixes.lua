@@ -14,8 +14,10 @@ local function query(name, args)
   return assert(mk.raft.query("mk.jobs", name, args, LOCAL))
 end
 
+-- Returns true if a cron job has an attempt under this lease whose fencing token precedes `token`. In this
+-- function and the next, `queue` is the name of a queue.
 local function has_earlier_attempt(queue, lease, token)
-  -- No node records the lost attempts of a former queue, so they can outlast their lease.
+  -- An attempt is lost once its lease has ended. No node records that in a former queue, so it stays listed.
   local is_alive, err = mk.lease.get(lease, LOCAL)
   assert(not err, err)
   if not is_alive then
@@ -25,6 +27,7 @@ local function has_earlier_attempt(queue, lease, token)
   repeat
     page = query("attempts", { queue = queue, lease = lease, after = page.next })
     for _, attempt in ipairs(page.attempts) do
+      -- Every cron job has the setting `overlap`.
       local is_cron_job = query("kind", { queue = queue, kind = attempt.kind }).kind.policy.overlap
       if is_cron_job and attempt.token < token then
         return true

@@ -49,6 +49,7 @@ local encode = mk.msgpack.encode
 
 -- ---- one job -------------------------------------------------------------------------------------
 
+-- Returns a deep copy of the stored cursor, or an empty cursor if the job has none yet.
 local function copy_cursor(record)
   return mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
 end
@@ -78,12 +79,13 @@ local function load_cursor(record, options)
   return cursor
 end
 
+-- Returns true if the clock shows a time well before the deployment, so that it is wrong or was wrong then.
 local function is_before_deployment(cursor, now_ms)
   return cursor.deployed ~= nil and cursor.deployed.wall_ms > now_ms + AHEAD_MS
 end
 
--- Moves the cursor after a step of the clock, but never to a time before the deployment. A cursor that
--- release 0.4 has imported can lack that time.
+-- Moves the cursor of a change after a step of the clock, but never to a time before the deployment. A cursor
+-- that release 0.4 has imported can lack that time. Sets change.forget_after if the cursor moves back.
 local function follow_clock(change, options, now_ms)
   local cursor = change.cursor
   local earliest_ms = math.mininteger
@@ -117,7 +119,8 @@ local function find_pause(record, cursor)
   if not ended or ended.version == cursor.pause_version then
     return nil
   end
-  -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any voter.
+  -- While the clock is disputed, the queue dates the end of a pause by the earliest clock of any voter. The
+  -- stamp from Job:hold() is therefore preferred.
   if cursor.resumed and cursor.resumed.version == ended.version then
     return { user = ended.user, until_ms = clock.correct(cursor.resumed.stamp).wall_ms }
   end
@@ -140,6 +143,7 @@ function Job:commit(change, record)
   local scheduler = self.scheduler
   change.version = record.cursor_version
   change.fence = scheduler.lead
+  -- While a schedule is pending, the cursor still applies to the previous one, and not to self.schedule.
   if not change.cursor.pending then
     change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
   end
@@ -153,7 +157,7 @@ function Job:commit(change, record)
 end
 
 -- Returns true if no node has accepted the job's run for longer than window_ms, and the job forbids late
--- runs. `stranded` is set while no node accepts the run.
+-- runs. `stranded` is set while no node accepts the run. Each call also updates self.stranded_ms.
 function Job:has_waited_too_long(options, stranded)
   if not stranded or options.missed ~= "skip" then
     self.stranded_ms = nil
@@ -172,9 +176,11 @@ end
 local function find_delay(now_ms)
   local from_ms, until_ms = mk.unstable.cluster.clock_dispute()
   if until_ms == 0 then
-    return nil
+    return nil -- This leader has had no dispute.
   end
   until_ms = until_ms + RETRY_MS -- The job may have been asleep when the dispute ended.
+  -- The times of the dispute are monotonic, but the end of the delay is compared with slots in wall-clock
+  -- time.
   return { ms = until_ms - from_ms, until_ms = now_ms + until_ms - mk.time.now_ms() }
 end
 
@@ -247,6 +253,7 @@ function Job:advance(options, record, stranded, now_ms)
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
   cursor.resumed = nil
+  -- has_waited_too_long() comes first, because it must track the stranded run in every step.
   if self:has_waited_too_long(options, stranded) and is_current_run_expired(record, now_ms) then
     change.expire = true
   end
@@ -282,7 +289,7 @@ function Job:step()
   local cursor = self:advance(options, record, stranded, now_ms)
   self.was_paused = false
   if is_before_deployment(cursor, mk.time.wall_ms()) then
-    return AHEAD_MS
+    return AHEAD_MS -- No slot is due yet. Check again later, since the clock may be corrected.
   end
   local next_ms = self.schedule:next(cursor.considered_ms) or math.huge
   local wait_ms = next_ms - mk.time.wall_ms()

@@ -29,6 +29,7 @@ local function describe_exit(failure)
   return nil
 end
 
+--- Returns the record of a job, as `cron list` prints it in JSON.
 ---@param kind table The job's record in the queue; see jobs.sm.lua.
 function view.job(name, kind)
   local cursor = kind.cursor or {}
@@ -78,6 +79,8 @@ function view.job(name, kind)
   return job
 end
 
+--- Returns the record of a run, as `cron history` prints it in JSON. A finished run has its outcome as
+--- `state`.
 ---@param run mk.Run
 function view.run(run)
   local record = {}
