@@ -57,7 +57,7 @@ function backoff.new(lead, settings, key, process)
   self.id = record.id
   self.lost = clamp(record.lost, 0, LOST_MAX)
   local was_lost = record.state == "trying" and record.process ~= process
-  if was_lost then
+  if was_lost then -- The failed leader could not count the attempt or lengthen the pause itself.
     self.lost = self.lost + 1
     self.pause_ms = math.min(self.pause_ms * 2, settings.retry_max_ms)
   end
@@ -67,6 +67,7 @@ function backoff.new(lead, settings, key, process)
   return self
 end
 
+-- Returns the stored record, or nil. Retries until the read succeeds or the leadership ends.
 function Backoff:fetch()
   while true do
     local record, err = mk.kv.get(self.key)
@@ -78,6 +79,7 @@ function Backoff:fetch()
   end
 end
 
+-- Stores the record, with a pause that ends in wait_ms. Retries until that succeeds or the leadership ends.
 function Backoff:write(state, wait_ms)
   local record = {
     state = state,
@@ -103,7 +105,7 @@ function Backoff:begin(id)
   if self.lost >= LOST_MAX then
     return false
   end
-  self:write("trying", self.pause_ms)
+  self:write("trying", self.pause_ms) -- The pause applies only if this leader fails during the attempt.
   self.is_trying = true
   return true
 end

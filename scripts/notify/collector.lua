@@ -18,6 +18,7 @@ local collector = {}
 -- watermark: the highest log index and term of the deleted events.
 local function is_trimmed(event, trimmed)
   if event.details.index then
+    -- Only a watermark that was edited by hand can lack its index.
     return event.details.index <= (trimmed.index or trimmed.term)
   end
   return event.term <= trimmed.term
@@ -47,7 +48,7 @@ end
 
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
 -- They then ask the leader, because a node with a full disk cannot write. The leader may not answer,
--- so they also try themselves.
+-- so they also try themselves with write_here(event), which returns true on success.
 local function record(settings, keys, event, write_here)
   if not mk.raft.is_leader() then
     mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))
@@ -60,6 +61,7 @@ local function record(settings, keys, event, write_here)
   end
 end
 
+-- Passes each reportable hook event of one kind to enqueue().
 local function collect(kind, enqueue)
   local name = kind == "singleton_failover" and "moonkeeper.singleton_failover" or kind
   mk.on(name, function(ev)
@@ -96,6 +98,7 @@ function collector.start(settings, keys, is_wanted)
     queue:send { event = event, on_recorded = on_recorded }
   end
   for _, kind in ipairs(settings.events) do
+    -- direct.report_quorum() reports a recovery together with its loss, to keep the two in order.
     local is_reported_with_loss = kind == "quorum_regained" and is_wanted.quorum_lost
     if kind == "health_change" then
       direct.report_problems(settings)
@@ -107,7 +110,7 @@ function collector.start(settings, keys, is_wanted)
       collect(kind, enqueue)
     end
   end
-  local is_protected = settings.prefix == "notify"
+  local is_protected = settings.prefix == "notify" -- The node itself protects the default prefix.
   local function write_here(event)
     -- A prefix can be protected only while it is empty, so this must precede the first event.
     if not is_protected then

@@ -18,7 +18,7 @@ end
 --- Returns { queue, id } if the problem concerns a cron job whose latest run has failed permanently.
 ---@param status table The status that lists the problem.
 function cron_runs.find_failure(problem, status)
-  local app_name, job = problem.subject:match "^([^/]+)/([^/]+)$"
+  local app_name, job = problem.subject:match "^([^/]+)/([^/]+)$" -- APP/JOB
   local queue = find_queue(status, app_name)
   if problem.code ~= "app_report" or not queue then
     return nil

@@ -31,6 +31,7 @@ function dead_letters.new(settings)
   )
 end
 
+-- Returns the value to store for a rejected event. Forwarded changes are left out if they are too large.
 local function to_record(event, reason)
   local record = {
     id = event.id,
@@ -52,6 +53,7 @@ local function to_record(event, reason)
   return record
 end
 
+-- Logs at most one rejection per LOG_INTERVAL_MS, with the number of those that were not logged.
 function DeadLetters:log_rejection(event, reason, key)
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
@@ -65,6 +67,7 @@ function DeadLetters:log_rejection(event, reason, key)
   end
 end
 
+-- Deletes up to DELETE_MAX of the records beyond the limit. `options` are those of mk.kv.txn.
 function DeadLetters:remove_oldest(options)
   local items = assert(mk.kv.list(self.prefix, { keys_only = true }))
   local ops = {}

@@ -18,7 +18,8 @@ local UNRESOLVED <const> = false
 
 local direct = {}
 
--- The notes belong to the outbox, so an app with a new name finds them.
+-- Returns the directory of the notes. It is named after the prefix of the outbox instead of the app, so an
+-- app with a new name finds them.
 local function find_notes(settings)
   return ("notify-%s.unresolved"):format(settings.prefix:gsub("[^%w_-]", "_"))
 end
@@ -42,8 +43,9 @@ local function remove_note(path)
   local _ = mk.task.with_timeout(NOTE_MS, mk.fs.remove, path)
 end
 
--- Returns send(event, ended), which delivers at most one event per window. It returns true once the receiver
--- has accepted the event, and false after a permanent rejection or when the task event `ended` is set.
+-- Returns send(event, ended), which delivers at most one event per window_ms. It returns true once the
+-- receiver has accepted the event, and false after a permanent rejection or when the task event `ended` is
+-- set.
 local function new_sender(settings)
   local next_ms = 0
   return function(event, ended)
@@ -68,21 +70,27 @@ local function new_sender(settings)
   end
 end
 
+---@class notify.QuorumChange A loss or a recovery of the quorum.
+---@field event notify.Event
+---@field ended mk.TaskEvent? Only a loss has this. It is set when the quorum returns.
+---@field loss notify.QuorumChange? For a recovery, the loss that it ends, if this app has seen it.
+
 --- Reports quorum_lost and, if wanted, quorum_regained. One task handles both, which keeps them in order.
 ---@param enqueue fun(event: notify.Event, on_recorded: function?) Adds an event to the outbox.
 function direct.report_quorum(settings, enqueue, wants_recovery)
   local send = new_sender(settings)
   local note = find_notes(settings) .. "/quorum"
   local changes = mk.task.channel(CHANGES_MAX)
-  local loss -- the latest loss, as { event, ended }
+  local loss ---@type notify.QuorumChange? the latest loss
 
-  -- Only the record of a recovery removes the note.
+  -- The note is removed when the recovery is recorded. If recoveries are not wanted, it would stay forever.
   local function note_loss(event)
     if wants_recovery then
       write_note(note, event)
     end
   end
 
+  -- The outbox gets the event in any case. If it has been accepted here, the leader does not send it again.
   local function report_loss(change)
     note_loss(change.event)
     if send(change.event, change.ended) then
@@ -129,7 +137,8 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
       changes:send(recovery)
       return
     end
-    -- The app has just started. A slow disk must not delay the hook for the next loss.
+    -- The app has just started with a quorum. That is a recovery only if its predecessor has left a note.
+    -- Another task looks for it, because a slow disk must not delay the hook for the next loss.
     mk.task.spawn_daemon(function()
       if mk.fs.stat(note) and loss == recovery.loss then
         changes:send(recovery)
@@ -139,7 +148,8 @@ function direct.report_quorum(settings, enqueue, wants_recovery)
   mk.task.spawn(function()
     while true do
       local change = changes:recv()
-      if change.ended then
+      local is_loss = change.ended ~= nil
+      if is_loss then
         report_loss(change)
       else
         report_recovery(change)
@@ -153,9 +163,10 @@ function direct.report_problems(settings)
   local send = new_sender(settings)
   local notes = find_notes(settings)
   local active = {} -- set of the codes of the urgent problems
-  local ended -- set when the last of them has ended
+  local ended -- a task event for the current incident, set when the last of them has ended
   local reports = {} -- by code, the task that owns its note
 
+  -- Retries incidents.hand_over() until the leader has taken over, and then removes the note.
   local function hand_over(problem, unsent)
     while not incidents.hand_over(problem, unsent) do
       mk.task.sleep(settings.retry_ms)
@@ -163,9 +174,9 @@ function direct.report_problems(settings)
     remove_note(notes .. "/" .. problem.code)
   end
 
-  local function report(event, has_ended)
+  local function report(event, incident_ended)
     write_note(notes .. "/" .. event.details.code, event)
-    if send(event, has_ended) then
+    if send(event, incident_ended) then
       hand_over(event.details)
     else
       hand_over(event.details, event)
@@ -186,7 +197,7 @@ function direct.report_problems(settings)
     local is_first = next(active) == nil
     active[ev.code] = true
     if is_first then
-      if reports[ev.code] then
+      if reports[ev.code] then -- The task of an earlier incident would remove the new note.
         reports[ev.code]:cancel()
       end
       ended = mk.task.event()
@@ -246,7 +257,7 @@ function direct.new_recovery_check()
     if problems_of[id] == nil then
       problems_of[id] = fetch_problems(id)
     end
-    if not problems_of[id] then
+    if problems_of[id] == false then -- The node has not answered, so the recovery cannot be confirmed.
       return true
     end
     for _, problem in ipairs(problems_of[id]) do

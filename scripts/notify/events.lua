@@ -55,7 +55,8 @@ function events.concerns_delivery(problem)
   return problem.subject == app .. "/" .. events.DELIVERY_PROBLEM
 end
 
--- Only one node observes these, and only once, so a lagging node cannot record them again.
+-- The *unique* kinds of events. Only one node observes such an event, and only once, so a lagging node cannot
+-- record it again.
 events.is_unique = {
   health_change = true,
   quorum_lost = true,
@@ -89,7 +90,8 @@ local function failover_id(ev)
   return ("%s-%d"):format(name, mk.time.wall_ms() // HOUR_MS)
 end
 
--- Every node that observes an event derives the same ID.
+-- By kind, the function that returns the rest of an event's ID. Every node that observes the same event
+-- derives the same ID.
 local ids = {
   leader_elected = term_id,
   term_change = term_id,
@@ -134,16 +136,18 @@ local texts = {
   end,
 }
 
+-- The fields of a hook event that are copied to the details of its record.
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
 
--- Returns false for an event that only restates the present because the app or the node has started. A
--- replayed election is reported, since it may have preceded the start on every node, and its ID prevents a
--- duplicate. The term that a node has read from its disk lacks the previous term.
+-- Returns false for a *replayed* event, which only restates the present because the app or the node has
+-- started. A replayed election or change of term is reported, however, since it may have preceded the start
+-- on every node, and its ID prevents a duplicate.
 function events.is_reportable(ev)
   if not ev.replayed then
     return true
   end
   if ev.name == "term_change" then
+    -- If the node has read the term from its disk, old_term is 0, which is true only for the first term.
     return ev.old_term > 0 or ev.term == 1
   end
   return ev.name == "leader_elected"

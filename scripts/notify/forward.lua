@@ -7,7 +7,8 @@ local receiver = require "notify.receiver"
 
 local forward = {}
 
--- A key or value that JSON cannot represent is encoded and sent in a field with a different name.
+-- Returns a change as the receiver gets it. A key or value that JSON cannot represent is encoded and sent in
+-- a field with a different name.
 local function describe_change(change)
   local fields = {
     id = change.id,
@@ -34,7 +35,8 @@ local function describe_change(change)
   return fields
 end
 
--- Returns the event for a gap or for the changes of one log entry.
+-- Returns the event for the changes of one log entry, or for a *gap*, which stands for the changes that a
+-- full subscription has dropped.
 local function describe_entry(rule, changes)
   local last = changes[#changes]
   local event =
@@ -64,7 +66,8 @@ end
 local Forwarder = {}
 Forwarder.__index = Forwarder
 
--- Returns a description of a temporary failure, or nil.
+-- Attempts one delivery, and stores the event as a dead letter if it is rejected permanently. Returns a
+-- description of a temporary failure, or nil.
 function Forwarder:send(event, lead)
   local wait_ms = self.resume_ms - mk.time.now_ms()
   if wait_ms > 0 then
@@ -79,7 +82,8 @@ function Forwarder:send(event, lead)
   end
 end
 
--- Sends one event for each log entry in a batch. `change.last` marks the last change of an entry.
+-- Sends one event for each log entry in a batch. `change.last` marks the last change of an entry. After a
+-- temporary failure, asks the subscription to retry the batch.
 function Forwarder:deliver(changes, lead)
   local first = 1 -- position of the current entry's first change
   for i, change in ipairs(changes) do
@@ -104,6 +108,7 @@ end
 -- Subscribes to the prefixes in settings.forward.
 function forward.start(settings, dead_letters)
   local own = settings.prefix .. "/"
+  -- The app's own writes would be forwarded, and each rejection would cause another event.
   for i, rule in ipairs(settings.forward) do
     if starts_with(own, rule.prefix) or starts_with(rule.prefix, own) then
       error(("config: forward[%d].prefix must not overlap %s, which notify uses"):format(i, own), 0)

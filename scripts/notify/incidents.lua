@@ -22,7 +22,8 @@ local SURVEY_MS = 2000
 local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
 local CALL_MS = 2000
 local TOPIC = mk.info().app .. ".incident"
-local UNSENT_TOPIC = mk.info().app .. ".unsent_incident" -- Release 0.9 expects a separate topic.
+-- Both topics have the same handler, but release 0.9 expects a report with an unsent event on this one.
+local UNSENT_TOPIC = mk.info().app .. ".unsent_incident"
 local RESOLVED <const> = true
 local UNRESOLVED <const> = false
 local NO_INCIDENT <const> = nil
@@ -31,6 +32,7 @@ local NO_INCIDENT <const> = nil
 ---@field problem table Its most important problem.
 ---@field node string The member that reports this problem.
 ---@field nodes string[] All members that report a problem of the incident.
+---@field unsent notify.Event? From incidents.hand_over(), the event that the node has failed to deliver.
 
 ---@class notify.Incident The replicated record of an incident that has been sent.
 ---@field problem table The problem in the latest message.
@@ -43,7 +45,8 @@ local NO_INCIDENT <const> = nil
 
 local incidents = {}
 
--- Returns the latest message about each code of an incident, which may be nil.
+-- Returns the latest message about each problem code of an incident, as { problem, node }. The list is empty
+-- if `incident` is nil.
 local function list_messages(incident)
   if not incident then
     return {}
@@ -106,6 +109,7 @@ local function rank(problem, settings)
   return RANKS.routine_warning
 end
 
+-- Adds a node's problem to the report of its incident. The problems of one node must be added consecutively.
 local function add_problem(reports, problem, node, settings)
   local name = problems.name_incident(problem, node)
   local report = reports[name] or { problem = problem, node = node, nodes = {} }
@@ -119,7 +123,7 @@ local function add_problem(reports, problem, node, settings)
   end
 end
 
----@class notify.Survey
+---@class notify.Survey The health of all members at one time.
 ---@field reports table<string, notify.Report> By the name of the incident.
 ---@field statuses table<string, table> The status of each member that has replied.
 ---@field indexes table<string, table> The problems of each such member, indexed for a search of successors.
@@ -157,7 +161,8 @@ local function take_survey(settings)
   return survey
 end
 
--- A problem has not ended merely because the nodes that reported it are away.
+-- Returns true if an incident that the survey lacks is known to have ended. It has not ended merely because
+-- the nodes that reported it are away, so at least one of them must have listed all of its problems.
 local function has_ended(incident, survey)
   for _, node in ipairs(incident.nodes) do
     if not survey.is_unknown[node] then
@@ -167,8 +172,9 @@ local function has_ended(incident, survey)
   return false
 end
 
--- Work moves, so its successor counts on any node. On a node that has not reported the incident, a problem of
--- the host or of the whole app says nothing about that work.
+-- Returns true if the problem of an incident has turned into another one, its *successor*. Work can move, so
+-- a successor also counts on a node that has not reported the incident. There, it must concern the same work:
+-- a problem of that host or of the whole app says nothing about the incident.
 local function has_successor(incident, survey)
   local is_reporter = {}
   for _, node in ipairs(incident.nodes) do
@@ -176,8 +182,10 @@ local function has_successor(incident, survey)
   end
   for node, index in pairs(survey.indexes) do
     for _, later in ipairs(mk.unstable.successors.find(incident.problem, index)) do
+      -- One of the two subjects contains the other, as APP contains APP/NAME, so the shorter is the broader.
       local is_broader = #later.subject < #incident.problem.subject
-      if is_reporter[node] or not (is_broader or problems.concerns_host(later)) then
+      local concerns_same_work = not is_broader and not problems.concerns_host(later)
+      if is_reporter[node] or concerns_same_work then
         return true
       end
     end
@@ -187,7 +195,7 @@ end
 
 -- ---- transitions ---------------------------------------------------------------------------------
 
----@class notify.Tracker
+---@class notify.Tracker Performs the transitions while this node is the leader.
 ---@field lead mk.Holder
 ---@field settings table
 ---@field keys notify.Keys
@@ -215,6 +223,8 @@ function Tracker:commit(name, incident, ...)
   end
 end
 
+-- Sends a message about a report, and stores the incident. `previous` is its record, if it is open already.
+-- `run` is the failed cron run that the message should name, if any.
 function Tracker:announce(name, previous, report, run)
   local incident = new_incident(report, previous)
   local event = events.describe_problem(report.problem, report.node, UNRESOLVED)
@@ -247,6 +257,7 @@ function Tracker:is_confirmed(name, report)
   return mk.time.now_ms() - since_ms >= needed_ms
 end
 
+-- Handles an incident that the survey lists. `incident` is its record, or nil if nothing has been sent yet.
 function Tracker:on_reported(name, incident, report, survey)
   local function find_run()
     return cron_runs.find_failure(report.problem, survey.statuses[report.node])
@@ -257,11 +268,14 @@ function Tracker:on_reported(name, incident, report, survey)
     end
     return
   end
-  if incident.problem.severity == "warning" and report.problem.severity ~= "warning" then
+  local has_worsened = incident.problem.severity == "warning"
+    and report.problem.severity ~= "warning"
+  if has_worsened then
     self:announce(name, incident, report, find_run())
     return
   end
-  -- The absolute value keeps a clock that was ahead from suppressing later messages.
+  -- A cron job that keeps failing is reported again, once per REPEAT_MS. The absolute value keeps a clock
+  -- that was ahead from suppressing later messages.
   if math.abs(mk.time.wall_ms() - incident.sent_ms) >= REPEAT_MS then
     local run = find_run()
     if run and run.id ~= incident.run then
@@ -285,6 +299,7 @@ function Tracker:resolve(name, incident)
   self:commit(name, NO_INCIDENT, table.unpack(resolutions))
 end
 
+-- Handles a stored incident that the survey lacks, and resolves it once it has been quiet for resolve_ms.
 function Tracker:on_unreported(name, incident, survey)
   if has_successor(incident, survey) then
     if incident.quiet_ms then
@@ -306,7 +321,8 @@ function Tracker:on_unreported(name, incident, survey)
   end
 end
 
--- Returns the open incidents by name, or nil if they cannot be read.
+-- Returns the open and the quiet incidents by name, or nil if they cannot be read. Also updates
+-- self.versions, which includes the invalid records, so that commit() can overwrite them.
 function Tracker:load()
   local items = mk.kv.list(self.keys.incidents, { read = "local" })
   if not items then
@@ -359,7 +375,8 @@ end
 
 -- ---- problems that a node has sent itself --------------------------------------------------------
 
--- Adds a report to its incident, unless that has its code already. Returns true on success.
+-- Answers incidents.hand_over(). Adds a report to its incident, and its unsent event to the outbox, unless
+-- the incident already has a message with the same problem code. Returns true on success.
 local function take_over(keys, report)
   local name = problems.name_incident(report.problem, report.node)
   local incident, err, record = mk.kv.get(keys.incidents .. name)

@@ -66,6 +66,7 @@ local function is_event(value, id)
     and math.type(value.position or 0) == "integer"
 end
 
+-- Caches the event that the watch has reported as written, unless it is invalid.
 function Outbox:apply_write(ev)
   local id = ev.key:sub(#self.keys.events + 1)
   if not is_event(ev.value, id) then
@@ -105,6 +106,8 @@ function Outbox:is_pending(id)
   return item and item.value.state == "pending"
 end
 
+-- Returns an event's place in the queue, which is normally the log index of its latest write. A pending
+-- summary takes the place of its first event, so that newer events do not overtake it.
 local function get_position(item)
   if item.value.state == "pending" and item.value.position then
     return item.value.position
@@ -112,7 +115,7 @@ local function get_position(item)
   return item.version
 end
 
--- One command can add several events.
+-- One command can add several events, which then have the same position and are ordered by key.
 local function is_earlier(a, b)
   if get_position(a) ~= get_position(b) then
     return get_position(a) < get_position(b)
@@ -153,8 +156,8 @@ function Outbox:rate_delay_ms(finished)
   return math.max(0, first_ms + self.settings.window_ms - mk.time.now_ms())
 end
 
--- Commits a fenced transaction, retrying until it succeeds. Returns false on a conflict, which
--- means that the cache is stale.
+-- Commits a fenced transaction, retrying until it succeeds, and applies it to the cache. Returns false on a
+-- conflict, which means that the cache is stale.
 function Outbox:commit(ops)
   while true do
     local done, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
@@ -162,21 +165,22 @@ function Outbox:commit(ops)
       for i, op in ipairs(ops) do
         if op.op == "set" and op.key ~= self.keys.trimmed then
           self:cache(op.key, op.value, done.results[i].version)
-        else
+        else -- The operation deletes an event, or its key is not that of an event.
           self.items[op.key] = nil
         end
       end
       return true
     end
     mk.unstable.lead.check(self.lead)
-    mk.task.sleep(RETRY_MS)
+    mk.task.sleep(RETRY_MS) -- After a conflict, this gives the watch time to update the cache.
     if err.code == "conflict" then
       return false
     end
   end
 end
 
--- Waits until this node's earlier proposals are either committed or discarded.
+-- Waits until this node's earlier proposals are either committed or discarded. Any command that passes
+-- through the log behind them proves that, so this one only reads a key.
 function Outbox:barrier()
   self:commit { { op = "get", key = self.keys.trimmed } }
 end
@@ -241,8 +245,8 @@ function Outbox:summarize(pending)
   return true
 end
 
--- Takes the events that must wait out of a pending summary, and makes them pending again. Returns false if
--- there are none.
+-- Removes the events for which must_wait(event) is true from the pending summary `record`, a notify.Item, and
+-- makes them pending again. Returns false if there are none, or if `record` is not a summary.
 function Outbox:extract(record, must_wait)
   local ops = {}
   local kept = {}
@@ -268,8 +272,7 @@ function Outbox:extract(record, must_wait)
   return true
 end
 
--- Deletes the oldest finished events in batches. A watermark, which consists of a term and a log index,
--- prevents them from being recorded again.
+-- Deletes a batch of the oldest finished events, and raises the watermark in the same command.
 -- With the default `keep` of 500, the oldest 100 are deleted once there are more than 600.
 function Outbox:trim(finished)
   local keep = self.settings.keep

@@ -4,9 +4,10 @@ local problems = {}
 
 -- A problem must last this long. A node that has just reconnected reports its outage for a moment.
 local CONFIRM_MS = 1000
--- A node is not ready during every start and election, and it sends urgent problems itself.
+-- A critical problem must last longer, because every start and election causes one for a short time. This
+-- does not delay urgent problems, which the affected node sends itself.
 local CONFIRM_CRITICAL_MS = 15000
--- A drained node is expected to be away, but it must not be forgotten.
+-- The absence of a drained node must last this long. It is expected, but the node must not be forgotten.
 local MAINTENANCE_MS = 3600000
 
 local function to_set(codes)
@@ -64,6 +65,7 @@ function problems.concerns_host(problem)
   return CONCERNS_HOST[problem.code]
 end
 
+-- Returns the name of the subscription that a problem concerns, or nil.
 local function find_subscription(problem)
   if problem.code == "subscription_lag" or problem.code == "subscription_full" then
     return problem.subject
@@ -98,7 +100,7 @@ function problems.needs_person(problem, wants_all_warnings)
   if problem.severity ~= "warning" or PREDICTS_OUTAGE[problem.code] then
     return true
   end
-  -- The first is a step of every drain. The second becomes an error if it lasts.
+  -- drain_pending is a step of every drain, and peer_unreachable becomes an error if it lasts.
   local is_routine = problem.code == "drain_pending" or problem.code == "peer_unreachable"
   return wants_all_warnings and not is_routine
 end

@@ -27,7 +27,7 @@ function receiver.check_headers(headers)
   end
 end
 
--- The writer of a forwarded value controls how long it takes to encode, and must not delay other events.
+-- Encodes a value as JSON. A forwarded value can be large, so the encoder yields to let other events proceed.
 function receiver.encode(value)
   return mk.json.encode(value, { yield = true })
 end
@@ -39,7 +39,8 @@ for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do
   TEMPORARY[status] = true
 end
 
--- A job's output is added only now, because the outbox can be read without the permission for logs.
+-- Returns the text of a message. The output of a failed job is added here instead of being stored in the
+-- outbox, because the outbox can be read without the permission for logs.
 local function compose_text(settings, event)
   local text = ("[%s] %s"):format(mk.info().cluster, event.text)
   if not settings.job_output or not event.details.run then
@@ -52,6 +53,7 @@ local function compose_text(settings, event)
   return text .. "\n\n" .. output
 end
 
+-- Returns the results of receiver.send().
 local function post_to_webhook(settings, event, body)
   local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
   for name, value in pairs(settings.headers or {}) do
@@ -69,6 +71,7 @@ local function post_to_webhook(settings, event, body)
   return is_accepted, "status " .. resp.status, resp.retry_after_ms, is_permanent
 end
 
+-- Returns the first two results of receiver.send(). A program cannot reject an event permanently.
 local function run_program(settings, event, body, text)
   local result, err = mk.exec.run(settings.argv, {
     user = settings.user,
@@ -90,7 +93,8 @@ local function run_program(settings, event, body, text)
   return false, mk.unstable.private_output.describe(failure, output)
 end
 
--- JSON requires UTF-8, but the cause of a problem can quote any bytes.
+-- Returns a copy of a value in which all strings are valid UTF-8. JSON requires that, but the cause of a
+-- problem can quote any bytes.
 local function make_printable(value)
   if type(value) == "string" and not utf8.len(value) then
     return (value:gsub("[\x80-\xFF]", "?"))
@@ -105,7 +109,7 @@ local function make_printable(value)
 end
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
--- delay, and whether the failure is permanent.
+-- delay, and whether the failure is permanent. `token` is the fencing token that the receiver gets.
 function receiver.send(settings, event, token)
   local text = make_printable(compose_text(settings, event))
   local body = receiver.encode {

@@ -41,6 +41,7 @@ local function first_line(part)
   return part.text:match "[^\r\n]*"
 end
 
+-- Returns true if a later part ends the alarm that the part at `position` raises.
 local function has_ended(parts, position)
   for i = position + 1, #parts do
     if parts[i].ends == parts[position].raises then
@@ -50,7 +51,8 @@ local function has_ended(parts, position)
   return false
 end
 
--- Alarms that have ended come last, so that they cannot displace one that still needs a person.
+-- Returns one line for each alarm. Those that have ended come last, so that they cannot displace one that
+-- still needs a person when the list is cut to ALARMS_MAX.
 local function list_alarms(parts)
   local open, ended = {}, {}
   for i, part in ipairs(parts) do
