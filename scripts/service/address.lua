@@ -70,6 +70,7 @@ end
 
 -- Abbreviates the longest run of two or more zero groups, or the first such run if there is a tie (RFC 5952).
 local function format_ipv6(groups)
+  -- With a colon at each end, every group is between two colons, wherever the run is.
   local text = (":%x"):rep(IPV6_GROUPS):format(table.unpack(groups)) .. ":"
   for length = IPV6_GROUPS, 2, -1 do
     local from, to = text:find((":0"):rep(length) .. ":", 1, true)

@@ -59,6 +59,7 @@ function carrier.check(group)
   return true
 end
 
+-- Returns true if the lease has been renewed after since_ms. Waits briefly for such a renewal.
 local function has_renewed_since(lease, since_ms)
   while mk.unstable.lease.renewed_ms(lease) <= since_ms do
     if not mk.unstable.lease.wait_renewal(lease, RENEWAL_WAIT_MS) then
@@ -68,7 +69,8 @@ local function has_renewed_since(lease, since_ms)
   return true
 end
 
--- The health of the other nodes may predate a loss that has hit all hosts, so they look at their links now.
+-- Returns true if another node is eligible and has a carrier. The latest health check of a node may predate a
+-- loss that has hit all hosts, so each is asked to look at its links now.
 local function has_standby(group)
   local is_found = false
   parts.for_each_host(function(node)
@@ -87,13 +89,18 @@ end
 --- Returns true if the holder stays although its latest health check has failed.
 function carrier.may_stay(group, held)
   local loss = group.carrier_loss
-  if not loss or group.may_be_detached or orders.find_obstacle(group) or group.obstacle then
+  if not loss or group.may_be_detached then
+    return false
+  end
+  if orders.find_obstacle(group) or group.obstacle then -- The check would fail with a carrier too.
     return false
   end
   if not has_renewed_since(held.lease, loss.since_ms) or not has_standby(group) then
     return true
   end
-  carrier.check(group) -- Both may have succeeded only because the carrier has returned.
+  -- The renewal and the standby's answer may have arrived only because the carrier has returned meanwhile.
+  -- The holder therefore leaves only if the same loss still lasts.
+  carrier.check(group)
   return group.carrier_loss ~= loss
 end
 

@@ -49,8 +49,9 @@ local function check_members(vip)
   return true
 end
 
--- Selects root if the node itself may not configure the interface. A group with units always uses root,
--- because only the cleanup commands of one account keep their order under all failures.
+-- Sets vip.user to the account that configures the interface: the node's own if it is allowed to, and
+-- otherwise root. A group with units always uses root (group.user), because only the cleanup commands of one
+-- account keep their order under all failures.
 local function choose_account(vip, group)
   local allowed, reason = interface.check_permission(vip, group.user)
   vip.user = group.user
@@ -99,6 +100,7 @@ function check.find_unit_error(group, states)
   end
 end
 
+-- Recognizes the messages with which `ip` reports that an interface does not exist.
 local function is_missing_interface(reason)
   return reason:find "Cannot find device" or reason:find "does not exist"
 end
@@ -148,8 +150,7 @@ function check.prepare(group)
   return check_account(group)
 end
 
---- The health check of the group's singleton, which enforces the timeout. The service of a group with units
---- runs only on the holder, so service.holder checks it instead.
+--- Runs the health check of the group's singleton. The singleton enforces the timeout.
 function check.node(group)
   local obstacle = orders.find_obstacle(group) or group.obstacle
   if obstacle then
@@ -159,6 +160,7 @@ function check.node(group)
   if not is_up then
     return nil, reason
   end
+  -- Units run only on the holder, so service.holder runs their check. An unmanaged group is not checked.
   if group.has_units or group.may_be_detached then
     return true
   end

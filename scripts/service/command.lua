@@ -8,7 +8,7 @@ local OUTPUT_BYTES = 65536
 local TAIL_BYTES = 200
 local LOG_INTERVAL_MS = 10000
 
-local logged_ms = setmetatable({}, { __mode = "k" }) -- by argv
+local logged_ms = setmetatable({}, { __mode = "k" }) -- by argv, when its output was last logged
 
 -- A check can fail several times a second for days, and must not flood the log.
 local function log_output(argv, output)

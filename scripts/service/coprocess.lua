@@ -17,8 +17,9 @@ local RESTART_DELAY_MS = 30000
 local Coprocess = {}
 Coprocess.__index = Coprocess
 
---- Returns true if the program has answered. Otherwise, it is not running, and the request may have taken
---- effect. The program belongs to the calling task, which must always be the same.
+--- Sends a request, and first starts the program if that is due. Returns true if the program has answered.
+--- Otherwise, it is not running, and the request may have taken effect. The program belongs to the calling
+--- task, which must always be the same.
 function Coprocess:ask(request)
   if not self.process and mk.time.now_ms() >= self.start_ms then
     self.start_ms = mk.time.now_ms() + RESTART_DELAY_MS
@@ -42,6 +43,7 @@ function Coprocess:ask(request)
   return false
 end
 
+-- Returns a service.Coprocess whose program has not started yet.
 return function(argv, user, env)
   return setmetatable(
     { argv = argv, user = user, env = env, start_ms = mk.time.now_ms() + START_DELAY_MS },

@@ -12,7 +12,7 @@
 --   placement   The settings `nodes`, `labels` and `prefer`, which select the hosts for a group.
 --
 -- For guards, see service.guards. For orders, pins, and unmanaged or detached groups, see
--- service.maintenance.
+-- service.maintenance. For tenures and kept groups, see service.holder.
 --
 -- A script calls groups.open() once, and then groups.start(), place() and stop() as its settings change. Each
 -- group has a singleton, which runs holder.run() on one node, and a task, watch_group(), on every node.
@@ -83,7 +83,7 @@ local RELEASE_POLL_MS = 100
 ---@field has_units boolean
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field is_exclusive boolean False only for a single address; see service.nonexclusive.
----@field warmup_ms integer Time for the check to pass once the units are active.
+---@field warmup_ms integer Time for the check to pass once the units are active; see service.warmup.
 ---@field created_ms number When this node created the group.
 ---@field watcher mk.Task Watches the parts on this host.
 ---@field inspected mk.TaskEvent Set when this node has tried to stop its leftovers, or is excluded.
@@ -192,7 +192,8 @@ end
 
 -- ---- watching the host ---------------------------------------------------------------------------
 
--- On a host that must not run the group, units of the same names may serve another purpose.
+-- Returns true if this node may stop and guard the group's parts. On a host that the placement excludes,
+-- units of the same names may serve another purpose.
 local function may_touch(group)
   return not group.has_units
     or mk.unstable.job.allows { nodes = group.nodes, labels = group.labels }
@@ -258,12 +259,13 @@ local function may_units_run_here(group)
   return group.obstacle and parts.find_unmanaged_owner(group)
 end
 
--- Updates the group's view of its units. Returns the reason why they cannot be managed, or nil.
+-- Updates group.states, observe_error and stray_unit. Returns the reason why the units cannot be managed, or
+-- nil. If they are installed in an unsuitable way, also rejects the version on trial.
 local function observe_units(group)
   local could_run_before = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
-  if not states and not group.states then
+  if not states and not group.states then -- After the first success, the previous states stand in.
     return err
   end
   if states then
@@ -284,6 +286,7 @@ local function observe_units(group)
 end
 
 -- A host with a problem is inspected often. A healthy holder is inspected rarely, and when its tenure ends.
+-- Its wait has two parts, which add up to HOLDER_OBSERVE_MS.
 local function wait_for_next_inspection(group)
   if group.obstacle or group.stray_unit then
     mk.task.sleep(RETRY_MS)
@@ -340,6 +343,7 @@ local function watch_host(group)
   end
 end
 
+-- Runs on every node until the group is stopped. Only bundled:service has kept groups and maintenance.
 local function watch_group(group)
   mk.task.spawn(watch_host, group)
   if not group.kind.has_units then
@@ -348,7 +352,7 @@ local function watch_group(group)
   group.inspected:wait()
   mk.task.spawn(rollout.watch_kept, group)
   orders.loaded:wait()
-  guards.update(list_managed_units)
+  guards.update(list_managed_units) -- Obsolete guards can be removed only now that the pins are known.
   maintenance.watch(group)
 end
 
@@ -480,7 +484,7 @@ function groups.start(kind, title, group)
   update_idle(group.name)
   monitor.add(group)
   if group.has_units then
-    kind.quorum_guard:allow(group.singleton.grace_ms)
+    kind.quorum_guard:allow(group.singleton.grace_ms) -- the time that suspend_units() may need
   end
   return group
 end
@@ -496,7 +500,9 @@ function groups.place(group, placement)
   return true
 end
 
---- Withdraws this node as a candidate, and waits until the group has stopped on it.
+--- Withdraws this node as a candidate, and waits until the group has stopped on it. `is_removed` is false if
+--- the group will start again with new settings. Raises an error if those abandon a mount that has not
+--- stopped; see rollout.validate_stop().
 function groups.stop(group, is_removed)
   group.watcher:cancel()
   group.singleton:stop { will_restart = not is_removed }
@@ -521,7 +527,8 @@ local function suspend_units()
   end
 end
 
--- The guards outlast a shutdown and a restart of the app, but not its removal or replacement.
+-- Forgets all groups when the app is removed or replaced, which removes their guards. The guards outlast a
+-- shutdown and a restart of the app.
 local function release_parts(kind)
   if mk.unstable.job.is_witness() then
     return

@@ -46,6 +46,7 @@ local applied -- the arguments of the latest update, if it has succeeded
 local idle = mk.task.event() -- a mutex: cleared while an update is in progress
 idle:set()
 
+-- Runs the script, unless it has just succeeded with the same arguments. Sets guards.error.
 local function apply(wanted)
   local argv = { "sh", "-c", SCRIPT, ("moonkeeper-guard-%s.conf"):format(mk.info().app) }
   local first_argument = #argv + 1
@@ -57,7 +58,7 @@ local function apply(wanted)
   if arguments == applied then
     return
   end
-  applied = nil
+  applied = nil -- A script that fails or is canceled may have changed some of the guards.
   local done, err =
     run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
   if done then
@@ -79,7 +80,7 @@ function guards.update(list_wanted)
       idle:set()
     end,
   })
-  apply(list_wanted())
+  apply(list_wanted()) -- A list from before the wait could be outdated.
 end
 
 return guards

@@ -73,7 +73,7 @@ local ASSUME_ACTIVE_WITHOUT_CHECK_MS = 3000
 local ASK_SYSTEMD <const> = true
 local ALLOW_CACHED <const> = false
 
-local KEEP_LEASE <const> = true
+local KEEP_LEASE <const> = true -- value for the argument `keeps_lease` of systemd.stop()
 
 local holder = {}
 
@@ -115,7 +115,7 @@ local function keep_alive(extend, group, held, extended)
     assign = interface.new_assigner(first_vip and first_vip.user),
   }
   while held:is_valid() do
-    local delay_ms = usable_ms(held) - LAST_SECOND_MS
+    local delay_ms = usable_ms(held) - LAST_SECOND_MS -- time until the final call
     local final_ms = mk.time.now_ms() + delay_ms
     extend(group, held, coprocesses)
     if extended then
@@ -151,7 +151,8 @@ local function announce(group, vip)
   end
 end
 
--- Adds an address or renews its lifetime. If `coprocesses` is nil or has failed, runs the ordinary command.
+-- Adds an address or renews its lifetime, and starts to announce it if it is new. If `coprocesses` is nil or
+-- has failed, runs the ordinary command, and gives up if that fails.
 local function extend_address(group, held, vip, coprocesses)
   local now_ms = mk.time.now_ms()
   local lifetime_ms = group.is_exclusive and usable_ms(held) or nonexclusive.lifetime_ms(group)
@@ -167,7 +168,8 @@ local function extend_address(group, held, vip, coprocesses)
     end
     check_step(group, assigned, reason)
   elseif not coprocesses.assign(vip, seconds) then
-    return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
+    -- The attempt has taken time, so the lifetime is computed again for the ordinary command.
+    return extend_address(group, held, vip)
   end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
     if vip.announcer then
@@ -188,8 +190,9 @@ local function extend_addresses(group, held, coprocesses)
   end
 end
 
--- Runs forever. While an interface had no carrier, a network manager may have removed its addresses, and the
--- switch may have forgotten them. The next renewal of the lease can be an election away.
+-- Runs forever, and adds and announces the addresses whenever a lost carrier returns. In the meantime, a
+-- network manager may have removed them, and the switch may have forgotten them. keep_alive() would add them
+-- only after the next renewal of the lease, which may have to wait for an election.
 local function restore_addresses(group, held)
   while true do
     group.carrier_loss_ended:wait()
@@ -254,7 +257,7 @@ local function stop_gracefully(group, keeps_lease)
   return systemd.stop(group, group.stop_ms, keeps_lease)
 end
 
--- Returns why the units had to be killed, or nil.
+-- Stops the units, and kills them if that fails. Returns why they had to be killed, or nil.
 local function stop_or_kill(group, keeps_lease)
   local stopped, reason = stop_gracefully(group, keeps_lease)
   if stopped then
@@ -265,14 +268,15 @@ local function stop_or_kill(group, keeps_lease)
   return reason
 end
 
--- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
--- their lifetimes end the stop early.
+-- Stops the units at the end of a tenure, and sets group.may_be_mounted if that fails. It runs after the
+-- holder's other tasks have been canceled, so it keeps the parts alive itself. If it cannot, their lifetimes
+-- end the stop early.
 local function stop_units(group, held)
   if group.phase == "unmanaged" then
     return
   end
   phases.set(group, "stopping")
-  if not held:is_valid() then
+  if not held:is_valid() then -- Without the lease, the cleanup command and the lease unit stop the units.
     return
   end
   -- Without the lease unit, nothing would end a slow stop in time.
@@ -299,8 +303,9 @@ local function keep_if_mounted(group)
   if not mounts then
     return
   end
-  -- The cleanup command would fail until the lease expires, and delay the next start for that long.
-  -- A rollback cannot be refused, however, so it keeps the cleanup unless the mount has been kept before.
+  -- The cleanup command would fail until the lease expires, and delay the next start for that long, so it is
+  -- normally disabled. If the version is being rolled back, however, this host cannot refuse to give up the
+  -- mount. The command then remains, unless the group had already been kept when this tenure began.
   if group.was_kept or not rollout.is_rejected(group.version) then
     systemd.skip_cleanup(group)
   end
@@ -335,7 +340,8 @@ local function may_assume_active(group, stamp, now_ms)
 end
 
 -- Returns the states of the units if one of them is not active. Returns nil if all are active or systemd does
--- not answer. Only a successful observation counts; if systemd hangs, extend_units() fails.
+-- not answer. The latter is not a failure here, because extend_units() fails if systemd really hangs. Updates
+-- group.last_active and group.is_unresponsive.
 local function observe_if_inactive(group, must_ask)
   local stamp = systemd.get_change_stamp()
   local now_ms = mk.time.now_ms()
@@ -365,7 +371,8 @@ local function describe_state(unit, state)
 end
 
 -- Returns "failed" if a unit is down, or "restarting" if all units that are down are being restarted on
--- request, together with a message. Otherwise, returns "ok". `must_ask` bypasses may_assume_active().
+-- request, together with a message. Otherwise, returns "ok". `must_ask` bypasses may_assume_active(). Gives
+-- up if the lease unit has ended.
 local function judge_units(group, must_ask)
   local states = observe_if_inactive(group, must_ask)
   if not states then
@@ -395,7 +402,7 @@ end
 ---@class service.Health What watch_units() remembers between its inspections.
 ---@field failures integer Consecutive failures that count toward `fall`.
 ---@field start_end_ms number Time at which start_ms has passed since the start.
----@field warmup_end_ms number It is postponed by the time for which the node was paused.
+---@field warmup_end_ms number End of the warmup. It is postponed by the time for which the node was paused.
 ---@field up_since_ms number? When the phase last became "running".
 ---@field restart_until_ms number? Deadline of a restart that someone else has requested.
 ---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
@@ -438,6 +445,8 @@ local function extend_warmup_once(group, health)
   end
 end
 
+-- Enters the phase "running", or stays in it, after a successful inspection. Forgets a failed stop once the
+-- units have been up for RESTART_STABLE_MS.
 local function record_success(group, health)
   if group.phase ~= "running" then
     group.singleton:set_starting(false)
@@ -529,7 +538,7 @@ end
 
 -- Starts the lease unit and keeps it alive. The units are stopped when the calling task ends.
 local function start_timer(group, held)
-  if group.may_be_mounted then
+  if group.may_be_mounted then -- After a failed stop, the lease unit of the previous tenure can remain.
     check_step(group, systemd.discard_lease(group))
   end
   local pid = check_step(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
@@ -548,7 +557,7 @@ end
 local function run_units(group, started)
   local deadline_ms = mk.time.now_ms() + group.start_ms
   local have_started, reason = mk.task.with_timeout(group.start_ms, start_units, group)
-  if have_started == nil then
+  if have_started == nil then -- start_units() reports its own failure as false.
     return ("the units did not start within %d ms"):format(group.start_ms)
   elseif not have_started then
     return reason
@@ -568,7 +577,7 @@ local function restart_units(group, started)
     if is_permitted then
       reason = run_units(group, started)
     end
-    if not group.failed_stop then
+    if not group.failed_stop then -- The units have stayed up, so this is an ordinary failure.
       give_up(group, reason)
     end
     group.failed_stop.start_error = reason
@@ -581,6 +590,8 @@ end
 
 -- Runs the units, and stops them for a move, a drain or a return to a preferred node.
 local function supervise_units(group, started)
+  -- If the previous tenure has failed to stop the units, and they have not stopped since, this one continues
+  -- as after a failed stop of its own.
   if group.may_be_mounted then
     local have_stopped, reason = systemd.check_stopped(group)
     if not have_stopped then
@@ -594,8 +605,9 @@ local function supervise_units(group, started)
     end
     give_up(group, run_units(group, started))
   end)
+  -- The function runs before each handover. If it returns nil and a reason, this node remains the holder.
   mk.unstable.singleton.guard_handovers(group.singleton, function()
-    runner:cancel "the service is moving" -- It would take the stop for a failure.
+    runner:cancel "the service is moving" -- The runner would mistake the stop for a failure.
     runner:wait()
     local stop_error = stop_or_kill(group, KEEP_LEASE)
     local have_stopped, reason = systemd.check_stopped(group)
@@ -645,7 +657,7 @@ local function run_managed(group, held)
     phases.set(group, "running")
   end
   maintenance.wait_until_marked(group, held)
-  phases.set(group, "unmanaged")
+  phases.set(group, "unmanaged") -- stop_units() runs when this function returns, and spares such a group.
   mk.unstable.task.cancel_children "the group is unmanaged"
 end
 
@@ -659,6 +671,7 @@ local function run_unmanaged(group, held)
   end)
 end
 
+-- Returns the timeout of the cleanup command for one address. The addresses share REMOVAL_MS.
 local function removal_timeout_ms(group)
   return math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses)
 end
@@ -730,6 +743,7 @@ function holder.run(group, held)
   monitor.track_lease(group, held.lease)
   group.was_kept = group.has_units and parts.is_kept(group)
   group.may_be_mounted = group.was_kept
+  -- This runs after stop_units(), which sets may_be_mounted if the units fail to stop in this tenure.
   mk.task.defer(function()
     if group.may_be_mounted then
       mk.task.scope(keep_if_mounted, group)

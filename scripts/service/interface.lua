@@ -19,7 +19,8 @@ local function run_ip(argv, user)
   return run("`" .. table.concat(argv, " ") .. "`", argv, { timeout_ms = TIMEOUT_MS, user = user })
 end
 
--- Unlike `ip address delete`, this command succeeds if the address is absent.
+-- Returns the command that removes the address. Unlike `ip address delete`, it succeeds if the address is
+-- absent. `filter` is an optional keyword of `ip` that the address must match.
 local function build_removal(vip, filter)
   return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip, filter }
 end
@@ -86,7 +87,7 @@ end
 
 -- Verifies that the interface is up and has a carrier. If it exists but has none, the third result is true.
 function interface.check_link(vip)
-  local cache = links_up or {}
+  local cache = links_up or {} -- Without monitoring, the result goes into a table that is discarded.
   local now_ms = mk.time.now_ms()
   if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then
     return true
@@ -117,7 +118,7 @@ function interface.monitor_links()
       { stdout = "capture", stderr = "drop", stop_signal = "KILL" }
     )
     if process and not process:wait(SUBSCRIBE_MS) then
-      repeat
+      repeat -- Each line of output reports a change of some link.
         links_up = {}
       until not process:read_line()
       links_up = nil

@@ -97,6 +97,7 @@ local function commit_pin(group, held, pin)
   local old_pin = orders.get_pin(group)
   local compare = orders.compare(group)
   local ops = list_pin_operations(group, held, old_pin, pin)
+  -- The version of this key is the holder's fencing token, or 0 while the singleton is vacant.
   local holder_key = mk.unstable.singleton.state(group.singleton).key
   table.insert(compare, { key = holder_key, version = held and held.token or 0 })
   local function has_pin_changed()
@@ -132,7 +133,8 @@ local function pin_here(group, held, is_complete)
   end
 end
 
--- Withdraws the order to unmanage the group.
+-- Withdraws the order to unmanage the group, if there is one, and records the reason for the operator.
+-- Retries until this node sees that the order has changed.
 local function refuse(group, reason)
   local order = orders.get(group)
   local record = {
@@ -174,7 +176,7 @@ end
 function maintenance.load(group)
   while group.may_be_detached == nil do
     local _, err = mk.unstable.checked_file.read(parts.file_name(group))
-    if not err or err.code == "corrupt" then
+    if not err or err.code == "corrupt" then -- Only the existence of the file matters here.
       group.may_be_detached = true
     elseif err.code == "not_found" then
       group.may_be_detached = false
@@ -335,7 +337,8 @@ local function stop_parts(group)
   return true
 end
 
--- Stops the detached parts. A node that is catching up must not do that because of an obsolete order.
+-- Tries once to stop the detached parts and remove the file, and sets group.eviction_error. Does nothing if
+-- the orders that this node knows may be obsolete, as while it is catching up, or if it is the holder.
 local function evict(group)
   if not are_orders_current(group) or group.singleton:held() then
     return
@@ -409,11 +412,12 @@ function maintenance.watch(group)
     if state ~= "returning" and state ~= "orphaned" then
       group.eviction_error = nil
     end
+    local is_end_forced = state ~= "managed" and orders.get(group).is_forced
     if state == "orphaned" then
       evict(group)
     elseif state == "returning" and is_claim_late(group, claim_timer) then
       give_up(group)
-    elseif state ~= "managed" and orders.get(group).is_forced and not group.may_be_detached then
+    elseif is_end_forced and not group.may_be_detached then
       commit_pin(group, NO_HOLDER, DELETE_PIN)
     end
     orders.update_idle(group)

@@ -43,10 +43,13 @@ local function find_holder_problem(group)
       remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip",
     }
   end
+  -- A group with units can stay without a carrier, which add_unit_problems() reports instead.
+  local stays_without_carrier = group.has_units and group.carrier_loss
   for _, vip in ipairs(group.addresses) do
-    if vip.announce_error and not (group.has_units and group.carrier_loss) then
+    if vip.announce_error and not stays_without_carrier then
       return {
-        -- It can also fail before a check notices a lost carrier, and until the address has been restored.
+        -- An announcement also fails before a check notices a lost carrier, and afterward until the address
+        -- has been restored.
         after_ms = group.has_units and group.interval_ms + ANNOUNCE_RETRY_MS or nil,
         cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
         remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf",
@@ -55,6 +58,7 @@ local function find_holder_problem(group)
   end
 end
 
+-- Returns the group's main problem, if it has one. Problems of maintenance take precedence.
 local function find_problem(group)
   local pin = orders.get_pin(group)
   if group.eviction_error and group.may_be_detached then
@@ -85,7 +89,8 @@ local function find_problem(group)
   return group.singleton:held() and find_holder_problem(group)
 end
 
--- Returns the time after which a running unit is stray, or nil if the group cannot start on another host.
+-- Returns the time after which a unit that runs on this host is reported as stray. Returns nil if it may run
+-- here, because this node holds the group or has kept it (see service.holder).
 local function find_stray_delay_ms(group)
   if group.singleton:held() then
     return nil
@@ -93,7 +98,8 @@ local function find_stray_delay_ms(group)
   if not parts.is_kept(group) then
     return STRAY_MS
   end
-  -- Without a leader, this node would not see the reservation expire.
+  -- A group is kept by a reservation that lasts for ttl_ms. Without a leader, this node would not see it
+  -- expire, and another host may have taken over.
   if not mk.raft.status().leader_id then
     return group.singleton.ttl_ms
   end
@@ -141,8 +147,9 @@ local function add_unit_problems(group, problems)
   end
 end
 
--- A failed cleanup command no longer matters once the addresses have expired and no unit is running.
-local function review_cleanup(group)
+-- Clears the problems of the last tenure's cleanup commands once they no longer matter, which is when the
+-- addresses have expired and no unit is running.
+local function clear_settled_cleanup(group)
   local last = group.last_held
   if not last then
     return
@@ -157,12 +164,13 @@ local function review_cleanup(group)
   group.last_held = nil
 end
 
+-- Returns the problems of all groups for mk.health.monitor. Also clears those of old cleanup commands.
 local function list_problems()
   local problems = {}
   for group in pairs(watched) do
     problems[group.name] = find_problem(group)
     add_unit_problems(group, problems)
-    review_cleanup(group)
+    clear_settled_cleanup(group)
   end
   return problems
 end

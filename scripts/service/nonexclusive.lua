@@ -84,7 +84,8 @@ local function bridge_vacancy(group, vip)
   end
 end
 
--- Neighbors may have learned this host's hardware address, so the last announcement must follow the removal.
+-- Takes the three steps above. Until the removal, neighbors can still learn this host's hardware address, so
+-- the last announcement must follow it.
 local function withdraw(group, vip)
   bridge_vacancy(group, vip)
   remove(vip)
@@ -99,7 +100,7 @@ end
 --- Arranges the removal of the address when the calling task, the singleton's function, ends.
 function nonexclusive.defer_removal(group, held)
   local vip = group.addresses[1]
-  if group.withdrawal then
+  if group.withdrawal then -- This node is the holder again, so the address must stay.
     group.withdrawal:cancel()
   end
   -- The end of the lease kills the holder's tasks, so another task has to handle it.

@@ -8,7 +8,8 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 
--- Without the final slash, one watch delivers both kinds in the order of their commits.
+-- Without its final slash, the prefix of the orders also matches the pins. One watch thus delivers both kinds
+-- in the sequence of their commits.
 local PREFIX = mk.unstable.job.control_key("service", ""):sub(1, -2)
 
 ---@class service.Order
@@ -97,7 +98,8 @@ function orders.list_drain_reasons()
   return reasons
 end
 
---- Describes what a group or an entry of the configuration uses on this host.
+--- Returns the units, the addresses and the account of the check of a group, or of an entry of the
+--- configuration, as one string. Comparing such strings tells whether the parts have changed.
 function orders.format_parts(entry)
   local words = { table.unpack(entry.units or {}) }
   for _, vip in ipairs(entry.addresses or {}) do
@@ -147,7 +149,7 @@ function orders.update_idle(group)
   mk.unstable.singleton.set_idle(group.singleton, is_unmanaged and not group.singleton:held())
 end
 
---- Waits until condition() is true after a change of any record. `ms` is an optional timeout.
+--- Waits until condition() is true, and tests it after each change of a record. `ms` is an optional timeout.
 function orders.wait(condition, ms)
   changed:wait_until(condition, ms)
 end
@@ -161,7 +163,7 @@ function orders.watch(on_change)
     records[PREFIX .. key] = mk.unstable.job.read_control(record)
     versions[PREFIX .. key] = version
     changed:set()
-    on_change(key:match "/([^/]*)")
+    on_change(key:match "/([^/]*)") -- The key lacks PREFIX, so it is "/NAME" or "-pin/NAME".
   end)
 end
 

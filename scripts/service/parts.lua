@@ -42,8 +42,9 @@ end
 
 local has_read = false -- whether may_be_owner() has ever succeeded in reading a lock
 
--- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A node that
--- has never had a quorum cannot answer even a local read, but it holds no lock either.
+-- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A read that
+-- times out is repeated while there is a leader. A node that has never had a quorum cannot answer even a
+-- local read, but it holds no lock either, so a failure counts only after some read has succeeded.
 local function may_be_owner(key, owner)
   repeat
     local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
@@ -224,6 +225,7 @@ function parts.remove_stale_address(vip, group)
   return interface.remove(vip)
 end
 
+-- Returns true if one of the units or the lease unit is running. `states` is a result of systemd.observe().
 local function is_any_running(states)
   for _, state in ipairs(states) do
     if systemd.is_running(state) then
@@ -233,7 +235,8 @@ local function is_any_running(states)
   return systemd.is_running(states.lease)
 end
 
--- The next holder may be waiting, so a command that hangs gets no more time once the units have stopped.
+-- Returns a true value if systemd.stop() has succeeded. The next holder may be waiting, so a command that
+-- hangs is canceled once the units have stopped.
 local function stop_gracefully(group)
   local stop = mk.task.spawn(systemd.stop, group, group.stop_ms)
   local observer = mk.task.spawn(function()
@@ -256,7 +259,7 @@ function parts.stop_units(group, states)
   if states then
     systemd.kill(group, states)
   end
-  return systemd.stop(group, systemd.KILL_MS)
+  return systemd.stop(group, systemd.KILL_MS) -- also ends the lease unit, and verifies the result
 end
 
 --- Returns true if the group is waiting to start again on this host after a failed unmount.
@@ -264,12 +267,13 @@ function parts.is_kept(group)
   return mk.unstable.singleton.state(group.singleton).is_kept
 end
 
---- Stops the group's units on this host, unless another app on this node is running them.
+--- Stops the group's units on this host, unless they are unmanaged or kept here. Fails if they belong to
+--- another service on this node.
 function parts.stop_leftover_units(group)
   if group.may_be_detached or parts.is_kept(group) then
     return true
   end
-  if not orders.is_pinned_here(group) then
+  if not orders.is_pinned_here(group) then -- With a pin, the locks are this group's own.
     local locked = parts.find_locked_unit(group)
     if locked then
       return nil, locked .. " belongs to another service on this node"
@@ -316,7 +320,7 @@ function parts.is_rolling_out(group)
   return age_ms(group) < ROLLOUT_MS
 end
 
--- After this time, every node has seen the group and has stopped or killed its leftovers.
+-- Returns true until every node has had the time to see the group, and to stop or kill its leftovers.
 local function is_new(group)
   return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS
 end
@@ -344,7 +348,7 @@ local function lacks_units(answer, group)
 end
 
 -- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
--- The wait ends in any case once the group is no longer new.
+-- The wait ends in any case once is_new() is false.
 --
 --   Answer                      The wait continues
 --   "stopping"                  always

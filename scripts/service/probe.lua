@@ -79,6 +79,7 @@ function probe.find_failure(entry)
   local passed, reason = mk.task.with_timeout(entry.interval_ms, probe.run, entry)
   local failure
   if not passed then
+    -- The check itself fails with a string, whereas a timeout yields an error object.
     failure = type(reason) == "string" and reason or "the health check timed out"
   end
   return failure, measure_pause_ms(due_ms)
@@ -108,6 +109,7 @@ function probe.retry(entry, attempt, next_ms, until_ms)
       if mk.task.with_timeout(limit_ms, attempt, entry) then
         return true, paused_ms
       end
+      -- The timeout ends the attempt at next_ms, so any time beyond that was a pause.
       paused_ms = paused_ms + measure_pause_ms(next_ms)
     end
   end

@@ -44,7 +44,8 @@ local is_validating = false -- The app already has the next version, but the gro
 
 local adopted = {} ---@type service.AdoptedPart[] for stage 3, in start order
 
---- Asks until it gets an answer. An app that is not deployed has no version, and is never rejected.
+--- Returns true if the cluster has rejected the version, and retries until that is known. An app that is not
+--- deployed has no version, and is never rejected.
 function rollout.is_rejected(version)
   while version and mk.info().app_version do
     local rejected, err = mk.unstable.health.is_rejected(version)
@@ -71,7 +72,7 @@ function rollout.record_version(group)
   group.version = mk.info().app_version
 end
 
---- Rejects the version on trial, if any.
+--- Rejects the version on trial, if there is one and it was not deployed with --trial 0.
 function rollout.reject(group, reason)
   local trial = find_strict_trial()
   if trial then
@@ -88,7 +89,7 @@ function rollout.reject_if_new(group, reason)
 end
 
 --- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels the task,
---- but a group can also be part of both versions.
+--- but a group can also be part of both versions. In that case, it then belongs to the restored version.
 function rollout.wait_if_rejected(group)
   if not rollout.is_rejected(group.version) then
     return
@@ -96,7 +97,8 @@ function rollout.wait_if_rejected(group)
   while is_validating or mk.info().app_version == group.version do
     mk.task.sleep(POLL_MS)
   end
-  mk.task.sleep(POLL_MS) -- The reconciler stops the obsolete groups in tasks of their own.
+  -- The reconciler stops the obsolete groups in other tasks, which need a moment to cancel this one.
+  mk.task.sleep(POLL_MS)
   rollout.record_version(group)
 end
 
@@ -148,6 +150,8 @@ local function has_new_parts(entry)
   return not group or format_parts(group) ~= format_parts(entry)
 end
 
+-- Raises an error if a host objects to an entry whose parts have changed. A host that does not answer has no
+-- objection.
 local function validate_changes(entries)
   validate_unmanaged(entries)
   local changed = {}
@@ -171,7 +175,8 @@ local function validate_changes(entries)
   end
 end
 
---- Raises an error if the entries of a version on trial cannot run on some host.
+--- Raises an error if the entries of a version on trial cannot run on some host. Otherwise, remembers them
+--- and the present units for validate_stop() and admit().
 function rollout.validate(entries)
   is_validating = true
   local ok, err = pcall(validate_changes, entries)
@@ -191,8 +196,9 @@ function rollout.validate(entries)
   end
 end
 
--- Returns the reservations of this app's kept services by name. Every node judges a version by all of them,
--- because the node that has kept a service may be restarting.
+-- Returns this app's *kept* services by name: those that stay on a node after a failed unmount (see
+-- service.holder). Each has that `node`, and its mounts in `remains`. Every node judges a version by all of
+-- them, because the node that has kept a service may be restarting.
 local function list_kept()
   local own = {}
   for name, kept in pairs(parts.list_kept()) do
@@ -214,7 +220,7 @@ local function find_abandoned_mount(name, kept, entry)
   if entry and is_placed_on(entry, kept.node) then
     units = entry.units or {}
   end
-  for i = #kept.remains, 1, -1 do
+  for i = #kept.remains, 1, -1 do -- Units stop in reverse order, so the stop has failed at the last mount.
     if not parts.covers(units, { kept.remains[i] }) then
       return describe_failed_stop(name, kept.node, kept.remains[i])
     end
@@ -294,8 +300,8 @@ local function reject_if_unusable(group, states)
   end
 end
 
--- Applies the rule of validate_stop() to a version that has restarted the app. Every group answers for the
--- services that no longer exist.
+-- Applies the rule of validate_stop() to a version that has restarted the app. A kept service that is no
+-- longer configured has no group to check it, so every group does.
 local function reject_if_abandoned(group, trial)
   local kept = list_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
@@ -326,8 +332,8 @@ function rollout.watch_kept(group)
   end
 end
 
--- Extends the trial until each service that this host has kept is eligible here. The wait is limited, because
--- the reservation of a service that the host does not claim expires.
+-- Returns a message, which extends the trial, while a service that this host has kept is not eligible here.
+-- The wait is limited, because the reservation of a service that the host does not claim expires.
 local function find_ineligible_service()
   local kept = list_kept()
   for _, name in ipairs(mk.unstable.sorted_keys(kept)) do
@@ -338,8 +344,8 @@ local function find_ineligible_service()
   end
 end
 
---- Returns when a group that has just been created may stop its parts on this host. `is_permitted` tells
---- whether the group's placement allows this host.
+--- Returns when a group that has just been created may stop its parts on this host. Rejects the version on
+--- trial if the group cannot run here. `is_permitted` tells whether the group's placement allows this host.
 function rollout.admit(group, is_permitted)
   local trial = mk.health.trial()
   if trial and group.kind.has_units then
@@ -366,7 +372,8 @@ local function get_name(part)
   return part.unit or part.vip.ip
 end
 
--- An address is restored only if service.parts has found it on the host without a lifetime.
+-- Returns true if the host had the part without moonkeeper. A unit is adopted only in that case, whereas an
+-- address counts once service.parts has found it on the host without a lifetime.
 local function was_running(part)
   return part.unit ~= nil or part.vip.static_cidr ~= nil
 end
@@ -419,19 +426,19 @@ end
 -- Also forgets the addresses that have turned out not to be static, because they need no restoring.
 local function take_released_parts()
   local managed = collect_managed_names()
-  local kept = {}
+  local remaining = {}
   local released = {}
   for _, part in ipairs(adopted) do
     -- Until its group has stopped, an address can still turn out to be static.
     if was_running(part) or not part.group.is_stopped then
       if managed[get_name(part)] then
-        table.insert(kept, part)
+        table.insert(remaining, part)
       else
         table.insert(released, part)
       end
     end
   end
-  adopted = kept
+  adopted = remaining
   return released
 end
 

@@ -45,6 +45,7 @@ for unit; do
   systemctl stop --job-mode=$mode "$unit" || [ $? = 5 ] || exit
 done
 ]]
+-- Stops the lease unit, and adds it to the units that VERIFY_LINE examines.
 local STOP_LEASE_LINES = [[
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
 set -- "$0" "$@"
@@ -121,6 +122,7 @@ function systemd.permit_path(unit)
   return "/run/" .. permit_name(unit)
 end
 
+-- Returns the results of format(unit) for all units of the group, separated by spaces.
 local function join_units(group, format)
   local words = {}
   for i, unit in ipairs(group.units) do
@@ -174,6 +176,7 @@ function systemd.observe(group)
     return nil, err
   end
   local states = {}
+  -- `systemctl show` prints one paragraph for each unit, in the order of its arguments.
   for paragraph in (output .. "\n"):gmatch "(.-\n)\n" do
     local state = {}
     for name, value in paragraph:gmatch "(%w+)=([^\n]*)" do
@@ -228,6 +231,8 @@ end
 
 -- ---- stopping and killing -------------------------------------------------------------------------
 
+-- Returns the command that removes the permits, stops the units and verifies that they have stopped. With
+-- opts.is_cleanup, either marker disables it. With opts.keeps_lease, it leaves the lease unit running.
 local function stop_command(group, opts)
   local conditions = ""
   if opts.is_cleanup then
@@ -302,8 +307,9 @@ function systemd.list_remaining_mounts(group)
   return mounts[1] and mounts
 end
 
--- The stop jobs are queued first, so that systemd does not restart the killed processes. Each further signal
--- is for the next of a unit's own stop commands.
+-- The pieces of the kill script, in which UNITS is a placeholder. The stop jobs are queued first, so that
+-- systemd does not restart the killed processes. systemd then runs each unit's own stop commands one after
+-- another, so the signal is repeated until no process remains.
 local KILL_LINES = [[
 systemctl stop --job-mode=ignore-dependencies --no-block UNITS
 for i in $(seq 20); do
@@ -421,6 +427,7 @@ function systemd.start_lease(group, lifetime_ms)
   local properties = list_lease_properties(group, lifetime_ms)
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
   for _, property in ipairs(properties) do
+    -- A unit name can contain backslashes, which systemd-run would take for escapes.
     table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))
   end
   local started, err = run(

@@ -20,7 +20,8 @@ local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the a
 
 local warmup = {}
 
--- The setting start_ms replaces both limits, whose defaults differ.
+-- Returns true if the service has the setting start_ms. service.group then gives both limits that value,
+-- whereas their defaults differ.
 local function has_explicit_limit(group)
   return group.warmup_ms == group.start_ms
 end
@@ -33,7 +34,7 @@ local function load(group)
   return (mk.kv.get(key_of(group), { read = "local" }))
 end
 
--- The holder must not wait for the write, and may be canceled right after the call.
+-- Writes the key in the background, because the holder must not wait, and may be canceled right afterward.
 local function store(group, value)
   mk.task.spawn_daemon(function()
     if value ~= load(group) then
@@ -42,7 +43,8 @@ local function store(group, value)
   end)
 end
 
---- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
+--- Returns the additional time, which may be 0, for an attempt that has used up group.warmup_ms. Updates the
+--- key, so it must be called only once per attempt.
 function warmup.extend(group)
   if has_explicit_limit(group) then
     return 0
