@@ -19,6 +19,7 @@ local function open(flags)
   return Queue.open("tasks", flags)
 end
 
+-- Returns the value of --state, or nil. Exits if it is invalid.
 local function read_state(flags)
   for _, state in ipairs(STATES) do
     if flags.state == state then
@@ -61,6 +62,7 @@ end
 
 -- ---- submit --------------------------------------------------------------------------------------
 
+-- Exits with an error about an unknown name, which suggests the nearest of `names` or else lists them.
 local function fail_unknown(message, name, names)
   local nearest = cli.nearest(name, names)
   local hint = names[1] and "available: " .. table.concat(names, ", ") or "none are configured"
@@ -84,6 +86,7 @@ local function suggest_kind(queue, name)
   fail_unknown("unknown kind", name, names)
 end
 
+-- Exits unless each of the labels belongs to some node.
 local function check_labels(labels)
   local known = {}
   local names = {}
@@ -103,6 +106,7 @@ local function check_labels(labels)
   end
 end
 
+-- Returns the comma-separated values of a flag, or nil. `elements` describes them in the error message.
 local function read_list(flags, name, elements)
   if not flags[name] then
     return nil
@@ -130,7 +134,7 @@ local function read_task(args, flags, is_command)
   local task = {
     exclusive = flags.exclusive,
     key = flags["idempotency-key"],
-    keep = flags.wait,
+    keep = flags.wait, -- Other tasks must not displace the result from the history before it is read.
     nodes = read_list(flags, "nodes", "node IDs"),
     labels = read_list(flags, "labels", "labels"),
     timeout_ms = cli.duration("run-timeout", flags["run-timeout"]),
@@ -195,7 +199,7 @@ local function submit(args, flags, is_command)
     if task.kind and err.code == "not_found" then
       suggest_kind(queue, task.kind)
     end
-    queue:check(nil, err)
+    queue:check(nil, err) -- exits with the error
   end
   if cli.output ~= "json" then
     print(created.id)
@@ -290,7 +294,8 @@ end
 
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 
--- Returns a subcommand that applies to one task or to a selection. `done` describes its effect.
+-- Returns a subcommand that applies to one task or to a selection. `done` describes its effect, and the
+-- optional `default_state` applies to a selection without --state.
 local function make_task_command(command, done, default_state)
   return function(args, flags)
     local has_id = args[1] ~= nil
@@ -304,6 +309,7 @@ local function make_task_command(command, done, default_state)
       selection = { id = args[1] }
     end
     local reply = queue:command(command, selection)
+    -- A queued task is canceled at once, but a running one has to stop first.
     if command == "cancel" and selection.state ~= "queued" then
       queue:await_cancellation(selection)
     end

@@ -9,6 +9,7 @@ local view = require "template.view"
 local DEFAULT_READ_LEVEL <const> = nil
 local STRICT <const> = true
 
+-- Returns the template with this destination. The path is optional if there is only one template.
 local function select_template(templates, path)
   if not path and #templates == 1 then
     return templates[1]
@@ -30,6 +31,7 @@ local function decode_json(text)
   end
 end
 
+-- Reads what template.render reads on a node. `node` is the node to render for, or nil for the contacted one.
 ---@return template.Cluster
 local function read_cluster(node)
   local revision = cli.query("kv", "compacted").index -- Only the revision of the reply matters.
@@ -43,7 +45,7 @@ local function read_cluster(node)
   for _, peer in ipairs(cluster.leader.peers) do
     is_online[peer.id] = peer.online
   end
-  if node and is_online[node] == nil then
+  if node and is_online[node] == nil then -- An offline member has the value false.
     cli.fail("not_found", node .. " is not a member")
   end
   for _, member in ipairs(cli.call "members") do

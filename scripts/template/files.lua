@@ -10,16 +10,17 @@
 --   good       at least one empty    The destinations are good, but need a reload.    restore()
 --
 -- A single write therefore moves all files between `untried` and `good`. Release 0.9 reads the undo files
--- too, so further facts are *notes*, .NAME.mk-NOTE, which exist only beside an undo file:
+-- too, so their format is fixed. Further facts are *notes*, .NAME.mk-NOTE, which exist only beside an undo
+-- file:
 --
 --   mixed    Several destinations are being replaced, and may not match each other.
 --   reload   The unit was running when a reload began, and has not been seen running since.
 --   owner    The ownership of the last good file.
 --   kept     The hash of a destination that stays untried. If someone replaces that, the edit counts as good.
 --
--- These hidden files are beside the destination, unless root would then obey files that another account can
--- plant. In that case, they are in the node's own directory. Checking their owner would not suffice, because
--- that account can also rename a file of root.
+-- These hidden files are beside the destination, unless it is *exposed*: root would then obey files that
+-- another account can plant. In that case, they are in the node's own directory. Checking their owner would
+-- not suffice, because that account can also rename a file of root.
 --
 -- A *destination* is the file that a template produces, and a `set` is a list of template.File. An update
 -- calls read(), want() and stage(), and reloads the service. It then calls commit(), or restore() if the
@@ -51,18 +52,21 @@ local NOTES = { "mixed", "reload", "owner", "kept" }
 
 local files = {}
 
+--- Returns the destination of a template on this host, with the node's ID in place of {node}.
 function files.path(spec)
   return (spec.destination:gsub("{node}", { ["{node}"] = mk.info().id }))
 end
 
 -- ---- single files --------------------------------------------------------------------------------
 
--- A sibling resolves relative includes like the destination, but matches neither * nor *.conf.
+-- Returns the path .NAME.mk-SUFFIX beside the destination. A file there resolves relative includes like the
+-- destination, but matches neither * nor *.conf.
 local function sibling(file, suffix)
   return (file.path:gsub("[^/]+$", ".%0.mk-" .. suffix))
 end
 
--- Only a write treats a missing file as an error.
+-- Returns the result of a file operation, or raises its error. Only a write treats a missing file as an
+-- error; any other operation then returns nil.
 local function check_access(operation, result, err)
   if not err then
     return result
@@ -71,7 +75,7 @@ local function check_access(operation, result, err)
   end
   local verb = operation == "is_exposed" and "inspect" or operation
   local message = ("cannot %s a file: %s"):format(verb, err.message)
-  if err.code == "too_large" then
+  if err.code == "too_large" then -- The remedy about free space and permissions would not help.
     error(message, 0)
   end
   error(failure.new(message, failure.FILES))
@@ -85,6 +89,7 @@ local function access(file, operation, path, ...)
   return check_access(operation, result, err)
 end
 
+-- Performs an operation on the undo file or a note, wherever those are stored.
 local function access_hidden(file, operation, suffix, ...)
   local path = sibling(file, suffix)
   if not file.is_exposed then
@@ -111,6 +116,7 @@ local function hash(text)
   return mk.hex.encode(mk.crypto.hash("sha256", text or ""))
 end
 
+-- Returns true if the setting `owner` or `group` is absent, or agrees with a file's name or numeric ID.
 local function matches_id(setting, name, id)
   return setting == nil or setting == name or setting == tostring(id)
 end
@@ -141,12 +147,14 @@ local function load(file)
   end
 end
 
+-- Returns the content that the undo file has saved. If there is none, or someone has edited a kept
+-- destination, the present content counts as good.
 local function find_last_good(file)
   local mode, text = (file.hidden.undo or ""):match "^mode=([0-7]*)\n(.*)"
   local is_edited = file.hidden.kept ~= nil and file.hidden.kept ~= hash(file.present.text)
   if not mode or is_edited then
     return file.present
-  elseif mode == "" then
+  elseif mode == "" then -- The destination did not exist.
     return {}
   end
   return { text = text, mode = mode, ownership = file.hidden.owner or file.present.ownership }
@@ -251,6 +259,7 @@ function files.list_pending(set)
   return pending
 end
 
+-- Installs one version of all files. A crash in between leaves the note `mixed`, which read() repairs.
 ---@param version "wanted"|"good"
 local function replace_all(set, version)
   files.remove_note(set, "kept")
@@ -263,7 +272,8 @@ local function replace_all(set, version)
   files.remove_note(set, "mixed")
 end
 
--- Discards the saved contents, which would become outdated if the app were removed in this state.
+-- Enters the state `good`. All saved contents are discarded, because they would become outdated if the app
+-- were removed in this state.
 local function mark_good(set)
   for _, file in ipairs(set) do
     set_hidden(file, "undo", "")
@@ -280,7 +290,7 @@ function files.stage(set)
   replace_all(set, "wanted")
 end
 
---- Like stage(), for files that may stay untried for a long time.
+--- Like stage(), for files that may stay untried for a long time. The note `kept` reveals an edit meanwhile.
 function files.keep(set)
   files.stage(set)
   for _, file in ipairs(set) do
@@ -352,7 +362,7 @@ function files.read(specs)
       is_good = true
     end
   end
-  if is_good then
+  if is_good then -- One empty undo file invalidates the others, which a crash may have left.
     mark_good(unfinished)
   end
   for _, file in ipairs(set) do

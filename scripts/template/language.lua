@@ -34,7 +34,8 @@ local function parse_tag(source, preceding_text, kind, open, close)
     return code, 0, last
   end
   local indent = #preceding_text:reverse():match "^[ \t]*"
-  local starts_line = open - indent == 1 or source:find("^\n", open - indent - 1)
+  local indent_start = open - indent
+  local starts_line = indent_start == 1 or source:find("^\n", indent_start - 1)
   if kind ~= "=" and starts_line then
     return code, indent, last + #rest_of_line
   end
@@ -44,7 +45,8 @@ local function parse_tag(source, preceding_text, kind, open, close)
   return code, 0, last
 end
 
--- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an open tag.
+-- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an unclosed
+-- tag.
 -- For example, `port <%= n %>` becomes the statements `__write("port ");` and `__write((n));`.
 local function translate(source)
   local statements = {}
@@ -53,12 +55,13 @@ local function translate(source)
   local at = 1 -- first position of the source that has not been translated
   -- Adds the statement that stands for the source up to `last`.
   local function add(statement, last)
-    local length = count_newlines(source:sub(at, last))
+    local source_newlines = count_newlines(source:sub(at, last))
     statements[#statements + 1] = statement
+    -- A statement can have more lines than its source. The extra ones map to the last line of the source.
     for i = 0, count_newlines(statement) do
-      lines[#lines + 1] = line + math.min(i, length)
+      lines[#lines + 1] = line + math.min(i, source_newlines)
     end
-    line = line + length
+    line = line + source_newlines
     at = last + 1
   end
   local function add_text(text, last)
@@ -136,7 +139,8 @@ local function copy(value)
   return result
 end
 
--- Nothing here reads a clock or has an effect. The tables that outlive a rendering are copied.
+-- Returns the globals for one rendering, none of which reads a clock or has an effect. The standard libraries
+-- are copied, so that a template cannot change them for later renderings.
 local function new_environment(variables)
   local env = copy(STANDARD)
   env.math.random = nil
@@ -156,7 +160,8 @@ end
 local BYTES_MAX = 4000000 -- With the header of the undo file, it must fit the 4 MiB of mk.fs.
 local PRINTABLE = { string = true, number = true, boolean = true }
 
--- Starts a message with the template's line. Errors from `assert` and from libraries do not have one.
+-- The message handler of a rendering. Errors from `assert` and from libraries lack a position, so it prefixes
+-- them with the template's innermost one in the traceback, where each frame begins with a tab.
 local function locate(err)
   local message = tostring(err)
   local trace = debug.traceback()
@@ -178,6 +183,7 @@ function language.compile(source)
   end
   local chunk, syntax_error = load(code, "=template", "t", {})
   if not chunk then
+    -- Lua's message refers to the chunk, whose line numbers and calls of __write the author has never seen.
     return nil,
       (syntax_error
         :gsub("line (%d+)", name_line)

@@ -24,7 +24,8 @@ local DOWN_STATES = { inactive = true, failed = true, deactivating = true }
 
 local programs = {}
 
--- Runs a program to its end. `limits` has `user` and `timeout_ms`, and `path` replaces {file}.
+-- Runs a program to its end, and raises an error if it fails. `limits` has `user` and `timeout_ms`, and
+-- `path` replaces {file}.
 local function run(name, argv, limits, path)
   local failure, timeout = mk.task.with_timeout(limits.timeout_ms, function()
     local process, err = job.spawn(
@@ -67,6 +68,7 @@ local function run_reload_commands(definition, set)
   local has_run = {}
   for _, file in ipairs(set) do
     local argv = file.spec.reload or default
+    -- The key identifies the command after the replacement of {file}, which leaves ${file} alone.
     local command = table.concat(argv, "\0"):gsub("%$?{file}", { ["{file}"] = file.path })
     if not has_run[command] then
       has_run[command] = true
@@ -112,7 +114,8 @@ local function raise_unit_down(definition)
   error(("%s went down after the reload; see journalctl -u %s on that host"):format(unit, unit), 0)
 end
 
--- The last good files need no trial, and a canceled update has no time for one.
+-- Returns how often the unit is polled after a reload. New files are watched for longer. One poll suffices
+-- for the last good files, and a canceled update that returns to them has no time for more.
 local function count_polls(set)
   for _, file in ipairs(set) do
     if file.present.text ~= file.good.text then
@@ -137,6 +140,8 @@ local function stays_up(definition, restarts, polls)
   return true
 end
 
+-- Reloads a running unit, whose template.UnitState is `before`. The note `reload` remains unless the unit
+-- survives, which it can even if the command fails.
 local function reload_unit(definition, set, before)
   files.add_note(set, "reload")
   local ok, err = mk.task.try(run_reload_commands, definition, set)
@@ -157,8 +162,9 @@ local function reset_start_limit(definition)
   mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
 end
 
--- Before bundled:service stops a unit, it makes a condition of the unit false (service.guards). systemd then
--- skips this start, so no check in this app can race with a move of the unit to another host.
+-- Starts a unit that a reload has brought down. bundled:service may be moving the unit to another host at the
+-- same time. Before it stops a unit, however, it makes a condition of the unit false (service.guards).
+-- systemd then skips this start, which is not a failure.
 local function restart_unit(definition, set)
   reset_start_limit(definition)
   run("restart", { "systemctl", "restart", definition.unit }, definition)
@@ -178,7 +184,7 @@ local function recover_unit(definition, set)
   if state.is_running then
     ok, err = mk.task.try(reload_unit, definition, set, state)
   end
-  if files.has_note(set, "reload") then
+  if files.has_note(set, "reload") then -- The unit was down, or has not survived this reload either.
     restart_unit(definition, set)
   elseif not ok then
     error(err, 0)

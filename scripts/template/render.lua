@@ -6,7 +6,7 @@ local view = require "template.view"
 
 local job = mk.unstable.job
 
-local PRESENCE_MS = 3000
+local PRESENCE_MS = 3000 -- longest wait for the leader to report which members are online
 
 local render = {}
 
@@ -34,11 +34,12 @@ local function is_presence_known()
   return true
 end
 
---- The barrier fails without a quorum, so a node never renders the state from before its restart.
+--- Returns a view of the cluster's current state. Raises an error without a quorum, so a node never renders
+--- the state from before its restart.
 ---@return template.Cluster
 function render.read_cluster()
   if not is_presence_known() then
-    check_read(mk.raft.barrier()) -- The time limit applies only once there is a leader.
+    check_read(mk.raft.barrier()) -- PRESENCE_MS must not elapse while there is no leader to report.
     reported:wait_until(is_presence_known, PRESENCE_MS)
   end
   local at = { revision = check_read(mk.raft.barrier()), read = "local" }

@@ -24,7 +24,7 @@ local job = mk.unstable.job
 
 local VERIFY_MS = 60000 -- Nothing announces an edit of a file, or a new address of a member.
 local REPAIR_MS = 10000 -- longest pause of a service that is not current
-local TOPIC_DIGITS = 32
+local TOPIC_DIGITS = 32 -- length of the hash in the topic of claim()
 local NO_KEY <const> = false -- A retrier can track failures by key, but a service has only one kind of call.
 
 local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at fault, drain it"
@@ -45,8 +45,9 @@ local service = {}
 
 -- ---- updating ------------------------------------------------------------------------------------
 
--- Two apps would keep overwriting each other's file. A message topic has only one handler on each node, so
--- the handler of a topic that is derived from the path serves as a lock. It replies with its owner's name.
+-- Locks a destination on this host, because two apps would keep overwriting each other's file. Returns the
+-- lock, or raises an error. A message topic has only one handler on each node, so the handler of a topic that
+-- is derived from the path serves as the lock. It replies with its owner's name.
 local function claim(spec)
   local digest = mk.hex.encode(mk.crypto.hash("sha256", files.path(spec)))
   local topic = "template." .. digest:sub(1, TOPIC_DIGITS)
@@ -122,6 +123,7 @@ local function attempt(self)
   error(self.reason, 0)
 end
 
+-- Starts tasks that set self.changed whenever a key changes that a template reads, or that keeps the turn.
 ---@param self template.Service
 local function follow_inputs(self)
   local prefixes = {}
@@ -154,7 +156,8 @@ local function wait_for_change(self, timeout_ms)
   return true
 end
 
--- Repeats a failed update until there is another reason for an update.
+-- Returns when the next update is due: after a change, after a pause, or after VERIFY_MS. Until then, repeats
+-- a failed update with a backoff.
 ---@param self template.Service
 local function retry_until_due(self, retrier)
   while true do

@@ -38,7 +38,8 @@ local NAME_BYTES_MAX = 255
 local settings = {}
 
 local function check_path(path)
-  if not path:find "^/[^%c]+$" or (path .. "/"):find "/%.?%.?/" then
+  local has_bad_component = (path .. "/"):find "/%.?%.?/" -- empty, "." or ".."
+  if not path:find "^/[^%c]+$" or has_bad_component then
     return "must be the absolute path of a file, without . or .. components"
   end
 end
@@ -125,15 +126,19 @@ local function identify(spec)
   return spec.destination
 end
 
+-- Returns true if the template at this position can see a value that the configuration takes from a reference
+-- to a file or a variable.
 local function has_secret(config, position)
   local has_reference = mk.unstable.config.has_reference
   return has_reference(config, { "templates", position, "vars" })
     or has_reference(config, { "templates", position, "template" })
 end
 
+--- Groups the templates into services.
 ---@return template.Definition[]
 function settings.list_services(config)
-  -- A template that has both settings joins the templates with only that `reload` to its unit.
+  -- If a template has both `unit` and `reload`, other templates with only that `reload` belong to the same
+  -- unit. `aliases` maps their identity to that of the unit.
   local aliases = {}
   for _, spec in ipairs(config.templates) do
     if spec.unit and spec.reload then

@@ -9,7 +9,8 @@ local mk = require "moonkeeper"
 local failure = require "template.failure"
 local settings = require "template.settings"
 
--- A restart or a stall of the node must not pass a bad rendering on to the next host.
+-- A node loses the turn after it has been offline for DOWN_MS. That must outlast a restart or a stall, which
+-- would otherwise pass a bad rendering on to the next host.
 local DOWN_MIN_MS = 10000
 local DOWN_MS = math.max(DOWN_MIN_MS, mk.info().stall_tolerance_ms)
 
@@ -27,12 +28,14 @@ function turn.key(spec)
   return ("lock/%s/turn%s"):format(lock_name, spec.destination)
 end
 
+-- Returns the ID in a template's key, and the version of that key, or nil.
 local function read(spec)
   local id, err, record = mk.kv.get(turn.key(spec))
   failure.check_request("read the turn", err)
   return id, record and record.version
 end
 
+-- Returns true if a node is not a member, or has been offline for DOWN_MS since this function first saw that.
 local function is_down(id)
   for _, member in ipairs(mk.cluster.members()) do
     if member.id == id then
@@ -52,8 +55,9 @@ function turn.with_lock(fn)
   failure.check_request("hold the turn", err)
 end
 
--- Returns the ID of the node that keeps the turn, or nil. If two nodes have a key each, both may proceed,
--- because they would otherwise wait for each other.
+-- Returns the ID of the node that keeps the turn, or nil. The key of another node does not count if that node
+-- is down or no longer eligible for the template. If two nodes have a key each, both may proceed, because
+-- they would otherwise wait for each other.
 local function find_keeper(definition)
   local keeper
   for _, spec in ipairs(definition.templates) do

@@ -28,6 +28,7 @@ local PAUSE_MS = 10000
 local OUTAGE_PAUSE_MAX_MS = 300000
 local UNWIND_MS = 2000 -- A canceled task is killed after 5 s, in which two commands may need 1 s to stop.
 
+-- Values for the arguments `causes_outage`, `needs_reload` and `lock`.
 local NO_OUTAGE <const> = false
 local NO_RELOAD <const> = false
 local NO_LOCK <const> = nil
@@ -45,7 +46,7 @@ local NO_LOCK <const> = nil
 ---@field reverted_ms integer? When a service without a unit has last returned to its old files.
 ---@field limited_until_ms integer? End of a pause that applies to any contents.
 
----@class template.Update
+---@class template.Update The state of one call of update.run().
 ---@field definition template.Definition
 ---@field specs template.Spec[] The templates that apply to this host.
 ---@field progress template.Progress
@@ -64,7 +65,7 @@ local function discard_renderings(self)
   end
 end
 
--- One invalid rendering holds back all, because the files may depend on each other.
+-- Sets self.failure and discards all renderings, because the files may depend on each other.
 ---@param self template.Update
 local function fail_rendering(self, file, reason)
   self.failure = reason
@@ -75,6 +76,7 @@ local function fail_rendering(self, file, reason)
   discard_renderings(self)
 end
 
+-- Sets self.files, and makes the renderings their wanted contents. Sets self.failure if a template fails.
 ---@param self template.Update
 local function read_and_render(self)
   self.progress.step = "reading"
@@ -125,8 +127,10 @@ local function digest_wanted(self)
   return table.concat(hashes)
 end
 
--- While a bad value stays, each change of another key is a new rendering that fails too. Only the start limit
--- of a `unit` can be reset, so any other service gets two such attempts per pause.
+-- Notes that a service without `unit` has returned to its old files. While a bad value stays, each change of
+-- another key is a new rendering that fails too, and the pause for rejected contents does not apply to it.
+-- The reload command may restart a unit whose start limit this app cannot reset, so such a service gets only
+-- two attempts per PAUSE_MS.
 -- For example, after returns to the old files at 0 s and 3 s, no contents are tried until 10 s.
 local function record_reversal(progress)
   if progress.reverted_ms then
@@ -152,6 +156,7 @@ function update.measure_pause_ms(progress)
   return math.max(0, progress.rejection.until_ms - now_ms)
 end
 
+-- Repeats the earlier error if a pause forbids trying the wanted contents now.
 ---@param self template.Update
 local function raise_if_paused(self)
   local rejection = self.progress.rejection
@@ -173,8 +178,8 @@ local function count_rejections(self)
   return 0
 end
 
--- If the contents bring down a unit that works without them, each repetition is an outage, so the pause
--- grows.
+-- Begins the pause for the wanted contents. If they bring down a unit that works without them, each
+-- repetition is an outage, so the pause grows.
 ---@param self template.Update
 local function record_rejection(self, reason, causes_outage)
   local rejection =
@@ -206,6 +211,7 @@ local function try_reload(self, set)
   return ok, reason
 end
 
+-- Returns true if every file with a new text has a `check`.
 local function has_checked_all(set)
   for _, file in ipairs(set) do
     if file.wanted.text ~= file.good.text and not file.spec.check then
@@ -215,8 +221,8 @@ local function has_checked_all(set)
   return true
 end
 
--- A failed reload may have stopped the service, or applied a part of the files, so it is reloaded again.
--- Returns true if the service has accepted the old files.
+-- Restores the old files after a failed reload. That may have stopped the service, or applied a part of the
+-- files, so the service is reloaded again. Returns true if it has accepted the old files.
 ---@param self template.Update
 local function fall_back(self, set)
   files.restore(set)
@@ -258,9 +264,11 @@ end
 -- Runs in a separate task. If a repair fails, the next update finds the undo files.
 ---@param self template.Update
 local function try_new_files(self, set)
+  -- Whether abandon() must reload the service, which may have read other files than the last good ones.
   local needs_reload = is_unfinished(set)
   local state = "undecided" ---@type "undecided"|"accepted"|"finished"
-  -- If the app is being removed, no later update will take the last step.
+  -- If the task is canceled, this commits or reverts the files. The app may be about to be removed, in which
+  -- case no later update would do so.
   mk.task.defer(function()
     if state == "accepted" then
       pcall(mk.task.with_timeout, UNWIND_MS, files.commit, set)
@@ -321,7 +329,7 @@ local function reload_present_files(self, set)
   files.commit(set)
 end
 
--- `lock` is set for a service with `serial`.
+-- Updates a service that must be reloaded. `lock` is set for a service with `serial`.
 ---@param self template.Update
 local function update_running(self, lock)
   check_renderings(self)
@@ -338,7 +346,7 @@ local function update_running(self, lock)
   end
   raise_if_paused(self)
   self.progress.step = "writing"
-  if not wants_new_text(set) then
+  if not wants_new_text(set) then -- All that remains is to complete an earlier update.
     files.restore(set)
     reload_present_files(self, set)
   elseif should_leave_files(self, set) then
@@ -350,7 +358,8 @@ local function update_running(self, lock)
   self.progress.rejection = nil
 end
 
--- If the unit starts meanwhile, it may have read the old files, so the new ones remain pending.
+-- Installs the files of a stopped unit, which needs neither the turn nor a reload. If the unit starts
+-- meanwhile, it may have read the old files, so the new ones remain pending for update_running().
 ---@param self template.Update
 local function update_stopped(self)
   turn.release(self.definition)

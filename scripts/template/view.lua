@@ -6,12 +6,12 @@ local view = {}
 local SINGLETONS = "lock/singleton/"
 local ARRAY = getmetatable(mk.array {})
 
----@class template.Cluster
+---@class template.Cluster The cluster as a node or the client has read it.
 ---@field list fun(prefix: string): mk.KvItem[] Reads keys, always at the same revision.
 ---@field read_control fun(name: string): table? Reads a node's control record, such as "n1/drain".
 ---@field members { id: string, addr: string, voter: boolean, online: boolean }[]
----@field leader string
----@field node string
+---@field leader string ID of the leader.
+---@field node string ID of the node to render for.
 ---@field json { encode: function, decode: function }
 
 local function starts_with(text, prefix)
@@ -28,6 +28,7 @@ function view.list_prefixes(spec)
   return prefixes
 end
 
+-- Returns the members as a template sees them, both as a sorted list and by ID.
 local function describe_members(cluster)
   local members = {}
   local by_id = {}
@@ -108,6 +109,7 @@ local function fill_gaps(value)
   return copy
 end
 
+-- Returns the template's variable `json`, which converts between null and nil.
 local function wrap_json(json)
   return {
     array = mk.array,
@@ -133,7 +135,8 @@ function view.read(spec, cluster)
   end
   local members, by_id = describe_members(cluster)
 
-  -- A key that is not watched must not look like a missing key.
+  -- Returns the sorted items of a prefix that covers the key, and the key's position among them. A key
+  -- outside all prefixes raises an error, because it must not look like a missing key.
   local function find(key)
     if type(key) ~= "string" then
       error("a key must be a string, got " .. type(key), 0)
