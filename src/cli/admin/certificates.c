@@ -11,20 +11,21 @@
 #include "wire/membership.h"
 #include "wire/view.h"
 
-/* Fetches a member's certificate from the TLS handshake, which needs no token. */
+/* Appends a member's certificate to pem. It comes from the TLS handshake, which needs no token.
+ * Returns ERR_NOT_FOUND if the member does not use TLS. */
 static enum err fetch_certificate(const struct cli *cli, struct bytes member, struct buffer *pem,
                                   struct errmsg *errmsg)
 {
-    char text[MEMBER_ADDRESS_MAX + 1], key[TLS_HASH_TEXT_MAX];
+    char id[MEMBER_ADDRESS_MAX + 1], endpoint[MEMBER_ADDRESS_MAX + 1], key[TLS_HASH_TEXT_MAX];
     struct address address;
     struct tls_hashes trusted = {{0}};
     struct rpc_client *client = NULL;
     if (*view_text(member, "key", key, sizeof key) == 0) {
         return err_format(errmsg, ERR_NOT_FOUND, "%s has no key because it does not use TLS",
-                          view_text(member, "id", text, sizeof text));
+                          view_text(member, "id", id, sizeof id));
     }
-    view_text(member, "client", text, sizeof text);
-    enum err e = address_parse(text, 0, &address, errmsg);
+    view_text(member, "client", endpoint, sizeof endpoint);
+    enum err e = address_parse(endpoint, 0, &address, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -39,14 +40,14 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
     }
     const size_t start = pem->size;
     if (!rpc_client_certificate(client, pem)) {
-        e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", text);
+        e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", endpoint);
         goto done;
     }
     if (!tls_hosts_are_constrained(bytes_of(pem->data + start, pem->size - start))) {
         fprintf(stderr,
                 "warning: the certificate of %s lets its key pose as any site. Upgrade that node, "
                 "and export the certificates again\n",
-                view_text(member, "id", text, sizeof text));
+                view_text(member, "id", id, sizeof id));
     }
 done:
     rpc_client_close(client);
@@ -59,13 +60,17 @@ int certificates_fetch(const struct cli *cli, struct bytes members, struct buffe
     static const char hint[] = "Repeat the command when the node is running";
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < view_count(members); i++) {
-        if (!view_is_nil(view_get(view_at(members, i), "invited"))) {
+        const struct bytes member = view_at(members, i);
+        const bool is_invitation = !view_is_nil(view_get(member, "invited"));
+        if (is_invitation) {
             continue;
         }
         struct errmsg errmsg = {""};
-        enum err e = fetch_certificate(cli, view_at(members, i), pem, &errmsg);
-        int code =
-            e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, e == ERR_NOT_FOUND ? NULL : hint);
+        enum err e = fetch_certificate(cli, member, pem, &errmsg);
+        if (e == ERR_OK) {
+            continue;
+        }
+        int code = cli_fail(cli, e, errmsg.text, e == ERR_NOT_FOUND ? NULL : hint);
         if (exit_code == EXIT_OK) {
             exit_code = code;
         }
@@ -116,9 +121,12 @@ int certificates_issue(const struct cli *cli, const struct client_certificate_re
     }
     client_certificate_files_close(&files);
     buffer_close(&authorities);
-    if (e == ERR_OK && exit_code != EXIT_OK) {
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, errmsg.text, NULL);
+    }
+    if (exit_code != EXIT_OK) {
         cli_fail(cli, ERR_UNREACHABLE, "wrote client.pem and client.key, but not ca.pem",
                  "To print the available certificates, run moonkeeper certificates");
     }
-    return e != ERR_OK ? cli_fail(cli, e, errmsg.text, NULL) : exit_code;
+    return exit_code;
 }

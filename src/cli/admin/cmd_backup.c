@@ -29,8 +29,8 @@
 
 struct destination {
     struct paths_split final;          /* empty name: generated from the backup's metadata */
-    char temp_name[PATHS_NAME_BYTES];  /* temporary file name */
-    char cluster[MEMBER_NAME_MAX + 1]; /* prefix for generated names */
+    char temp_name[PATHS_NAME_BYTES];  /* name in final.directory until the backup is verified */
+    char cluster[MEMBER_NAME_MAX + 1]; /* prefix of a generated name; empty if one was given */
 };
 
 static void generate_name(const char *cluster, const struct backup_info *found,
@@ -41,7 +41,8 @@ static void generate_name(const char *cluster, const struct backup_info *found,
              utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time), found->last.index);
 }
 
-/* Syncs and verifies the file, then renames it into place. */
+/* Syncs and verifies the file, then renames it into place. Generates the final name if the
+ * destination has none. */
 static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
                             struct destination *destination, struct backup_info *found,
                             struct errmsg *errmsg)
@@ -172,7 +173,7 @@ static enum err save_to_stdout(const struct cli *cli, bool local, struct errmsg 
 /* ---- retention ------------------------------------------------------------------------------- */
 
 struct backup_entry {
-    uint64_t index;
+    uint64_t index; /* of the last log entry that the backup includes */
     char name[PATHS_NAME_BYTES];
 };
 
@@ -184,15 +185,20 @@ struct listing {
     size_t count;
 };
 
+static bool has_backup_suffix(const char *name)
+{
+    const size_t size = strlen(name);
+    return size > strlen(SUFFIX) && strcmp(name + size - strlen(SUFFIX), SUFFIX) == 0;
+}
+
+/* Adds a file to the listing if it is a backup of this cluster and has its generated name. */
 static void on_dir_entry(void *arg, const char *name)
 {
     struct listing *l = arg;
     struct backup_info found;
     char generated[PATHS_NAME_BYTES];
-    size_t size = strlen(name);
     /* Check the suffix first, because opening another kind of file, such as a pipe, can block. */
-    if (size < sizeof SUFFIX || strcmp(name + size - strlen(SUFFIX), SUFFIX) != 0 ||
-        backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
+    if (!has_backup_suffix(name) || backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
         found.cluster_id != l->cluster_id) {
         return;
     }
@@ -202,7 +208,7 @@ static void on_dir_entry(void *arg, const char *name)
     }
     l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
     l->at[l->count].index = found.last.index;
-    memcpy(l->at[l->count].name, name, size + 1);
+    memcpy(l->at[l->count].name, name, strlen(name) + 1);
     l->count++;
 }
 
@@ -272,6 +278,16 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     return EXIT_OK;
 }
 
+static int print_saved(const struct cli *cli, const struct paths_split *place,
+                       const struct backup_info *found)
+{
+    char path[sizeof place->directory + sizeof place->name];
+    const bool ends_in_slash = place->directory[strlen(place->directory) - 1] == '/';
+    snprintf(path, sizeof path, "%s%s%s", place->directory, ends_in_slash ? "" : "/", place->name);
+    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, found, true);
+}
+
+/* If keep is 0, no older backup is removed. */
 static int save_and_prune(const struct cli *cli, bool local, struct destination *destination,
                           uint64_t keep)
 {
@@ -293,11 +309,7 @@ static int save_and_prune(const struct cli *cli, bool local, struct destination 
             "Use --local to save this node's state, which may lack the latest writes";
         return cli_fail(cli, err, errmsg.text, err == ERR_NOT_LEADER ? hint : NULL);
     }
-    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
-    size_t size = strlen(destination->final.directory);
-    snprintf(path, sizeof path, "%s%s%s", destination->final.directory,
-             destination->final.directory[size - 1] == '/' ? "" : "/", destination->final.name);
-    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found, true);
+    return print_saved(cli, &destination->final, &found);
 }
 
 static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t keep)
@@ -307,7 +319,8 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
         return cli_usage_error(cli, "\"%s\" is neither a file name nor an existing directory",
                                path);
     }
-    if (keep > 0 && destination.final.name[0] != 0) {
+    const bool is_directory = destination.final.name[0] == 0;
+    if (keep > 0 && !is_directory) {
         return cli_usage_error(cli, "cannot use --keep: \"%s\" is not a directory", path);
     }
     if (private_tmp_contains(destination.final.directory, PRIVATE_TMP_MOUNTINFO)) {
@@ -317,7 +330,7 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
             "temporary directory when the service stops; choose another directory",
             path);
     }
-    if (destination.final.name[0] == 0) {
+    if (is_directory) {
         struct buffer status = {0};
         int exit_code = client_request(cli, "status", (struct bytes){0}, &status);
         view_text(buffer_bytes(&status), "cluster", destination.cluster,
@@ -327,8 +340,7 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
             return exit_code;
         }
     }
-    const char *name =
-        destination.final.name[0] != 0 ? destination.final.name : destination.cluster;
+    const char *name = is_directory ? destination.cluster : destination.final.name;
     snprintf(destination.temp_name, sizeof destination.temp_name, "%.*s.new",
              (int)(sizeof destination.temp_name - sizeof ".new"), name);
     return save_and_prune(cli, local, &destination, keep);
@@ -354,18 +366,18 @@ static int save(struct cli *cli, const char *destination, bool local, uint64_t k
 
 static int verify(struct cli *cli, const char *path)
 {
-    struct paths_split destination;
+    struct paths_split place;
     struct posix_fs *fs;
     struct backup_info found = {0};
     struct errmsg errmsg = {""};
-    if (!paths_split(path, &destination) || destination.name[0] == 0) {
+    if (!paths_split(path, &place) || place.name[0] == 0) {
         return cli_usage_error(cli, "\"%s\" does not name a backup file", path);
     }
-    enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
+    enum err err = posix_fs_open_existing(place.directory, &fs, &errmsg);
     if (err == ERR_OK) {
-        err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
+        err = backup_check(posix_fs_port(fs), place.name, &found, &errmsg);
         if (err == ERR_OK) {
-            err = obsolete_check_backup(posix_fs_port(fs), destination.name, &errmsg);
+            err = obsolete_check_backup(posix_fs_port(fs), place.name, &errmsg);
         }
         posix_fs_close(fs);
     }

@@ -27,6 +27,7 @@ int cmd_certificates(struct cli *cli, int argc, char **argv)
     if (exit_code == EXIT_OK) {
         exit_code = certificates_fetch(cli, buffer_bytes(&members), &pem);
     }
+    /* Even after an error, pem contains the certificates of the members that were reachable. */
     if (cli->output != OUTPUT_JSON) {
         fputs(buffer_text(&pem), stdout);
     } else if (pem.size > 0) {

@@ -16,6 +16,8 @@
 #include "os/script_files.h"
 #include "wire/writer.h"
 
+enum { ARG_OPERATION, ARG_PATH, ARG_INPUT_BYTES, ARG_MODE, ARG_OWNERSHIP }; /* positions in argv */
+
 static const char *const operations[] = {[FILES_READ] = "read",
                                          [FILES_WRITE] = "write",
                                          [FILES_STAT] = "stat",
@@ -32,7 +34,8 @@ static bool parse_operation(const char *name, enum files_operation *out)
     return false;
 }
 
-/* Parses a numeric ID, or the empty string as FILES_ID_UNCHANGED. */
+/* Parses a numeric ID, or the empty string as FILES_ID_UNCHANGED. Returns false for any other text,
+ * which may be a name. */
 static bool parse_id(const char *text, uint32_t *out)
 {
     char *end;
@@ -100,6 +103,8 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
     return e;
 }
 
+/* Resolves the path, which may switch the process to another account, and performs the operation.
+ * name is one of `operations`, "inspect" or "is_exposed"; the last two are not part of mk.fs. */
 static enum err run_operation(const char *name, struct files_request request, size_t input_bytes,
                               bool stays_root, struct buffer *result, struct errmsg *errmsg)
 {
@@ -108,6 +113,7 @@ static enum err run_operation(const char *name, struct files_request request, si
         .follows_last = !asks_exposure && strcmp(name, "remove") != 0, .stays_root = stays_root};
     struct root_path resolved;
     enum err e = root_path_resolve(request.path, options, &resolved, errmsg);
+    /* A path whose directory is missing can be exposed too: another account may create it. */
     if (asks_exposure && (e == ERR_OK || e == ERR_NOT_FOUND)) {
         write_bool(result, resolved.is_exposed);
         return ERR_OK;
@@ -146,25 +152,27 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
-    struct files_request request = {
-        .path = argv[1], .mode = count >= 4 ? (int)strtol(argv[3], NULL, 8) : FILES_MODE_DEFAULT};
+    struct files_request request = {.path = argv[ARG_PATH], .mode = FILES_MODE_DEFAULT};
+    if (count > ARG_MODE) {
+        request.mode = (int)strtol(argv[ARG_MODE], NULL, 8);
+    }
     if (request.path[0] != '/' || strlen(request.path) > FILES_PATH_MAX) {
         return cli_usage_error(cli, "invalid path");
     }
     struct buffer result = {0};
     struct errmsg errmsg = {""};
-    const uid_t user = geteuid();
+    const uid_t initial_user = geteuid();
     enum err e = ERR_OK;
-    if (count == 5) {
-        e = parse_ownership(argv[4], &request.ownership, &errmsg);
+    if (count > ARG_OWNERSHIP) {
+        e = parse_ownership(argv[ARG_OWNERSHIP], &request.ownership, &errmsg);
     }
     if (e == ERR_OK) {
-        e = run_operation(argv[0], request, strtoul(argv[2], NULL, 10), stays_root, &result,
-                          &errmsg);
+        e = run_operation(argv[ARG_OPERATION], request, strtoul(argv[ARG_INPUT_BYTES], NULL, 10),
+                          stays_root, &result, &errmsg);
     }
     if (e != ERR_OK) {
         printf("%s %s", err_name(e), errmsg.text);
-        if (geteuid() != user) {
+        if (geteuid() != initial_user) {
             printf(" (as user %u, who owns a directory on the path)", (unsigned)geteuid());
         }
     } else if (result.size > 0) {

@@ -12,10 +12,15 @@
 #include "daemon/provision.h"
 #include "os/system_entropy.h"
 
-enum { DEFAULT_HOSTS = 2, INVITATION_HOURS = 24 };
+enum {
+    DEFAULT_HOSTS = 2,
+    HOSTS_MAX = RAFT_MEMBERS_MAX - 1, /* The first node is a member too. */
+    INVITATION_HOURS = 24,
+};
 static const char invitation_name[] = "init";
 
-/* Creates the join token included in the initial membership. */
+/* Creates the secret of the first join token, and its invitation for the initial membership. The
+ * invitation expires in cluster time, which starts at 0. */
 static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
                                   struct membership_invitation *out, struct errmsg *errmsg)
 {
@@ -54,10 +59,10 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
             c->data_dir);
     }
     struct addresses addresses;
-    struct membership_invitation others;
+    struct membership_invitation invitation;
     char secret[TOKEN_SECRET_MAX], client[ADDRESS_TEXT_MAX];
     struct buffer key = {0}, token = {0};
-    enum err e = create_invitation(hosts, secret, &others, errmsg);
+    enum err e = create_invitation(hosts, secret, &invitation, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
@@ -65,10 +70,11 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
     if (e != ERR_OK) {
         goto done;
     }
-    e = provision_cluster(c, &others, &key, errmsg);
+    e = provision_cluster(c, &invitation, &key, errmsg);
     if (e != ERR_OK) {
         goto done;
     }
+    /* auth/token.h describes the format. Without TLS, there is no key. */
     buffer_add_format(&token, "%s@%s%s%s", secret,
                       address_text(&addresses.advertised_client, client), key.size > 0 ? "#" : "",
                       buffer_text(&key));
@@ -80,6 +86,38 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
 done:
     buffer_close(&token);
     buffer_close(&key);
+    return e;
+}
+
+/* Writes the configuration and creates the cluster, unless an earlier run has already done so. */
+static enum err set_up_node(const struct cli *cli, struct initial_config *initial, const char *name,
+                            const char *cluster, uint32_t hosts, struct errmsg *errmsg)
+{
+    struct config config = {0};
+    enum err e = initial_config_write(initial, &config, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    config.id = alloc_string(name);
+    config.cluster = alloc_string(cluster);
+    e = config_check(&config, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    e = provision_check_not_removed(config.data_dir, errmsg);
+    if (e != ERR_OK) {
+        goto done;
+    }
+    if (!provision_is_founder(&config)) {
+        e = create_cluster(cli, initial, &config, hosts, errmsg);
+    } else if (cli->output == OUTPUT_JSON) {
+        initial_config_print_json(cli, initial, NULL, false);
+    } else {
+        printf("%s has already created the cluster \"%s\". For a join token: moonkeeper invite\n",
+               name, cluster);
+    }
+done:
+    config_close(&config);
     return e;
 }
 
@@ -127,9 +165,8 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         (!cli_parse_number(port, INITIAL_PORT_MAX, &port_number) || port_number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
-    if (hosts != NULL &&
-        (!cli_parse_number(hosts, RAFT_MEMBERS_MAX - 1, &hosts_count) || hosts_count == 0)) {
-        return cli_usage_error(cli, "--hosts must be a number from 1 to %d", RAFT_MEMBERS_MAX - 1);
+    if (hosts != NULL && (!cli_parse_number(hosts, HOSTS_MAX, &hosts_count) || hosts_count == 0)) {
+        return cli_usage_error(cli, "--hosts must be a number from 1 to %d", HOSTS_MAX);
     }
     if (strcmp(name, invitation_name) == 0) {
         return cli_usage_error(cli, "--name: %s is reserved for the initial join token", name);
@@ -142,31 +179,6 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "invalid --cluster \"%s\": %s", cluster, errmsg.text);
     }
     initial.port = (uint16_t)port_number;
-    struct config config = {0};
-    enum err e = initial_config_write(&initial, &config, &errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    config.id = alloc_string(name);
-    config.cluster = alloc_string(cluster);
-    e = config_check(&config, &errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    e = provision_check_not_removed(config.data_dir, &errmsg);
-    if (e != ERR_OK) {
-        goto done;
-    }
-    if (!provision_is_founder(&config)) {
-        e = create_cluster(cli, &initial, &config, (uint32_t)hosts_count, &errmsg);
-    } else if (cli->output == OUTPUT_JSON) {
-        initial_config_print_json(cli, &initial, NULL, false);
-    } else {
-        printf("%s has already created the cluster \"%s\". For a join token: moonkeeper invite\n",
-               name, cluster);
-    }
-done:
-    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
-    config_close(&config);
-    return exit_code;
+    enum err e = set_up_node(cli, &initial, name, cluster, (uint32_t)hosts_count, &errmsg);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }

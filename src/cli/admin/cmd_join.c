@@ -45,15 +45,14 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
                                    struct errmsg *errmsg)
 {
     struct bytes nodes = token_nodes(bytes_of_string(token));
-    char text[ADDRESS_TEXT_MAX];
+    char first_node[ADDRESS_TEXT_MAX];
     struct address other, own;
     struct address_list to;
     struct socket_address from;
     const uint8_t *comma = nodes.size > 0 ? memchr(nodes.data, ',', nodes.size) : NULL;
-    snprintf(text, sizeof text, "%.*s",
-             (int)(comma != NULL ? (size_t)(comma - nodes.data) : nodes.size),
-             (const char *)nodes.data);
-    enum err e = address_parse(text, INITIAL_PORT, &other, errmsg);
+    const size_t size = comma != NULL ? (size_t)(comma - nodes.data) : nodes.size;
+    snprintf(first_node, sizeof first_node, "%.*s", (int)size, (const char *)nodes.data);
+    enum err e = address_parse(first_node, INITIAL_PORT, &other, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -63,14 +62,17 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
     }
     if (!find_any_source_address(&to, &from)) {
         return err_format(errmsg, ERR_UNREACHABLE,
-                          "no route to %s; specify this host's address with --address IP", text);
+                          "no route to %s; specify this host's address with --address IP",
+                          first_node);
     }
-    char whole[ADDRESS_TEXT_MAX];
-    e = address_parse(socket_address_text(&from, whole), 0, &own, errmsg);
+    char host_and_port[ADDRESS_TEXT_MAX];
+    e = address_parse(socket_address_text(&from, host_and_port), 0, &own, errmsg);
     snprintf(out, ADDRESS_TEXT_MAX, "%s", own.host);
     return e;
 }
 
+/* Writes the configuration and stores the token, unless the host has already joined. If name is
+ * NULL, a stored name is kept, or the cluster assigns one. */
 static enum err prepare_new_node(const struct cli *cli, struct initial_config initial,
                                  const char *token, const char *name, struct errmsg *errmsg)
 {
@@ -118,6 +120,7 @@ done:
     return e;
 }
 
+/* Implements --refresh. */
 static enum err refresh_member(const struct cli *cli, const struct initial_config *initial,
                                const char *token, struct errmsg *errmsg)
 {
@@ -187,8 +190,9 @@ int cmd_join(struct cli *cli, int argc, char **argv)
         (!cli_parse_number(port, INITIAL_PORT_MAX, &port_number) || port_number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
-    if (refresh && (initial.address != NULL || initial.listen != NULL || name != NULL ||
-                    port != NULL || initial.insecure)) {
+    const bool describes_new_node = initial.address != NULL || initial.listen != NULL ||
+                                    name != NULL || port != NULL || initial.insecure;
+    if (refresh && describes_new_node) {
         return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
     }
     initial.port = (uint16_t)port_number;

@@ -20,9 +20,13 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-struct range {
-    uint64_t from, to;
-    bool has_args; /* Arguments may be confidential, so they are listed only on request. */
+/* The largest index that a user can give, so that the end of a half-open range cannot overflow. */
+#define LISTED_INDEX_MAX (UINT64_MAX - 1)
+
+/* What to list of the log entries. */
+struct selection {
+    uint64_t from, to; /* both inclusive */
+    bool has_args;     /* Arguments may be confidential, so they are listed only on request. */
 };
 
 struct log_report {
@@ -30,23 +34,38 @@ struct log_report {
     struct inspection *inspection;
     const struct inspected *found;
     long pid; /* node using the directory, or 0 */
-    struct range range;
-    bool verify;
+    struct selection selection;
+    bool verify; /* Check the contents of the snapshots, and list no entries. */
 
     uint32_t snapshots_count;
     uint32_t corrupt_count;  /* number of corruption errors in the log and the snapshots */
     struct buffer snapshots; /* MessagePack maps */
     struct buffer entries;   /* MessagePack maps */
     uint64_t entries_count;
-    struct table *table;
+    struct table *table; /* the entries for -o table; valid only during list_entries() */
     char first_corruption[sizeof((struct errmsg *)0)->text];
 };
 
 /* ---- lock detection -------------------------------------------------------------------------- */
 
+/* Returns the PID in a line of /proc/locks if it describes an exclusive flock(2) on the file, or
+ * else 0. Example: "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0 EOF". */
+static long parse_lock_holder(const char *line, const struct stat *file)
+{
+    long pid;
+    unsigned device_major, device_minor;
+    unsigned long long inode;
+    if (sscanf(line, "%*d: FLOCK %*s WRITE %ld %x:%x:%llu", &pid, &device_major, &device_minor,
+               &inode) != 4) {
+        return 0;
+    }
+    const bool is_same_file = inode == file->st_ino && device_major == major(file->st_dev) &&
+                              device_minor == minor(file->st_dev);
+    return is_same_file ? pid : 0;
+}
+
 /* Returns the PID holding the directory lock, or 0. Reads /proc/locks because taking the lock even
- * briefly could prevent a node from starting. Format: "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0
- * EOF". */
+ * briefly could prevent a node from starting. */
 static long find_lock_holder(const char *directory)
 {
     char path[4096], line[256];
@@ -61,15 +80,7 @@ static long find_lock_holder(const char *directory)
         return 0;
     }
     while (found == 0 && fgets(line, sizeof line, locks) != NULL) {
-        long pid;
-        unsigned device_major, device_minor;
-        unsigned long long inode;
-        if (sscanf(line, "%*d: FLOCK %*s WRITE %ld %x:%x:%llu", &pid, &device_major, &device_minor,
-                   &inode) == 4 &&
-            inode == lock.st_ino && device_major == major(lock.st_dev) &&
-            device_minor == minor(lock.st_dev)) {
-            found = pid;
-        }
+        found = parse_lock_holder(line, &lock);
     }
     fclose(locks);
     return found;
@@ -79,9 +90,10 @@ static long find_lock_holder(const char *directory)
 
 static void record_corruption(struct log_report *report, const char *errmsg)
 {
-    if (report->corrupt_count++ == 0) {
+    if (report->corrupt_count == 0) {
         snprintf(report->first_corruption, sizeof report->first_corruption, "%s", errmsg);
     }
+    report->corrupt_count++;
 }
 
 static const char *verdict(const struct log_report *report)
@@ -109,6 +121,7 @@ static void write_text_or_nil(struct buffer *out, const char *key, const char *v
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
 
+/* Records a snapshot for the verdict and for -o json, and prints its line for -o table. */
 static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
 {
     struct log_report *report = ctx;
@@ -144,10 +157,24 @@ struct entry_summary {
     struct bytes args; /* MessagePack; points into the entry */
 };
 
+/* Copies the key, prefix or name that a command acts on, or "" if it has none. For a transaction,
+ * the key is that of its first operation. */
+static void find_subject(struct bytes args, char *out, size_t capacity)
+{
+    const struct bytes first_operation = view_at(view_get(args, "ops"), 0);
+    view_text(first_operation.size > 0 ? first_operation : args, "key", out, capacity);
+    if (*out == 0) {
+        view_text(args, "prefix", out, capacity);
+    }
+    if (*out == 0) {
+        view_text(args, "name", out, capacity);
+    }
+}
+
 static void summarize_entry(const struct entry *e, struct entry_summary *out)
 {
     struct entry_origin origin = {0};
-    char name[40], key[100];
+    char name[40], subject[100];
     *out = (struct entry_summary){0};
     if (e->kind != ENTRY_COMMAND) {
         return;
@@ -155,12 +182,8 @@ static void summarize_entry(const struct entry *e, struct entry_summary *out)
     struct bytes command = entry_command(e->payload, &origin), args = view_at(command, 1);
     out->args = args;
     view_as_text(view_at(command, 0), name, sizeof name);
-    struct bytes first = view_at(view_get(args, "ops"), 0); /* first operation of a transaction */
-    if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0 &&
-        *view_text(args, "prefix", key, sizeof key) == 0) {
-        view_text(args, "name", key, sizeof key);
-    }
-    snprintf(out->text, sizeof out->text, "%s%s%s", name, key[0] != 0 ? " " : "", key);
+    find_subject(args, subject, sizeof subject);
+    snprintf(out->text, sizeof out->text, "%s%s%s", name, subject[0] != 0 ? " " : "", subject);
     snprintf(out->user, sizeof out->user, "%.*s", (int)origin.user.size,
              (const char *)origin.user.data);
 }
@@ -224,7 +247,7 @@ static void on_entry(void *ctx, const struct inspected_entry *stored)
     summarize_entry(&entry.decoded, &entry.summary);
     report->entries_count++;
     if (report->cli->output == OUTPUT_JSON) {
-        write_entry(&entry, report->range.has_args, &report->entries);
+        write_entry(&entry, report->selection.has_args, &report->entries);
     } else {
         add_entry_row(&entry, report->table);
     }
@@ -234,8 +257,8 @@ static enum err list_entries(struct log_report *report, struct errmsg *errmsg)
 {
     report->table = table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET",
                               report->cli->color);
-    enum err err = inspect_entries(report->inspection, report->range.from, report->range.to + 1,
-                                   on_entry, report, errmsg);
+    enum err err = inspect_entries(report->inspection, report->selection.from,
+                                   report->selection.to + 1, on_entry, report, errmsg);
     if (report->cli->output == OUTPUT_TABLE && report->entries_count > 0) {
         printf("\n");
         table_print(report->table, stdout);
@@ -391,6 +414,7 @@ static int print_json(const struct log_report *report)
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
 
+/* Examines the snapshots and the entries, prints the report, and returns the exit code. */
 static int print_report(struct log_report *report)
 {
     struct errmsg errmsg = {""};
@@ -422,7 +446,7 @@ static int print_report(struct log_report *report)
     return exit_code;
 }
 
-static int inspect(struct cli *cli, const char *directory, struct range range, bool verify)
+static int inspect(struct cli *cli, const char *directory, struct selection selection, bool verify)
 {
     struct posix_fs *fs;
     struct errmsg errmsg = {""};
@@ -430,7 +454,7 @@ static int inspect(struct cli *cli, const char *directory, struct range range, b
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, "Specify the data_dir of the node's configuration");
     }
-    struct log_report report = {.cli = cli, .range = range, .verify = verify};
+    struct log_report report = {.cli = cli, .selection = selection, .verify = verify};
     report.pid = find_lock_holder(directory);
     err = inspect_open(posix_fs_port(fs), report.pid > 0, &report.inspection, &errmsg);
     int exit_code;
@@ -455,7 +479,23 @@ static int inspect(struct cli *cli, const char *directory, struct range range, b
 
 static bool parse_index(const char *text, uint64_t *out)
 {
-    return cli_parse_number(text, UINT64_MAX - 1, out);
+    return cli_parse_number(text, LISTED_INDEX_MAX, out);
+}
+
+static void print_skipped(const struct cli *cli, uint64_t index, struct bytes result)
+{
+    if (cli->output == OUTPUT_TABLE) {
+        printf("entry %" PRIu64 " is skipped on all nodes\n", index);
+    } else if (cli->output == OUTPUT_SIMPLE) {
+        printf("%" PRIu64 "\n", index);
+    } else {
+        struct buffer out = {0};
+        struct open_map map = map_begin(&out);
+        write_u64_field(&out, "index", index);
+        write_u64_field(&out, "at", view_u64(result, "at"));
+        write_bool_field(&out, "changed", true);
+        client_print_json_take(cli, map);
+    }
 }
 
 /* Implements `log skip INDEX`, which acts on the running cluster. */
@@ -471,17 +511,8 @@ static int skip_entry(struct cli *cli, const char *text, bool force)
     write_bool(&params, force);
     write_u64(&params, cli->timeout_ms);
     int exit_code = client_request(cli, "log_skip", buffer_bytes(&params), &result);
-    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("entry %" PRIu64 " is skipped on all nodes\n", index);
-    } else if (exit_code == EXIT_OK && cli->output == OUTPUT_SIMPLE) {
-        printf("%" PRIu64 "\n", index);
-    } else if (exit_code == EXIT_OK) {
-        struct buffer out = {0};
-        struct open_map map = map_begin(&out);
-        write_u64_field(&out, "index", index);
-        write_u64_field(&out, "at", view_u64(buffer_bytes(&result), "at"));
-        write_bool_field(&out, "changed", true);
-        client_print_json_take(cli, map);
+    if (exit_code == EXIT_OK) {
+        print_skipped(cli, index, buffer_bytes(&result));
     }
     buffer_close(&params);
     buffer_close(&result);
@@ -533,12 +564,12 @@ int cmd_log(struct cli *cli, int argc, char **argv)
     if (has_args && cli->output != OUTPUT_JSON) {
         return cli_usage_error(cli, "--args requires -o json");
     }
-    struct range range = {.from = 0, .to = UINT64_MAX - 1, .has_args = has_args};
-    if (from != NULL && !parse_index(from, &range.from)) {
+    struct selection selection = {.from = 0, .to = LISTED_INDEX_MAX, .has_args = has_args};
+    if (from != NULL && !parse_index(from, &selection.from)) {
         return cli_usage_error(cli, "invalid --from \"%s\": must be a log index", from);
     }
-    if (to != NULL && !parse_index(to, &range.to)) {
+    if (to != NULL && !parse_index(to, &selection.to)) {
         return cli_usage_error(cli, "invalid --to \"%s\": must be a log index", to);
     }
-    return inspect(cli, argv[0], range, verify);
+    return inspect(cli, argv[0], selection, verify);
 }

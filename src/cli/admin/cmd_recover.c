@@ -18,6 +18,8 @@
 #include "wire/map.h"
 #include "wire/writer.h"
 
+/* Returns the number of entries that the damaged log is known to have had beyond its intact
+ * part. */
 static uint64_t count_lost_entries(const struct survivor *s)
 {
     return s->reached_index > s->last.index ? s->reached_index - s->last.index : 0;
@@ -63,6 +65,7 @@ static void print_survivor(const struct survivor *s)
          "All other nodes will be rejected and must rejoin with new data directories.");
 }
 
+/* Prints nothing unless the output format is JSON. */
 static void print_json(const struct cli *cli, const struct survivor *s, bool changed)
 {
     struct buffer out = {0};
@@ -83,7 +86,7 @@ static void print_json(const struct cli *cli, const struct survivor *s, bool cha
 /* Prompts the user to confirm by typing the node name. */
 static bool confirm_recovery(const struct survivor *s)
 {
-    char reply[MEMBER_NAME_MAX + 2];
+    char reply[MEMBER_NAME_MAX + sizeof "\n"];
     printf("\n"
            "Turn %s into a new single-node cluster? Type its name to confirm: ",
            s->name);
@@ -95,14 +98,16 @@ static bool confirm_recovery(const struct survivor *s)
     return strcmp(reply, s->name) == 0;
 }
 
-/* Recovery removes all members but the survivor, which keeps its key. */
+/* With TLS, clients trust the keys of the members. Recovery removes all members but the survivor,
+ * which keeps its key, so the clients need an update if there were others. */
 static void advise_client_update(const struct survivor *s, struct restore_review *review)
 {
     static const uint8_t no_key[MEMBER_KEY_BYTES];
-    if (s->members.count <= 1 || memcmp(s->members.at[0].key, no_key, sizeof no_key) == 0) {
+    const bool uses_tls = memcmp(s->members.at[0].key, no_key, sizeof no_key) != 0;
+    if (s->members.count <= 1 || !uses_tls) {
         return;
     }
-    fflush(stdout);
+    fflush(stdout); /* The advice on stderr must follow the description of the node. */
     fputs(
         "\nClients still trust the former members. Once the new members have joined, update\n"
         "each token with moonkeeper users refresh, and each ca.pem with moonkeeper certificates\n",

@@ -100,6 +100,7 @@ done:
     return err;
 }
 
+/* Lists what the operator should review, because the backup lacks later revocations and runs. */
 static void print_review(struct restore_review *review)
 {
     if (review->users.size > 0) {

@@ -14,6 +14,7 @@
 
 enum { LISTENER_FD = 3 }; /* see sd_listen_fds(3) */
 
+/* Returns true if systemd has passed exactly one socket to this process. */
 static bool has_listener(void)
 {
     const char *pid = getenv("LISTEN_PID"), *count = getenv("LISTEN_FDS");
@@ -33,6 +34,7 @@ static void clean_environment(void)
     }
 }
 
+/* client is the name of the account whose node may use this runner. */
 static int serve(struct cli *cli, struct runner_options *options, const char *client)
 {
     const struct passwd *account = getpwnam(client);
@@ -45,12 +47,16 @@ static int serve(struct cli *cli, struct runner_options *options, const char *cl
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
+/* Sends each input line "PID STATE" to systemd on behalf of that process, and acknowledges it with
+ * the line "ok". */
 static int relay_notifications(struct cli *cli)
 {
     char line[128], *state;
     while (fgets(line, sizeof line, stdin) != NULL) {
         long pid = strtol(line, &state, 10);
-        if (pid <= 0 || pid != (pid_t)pid || *state != ' ' || strchr(state, '\n') == NULL) {
+        const bool is_valid_pid = pid > 0 && pid == (pid_t)pid;
+        const bool is_whole_line = strchr(state, '\n') != NULL;
+        if (!is_valid_pid || *state != ' ' || !is_whole_line) {
             return cli_usage_error(cli, "expected lines of the form PID STATE");
         }
         if (!notify_systemd_as((pid_t)pid, state + 1) || write(STDOUT_FILENO, "ok\n", 3) != 3) {

@@ -33,14 +33,22 @@
 
 struct start {
     struct cli *cli;
-    const char *config_path, *overlay_path;
+    const char *config_path;
+    const char *overlay_path; /* file whose settings override those of config_path, or NULL */
+    bool is_installed;        /* using the default configuration path */
+    bool no_guardian, check_only;
+
+    /* Flags that override the setting of the same name; NULL or false if they were not given. */
     const char *id, *peer, *host, *client, *http, *data_dir;
     const char *secret_file, *bootstrap_until, *join_token_file;
-    bool insecure, no_guardian, manual_restart, run_check;
-    bool is_installed; /* using the default configuration path */
-    struct first_start first;
+    bool insecure;
+
+    /* Flags for tests. The two texts are parsed into `test`. */
     const char *dial, *http_override;
+    bool manual_restart;
     struct daemon_test test;
+
+    struct first_start first;
     struct config config;
     struct clock_port clock;
     struct log log;
@@ -111,7 +119,8 @@ static enum err load_settings(struct start *s, struct errmsg *errmsg)
     return e;
 }
 
-static enum err check_settings(struct start *s, struct addresses *out, struct errmsg *errmsg)
+/* Fills in the node and cluster names, validates the configuration and derives its addresses. */
+static enum err complete_settings(struct start *s, struct addresses *out, struct errmsg *errmsg)
 {
     enum err e = node_config_load_names(&s->config, s->first.is_joining, errmsg);
     if (e != ERR_OK) {
@@ -131,7 +140,7 @@ static enum err read_config(struct start *s, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    return check_settings(s, &addresses, errmsg);
+    return complete_settings(s, &addresses, errmsg);
 }
 
 /* Runs once, before privileges are dropped, because a credential file may be readable only by
@@ -147,7 +156,7 @@ static enum err read_config_and_credentials(struct start *s, struct errmsg *errm
     if (e != ERR_OK) {
         return e;
     }
-    e = check_settings(s, &addresses, errmsg);
+    e = complete_settings(s, &addresses, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -164,6 +173,7 @@ static enum err reread_config(void *ctx, struct config *out, struct errmsg *errm
         return err_format(errmsg, ERR_INVALID, "cannot reload %s: not a regular file",
                           s->config_path);
     }
+    /* The copy has the same flags, and receives the configuration in place of s. */
     struct start again = *s;
     again.config = (struct config){0};
     enum err e = read_config(&again, errmsg);
@@ -171,7 +181,10 @@ static enum err reread_config(void *ctx, struct config *out, struct errmsg *errm
     return e;
 }
 
-/* The variable alone proves nothing, because standard error may have been redirected since. */
+/* ---- logging --------------------------------------------------------------------------------- */
+
+/* systemd sets JOURNAL_STREAM to the device and inode of the journal's socket. Its presence alone
+ * proves nothing, because standard error may have been redirected since. */
 static bool is_logging_to_journal(void)
 {
     const char *stream = getenv("JOURNAL_STREAM");
@@ -217,6 +230,7 @@ static void refresh_apps(struct start *s)
     struct config fresh = {0};
     struct errmsg errmsg = {""};
     if (reread_config(s, &fresh, &errmsg) == ERR_OK) {
+        /* Swap the lists, so that closing `fresh` frees the old one. */
         struct config_app *apps = s->config.apps;
         uint32_t count = s->config.apps_count;
         s->config.apps = fresh.apps;
@@ -279,6 +293,8 @@ static int run_guarded(struct start *s)
     return status;
 }
 
+/* ---- startup --------------------------------------------------------------------------------- */
+
 /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the node
  * falls back to the last good source. */
 static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
@@ -296,6 +312,7 @@ static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* Rejects a data directory with contents that this release no longer supports. */
 static enum err check_data(const struct start *s, struct errmsg *errmsg)
 {
     struct posix_fs *fs;
@@ -307,6 +324,7 @@ static enum err check_data(const struct start *s, struct errmsg *errmsg)
     return e;
 }
 
+/* Implements --check. */
 static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
@@ -370,23 +388,30 @@ static enum err prepare_node(struct start *s, struct errmsg *errmsg)
     return check_scripts(s, errmsg);
 }
 
+static int report_config_error(const struct start *s, enum err e, struct errmsg *errmsg)
+{
+    systemd_sandbox_add_hint(errmsg);
+    const char *hint = settings_file_suggest_commands(s->config_path);
+    if (hint == NULL && e != ERR_CORRUPT) {
+        hint = "Fix the configuration, and test it with moonkeeper start --check. See "
+               "conf/node.lua for an annotated example";
+    }
+    cli_fail(s->cli, e, errmsg->text, hint);
+    return e == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
+}
+
 static int start(struct start *s)
 {
     struct errmsg errmsg = {""};
     enum err e = read_config_and_credentials(s, &errmsg);
     if (e != ERR_OK) {
-        systemd_sandbox_add_hint(&errmsg);
-        const char *hint = settings_file_suggest_commands(s->config_path);
-        if (hint == NULL && e != ERR_CORRUPT) {
-            hint = "Fix the configuration, and test it with moonkeeper start --check. See "
-                   "conf/node.lua for an annotated example";
-        }
-        cli_fail(s->cli, e, errmsg.text, hint);
-        return e == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
+        return report_config_error(s, e, &errmsg);
     }
-    if (s->run_check) {
+    if (s->check_only) {
         return run_check(s);
     }
+    /* This drops root privileges, which requires a single thread. It therefore precedes open_log(),
+     * which starts the log writer. */
     if (node_config_prepare_data_dir(&s->config, &errmsg) != ERR_OK) {
         systemd_sandbox_add_hint(&errmsg);
         return cli_fail(s->cli, ERR_IO, errmsg.text, "Specify a different --data-dir");
@@ -426,7 +451,7 @@ int cmd_start(struct cli *cli, int argc, char **argv)
         {"insecure", 0, NULL, "allow remote connections without TLS or authentication", NULL,
          &s.insecure},
         {"check", 0, NULL, "validate the configuration and app settings, then exit", NULL,
-         &s.run_check},
+         &s.check_only},
         {"no-guardian", 0, NULL, "run without the guardian process, for debugging", NULL,
          &s.no_guardian},
         /* Used by moonkeeper dev to override --config. */

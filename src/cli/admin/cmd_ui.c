@@ -24,7 +24,8 @@
 
 struct ui {
     const struct cli *cli;
-    char code[TOKEN_SECRET_MAX], session[TOKEN_SECRET_MAX];
+    char code[TOKEN_SECRET_MAX];    /* one-time code in the printed URL */
+    char session[TOKEN_SECRET_MAX]; /* secret that authorizes reads */
     bool is_code_used;
     size_t current; /* position of the endpoint that serves all reads */
     size_t probed;  /* position of the last alternative endpoint tried */
@@ -48,6 +49,7 @@ static bool has_secret(const struct http_call *call, const char *secret)
     }
     buffer_close(&token);
     token_hash(bytes_of_string(secret), expected);
+    /* Hashes have a fixed size, so the time of the comparison reveals nothing about the secret. */
     return token_hash_equal(given, expected) && !daemon_access_is_cross_origin(call);
 }
 
@@ -96,10 +98,19 @@ static enum err call_endpoint(const struct cli *cli, size_t position, const char
 {
     char endpoint[ADDRESS_TEXT_MAX];
     const char *rest = credentials_endpoints(cli);
-    for (size_t left = position % count_endpoints(cli) + 1; left > 0; left--) {
+    const size_t index = position % count_endpoints(cli);
+    for (size_t i = 0; i <= index; i++) {
         client_next_endpoint(&rest, endpoint);
     }
     return client_call(cli, endpoint, method, params, cli->timeout_ms * 1000, out, errmsg);
+}
+
+/* Advances ui->probed to the next endpoint other than the current one. count must be at least 2. */
+static void advance_probe(struct ui *ui, size_t count)
+{
+    do {
+        ui->probed = (ui->probed + 1) % count;
+    } while (ui->probed == ui->current % count);
 }
 
 /* Selects the current endpoint and stores its status in the empty buffer out. A node that fails is
@@ -114,21 +125,21 @@ static enum err select_endpoint(struct ui *ui, struct buffer *out, struct errmsg
         return ERR_OK;
     }
     for (size_t tried = 1; tried < count; tried++) {
-        do {
-            ui->probed = (ui->probed + 1) % count;
-        } while (ui->probed == ui->current % count);
+        advance_probe(ui, count);
         struct buffer status = {0};
         struct errmsg ignored = {""};
-        enum err other =
+        enum err probe_error =
             call_endpoint(ui->cli, ui->probed, "status", (struct bytes){0}, &status, &ignored);
-        if (other == ERR_OK && (e != ERR_OK || view_bool(buffer_bytes(&status), "ready"))) {
+        const bool is_better =
+            probe_error == ERR_OK && (e != ERR_OK || view_bool(buffer_bytes(&status), "ready"));
+        if (is_better) {
             ui->current = ui->probed;
             buffer_clear(out);
             buffer_add_bytes(out, buffer_bytes(&status));
             e = ERR_OK;
         }
         buffer_close(&status);
-        if (e == ERR_OK) {
+        if (e == ERR_OK) { /* The current node replies, so one alternative is enough. */
             return ERR_OK;
         }
     }
@@ -154,7 +165,7 @@ static void relay_read(struct ui *ui, struct http_call *call, const struct http_
     struct buffer params = {0}, result = {0}, json = {0};
     struct errmsg errmsg = {""};
     const char *method = dashboard_parse_read(call, request, &params);
-    if (method != NULL) {
+    if (method != NULL) { /* Otherwise, the request has been answered with an error. */
         enum err e = send_read(ui, method, buffer_bytes(&params), &result, &errmsg);
         if (e == ERR_OK) {
             e = dashboard_encode_result(buffer_bytes(&result), &json, &errmsg);
@@ -173,7 +184,8 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
 {
     struct ui *ui = ctx;
     bool is_login = strcmp(request->path, SESSION_PATH) == 0;
-    if (!http_host_is_known(daemon_http_header(call, "Host"), "")) { /* DNS rebinding */
+    /* With DNS rebinding, another site could reach this port under its own host name. */
+    if (!http_host_is_known(daemon_http_header(call, "Host"), "")) {
         http_fail(call, 403, ERR_INVALID, "unrecognized Host header; use 127.0.0.1 or localhost");
     } else if (request->method != (is_login ? HTTP_POST : HTTP_GET)) {
         http_fail(call, 405, ERR_INVALID, "method not allowed");

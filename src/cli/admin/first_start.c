@@ -14,12 +14,13 @@
 
 /* The limit keeps a distant deadline, or a clock that was reset, from enabling bootstrap forever. */
 enum { WINDOW_HOURS_MAX = 24, HOUR_MS = 3600 * 1000 };
-enum { EXPIRED_MS = 1 }; /* A deadline that is always in the past. */
+/* A deadline that is always in the past. It is not 0, which means that there is no deadline. */
+enum { EXPIRED_MS = 1 };
 
 /* A credential that is passed in a file or in an environment variable. */
 struct source {
-    const char *setting, *file;
-    const char *variable, *value;
+    const char *setting, *file;   /* name of the setting, and its value or NULL */
+    const char *variable, *value; /* name of the variable, and its value or NULL */
 };
 
 static bool is_configured(const struct source *s)
@@ -27,8 +28,9 @@ static bool is_configured(const struct source *s)
     return s->file != NULL || s->value != NULL;
 }
 
-/* Reads a credential without its trailing white space. Leaves *out unchanged if the file does not
- * exist, because orchestrators omit the files of optional secrets. */
+/* Reads a credential from a configured source, without its trailing white space. Succeeds and
+ * leaves *out unchanged if the file does not exist, because orchestrators omit the files of
+ * optional secrets. */
 static enum err read_credential(const struct source *s, char **out, struct errmsg *errmsg)
 {
     if (s->file != NULL && s->value != NULL) {
@@ -62,6 +64,12 @@ static enum err read_credential(const struct source *s, char **out, struct errms
                       s->file != NULL ? s->setting : s->variable, reason.text);
 }
 
+/* Returns true if starting the node creates a cluster. */
+static bool would_bootstrap(const struct first_start *f)
+{
+    return f->is_new && !f->is_joining;
+}
+
 static enum err load_token(const struct config *c, const struct source *s, struct first_start *f,
                            struct errmsg *errmsg)
 {
@@ -84,7 +92,7 @@ static enum err load_token(const struct config *c, const struct source *s, struc
 static enum err load_secret(const struct source *s, struct first_start *f, struct errmsg *errmsg)
 {
     enum err e = read_credential(s, &f->secret, errmsg);
-    if (e == ERR_OK && f->secret == NULL && f->is_new && !f->is_joining) {
+    if (e == ERR_OK && f->secret == NULL && would_bootstrap(f)) {
         return err_format(errmsg, ERR_INVALID,
                           "cannot read the bootstrap secret: %s does not exist", s->file);
     }
@@ -138,6 +146,34 @@ static enum err parse_deadline(const struct config *c, int64_t *until_ms, struct
                       c->bootstrap_until);
 }
 
+/* Loads the secret if bootstrapping is allowed now. Otherwise fails if the node would have to
+ * bootstrap (rule 4 in first_start.h). */
+static enum err apply_deadline(const struct config *c, const struct source *secret,
+                               bool needs_deadline, int64_t now_ms, struct first_start *f,
+                               struct errmsg *errmsg)
+{
+    const bool is_window_open =
+        now_ms < f->until_ms && f->until_ms - now_ms <= (int64_t)WINDOW_HOURS_MAX * HOUR_MS;
+    if (is_window_open && is_configured(secret)) {
+        return load_secret(secret, f, errmsg);
+    }
+    if (is_window_open || !needs_deadline) {
+        f->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
+        return ERR_OK;
+    }
+    if (would_bootstrap(f)) {
+        enum err e = check_access(c->data_dir, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        return refuse_empty_directory(c, f, now_ms, errmsg);
+    }
+    /* Disable bootstrapping: the data could be lost before the guardian restarts the node, and
+     * these rules are not checked again on such a restart. */
+    f->until_ms = EXPIRED_MS;
+    return ERR_OK;
+}
+
 enum err first_start_load(const struct config *c, int64_t now_ms, struct first_start *out,
                           struct errmsg *errmsg)
 {
@@ -161,28 +197,9 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
             return e;
         }
     }
-    bool is_window_open =
-        now_ms < out->until_ms && out->until_ms - now_ms <= (int64_t)WINDOW_HOURS_MAX * HOUR_MS;
-    if (is_window_open && is_configured(&secret)) {
-        return load_secret(&secret, out, errmsg);
-    }
     const bool needs_deadline =
         c->bootstrap_until != NULL || is_configured(&secret) || is_configured(&token);
-    if (is_window_open || !needs_deadline) {
-        out->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
-        return ERR_OK;
-    }
-    if (out->is_new && !out->is_joining) {
-        e = check_access(c->data_dir, errmsg);
-        if (e != ERR_OK) {
-            return e;
-        }
-        return refuse_empty_directory(c, out, now_ms, errmsg);
-    }
-    /* Disable bootstrapping: the data could be lost before the guardian restarts the node, and
-     * these rules are not checked again on such a restart. */
-    out->until_ms = EXPIRED_MS;
-    return ERR_OK;
+    return apply_deadline(c, &secret, needs_deadline, now_ms, out, errmsg);
 }
 
 enum err first_start_check(const struct first_start *f, const struct config *c,
@@ -195,7 +212,7 @@ enum err first_start_check(const struct first_start *f, const struct config *c,
                           c->path, c->address);
     }
     /* Without a secret, any host that can reach a new node could bootstrap a cluster with it. */
-    if (f->is_new && !f->is_joining && addresses->peer_has_tls && c->members_count > 1 &&
+    if (would_bootstrap(f) && addresses->peer_has_tls && c->members_count > 1 &&
         f->secret == NULL) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: bootstrapping over a network requires the same secret on all "
@@ -210,7 +227,7 @@ bool first_start_find_address_conflict(const struct first_start *f, const struct
                                        struct errmsg *out)
 {
     /* A sole member registers the address that it advertises. */
-    if (!f->is_new || f->is_joining || c->members_count < 2) {
+    if (!would_bootstrap(f) || c->members_count < 2) {
         return false;
     }
     for (uint32_t i = 0; i < c->members_count; i++) {

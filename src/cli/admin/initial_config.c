@@ -20,7 +20,8 @@
 static void format_config(const struct initial_config *initial, struct buffer *out)
 {
     const char *listen = initial->listen != NULL ? initial->listen : initial->address;
-    const char *open = strchr(listen, ':') != NULL ? "[" : "", *close = *open != 0 ? "]" : "";
+    const bool is_ipv6 = strchr(listen, ':') != NULL;
+    const char *open = is_ipv6 ? "[" : "", *close = is_ipv6 ? "]" : "";
     buffer_add_format(
         out, "-- moonkeeper configuration. The node and cluster names are in the data directory.\n"
              "-- All settings: moonkeeper help config\n"
@@ -64,6 +65,7 @@ static enum err write_file(const char *path, struct bytes text, struct errmsg *e
     struct buffer existing = {0};
     FILE *file = fopen(path, "re");
     if (file != NULL) {
+        /* The extra byte detects a file that only starts with the text. */
         existing.size = fread(buffer_reserve(&existing, text.size + 1), 1, text.size + 1, file);
         fclose(file);
         bool same = bytes_equal(buffer_bytes(&existing), text);
@@ -93,7 +95,8 @@ static bool strings_equal(const char *a, const char *b)
     return a != NULL && b != NULL && strcmp(a, b) == 0;
 }
 
-/* Keeps an edited configuration if its addresses, data directory and security mode match. */
+/* Replaces *c with the configuration in an existing file, which may have been edited, if their
+ * addresses, data directory and security mode match. Returns true if it did. */
 static bool reuse_existing_config(const char *path, struct config *c)
 {
     struct config existing = {0};
@@ -149,8 +152,8 @@ static enum err save_config(const struct initial_config *initial, struct bytes t
     if (e == ERR_OK) {
         return ERR_OK;
     }
-    if (e != ERR_EXISTS && strcmp(initial->path, PATHS_CONFIG) == 0 &&
-        access(initial->data_dir, W_OK) == 0) {
+    const bool is_default_path = strcmp(initial->path, PATHS_CONFIG) == 0;
+    if (e != ERR_EXISTS && is_default_path && access(initial->data_dir, W_OK) == 0) {
         return err_format(errmsg, e,
                           "%s. To keep the configuration with the data, as in a container, "
                           "add -c %s/node.lua",
@@ -169,6 +172,7 @@ static enum err prepare_data_dir(const struct config *c, struct errmsg *errmsg)
     return e == ERR_OK ? ERR_OK : report_unwritable(e, reason.text, errmsg);
 }
 
+/* Checks only the characters, which must be safe inside a string of the generated Lua file. */
 static bool is_host(const char *text)
 {
     if (*text == 0 || *text == '-') {
@@ -250,7 +254,8 @@ static enum err check_addresses(const struct initial_config *initial, struct err
     return ERR_OK;
 }
 
-/* Only the configuration file can show that a repeated command has the same addresses. */
+/* Returns ERR_EXISTS if the data directory belongs to a cluster but the configuration file is
+ * missing. Without that file, nothing shows whether a repeated command has the same addresses. */
 static enum err check_has_config(const char *path, const char *data_dir, struct errmsg *errmsg)
 {
     struct provision_names names;

@@ -17,7 +17,10 @@ struct initial_config {
 
 #define INITIAL_CLUSTER "moonkeeper"
 #define INITIAL_NODE    "n1"
-enum { INITIAL_PORT = 7117, INITIAL_PORT_MAX = 65533 };
+enum {
+    INITIAL_PORT = 7117,
+    INITIAL_PORT_MAX = 65533, /* leaves room for the peer and HTTP ports */
+};
 
 /* Applies defaults, writes the file, creates the data directory and switches to the user who owns
  * that directory. out receives the configuration without the node and cluster names, and must be

@@ -14,6 +14,7 @@
 static enum err update_address_book(const struct fs_port *fs, const struct offline_update *update,
                                     bool *changed, struct errmsg *errmsg)
 {
+    /* The inspection that precedes a recovery also yields the members that the directory lists. */
     struct survivor node;
     enum err e = restore_inspect(&(struct restore_env){.fs = fs}, &node, errmsg);
     if (e != ERR_OK) {
@@ -24,6 +25,8 @@ static enum err update_address_book(const struct fs_port *fs, const struct offli
     return address_book_update_file(fs, &node.members, update->name, update->address, errmsg);
 }
 
+/* Takes the lock that a running node holds, so that the node can neither run nor start
+ * meanwhile. */
 static enum err update_under_lock(const struct fs_port *fs, const struct offline_update *update,
                                   bool *changed, struct errmsg *errmsg)
 {

@@ -7,7 +7,7 @@
 /* Applies the MOONKEEPER_* environment variables. Errors: INVALID. */
 enum err node_config_apply_env(struct config *c, struct errmsg *errmsg);
 /* Fills in missing node and cluster names from the data directory. If the node has yet to join,
- * uses placeholders. Errors: CORRUPT, VERSION, IO. */
+ * uses placeholders. Errors: INVALID (the directory is inaccessible), CORRUPT, VERSION, IO. */
 enum err node_config_load_names(struct config *c, bool has_join_token, struct errmsg *errmsg);
 /* Loads the configuration from the file, environment and data directory. The default names are the
  * same as for `moonkeeper init`. path and data_dir may be NULL. The caller must close out, even on

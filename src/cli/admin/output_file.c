@@ -57,7 +57,7 @@ enum err output_file_create_temp(const struct fs_port *fs, const char *name, str
     if (err != ERR_OK) {
         return err;
     }
-    /* Unlike open(), this describes the cause. */
+    /* open() would fail too, but this check also explains why the directory is not writable. */
     err = fs->v->check_writable(fs->ctx, "", errmsg);
     if (err != ERR_OK) {
         return err;

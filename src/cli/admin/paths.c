@@ -53,6 +53,8 @@ enum err paths_make_directory(const char *path, const struct passwd *owner, stru
     if (strlen(path) >= sizeof part) {
         return err_format(errmsg, ERR_INVALID, "the path %s is too long", path);
     }
+    /* Creates each prefix that ends at a slash or at the end of the path. A leading slash ends
+     * none. */
     for (size_t i = 1; i <= strlen(path); i++) {
         if (path[i] != '/' && path[i] != 0) {
             continue;
@@ -74,8 +76,10 @@ enum err paths_become_untrusted_owner(const char *directory, const struct stat *
     }
     const struct passwd *user = getpwuid(info->st_uid);
     gid_t group = user != NULL ? user->pw_gid : info->st_gid;
-    if ((user != NULL ? initgroups(user->pw_name, group) : setgroups(1, &group)) != 0 ||
-        setgid(group) != 0 || setuid(info->st_uid) != 0) {
+    /* The groups come first, because the process cannot change them after setuid(). */
+    const int groups_result =
+        user != NULL ? initgroups(user->pw_name, group) : setgroups(1, &group);
+    if (groups_result != 0 || setgid(group) != 0 || setuid(info->st_uid) != 0) {
         return err_format(errmsg, ERR_INVALID, "cannot switch to user %u, the owner of %s: %s",
                           (unsigned)info->st_uid, directory, strerror(errno));
     }
@@ -89,12 +93,13 @@ enum err paths_become_owner(const char *directory, struct errmsg *errmsg)
 {
     struct stat info;
     if (stat(directory, &info) != 0) {
-        return ERR_OK;
+        return ERR_OK; /* The caller's own use of the directory reports the error. */
     }
     const uid_t previous = geteuid();
     enum err e = paths_become_untrusted_owner(directory, &info, errmsg);
     if (geteuid() != previous) {
-        prctl(PR_SET_DUMPABLE, 1, 0, 0, 0); /* setuid() clears the dumpable flag. */
+        /* setuid() has cleared the flag that allows core dumps and tracing by the new user. */
+        prctl(PR_SET_DUMPABLE, 1, 0, 0, 0);
     }
     return e;
 }

@@ -15,7 +15,7 @@ enum { LINKS_MAX = 40 };
 /* Each step starts from a descriptor, so a rename cannot invalidate the steps before it. */
 struct walk {
     int directory_fd;
-    struct stat directory;
+    struct stat directory;   /* of directory_fd; zero until the walk has entered "/" */
     char name[NAME_MAX + 1]; /* current component */
     char rest[PATH_MAX];     /* remainder of the path */
     struct root_path_options options;
@@ -23,7 +23,8 @@ struct walk {
     bool is_exposed; /* Another account can replace a directory that has been entered. */
 };
 
-/* If an ACL grants write access, the group bits include it. */
+/* Returns true if an account other than root can write to the directory. ACLs need no separate
+ * check: if one grants write access, the group bits include it. */
 static bool is_shared(const struct stat *directory)
 {
     return directory->st_uid != 0 || (directory->st_mode & (S_IWGRP | S_IWOTH)) != 0;
@@ -35,6 +36,8 @@ static enum err fail_with(int errnum, struct errmsg *errmsg)
                       errnum == ENOENT ? "no such directory" : strerror(errnum));
 }
 
+/* Makes a subdirectory, or "/", the current directory of the walk. Unless stays_root is set, the
+ * process becomes the owner of that directory. */
 static enum err enter_directory(struct walk *w, const char *name, struct errmsg *errmsg)
 {
     /* In a sticky directory such as /tmp, only root can replace a subdirectory of root. */
@@ -59,6 +62,7 @@ static enum err enter_directory(struct walk *w, const char *name, struct errmsg 
     return paths_become_untrusted_owner(name, &w->directory, errmsg);
 }
 
+/* Puts the target of the link w->name in front of the rest of the path, if root can trust it. */
 static enum err follow_link(struct walk *w, const struct stat *link, struct errmsg *errmsg)
 {
     /* The owner alone proves nothing, because another account can rename a link of root. */
@@ -74,7 +78,8 @@ static enum err follow_link(struct walk *w, const struct stat *link, struct errm
         return fail_with(errno, errmsg);
     }
     const size_t rest_size = strlen(w->rest) + 1;
-    if (++w->links_count > LINKS_MAX || (size_t)size + rest_size > sizeof w->rest) {
+    w->links_count++;
+    if (w->links_count > LINKS_MAX || (size_t)size + rest_size > sizeof w->rest) {
         return err_format(errmsg, ERR_IO, "too many levels of symbolic links");
     }
     memmove(w->rest + size, w->rest, rest_size);
@@ -82,6 +87,7 @@ static enum err follow_link(struct walk *w, const struct stat *link, struct errm
     return w->rest[0] == '/' ? enter_directory(w, "/", errmsg) : ERR_OK;
 }
 
+/* Moves the next component from w->rest to w->name, and follows or enters it as necessary. */
 static enum err resolve_component(struct walk *w, struct errmsg *errmsg)
 {
     const char *start = w->rest + strspn(w->rest, "/");
@@ -114,6 +120,7 @@ enum err root_path_resolve(const char *path, struct root_path_options options,
     struct walk w = {.directory_fd = AT_FDCWD, .options = options};
     snprintf(w.rest, sizeof w.rest, "%s", path);
     enum err e = enter_directory(&w, "/", errmsg);
+    /* Once the process has become another account, the kernel can safely resolve the path. */
     while (e == ERR_OK && w.rest[0] != 0 && geteuid() == 0) {
         e = resolve_component(&w, errmsg);
     }
@@ -123,6 +130,10 @@ enum err root_path_resolve(const char *path, struct root_path_options options,
     } else if (w.directory_fd >= 0) {
         close(w.directory_fd);
     }
-    /* Only root can create the missing directory, so the operation itself may look for it. */
-    return e == ERR_NOT_FOUND && !out->is_exposed ? ERR_OK : e;
+    /* If the path is not exposed, no other account can plant a link in place of the missing
+     * directory. The caller may then use the path as it is, and meet the error itself. */
+    if (e == ERR_NOT_FOUND && !out->is_exposed) {
+        return ERR_OK;
+    }
+    return e;
 }
