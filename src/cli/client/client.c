@@ -23,8 +23,8 @@
 
 enum {
     DEFAULT_PORT = 7117,
-    ROTATION_WAIT_US = 2000000,
-    REPLY_GRACE_US = 500000, /* extra time for the node's own timeout reply to arrive */
+    ROTATION_WAIT_US = 2000000, /* see tolerate_rotation() */
+    REPLY_GRACE_US = 500000,    /* extra time for the node's own timeout reply to arrive */
 };
 
 enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg)
@@ -33,6 +33,7 @@ enum err client_parse_endpoint(const char *endpoint, struct address *out, struct
                               : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
 }
 
+/* Copies the node's message, if it sent one, to errmsg. Returns e. */
 static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome,
                                    struct errmsg *errmsg)
 {
@@ -43,7 +44,8 @@ static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome
     return err_format(errmsg, e, "%.*s", (int)message.size, (const char *)message.data);
 }
 
-/* Over TLS, the token itself is never sent, regardless of how the server responds. */
+/* Encodes the parameters of a login. Over TLS, they only prove knowledge of the secret, so that the
+ * server cannot obtain the token. */
 static enum err write_login(struct rpc_client *client, const char *token, struct buffer *params,
                             struct errmsg *errmsg)
 {
@@ -57,8 +59,10 @@ static enum err write_login(struct rpc_client *client, const char *token, struct
     return login_write_proof(session, secret, params, errmsg);
 }
 
-/* Reports a rejected login as BUSY for a short time if the token file worked earlier. After a
- * rotation, the file may be about to be replaced, or this node may not have the new token yet. */
+/* Takes the result of a login, and returns the error to report. After a token rotation, the token
+ * file may be about to be replaced, or this node may not have the new token yet. If an earlier
+ * login with the file succeeded, DENIED therefore becomes BUSY for a short time, so that the caller
+ * retries. */
 static enum err tolerate_rotation(enum err e)
 {
     static bool has_logged_in;
@@ -144,6 +148,7 @@ static enum err check_token_keys(const struct cli *cli, struct rpc_client *clien
     if (outcome.error.message.size > 0) {
         return ERR_OK; /* The node has refused the request, but the connection is usable. */
     }
+    /* The caller's own request has not been sent, so its outcome is not in doubt. */
     return e == ERR_OUTCOME_UNKNOWN ? ERR_UNREACHABLE : e;
 }
 
@@ -173,6 +178,7 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
         *out = NULL;
     }
 done:
+    /* TIMEOUT would tell the caller that its request may have run, but none has been sent. */
     return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
 }
 
@@ -204,6 +210,12 @@ enum err client_call(const struct cli *cli, const char *endpoint, const char *me
     }
     rpc_client_close(client);
     return e;
+}
+
+void client_make_id(char id[CLIENT_ID_BYTES])
+{
+    snprintf(id, CLIENT_ID_BYTES, "%016" PRIx64 "%016" PRIx64, entropy_u64(system_entropy()),
+             entropy_u64(system_entropy()));
 }
 
 /* ---- endpoints and errors -------------------------------------------------------------------- */
@@ -312,6 +324,8 @@ int client_request(const struct cli *cli, const char *method, struct bytes param
     return client_report_error(cli, method, client_try(cli, method, params, out, &errmsg), &errmsg);
 }
 
+/* ---- members --------------------------------------------------------------------------------- */
+
 void client_add_keys(struct bytes status, struct tls_hashes *out)
 {
     add_member_keys(view_get(status, "members"), out);
@@ -322,12 +336,13 @@ void client_trust_members(struct cli *cli, struct bytes status)
     static struct tls_hashes all; /* lives until process exit */
     struct tls_hashes found = {{0}};
     if (cli->trusted == NULL && !credentials_is_local(cli)) {
-        return;
+        return; /* The status came over a connection that did not authenticate the node. */
     }
     if (cli->trusted != NULL) {
         buffer_add_bytes(&found.all, buffer_bytes(&cli->trusted->all));
     }
     client_add_keys(status, &found);
+    /* cli->trusted may already point to `all`, which is why the keys were collected separately. */
     tls_hashes_close(&all);
     all = found;
     cli->trusted = &all;
@@ -347,6 +362,7 @@ int client_each_member(const struct cli *cli,
         client_trust_members(&member_cli, buffer_bytes(&status));
         member_cli.endpoints = view_text(view_at(members, i), "client", address, sizeof address);
         member_cli.node = view_text(view_at(members, i), "id", id, sizeof id);
+        /* The local node remains reachable through its socket. */
         if (credentials_is_local(cli) && strcmp(id, contacted_id) == 0) {
             member_cli.endpoints = credentials_endpoints(cli);
         }
@@ -361,11 +377,7 @@ int client_each_member(const struct cli *cli,
     return exit_code;
 }
 
-void client_make_id(char id[CLIENT_ID_BYTES])
-{
-    snprintf(id, CLIENT_ID_BYTES, "%016" PRIx64 "%016" PRIx64, entropy_u64(system_entropy()),
-             entropy_u64(system_entropy()));
-}
+/* ---- output ---------------------------------------------------------------------------------- */
 
 int client_print(const struct cli *cli, struct bytes value)
 {
@@ -381,7 +393,7 @@ int client_print(const struct cli *cli, struct bytes value)
         return EXIT_OK;
     }
     struct buffer text = {0};
-    static const uint8_t nil = 0xc0;
+    static const uint8_t nil = 0xc0; /* MessagePack nil, printed for an absent value */
     const struct json_style style = {.indent = cli->output != OUTPUT_SIMPLE ? 2 : 0,
                                      .lenient = true};
     enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, &text, NULL);

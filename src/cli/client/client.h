@@ -35,8 +35,8 @@ enum err client_send(struct rpc_client *client, const char *method, struct bytes
 bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
 /* Validates --endpoints and reports any error. Returns the exit code. */
 int client_check_endpoints(const struct cli *cli);
-/* Sends a request to an endpoint that can serve it (see failover.c) and reports failures on stderr. Returns the exit
- * code. */
+/* Sends a request to an endpoint that can serve it (see failover.c) and reports failures on stderr.
+ * Returns the exit code. */
 int client_request(const struct cli *cli, const char *method, struct bytes params,
                    struct buffer *out);
 
@@ -61,11 +61,11 @@ int client_each_member(const struct cli *cli,
                        int (*callback)(void *ctx, const struct cli *cli, const char *id),
                        void *ctx);
 
-enum { CLIENT_ID_BYTES = 33 };
+enum { CLIENT_ID_BYTES = 33 }; /* 32 hexadecimal digits and a NUL */
 /* Generates a request ID, which the cluster uses to deduplicate retried commands. */
 void client_make_id(char id[CLIENT_ID_BYTES]);
 
-/* Prints a result in the format selected by --output. */
+/* Prints a result in the format selected by --output. Returns the exit code. */
 int client_print(const struct cli *cli, struct bytes value);
 /* Ends a map that fills its buffer, prints it only for -o json, and closes the buffer. */
 void client_print_json_take(const struct cli *cli, struct open_map map);

@@ -32,10 +32,10 @@ static char *copy_string(struct bytes from)
 
 /* The token of this process. Every struct cli points into it, so a reload updates it in place. */
 static struct {
-    char text[TOKEN_BYTES_MAX + 1];
-    char *nodes;
-    struct tls_hashes keys;
-    char *file; /* NULL unless the token came from a regular file */
+    char text[TOKEN_BYTES_MAX + 1]; /* empty if there is no token */
+    char *nodes;                    /* comma-separated client addresses; may be empty */
+    struct tls_hashes keys;         /* of the nodes; empty without TLS */
+    char *file;                     /* NULL unless the token came from a regular file */
 } token;
 
 /* Replaces the token, or leaves it unchanged on error. Errors: INVALID. */
@@ -52,7 +52,8 @@ static enum err set_token(struct bytes text, struct errmsg *errmsg)
     enum err e = *list != 0 ? tls_hashes_add(&keys, list, errmsg) : ERR_OK;
     free(list);
     if (e == ERR_OK && keys.all.size == 0 && token.keys.all.size > 0) {
-        /* A partially written file must not turn off TLS. */
+        /* The keys are at the end of a token, so a partially written file may lack them. Reloading
+         * it must not turn off TLS. */
         e = err_format(errmsg, ERR_INVALID, "the token contains no node keys");
     }
     if (e != ERR_OK) {
@@ -180,7 +181,8 @@ static bool was_local_node_removed(void)
     return was_removed;
 }
 
-/* Returns the path of the local node's socket, or "" if it is missing or inaccessible. */
+/* Returns the path of the local node's socket, or "" if it is missing or inaccessible. A path is
+ * kept for the life of the process, and a failure until credentials_search_again(). */
 static const char *find_socket(void)
 {
     static char path[ADDRESS_TEXT_MAX];
@@ -214,10 +216,11 @@ const char *credentials_endpoints(const struct cli *cli)
 static struct {
     bool initialized;
     struct buffer status; /* empty if the local node is inaccessible */
-    struct tls_hashes members;
+    struct tls_hashes member_keys;
     struct tls_key *key; /* NULL if the node has no key */
 } local_node;            /* lives until process exit */
 
+/* Loads local_node.key, if possible, from the directory that contains the node's socket. */
 static void read_node_key(const char *socket_path)
 {
     enum { KEY_BYTES_MAX = 64 << 10 };
@@ -232,6 +235,7 @@ static void read_node_key(const char *socket_path)
     buffer_close(&pem);
 }
 
+/* Fills in local_node. Asks the node at most once per process. */
 static void load_local_node(void)
 {
     const struct cli anonymous = {0};
@@ -244,8 +248,8 @@ static void load_local_node(void)
                     &local_node.status, &errmsg) != ERR_OK) {
         return;
     }
-    client_add_keys(buffer_bytes(&local_node.status), &local_node.members);
-    if (local_node.members.all.size > 0) {
+    client_add_keys(buffer_bytes(&local_node.status), &local_node.member_keys);
+    if (local_node.member_keys.all.size > 0) {
         read_node_key(find_socket());
     }
 }
@@ -267,16 +271,16 @@ static bool have_common_address(const struct address_list *a, const struct addre
 static bool is_member(const struct address *to)
 {
     struct bytes status = buffer_bytes(&local_node.status), members = view_get(status, "members");
-    struct address_list wanted, there;
+    struct address_list wanted, listed;
     char text[ADDRESS_TEXT_MAX];
-    if (local_node.members.all.size == 0 || address_resolve(to, &wanted, NULL) != ERR_OK) {
+    if (local_node.member_keys.all.size == 0 || address_resolve(to, &wanted, NULL) != ERR_OK) {
         return false;
     }
     for (uint32_t i = 0; i < view_count(members); i++) {
         struct address a;
         view_text(view_at(members, i), "client", text, sizeof text);
         if (address_parse(text, 0, &a, NULL) == ERR_OK &&
-            address_resolve(&a, &there, NULL) == ERR_OK && have_common_address(&wanted, &there)) {
+            address_resolve(&a, &listed, NULL) == ERR_OK && have_common_address(&wanted, &listed)) {
             return true;
         }
     }
@@ -286,12 +290,15 @@ static bool is_member(const struct address *to)
 struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to)
 {
     struct rpc_client_keys keys = {.trusted = cli->trusted};
-    if (cli->token != NULL || (keys.trusted == NULL && address_is_loopback(to))) {
+    if (cli->token != NULL) {
+        return keys; /* The token identifies the client, so the local node's key is not needed. */
+    }
+    if (keys.trusted == NULL && address_is_loopback(to)) {
         return keys; /* A loopback address does not identify a member. */
     }
     load_local_node();
     if (keys.trusted == NULL && is_member(to)) {
-        keys.trusted = &local_node.members;
+        keys.trusted = &local_node.member_keys;
     }
     keys.own = local_node.key;
     return keys;

@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 
+#include "base/min.h"
 #include "cli/client/retry.h"
 #include "store/store.h"
 #include "wire/reader.h"
@@ -9,7 +10,7 @@
 #include "wire/writer.h"
 
 enum {
-    WAIT_MS = 1000,              /* server-side timeout per request */
+    WAIT_MS = 1000,              /* longest time that a node waits for the barrier */
     BUSY_MAX_US = 600 * 1000000, /* total time to wait for a node that is not ready */
 };
 
@@ -21,26 +22,28 @@ struct fetch {
     uint64_t busy_deadline_us;
     uint64_t min_index;    /* index the snapshot must include; 0 if unknown */
     struct store_pos last; /* position of the snapshot being read; index 0 if none */
-    uint64_t at_bytes;
+    uint64_t at_bytes;     /* offset of the next chunk */
     bool is_complete;
 };
 
-static enum err call(struct fetch *f, const char *method, struct buffer *params,
+/* Sends a request with retries, and closes params. */
+static enum err call(struct fetch *f, const char *method, struct buffer *params_take,
                      struct buffer *result, struct errmsg *errmsg)
 {
     uint64_t deadline_us = retry_now_us() + f->cli->timeout_ms * 1000;
     enum err err =
-        retry_call(f->retry, method, buffer_bytes(params), deadline_us, result, NULL, errmsg);
-    buffer_close(params);
+        retry_call(f->retry, method, buffer_bytes(params_take), deadline_us, result, NULL, errmsg);
+    buffer_close(params_take);
     return err;
 }
 
-/* Finds an index that covers all writes acknowledged before the backup started. */
+/* Sets min_index to an index that covers all writes acknowledged before the backup started. */
 static enum err fetch_barrier_index(struct fetch *f, struct errmsg *errmsg)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 1);
-    write_u64(&params, f->cli->timeout_ms < 2 * WAIT_MS ? f->cli->timeout_ms / 2 : WAIT_MS);
+    /* The node must give up before the client does, so that time remains to ask another node. */
+    write_u64(&params, min_u64(f->cli->timeout_ms / 2, WAIT_MS));
     enum err err = call(f, "barrier", &params, &result, errmsg);
     f->min_index = view_as_u64(buffer_bytes(&result));
     buffer_close(&result);
@@ -56,6 +59,7 @@ static enum err restart_download(struct fetch *f, struct errmsg *errmsg)
     return err == ERR_OK ? ERR_OK : err_format(errmsg, err, "%s", err_message(err));
 }
 
+/* Appends the chunk in a reply, which is [index, term, is_complete, bytes], to the file. */
 static enum err write_chunk(struct fetch *f, struct bytes reply, struct errmsg *errmsg)
 {
     struct reader r = reader_of(reply);

@@ -7,6 +7,7 @@
 #include <time.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "cli/client/client.h"
 #include "cli/client/credentials.h"
 #include "net/address.h"
@@ -29,6 +30,12 @@ uint64_t retry_now_us(void)
 {
     struct clock_port clock = loop_clock();
     return clock_now_us(&clock);
+}
+
+static uint64_t time_left_us(uint64_t deadline_us)
+{
+    uint64_t now_us = retry_now_us();
+    return deadline_us > now_us ? deadline_us - now_us : 0;
 }
 
 struct retry *retry_new(const struct cli *cli, int cancel_fd)
@@ -63,10 +70,10 @@ void retry_free(struct retry *retry)
 bool retry_sleep(struct retry *retry, uint64_t until_us)
 {
     struct pollfd p = {.fd = retry->cancel_fd, .events = POLLIN};
-    uint64_t now_us = retry_now_us();
-    uint64_t left_us = until_us > now_us ? until_us - now_us : 0;
+    uint64_t left_us = time_left_us(until_us);
     struct timespec left = {.tv_sec = (time_t)(left_us / 1000000),
                             .tv_nsec = (long)(left_us % 1000000) * 1000};
+    /* A signal ends the sleep early with no event, which is not a cancellation. */
     return ppoll(&p, 1, &left, NULL) == 0 || p.revents == 0;
 }
 
@@ -96,9 +103,7 @@ static const char *current_endpoint(struct retry *retry)
 
 static uint64_t clamp_timeout(uint64_t deadline_us, uint64_t max_us)
 {
-    uint64_t now_us = retry_now_us();
-    uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
-    return left_us < max_us ? left_us : max_us;
+    return min_u64(time_left_us(deadline_us), max_us);
 }
 
 static enum err connect_endpoint(struct retry *retry, uint64_t deadline_us, struct errmsg *errmsg)
@@ -117,27 +122,28 @@ static enum err connect_endpoint(struct retry *retry, uint64_t deadline_us, stru
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-struct attempt {
+struct request {
     const char *method;
     struct bytes params;
     uint64_t deadline_us;
     bool is_long_poll; /* TIMEOUT is a normal reply */
 };
 
-/* Makes one attempt. Sets *replied if the error came from a node. */
-static enum err send_request(struct retry *retry, const struct attempt *a, struct buffer *out,
+/* Sends the request once, connecting first if necessary. After a failure that another node might
+ * not have, moves on to the next endpoint. Sets *replied if the error came from a node. */
+static enum err send_request(struct retry *retry, const struct request *r, struct buffer *out,
                              bool *replied, struct errmsg *errmsg)
 {
-    enum err e = retry->client != NULL ? ERR_OK : connect_endpoint(retry, a->deadline_us, errmsg);
+    enum err e = retry->client != NULL ? ERR_OK : connect_endpoint(retry, r->deadline_us, errmsg);
     struct rpc_outcome outcome = {0};
     if (e == ERR_OK) {
         e = rpc_client_call(
-            retry->client, a->method, a->params,
-            clamp_timeout(a->deadline_us, a->is_long_poll ? UINT64_MAX : RETRY_ATTEMPT_US),
+            retry->client, r->method, r->params,
+            clamp_timeout(r->deadline_us, r->is_long_poll ? UINT64_MAX : RETRY_ATTEMPT_US),
             &outcome, errmsg);
     }
     *replied = outcome.error.message.size > 0;
-    const bool is_poll_timeout = a->is_long_poll && e == ERR_TIMEOUT;
+    const bool is_poll_timeout = r->is_long_poll && e == ERR_TIMEOUT;
     if (e == ERR_OK) {
         buffer_add_bytes(out, outcome.result);
     } else if (!*replied || (retry_is_transient(e) && !is_poll_timeout)) {
@@ -147,14 +153,14 @@ static enum err send_request(struct retry *retry, const struct attempt *a, struc
 }
 
 /* Makes one attempt, and logs in again if a token rotation has revoked the connection's access. */
-static enum err attempt(struct retry *retry, const struct attempt *a, struct buffer *out,
+static enum err attempt(struct retry *retry, const struct request *r, struct buffer *out,
                         bool *replied, struct errmsg *errmsg)
 {
-    enum err e = send_request(retry, a, out, replied, errmsg);
+    enum err e = send_request(retry, r, out, replied, errmsg);
     if (e == ERR_DENIED && retry->client != NULL && credentials_has_token_file()) {
         rpc_client_close(retry->client);
         retry->client = NULL;
-        e = send_request(retry, a, out, replied, errmsg);
+        e = send_request(retry, r, out, replied, errmsg);
     }
     return e;
 }
@@ -162,12 +168,12 @@ static enum err attempt(struct retry *retry, const struct attempt *a, struct buf
 enum err retry_wait(struct retry *retry, const char *method, struct bytes params, uint64_t wait_us,
                     struct buffer *out, struct errmsg *errmsg)
 {
-    const struct attempt a = {.method = method,
+    const struct request r = {.method = method,
                               .params = params,
                               .deadline_us = retry_now_us() + wait_us,
                               .is_long_poll = true};
     bool replied;
-    return attempt(retry, &a, out, &replied, errmsg);
+    return attempt(retry, &r, out, &replied, errmsg);
 }
 
 bool retry_is_transient(enum err e)
@@ -181,7 +187,7 @@ enum err retry_call(struct retry *retry, const char *method, struct bytes params
                     uint64_t deadline_us, struct buffer *out, uint64_t *sent_us,
                     struct errmsg *errmsg)
 {
-    const struct attempt a = {.method = method, .params = params, .deadline_us = deadline_us};
+    const struct request r = {.method = method, .params = params, .deadline_us = deadline_us};
     enum err e, node_error = ERR_OK; /* last transient error from a node */
     struct errmsg node_errmsg = {""};
     do {
@@ -190,7 +196,7 @@ enum err retry_call(struct retry *retry, const char *method, struct bytes params
         if (sent_us != NULL) {
             *sent_us = now_us;
         }
-        e = attempt(retry, &a, out, &replied, errmsg);
+        e = attempt(retry, &r, out, &replied, errmsg);
         if (!retry_is_transient(e)) {
             return e;
         }

@@ -41,7 +41,7 @@ enum err retry_wait(struct retry *retry, const char *method, struct bytes params
 /* Returns true if a retry may succeed. */
 bool retry_is_transient(enum err e);
 
-/* Sleeps until until_us. Returns false if canceled. */
+/* Sleeps until until_us or a signal. Returns false if canceled. */
 bool retry_sleep(struct retry *retry, uint64_t until_us);
 
 /* Returns the time on the clock that the deadlines above refer to. */
