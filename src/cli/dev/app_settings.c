@@ -31,8 +31,11 @@ static bool matches_declared_schema(const struct app_settings *s)
 
 bool app_settings_are_for_nodes(const struct app_settings *s)
 {
-    if (s->file.configures_node || s->file.is_empty) {
-        return s->file.configures_node;
+    if (s->file.configures_node) {
+        return true;
+    }
+    if (s->file.is_empty) {
+        return false;
     }
     /* A file such as `return { host = "a" }` is valid for both, so the script's schema decides. */
     struct config config;
@@ -41,8 +44,9 @@ bool app_settings_are_for_nodes(const struct app_settings *s)
     return suits_nodes && !matches_declared_schema(s);
 }
 
-static int apply_verdict(const struct cli *cli, struct app_settings *s, const char *name,
-                         struct bytes verdict)
+/* Stores the resolved settings or reports the error. verdict is the result of judge_script() in
+ * moonkeeper.cli.apps.check. Returns the exit code. */
+static int apply_verdict(const struct cli *cli, struct app_settings *s, struct bytes verdict)
 {
     if (view_is_nil(view_get(verdict, "error"))) {
         buffer_clear(&s->resolved);
@@ -51,16 +55,15 @@ static int apply_verdict(const struct cli *cli, struct app_settings *s, const ch
     }
     char text[ERROR_BYTES_MAX];
     view_text(verdict, "error", text, sizeof text);
-    check_report_errors(cli, ERR_INVALID, s->path, name, text);
+    check_report_errors(cli, ERR_INVALID, s->path, s->source->name, text);
     return view_bool(verdict, "violates_schema") ? EXIT_USAGE : EXIT_ERROR;
 }
 
 int app_settings_check(struct cli *cli, struct app_settings *s)
 {
-    const char *name = s->source->name;
     struct buffer request = {0}, verdict = {0};
     write_map(&request, 3);
-    write_text_field(&request, "name", name);
+    write_text_field(&request, "name", s->source->name);
     write_text_field(&request, "script", s->source->argument);
     write_text(&request, "config");
     buffer_add_bytes(&request, s->file.values);
@@ -70,7 +73,7 @@ int app_settings_check(struct cli *cli, struct app_settings *s)
                                       .result = &verdict};
     int exit_code = cli_call_lua(cli, call);
     if (exit_code == EXIT_OK) {
-        exit_code = apply_verdict(cli, s, name, buffer_bytes(&verdict));
+        exit_code = apply_verdict(cli, s, buffer_bytes(&verdict));
     }
     buffer_close(&request);
     buffer_close(&verdict);

@@ -6,11 +6,12 @@
 #include "cli/dev/app_source.h"
 #include "config/settings_file.h"
 
+/* The caller sets source and path, and zeroes the other fields. */
 struct app_settings {
-    const struct app_source *source; /* borrowed, like path; the caller zeroes the other fields */
-    const char *path;
+    const struct app_source *source; /* borrowed */
+    const char *path;                /* borrowed */
     struct settings_file file;
-    struct buffer resolved; /* the last valid settings as MessagePack, without references */
+    struct buffer resolved; /* the last valid settings as MessagePack, with references resolved */
 };
 
 /* Evaluates the file, again if necessary. Reports any error, and returns the exit code. */

@@ -36,6 +36,8 @@ void check_report_errors(const struct cli *cli, enum err e, const char *path, co
     }
 }
 
+/* Appends a line to notes if the script declared no schema during the check, and its settings may
+ * therefore contain errors. */
 static void add_unchecked_note(const struct config_app *app,
                                const struct script_check_result *checked, struct buffer *notes)
 {
@@ -80,7 +82,8 @@ static void add_voter(struct script_view *view, const struct config_member *memb
     view->quorum = view->peers_count / 2 + 1;
 }
 
-/* Omits the readiness and the lease of a leader, because a check must not act as one. */
+/* Fills in the view from the "status" and "members" of an encoded environment. Omits the readiness
+ * and the lease of a leader, because a check must not act as one. */
 static void decode_view(struct bytes encoded, struct script_view *view)
 {
     const struct bytes status = view_get(encoded, "status"), members = view_get(encoded, "members");
@@ -110,7 +113,8 @@ static void decode_view(struct bytes encoded, struct script_view *view)
 }
 
 /* Runs the main chunk of an app, and prints any warnings. First fills the gaps in env with
- * placeholders, because a real node always has a name and an address, and is a member of its cluster. */
+ * placeholders, because a real node always has a name and an address, and is a member of its
+ * cluster. */
 static enum err dry_run(const struct script_app *app, struct environment *env,
                         struct script_check_result *out)
 {
@@ -153,6 +157,7 @@ enum err check_app(const struct script_app *app, struct bytes environment,
     return dry_run(app, &env, out);
 }
 
+/* Writes the MessagePack map that check_bundle() returns on stdout. */
 static void print_findings(const struct script_check_result *checked)
 {
     struct buffer out = {0};
@@ -187,6 +192,7 @@ int check_bundle(const struct cli *cli)
                                        .files = view_get(bundle, "files"),
                                        .config = view_get(bundle, "config")};
         struct script_check_result checked;
+        /* The same map also has the fields of the environment. */
         exit_code = cli_exit_code(check_app(&app, bundle, &checked));
         fputs(buffer_text(&checked.error), stderr);
         print_findings(&checked);
@@ -363,7 +369,9 @@ int check_script(const struct cli *cli, const struct app_source *source, const c
     e = check_app(&app, (struct bytes){0}, &checked);
     const char *error = buffer_text(&checked.error);
     int exit_code = EXIT_OK;
-    /* A script may have read an absent setting before it failed to find a module. */
+    /* The script runs without settings here, so an error that follows the use of an absent setting
+     * is only a note. A missing module is the exception, because it is an error with any
+     * settings. */
     if (e != ERR_OK && checked.config_incomplete && !is_missing_module_error(error)) {
         buffer_add_format(notes, "%s", error);
     } else if (e != ERR_OK) {

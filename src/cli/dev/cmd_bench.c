@@ -16,6 +16,7 @@
 
 enum {
     NODES = 3,
+    NO_LEADER = NODES, /* in place of the index of a node */
     WARM_UP_US = 300000,
     FAILOVER_RUNS = 7, /* the median is reported */
     STEP_TIMEOUT_US = 10000000,
@@ -31,11 +32,13 @@ struct bench {
     struct local_cluster *cluster; /* NULL for an external cluster */
     char endpoints[ADDRESS_TEXT_MAX * NODES];
     uint64_t duration_ms;
-    uint32_t connections, depth, value_bytes;
+    uint32_t connections;
+    uint32_t depth; /* requests in flight per connection */
+    uint32_t value_bytes;
 
     struct load_result saturated, sequential;
-    double failover_ms[FAILOVER_RUNS];
-    unsigned failovers;
+    double failover_ms[FAILOVER_RUNS]; /* sorted once the runs have ended */
+    unsigned failovers;                /* number of completed runs */
 };
 
 static uint64_t now_us(const struct bench *b)
@@ -96,7 +99,7 @@ static enum err measure_load(struct bench *b, struct errmsg *errmsg)
     return run_load(b, 1, 1, each_us, &b->sequential, errmsg);
 }
 
-/* ---- failover ------------------------------------------------------------------------------- */
+/* ---- temporary cluster ---------------------------------------------------------------------- */
 
 static void on_line(void *ctx, unsigned node, const char *text)
 {
@@ -112,13 +115,8 @@ static void on_node_exit(void *ctx, unsigned node, int exit_status)
     (void)exit_status;
 }
 
-static bool write_via_node(const struct bench *b, unsigned node)
-{
-    return local_cluster_write(b->cluster, node, "bench/failover", b->failovers, STEP_TIMEOUT_US);
-}
-
 /* Waits until all nodes follow one leader, so that each failover starts from a healthy cluster.
- * Returns the leader, or NODES on timeout. */
+ * Returns the leader, or NO_LEADER after a timeout or an interrupt. */
 static unsigned wait_until_healthy(struct bench *b)
 {
     uint64_t until_us = now_us(b) + STEP_TIMEOUT_US;
@@ -129,36 +127,11 @@ static unsigned wait_until_healthy(struct bench *b)
         }
         local_cluster_pump(b->cluster, PUMP_MS);
     }
-    return NODES;
+    return NO_LEADER;
 }
 
-static int compare_doubles(const void *a, const void *b)
-{
-    double x = *(const double *)a, y = *(const double *)b;
-    return x < y ? -1 : x > y;
-}
-
-/* Measures the time from killing the leader to the next successful write. */
-static enum err measure_failover(struct bench *b, struct errmsg *errmsg)
-{
-    print_progress(b, "measuring failover ...");
-    while (b->failovers < FAILOVER_RUNS && interrupt_count() == 0) {
-        unsigned leader = wait_until_healthy(b);
-        if (leader == NODES || !write_via_node(b, (leader + 1) % NODES)) {
-            return err_format(errmsg, ERR_TIMEOUT, "the cluster did not recover");
-        }
-        uint64_t killed_us = now_us(b);
-        local_cluster_kill(b->cluster, leader, false);
-        if (!write_via_node(b, (leader + 1) % NODES)) {
-            return err_format(errmsg, ERR_TIMEOUT,
-                              "no write succeeded after the leader was killed");
-        }
-        b->failover_ms[b->failovers++] = (double)(now_us(b) - killed_us) / 1e3;
-    }
-    qsort(b->failover_ms, b->failovers, sizeof b->failover_ms[0], compare_doubles);
-    return ERR_OK;
-}
-
+/* Starts the temporary cluster and selects its leader as the endpoint. The caller must close
+ * b->cluster, even on failure. */
 static enum err open_cluster(struct bench *b, unsigned base_port, const char *data_dir,
                              struct errmsg *errmsg)
 {
@@ -182,11 +155,47 @@ static enum err open_cluster(struct bench *b, unsigned base_port, const char *da
         }
     }
     unsigned leader = wait_until_healthy(b);
-    if (leader == NODES) {
+    if (leader == NO_LEADER) {
         return err_format(errmsg, ERR_TIMEOUT, "no leader was elected");
     }
     /* Connect to the leader to exclude forwarding overhead. */
     snprintf(b->endpoints, sizeof b->endpoints, "%s", local_cluster_client(b->cluster, leader));
+    return ERR_OK;
+}
+
+/* ---- failover ------------------------------------------------------------------------------- */
+
+static bool write_via_node(const struct bench *b, unsigned node)
+{
+    return local_cluster_write(b->cluster, node, "bench/failover", b->failovers, STEP_TIMEOUT_US);
+}
+
+static int compare_doubles(const void *a, const void *b)
+{
+    double x = *(const double *)a, y = *(const double *)b;
+    return (x > y) - (x < y);
+}
+
+/* Measures the time from killing the leader to the next successful write. The guardian of the
+ * killed node restarts it for the next run. */
+static enum err measure_failover(struct bench *b, struct errmsg *errmsg)
+{
+    print_progress(b, "measuring failover ...");
+    while (b->failovers < FAILOVER_RUNS && interrupt_count() == 0) {
+        unsigned leader = wait_until_healthy(b);
+        unsigned survivor = (leader + 1) % NODES;
+        if (leader == NO_LEADER || !write_via_node(b, survivor)) {
+            return err_format(errmsg, ERR_TIMEOUT, "the cluster did not recover");
+        }
+        uint64_t killed_us = now_us(b);
+        local_cluster_kill(b->cluster, leader, false);
+        if (!write_via_node(b, survivor)) {
+            return err_format(errmsg, ERR_TIMEOUT,
+                              "no write succeeded after the leader was killed");
+        }
+        b->failover_ms[b->failovers++] = (double)(now_us(b) - killed_us) / 1e3;
+    }
+    qsort(b->failover_ms, b->failovers, sizeof b->failover_ms[0], compare_doubles);
     return ERR_OK;
 }
 

@@ -21,13 +21,15 @@
 
 enum {
     NODES = 3,
+    NO_LEADER = NODES, /* in place of the index of a node */
     STEP_TIMEOUT_US = 15000000,
     REQUEST_TIMEOUT_US = 300000,
-    PUMP_MS = 2,
+    PUMP_MS = 2,       /* wait for node output between two checks of a condition */
+    IDLE_PUMP_MS = 20, /* the same, when no duration is being measured */
     POLL_MS = 50,
-    SETTLE_MS = 350, /* time for the nodes' log lines to arrive */
-    READ_MS = 4000,  /* pause that lets the user read the output of each step on a terminal */
-    PORTS_STEP = 100,
+    SETTLE_MS = 350,  /* time for the nodes' log lines to arrive */
+    READ_MS = 4000,   /* pause that lets the user read the output of each step on a terminal */
+    PORTS_STEP = 100, /* distance between the base ports that are tried */
     PORT_MAX = 65000,
     ROLE_BYTES = 32,
     ARGUMENTS_MAX = 7, /* of an example command */
@@ -44,11 +46,11 @@ struct demo {
     struct cli *cli;
     struct local_cluster *cluster;
     struct clock_port clock;
-    bool stopping;
+    bool stopping;                       /* the final shutdown has begun */
     bool exit_expected[LOCAL_NODES_MAX]; /* the demo killed this node's guardian */
-    const char *failed;                  /* first failure, or NULL */
+    const char *failure;                 /* first failure, or NULL */
     bool completed;                      /* all steps were shown */
-    uint64_t writes;
+    uint64_t writes;                     /* number of successful write_via_node() calls */
 };
 
 /* ---- output ---------------------------------------------------------------------------------- */
@@ -121,10 +123,12 @@ static void on_line(void *ctx, unsigned node, const char *text)
     log_line_free(line);
 }
 
-static void fail(struct demo *d, const char *step)
+/* Records the first failure. From then on should_stop() is true, so all waits and commands return
+ * at once, and a step need not check the result of each of them. */
+static void fail(struct demo *d, const char *failure)
 {
-    if (d->failed == NULL) {
-        d->failed = step;
+    if (d->failure == NULL) {
+        d->failure = failure;
     }
 }
 
@@ -146,14 +150,14 @@ static uint64_t now_us(const struct demo *d)
 
 static bool should_stop(const struct demo *d)
 {
-    return d->failed != NULL || interrupt_count() > 0;
+    return d->failure != NULL || interrupt_count() > 0;
 }
 
 static void pause_ms(struct demo *d, uint64_t ms)
 {
     uint64_t until_us = now_us(d) + ms * 1000;
     while (!should_stop(d) && now_us(d) < until_us) {
-        local_cluster_pump(d->cluster, PUMP_MS * 10);
+        local_cluster_pump(d->cluster, IDLE_PUMP_MS);
         fflush(stdout);
     }
 }
@@ -176,7 +180,8 @@ static void fetch_role(const struct demo *d, unsigned node, char out[ROLE_BYTES]
     buffer_close(&status);
 }
 
-/* Waits for a leader with at least this many followers. Returns NODES on timeout. */
+/* Waits for a leader with at least this many followers. After a timeout, or if the demo must stop,
+ * records a failure and returns NO_LEADER. */
 static unsigned wait_for_leader(struct demo *d, unsigned followers_min)
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
@@ -188,16 +193,16 @@ static unsigned wait_for_leader(struct demo *d, unsigned followers_min)
         local_cluster_pump(d->cluster, PUMP_MS);
     }
     fail(d, "no leader was elected");
-    return NODES;
+    return NO_LEADER;
 }
 
-static void wait_for_role(struct demo *d, unsigned node, const char *wanted, const char *step)
+static void wait_for_role(struct demo *d, unsigned node, const char *wanted, const char *failure)
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
     char role[ROLE_BYTES] = "";
     while (!should_stop(d) && strcmp(role, wanted) != 0) {
         if (now_us(d) > until_us) {
-            fail(d, step);
+            fail(d, failure);
         }
         local_cluster_pump(d->cluster, PUMP_MS);
         fetch_role(d, node, role);
@@ -241,7 +246,8 @@ static struct progress fetch_progress(const struct demo *d, unsigned node)
     return progress;
 }
 
-/* Waits until the job completes another step, reading through the given node. */
+/* Waits until the job completes another step, reading through the given node. The first checkpoint
+ * that can be read is the baseline. */
 static struct progress wait_for_step(struct demo *d, unsigned node)
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
@@ -262,7 +268,7 @@ static struct progress wait_for_step(struct demo *d, unsigned node)
 /* ---- example commands ------------------------------------------------------------------------ */
 
 /* Prints and runs "moonkeeper ARGS..." with inherited output, and checks its exit status. */
-static void run_command(struct demo *d, const char *const *args, int expected, const char *step)
+static void run_command(struct demo *d, const char *const *args, int expected, const char *failure)
 {
     if (should_stop(d)) {
         return;
@@ -286,12 +292,12 @@ static void run_command(struct demo *d, const char *const *args, int expected, c
     int status = -1;
     waitpid(child, &status, 0);
     if (interrupt_count() == 0 && (!WIFEXITED(status) || WEXITSTATUS(status) != expected)) {
-        fail(d, step);
+        fail(d, failure);
     }
 }
 
-#define ARGS(...)             ((const char *const[]){__VA_ARGS__, NULL})
-#define COMMAND(d, step, ...) run_command(d, ARGS(__VA_ARGS__), EXIT_OK, step)
+#define ARGS(...)                ((const char *const[]){__VA_ARGS__, NULL})
+#define COMMAND(d, failure, ...) run_command(d, ARGS(__VA_ARGS__), EXIT_OK, failure)
 
 /* ---- demo steps ------------------------------------------------------------------------------ */
 
@@ -307,7 +313,7 @@ static void show_election(struct demo *d)
     }
     /* Until the loser of a close election follows the winner, it can still replace the winner. */
     unsigned leader = wait_for_leader(d, NODES - 1);
-    if (leader < NODES && write_via_node(d, leader)) {
+    if (leader != NO_LEADER && write_via_node(d, leader)) {
         uint64_t took_us = now_us(d) - started_us;
         pause_ms(d, SETTLE_MS);
         print_result(d, "%s is the leader; the first write committed %.0f ms after startup",
@@ -332,8 +338,8 @@ static void show_commit_hook(struct demo *d)
     pause_for_reader(d);
 }
 
-/* Kills the leader, optionally with its guardian, and times the failover. Returns the new
- * leader. */
+/* Kills the leader, optionally with its guardian, and times the failover. Returns the new leader,
+ * or NO_LEADER on failure. */
 static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
 {
     const char *id = local_cluster_id(d->cluster, leader);
@@ -349,9 +355,9 @@ static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
     bool written = write_via_node(d, survivor);
     uint64_t written_us = now_us(d);
     unsigned next = wait_for_leader(d, 0);
-    if (!written || next == NODES) {
+    if (!written || next == NO_LEADER) {
         fail(d, "no write succeeded after the leader was killed");
-        return NODES;
+        return NO_LEADER;
     }
     pause_ms(d, SETTLE_MS);
     if (should_stop(d)) {
@@ -362,30 +368,40 @@ static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
     return next;
 }
 
-static void restart_node(struct demo *d, unsigned node, bool whole_host)
+static void wait_for_rejoin(struct demo *d, unsigned node)
+{
+    wait_for_role(d, node, "follower", "the old leader did not rejoin as a follower");
+}
+
+/* Starts a node that was killed together with its guardian. */
+static void show_host_restart(struct demo *d, unsigned node)
 {
     struct errmsg errmsg = {""};
     const char *id = local_cluster_id(d->cluster, node);
     uint64_t started_us = now_us(d);
-    if (whole_host) {
-        print_heading(d, "restarting %s", id);
-        while (!should_stop(d) && local_cluster_is_running(d->cluster, node)) {
-            local_cluster_pump(d->cluster, PUMP_MS);
-        }
-        d->exit_expected[node] = false;
-        if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
-            fail(d, "cannot restart the old leader");
-        }
+    print_heading(d, "restarting %s", id);
+    while (!should_stop(d) && local_cluster_is_running(d->cluster, node)) {
+        local_cluster_pump(d->cluster, PUMP_MS);
     }
-    wait_for_role(d, node, "follower", "the old leader did not rejoin as a follower");
-    if (!should_stop(d) && whole_host) {
+    d->exit_expected[node] = false;
+    if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
+        fail(d, "cannot restart the old leader");
+    }
+    wait_for_rejoin(d, node);
+    if (!should_stop(d)) {
         uint64_t took_us = now_us(d) - started_us;
         pause_ms(d, SETTLE_MS);
         print_result(d, "%s rejoined as a follower after %.0f ms", id, (double)took_us / 1e3);
-    } else if (!should_stop(d)) {
-        print_result(d, "%s rejoined as a follower, restarted by its guardian", id);
     }
-    pause_for_reader(d);
+}
+
+static void show_restart_by_guardian(struct demo *d, unsigned node)
+{
+    wait_for_rejoin(d, node);
+    if (!should_stop(d)) {
+        print_result(d, "%s rejoined as a follower, restarted by its guardian",
+                     local_cluster_id(d->cluster, node));
+    }
 }
 
 static void show_failover(struct demo *d, bool whole_host)
@@ -397,14 +413,21 @@ static void show_failover(struct demo *d, bool whole_host)
         return;
     }
     unsigned next = kill_leader(d, old, whole_host);
-    struct progress after = next < NODES ? wait_for_step(d, next) : before;
+    struct progress after = next != NO_LEADER ? wait_for_step(d, next) : before;
     if (!should_stop(d)) {
         print_result(d, "the job continued: %s completed step %" PRIu64 ", and %s step %" PRIu64,
                      before.node, before.step, after.node, after.step);
     }
-    if (!should_stop(d) && next != old) {
-        restart_node(d, old, whole_host);
+    /* A node that its guardian has restarted can win the election, and then does not follow. */
+    if (should_stop(d) || next == old) {
+        return;
     }
+    if (whole_host) {
+        show_host_restart(d, old);
+    } else {
+        show_restart_by_guardian(d, old);
+    }
+    pause_for_reader(d);
 }
 
 static void show_crash(struct demo *d)
@@ -453,6 +476,7 @@ static void show_status(struct demo *d)
     pause_for_reader(d);
 }
 
+/* Shows all steps, keeps killing leaders until until_us, and stops the nodes. */
 static void run_demo(struct demo *d, uint64_t until_us)
 {
     static void (*const steps[])(struct demo * d) = {
@@ -471,7 +495,7 @@ static void run_demo(struct demo *d, uint64_t until_us)
     local_cluster_stop(d->cluster);
     uint64_t deadline_us = now_us(d) + STEP_TIMEOUT_US;
     while (local_cluster_running(d->cluster) > 0 && now_us(d) < deadline_us) {
-        local_cluster_pump(d->cluster, PUMP_MS * 10);
+        local_cluster_pump(d->cluster, IDLE_PUMP_MS);
     }
     if (local_cluster_running(d->cluster) > 0) {
         fail(d, "the nodes did not stop");
@@ -534,8 +558,8 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
     }
     run_demo(&d, until_us);
     local_cluster_close(d.cluster);
-    if (d.failed != NULL) {
-        return cli_fail(cli, ERR_IO, d.failed, "Run moonkeeper dev to investigate manually");
+    if (d.failure != NULL) {
+        return cli_fail(cli, ERR_IO, d.failure, "Run moonkeeper dev to investigate manually");
     }
     if (!d.completed) {
         printf("\n"
