@@ -3,9 +3,14 @@
 #include <stdio.h>
 #include <string.h>
 
-enum { COLUMNS = 80, NAME_COLUMNS = 33 };
+enum {
+    COLUMNS = 80,
+    INDENT_COLUMNS = 2,
+    NAME_COLUMNS = 33, /* width of the first column of a row, including its indentation */
+};
 
-/* Prints word-wrapped text starting at column, indenting continuation lines. */
+/* Prints size bytes of text with word wrapping, and ends the line. The cursor is at `column`, and
+ * continuation lines are indented by `indent`. The text must end at the end of a word. */
 static void print_wrapped(const char *text, size_t size, size_t column, size_t indent)
 {
     for (size_t at = 0; at < size;) {
@@ -19,12 +24,13 @@ static void print_wrapped(const char *text, size_t size, size_t column, size_t i
         }
         printf("%.*s", (int)word, text + at);
         column += word;
-        at += word + 1;
+        at += word + 1; /* Also skips the separator. */
     }
     putchar('\n');
 }
 
-static bool is_paragraph(char first)
+/* Returns true if a line that starts with this character is reflowed. */
+static bool is_paragraph_line(char first)
 {
     return first != ' ' && first != '\n' && first != 0;
 }
@@ -33,10 +39,10 @@ void help_text(const char *text)
 {
     while (*text != 0) {
         const char *end = text + strcspn(text, "\n");
-        while (is_paragraph(*text) && *end == '\n' && is_paragraph(end[1])) {
+        while (is_paragraph_line(*text) && *end == '\n' && is_paragraph_line(end[1])) {
             end += 1 + strcspn(end + 1, "\n");
         }
-        if (is_paragraph(*text)) {
+        if (is_paragraph_line(*text)) {
             print_wrapped(text, (size_t)(end - text), 0, 0);
         } else {
             printf("%.*s\n", (int)(end - text), text);
@@ -47,8 +53,8 @@ void help_text(const char *text)
 
 void help_row(const char *name, const char *description)
 {
-    printf("  %-*s", NAME_COLUMNS - 2, name);
-    if (strlen(name) > NAME_COLUMNS - 3) {
+    printf("%*s%-*s", INDENT_COLUMNS, "", NAME_COLUMNS - INDENT_COLUMNS, name);
+    if (INDENT_COLUMNS + strlen(name) >= NAME_COLUMNS) { /* No space would follow the name. */
         printf("\n%*s", NAME_COLUMNS, "");
     }
     print_wrapped(description, strlen(description), NAME_COLUMNS, NAME_COLUMNS);
@@ -60,7 +66,7 @@ static void print_flags(const char *heading, const struct flag *flags, size_t co
     for (size_t i = 0; i < count; i++) {
         const struct flag *f = &flags[i];
         char name[64], letter[8] = "    ";
-        if (f->help == NULL) {
+        if (f->help == NULL) { /* The flag is hidden. */
             continue;
         }
         if (f->letter != 0) {

@@ -11,6 +11,7 @@ void help_row(const char *name, const char *description);
 /* Prints the help for a subcommand, including its actions and the global flags. */
 void help_usage(const struct usage *usage, const struct flag *global_flags, size_t count);
 
+/* Receives the declaration of a subcommand in place of its --help output. See struct cli. */
 struct help_visitor {
     /* Takes the arguments of help_usage(), which are valid only during the call. */
     void (*on_usage)(void *ctx, const struct usage *usage, const struct flag *global_flags,

@@ -5,6 +5,7 @@
 /* Starts counting SIGINT, SIGTERM and SIGHUP; blocking calls then return EINTR. SIGPIPE counts at
  * most once, so it is not mistaken for a second Ctrl-C. */
 void interrupt_watch(void);
+/* Returns the number of signals counted since interrupt_watch(). */
 unsigned interrupt_count(void);
 
 #endif

@@ -23,6 +23,7 @@ static int open_moonkeeper(lua_State *L)
     return 1;
 }
 
+/* Finds a path in scripts/ or else in lua/. The data pointer is NULL if neither has it. */
 static struct bytes find_source(const char *path)
 {
     for (const struct embedded_file *f = bundled_files; f->name != NULL; f++) {
@@ -36,6 +37,8 @@ static struct bytes find_source(const char *path)
 /* Package searcher for the embedded copies of lua/ and scripts/. */
 static int search_embedded(lua_State *L)
 {
+    /* These are chunk names. Lua shows a name that starts with "=" verbatim, and the rest of the
+     * name is the path of the file. */
     static const char *const patterns[] = {"=%s.lua", "=%s/init.lua"};
     const char *path = luaL_gsub(L, luaL_checkstring(L, 1), ".", "/");
     for (size_t i = 0; i < sizeof patterns / sizeof *patterns; i++) {
@@ -62,7 +65,7 @@ static void open_libraries(lua_State *L)
     lua_pushcfunction(L, search_embedded);
     lua_rawseti(L, -2, 1);
     lua_setfield(L, -2, "searchers");
-    lua_pop(L, 3);
+    lua_pop(L, 3); /* the two modules and `package` */
 }
 
 /* Pushes the definition of a subcommand. [-0, +1, e] */
@@ -103,12 +106,14 @@ static bool bool_field(lua_State *L, int index, const char *name)
 
 /* ---- flags ----------------------------------------------------------------------------------- */
 
+/* The flags of a definition. cli_parse() stores the result for flags[i] in values[i] and
+ * present[i]. */
 struct flag_set {
     struct flag flags[FLAGS_MAX];
     const char *values[FLAGS_MAX];
     bool present[FLAGS_MAX];
     size_t count;
-    const char *repeatable[FLAGS_MAX + 1];
+    const char *repeatable[FLAGS_MAX + 1]; /* NULL-terminated flag names */
     size_t repeatable_count;
 };
 
@@ -121,18 +126,18 @@ static void read_flags(lua_State *L, int definition, struct flag_set *set)
     int list = lua_gettop(L);
     for (size_t i = 0; i < set->count; i++) {
         lua_rawgeti(L, list, (lua_Integer)i + 1);
-        /* The declaration is { name, value_name, help, letter }. */
+        const int declaration = lua_gettop(L); /* { name, value_name, help, letter } */
         for (int field = 1; field <= 4; field++) {
-            lua_geti(L, list + 1, field);
+            lua_geti(L, declaration, field);
         }
-        const char *value_name = lua_tostring(L, list + 3);
-        set->flags[i] = (struct flag){.name = lua_tostring(L, list + 2),
+        const char *value_name = lua_tostring(L, declaration + 2);
+        set->flags[i] = (struct flag){.name = lua_tostring(L, declaration + 1),
                                       .value_name = value_name,
-                                      .help = lua_tostring(L, list + 4),
-                                      .letter = luaL_optstring(L, list + 5, "")[0],
+                                      .help = lua_tostring(L, declaration + 3),
+                                      .letter = luaL_optstring(L, declaration + 4, "")[0],
                                       .value = value_name != NULL ? &set->values[i] : NULL,
                                       .present = &set->present[i]};
-        if (bool_field(L, list + 1, "is_repeatable")) {
+        if (bool_field(L, declaration, "is_repeatable")) {
             set->repeatable[set->repeatable_count++] = set->flags[i].name;
         }
         lua_settop(L, list);
@@ -194,22 +199,24 @@ static int run_definition(lua_State *L, int argc, char **argv)
         .on_flag = append_flag,
         .on_flag_ctx = L,
     };
+    /* cli_parse() removes the separator from argv. */
     bool separated = has_separator(argc, argv);
     lua_getfield(L, definition, "run");
-    lua_newtable(L); /* args */
-    lua_newtable(L); /* flags */
+    lua_newtable(L);
+    const int args = lua_gettop(L);
+    lua_newtable(L); /* The flags, which append_flag() expects on top of the stack. */
     int exit_code, count = cli_parse(bindings_cli(L), argc, argv, &usage, &exit_code);
     if (count < 0) {
         return bindings_exit(L, exit_code);
     }
     for (int i = 0; i < count; i++) {
         lua_pushstring(L, argv[i]);
-        lua_rawseti(L, -3, i + 1);
+        lua_rawseti(L, args, i + 1);
     }
     store_flags(L, &set);
     lua_pushboolean(L, separated);
     bindings_export_options(L);
-    lua_call(L, 3, 0);
+    lua_call(L, 3, 0); /* run(args, flags, has_separator) */
     return 0;
 }
 
@@ -249,7 +256,8 @@ static int run_protected(lua_State *L)
     char **argv = lua_touserdata(L, 2);
     open_libraries(L);
     push_definition(L, bindings_cli(L)->subcommand);
-    return lua_rawlen(L, -1) > 0 ? run_action(L, argc, argv) : run_definition(L, argc, argv);
+    const bool has_actions = lua_rawlen(L, -1) > 0;
+    return has_actions ? run_action(L, argc, argv) : run_definition(L, argc, argv);
 }
 
 int cmd_lua(struct cli *cli, int argc, char **argv)
@@ -262,7 +270,8 @@ int cmd_lua(struct cli *cli, int argc, char **argv)
     lua_pushinteger(L, argc);
     lua_pushlightuserdata(L, argv);
     int exit_code = bindings_call(L, 2);
-    cli->subcommand = name; /* The name of the action belongs to the Lua state. */
+    /* Selecting an action points cli->subcommand at a Lua string, which is about to be freed. */
+    cli->subcommand = name;
     lua_close(L);
     return exit_code;
 }

@@ -12,6 +12,7 @@
 #include "net/tls/memory.h"
 #include "os/system_entropy.h"
 
+/* Headings of the groups in the overview that `moonkeeper help` prints. */
 static const char SETUP[] = "Set up a cluster";
 static const char INSPECT[] = "Inspect a cluster";
 static const char DATA[] = "Read and write data";
@@ -139,7 +140,8 @@ static int report_missing_subcommand(struct cli *cli, int argc, char **argv)
     return cli_usage_error(cli, "missing command; see moonkeeper help");
 }
 
-/* Reserves descriptors 0 to 2. Otherwise diagnostics could be written into the Raft log. */
+/* Opens /dev/null on each of the descriptors 0 to 2 that is closed. Otherwise a file such as the
+ * Raft log could get that number and receive diagnostics. open() returns the lowest free number. */
 static void open_missing_descriptors(void)
 {
     for (int fd = STDIN_FILENO; fd <= STDERR_FILENO; fd++) {
@@ -187,6 +189,8 @@ int main(int argc, char **argv)
     }
     cli.subcommand = argv[1];
     int exit_code = run(&cli, argc - 1, argv + 1);
+    /* Subcommands do not check each write, but a command whose output was lost has not
+     * succeeded. */
     fflush(stdout);
     return ferror(stdout) && exit_code == EXIT_OK ? EXIT_ERROR : exit_code;
 }

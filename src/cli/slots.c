@@ -12,6 +12,7 @@ enum { MS_PER_S = 1000, S_PER_MINUTE = 60, S_PER_HOUR = 3600 };
 
 static const char DIGITS[] = "0123456789";
 
+/* Allocates *out, which the caller must free even on failure. */
 static enum err read_zone(const char *name, struct time_zone **out, struct errmsg *errmsg)
 {
     if (strcmp(name, "UTC") == 0) {
@@ -72,6 +73,8 @@ const char *slots_text(const struct slots *s, int64_t at_ms, char out[SLOT_TEXT_
     int64_t at_s = civil_floor_div(at_ms, MS_PER_S), offset_s = offset_at(s, at_s);
     int64_t local_s = at_s + offset_s, days = civil_floor_div(local_s, SECONDS_PER_DAY);
     struct civil_date date = civil_from_days(days);
+    /* The remainders by a day, 10000 and 100 bound the width of each field, so that the compiler
+     * can tell that the text fits. */
     unsigned second_of_day = (unsigned)(local_s - days * SECONDS_PER_DAY) % SECONDS_PER_DAY;
     unsigned abs_offset_s = (unsigned)(offset_s < 0 ? -offset_s : offset_s) % SECONDS_PER_DAY;
     char seconds[8] = ""; /* Only manual runs have nonzero seconds. */
@@ -89,6 +92,8 @@ const char *slots_text(const struct slots *s, int64_t at_ms, char out[SLOT_TEXT_
  * gap. */
 static int64_t local_to_utc(const struct slots *s, int64_t local_s)
 {
+    /* A span is a period with one UTC offset. An offset is less than a day, so the search starts
+     * early enough to find the first span that ends after the local time. */
     struct time_zone_span span = time_zone_span(s->zone, local_s - SECONDS_PER_DAY);
     while (span.to_s <= local_s - span.offset_s) {
         span = time_zone_span(s->zone, span.to_s);

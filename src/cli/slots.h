@@ -1,4 +1,4 @@
-/* Computes and formats the run times of a cron expression in its time zone. */
+/* Computes and formats the run times (slots) of a cron expression in its time zone. */
 #ifndef MK_CLI_SLOTS_H
 #define MK_CLI_SLOTS_H
 

@@ -15,17 +15,17 @@ struct cell {
 
 struct column {
     char heading[32];
-    bool right; /* aligned to the right */
-    unsigned width;
+    bool right;     /* aligned to the right */
+    unsigned width; /* in characters, of the heading or the widest cell */
 };
 
 struct table {
     bool color;
-    unsigned columns;
-    struct column column[TABLE_COLUMNS_MAX];
-    struct cell *cells;
+    unsigned columns_count;
+    struct column columns[TABLE_COLUMNS_MAX];
+    struct cell *cells; /* row by row */
     size_t cells_count;
-    size_t capacity;
+    size_t cells_capacity;
 };
 
 /* Returns the number of UTF-8 characters in text. */
@@ -41,22 +41,22 @@ static unsigned text_width(const char *text)
     return width;
 }
 
-struct table *table_new(const char *columns, bool color)
+struct table *table_new(const char *headings, bool color)
 {
     struct table *t = NEW(struct table);
     t->color = color;
-    while (*columns != 0 && t->columns < TABLE_COLUMNS_MAX) {
-        struct column *column = &t->column[t->columns++];
-        if (*columns == '>') {
+    while (*headings != 0 && t->columns_count < TABLE_COLUMNS_MAX) {
+        struct column *column = &t->columns[t->columns_count++];
+        if (*headings == '>') {
             column->right = true;
-            columns++;
+            headings++;
         }
-        size_t size = strcspn(columns, "|");
-        snprintf(column->heading, sizeof column->heading, "%.*s", (int)size, columns);
+        size_t size = strcspn(headings, "|");
+        snprintf(column->heading, sizeof column->heading, "%.*s", (int)size, headings);
         column->width = text_width(column->heading);
-        columns += size;
-        if (*columns == '|') {
-            columns++;
+        headings += size;
+        if (*headings == '|') {
+            headings++;
         }
     }
     return t;
@@ -81,25 +81,26 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
     struct buffer escaped = {0};
     text_add_printable(&escaped, bytes_of_string(raw), TEXT_ONE_LINE);
     const char *text = buffer_text(&escaped);
-    ARRAY_MAKE_ROOM(t->cells, t->cells_count, t->capacity, 16);
-    unsigned width = text_width(text), column = (unsigned)(t->cells_count % t->columns);
-    if (width > t->column[column].width) {
-        t->column[column].width = width;
+    ARRAY_MAKE_ROOM(t->cells, t->cells_count, t->cells_capacity, 16);
+    unsigned width = text_width(text), column = (unsigned)(t->cells_count % t->columns_count);
+    if (width > t->columns[column].width) {
+        t->columns[column].width = width;
     }
     t->cells[t->cells_count++] = (struct cell){.text = alloc_string(text), .style = style};
     buffer_close(&escaped);
 }
 
-static void print_cell(const struct table *t, unsigned column, const char *text, const char *style,
-                       FILE *out)
+/* Prints a padded cell, followed by the column separator or the end of the line. */
+static void print_cell(const struct table *t, unsigned column, const char *text,
+                       const char *ansi_style, FILE *out)
 {
-    const int pad = (int)(t->column[column].width - text_width(text));
-    const bool right = t->column[column].right, last = column + 1 == t->columns;
+    const int pad = (int)(t->columns[column].width - text_width(text));
+    const bool right = t->columns[column].right, last = column + 1 == t->columns_count;
     if (right) {
         fprintf(out, "%*s", pad, "");
     }
-    if (t->color && *style != 0) {
-        fprintf(out, "%s%s\033[0m", style, text);
+    if (t->color && *ansi_style != 0) {
+        fprintf(out, "%s%s\033[0m", ansi_style, text);
     } else {
         fputs(text, out);
     }
@@ -111,18 +112,20 @@ static void print_cell(const struct table *t, unsigned column, const char *text,
 
 void table_print(const struct table *t, FILE *out)
 {
-    ASSERT(t->columns > 0);
+    ASSERT(t->columns_count > 0);
     static const char *const styles[] = {
         [TABLE_PLAIN] = "",       [TABLE_GOOD] = "\033[32m", [TABLE_WARN] = "\033[33m",
         [TABLE_BAD] = "\033[31m", [TABLE_DIM] = "\033[2m",
     };
-    for (unsigned i = 0; i < t->columns; i++) {
-        print_cell(t, i, t->column[i].heading, "\033[1m", out);
+    static const char bold[] = "\033[1m";
+    for (unsigned i = 0; i < t->columns_count; i++) {
+        print_cell(t, i, t->columns[i].heading, bold, out);
     }
     for (size_t i = 0; i < t->cells_count; i++) {
-        print_cell(t, (unsigned)(i % t->columns), t->cells[i].text, styles[t->cells[i].style], out);
+        print_cell(t, (unsigned)(i % t->columns_count), t->cells[i].text, styles[t->cells[i].style],
+                   out);
     }
-    if (t->cells_count % t->columns != 0) {
+    if (t->cells_count % t->columns_count != 0) {
         fputc('\n', out);
     }
 }

@@ -24,7 +24,8 @@ static void list_events(struct topic_rows *rows)
 {
     for (const struct event_kind *kind = event_kinds; kind->name != NULL; kind++) {
         char name[64];
-        snprintf(name, sizeof name, "%s%s", kind->name, kind->state != STATE_NONE ? " *" : "");
+        const bool can_be_replayed = kind->state != STATE_NONE;
+        snprintf(name, sizeof name, "%s%s", kind->name, can_be_replayed ? " *" : "");
         topic_row(rows, name, kind->fields, kind->when);
     }
 }
@@ -43,6 +44,7 @@ static void list_reasons(struct topic_rows *rows)
     }
 }
 
+/* Lists the settings recursively. path is the prefix of their keys, such as "members[].". */
 static void list_settings(struct topic_rows *rows, const struct setting *settings, const char *path)
 {
     for (const struct setting *s = settings; s->key != NULL; s++) {
@@ -64,10 +66,11 @@ static void list_config(struct topic_rows *rows)
 }
 
 static void list_method_table(struct topic_rows *rows, const struct node_method *methods,
-                              bool is_internal)
+                              bool wants_internal)
 {
     for (const struct node_method *m = methods; m->name != NULL; m++) {
-        if (((m->flags & METHOD_INTERNAL) != 0) != is_internal) {
+        const bool is_internal = (m->flags & METHOD_INTERNAL) != 0;
+        if (is_internal != wants_internal) {
             continue;
         }
         char detail[256], help[1024];
@@ -95,6 +98,11 @@ static void list_path(void *ctx, const struct daemon_http_path *path)
     topic_row(ctx, path->path, "", help);
 }
 
+static void list_http(struct topic_rows *rows)
+{
+    daemon_http_list(list_path, rows);
+}
+
 static void list_permissions(struct topic_rows *rows)
 {
     for (const struct permission_info *r = permission_table; r->name != NULL; r++) {
@@ -104,11 +112,7 @@ static void list_permissions(struct topic_rows *rows)
     }
 }
 
-static void list_http(struct topic_rows *rows)
-{
-    daemon_http_list(list_path, rows);
-}
-
+/* Appends a sentence that names the problems that replace or hide this one, if there are any. */
 static void describe_successors(enum problem_code code, struct buffer *out)
 {
     bool is_first = true;
@@ -168,9 +172,9 @@ const struct topic *topic_find(const char *name)
 /* ---- printing ------------------------------------------------------------------------------- */
 
 struct topic_rows {
-    struct buffer json; /* MessagePack arrays of three strings */
+    struct buffer encoded; /* MessagePack arrays of three strings */
     uint32_t count;
-    bool as_text;
+    bool as_text; /* Rows are printed at once instead of being encoded. */
 };
 
 void topic_row(struct topic_rows *rows, const char *name, const char *detail,
@@ -186,10 +190,10 @@ void topic_row(struct topic_rows *rows, const char *name, const char *detail,
         return;
     }
     rows->count++;
-    write_array(&rows->json, 3);
-    write_text(&rows->json, name);
-    write_text(&rows->json, detail);
-    write_text(&rows->json, description);
+    write_array(&rows->encoded, 3);
+    write_text(&rows->encoded, name);
+    write_text(&rows->encoded, detail);
+    write_text(&rows->encoded, description);
 }
 
 void topic_encode(const struct topic *topic, struct buffer *out)
@@ -197,8 +201,8 @@ void topic_encode(const struct topic *topic, struct buffer *out)
     struct topic_rows rows = {.as_text = false};
     topic->list(&rows);
     write_array(out, rows.count);
-    buffer_add_bytes(out, buffer_bytes(&rows.json));
-    buffer_close(&rows.json);
+    buffer_add_bytes(out, buffer_bytes(&rows.encoded));
+    buffer_close(&rows.encoded);
 }
 
 int topic_print(const struct cli *cli, const struct topic *topic)

@@ -25,6 +25,7 @@ extern const size_t topics_count;
 const struct topic *topic_find(const char *name);
 /* Appends the rows as a MessagePack array of [name, detail, description]. */
 void topic_encode(const struct topic *topic, struct buffer *out);
+/* Prints the topic as text or JSON, and returns the exit code. */
 int topic_print(const struct cli *cli, const struct topic *topic);
 
 #endif

@@ -114,7 +114,7 @@ static int core_may_write(lua_State *L)
     return 1;
 }
 
-/* write_private_file(path, contents) -> nothing, or the reason for a failure */
+/* write_private_file(path, contents) -> nil, or the reason for a failure */
 static int core_write_private_file(lua_State *L)
 {
     size_t size;
@@ -173,7 +173,7 @@ static void append_backup_item(void *ctx, struct bytes key, struct bytes value)
 static int core_read_backup(lua_State *L)
 {
     const char *path = luaL_checkstring(L, 1);
-    luaL_checkstring(L, 2);
+    luaL_checkstring(L, 2); /* append_backup_item() reads the prefix from the stack. */
     struct paths_split place;
     if (!paths_split(path, &place) || place.name[0] == 0) {
         return bindings_exit(

@@ -50,6 +50,7 @@ static int core_list_lua_files(lua_State *L)
     const bool is_for_tests = lua_toboolean(L, 2) != 0;
     struct buffer *paths = value_buffer_push(L);
     enum err e = lua_files_list(path, is_for_tests, paths, &errmsg);
+    /* If the path is not a directory, the buffer stays empty, which decodes as nil. */
     bindings_check(L, e == ERR_NOT_FOUND ? ERR_OK : e, &errmsg);
     bindings_push_decoded(L, buffer_bytes(paths));
     return 1;
@@ -76,6 +77,8 @@ static int core_read_config(lua_State *L)
     if (e == ERR_OK && !may_configure_node) {
         e = settings_file_check_kind(path, &file, &errmsg);
     }
+    /* The calls that follow can raise a Lua error, so the values move to a garbage-collected buffer
+     * and the file is closed first. */
     buffer_add_bytes(values, file.values);
     settings_file_close(&file);
     bindings_check(L, e, &errmsg);
@@ -96,15 +99,16 @@ static int core_require_script(lua_State *L)
 static int core_lint_app(lua_State *L)
 {
     lua_settop(L, 5);
-    bool runs = !lua_isnoneornil(L, 4);
+    bool has_config = !lua_isnoneornil(L, 4);
+    /* Without a config, an empty source takes the place of the main chunk. */
     struct script_app app = {.name = luaL_checkstring(L, 1),
                              .kind = SCRIPT_APP_DEPLOYED,
                              .path = luaL_checkstring(L, 2),
-                             .source = runs ? NULL : "",
+                             .source = has_config ? NULL : "",
                              .lint = true,
                              .lint_strictly = true};
     app.files = buffer_bytes(bindings_encode(L, 3));
-    app.config = runs ? buffer_bytes(bindings_encode(L, 4)) : (struct bytes){0};
+    app.config = has_config ? buffer_bytes(bindings_encode(L, 4)) : (struct bytes){0};
     struct script_check_result checked;
     enum err e = check_app(&app, buffer_bytes(bindings_encode(L, 5)), &checked);
     lua_pushstring(L, e != ERR_OK ? buffer_text(&checked.error) : NULL);

@@ -68,11 +68,11 @@ int bindings_open(lua_State *L)
     set_integer(L, "EXIT_NO_LEADER", EXIT_NO_LEADER);
     set_integer(L, "EXIT_OUTCOME_UNKNOWN", EXIT_OUTCOME_UNKNOWN);
     set_integer(L, "MEMBERS_MAX", RAFT_MEMBERS_MAX);
+    set_integer(L, "COLUMNS_MAX", TABLE_COLUMNS_MAX);
     lua_pushboolean(L, isatty(STDOUT_FILENO));
     lua_setfield(L, -2, "is_terminal");
     lua_pushboolean(L, isatty(STDIN_FILENO));
     lua_setfield(L, -2, "is_interactive");
-    set_integer(L, "COLUMNS_MAX", TABLE_COLUMNS_MAX);
     return 1;
 }
 

@@ -46,7 +46,8 @@ static void on_usage(void *ctx, const struct usage *usage, const struct flag *gl
 
 /* Copies the declaration of a subcommand, or of its action if that is not NULL, to the table on top
  * of the stack. A declaration refers to the local variables that receive the flags, so it exists
- * only while the subcommand runs. With --help, the subcommand does nothing else. [-0, +0, m] */
+ * only while the subcommand runs. This function therefore runs the subcommand with --help, which
+ * makes it pass its declaration to the visitor and do nothing else. [-0, +0, m] */
 static void describe(lua_State *L, const struct cli_subcommand *subcommand, const char *action)
 {
     const struct help_visitor visitor = {.on_usage = on_usage, .ctx = L};
@@ -73,7 +74,7 @@ static void describe_actions(lua_State *L, const struct cli_subcommand *subcomma
         describe(L, subcommand, name);
         lua_pop(L, 1);
     }
-    lua_pop(L, 2);
+    lua_pop(L, 2); /* the nil that ended the loop, and the array */
 }
 
 /* subcommands() -> array of { group, name, summary, synopsis, about, keywords?, flags,

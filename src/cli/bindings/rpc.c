@@ -18,7 +18,8 @@ static struct bytes push_params(lua_State *L, int first)
     return buffer_bytes(params);
 }
 
-/* Closes result early, because the garbage collector does not know its size. */
+/* Pushes the result and closes its buffer at once. The garbage collector does not know the size of
+ * the buffer, and could let many large ones accumulate. [-0, +1, m] */
 static int push_result(lua_State *L, struct buffer *result)
 {
     bindings_push(L, buffer_bytes(result));
@@ -26,6 +27,8 @@ static int push_result(lua_State *L, struct buffer *result)
     return 1;
 }
 
+/* Pushes nil and the error table. details is what a rejected request returns in place of its
+ * result. [-0, +2, m] */
 static int push_error(lua_State *L, const char *method, enum err e, const struct errmsg *errmsg,
                       const struct buffer *details)
 {
@@ -71,22 +74,26 @@ static int core_request_node(lua_State *L)
 /* report(error) -> exit code. Prints the error from a failed request, with a hint. */
 static int core_report(lua_State *L)
 {
-    lua_settop(L, 1);
-    lua_getfield(L, 1, "method");
-    lua_getfield(L, 1, "code");
-    lua_getfield(L, 1, "message");
+    enum { ERROR_TABLE = 1, METHOD, CODE, MESSAGE }; /* stack indices */
+    lua_settop(L, ERROR_TABLE);
+    lua_getfield(L, ERROR_TABLE, "method");
+    lua_getfield(L, ERROR_TABLE, "code");
+    lua_getfield(L, ERROR_TABLE, "message");
     struct errmsg errmsg;
-    enum err e = err_from_name(luaL_checkstring(L, 3));
-    if (e == ERR_COUNT) {
-        lua_pushinteger(
-            L, cli_fail_rejected(bindings_cli(L), lua_tostring(L, 3), luaL_checkstring(L, 4)));
+    enum err e = err_from_name(luaL_checkstring(L, CODE));
+    if (e == ERR_COUNT) { /* The code is one that a state machine has defined. */
+        lua_pushinteger(L, cli_fail_rejected(bindings_cli(L), lua_tostring(L, CODE),
+                                             luaL_checkstring(L, MESSAGE)));
         return 1;
     }
-    err_format(&errmsg, e, "%s", luaL_checkstring(L, 4));
-    lua_pushinteger(L, client_report_error(bindings_cli(L), luaL_checkstring(L, 2), e, &errmsg));
+    err_format(&errmsg, e, "%s", luaL_checkstring(L, MESSAGE));
+    lua_pushinteger(L,
+                    client_report_error(bindings_cli(L), luaL_checkstring(L, METHOD), e, &errmsg));
     return 1;
 }
 
+/* Calls the function at index 1 while the primitives use the member's options. The call is
+ * protected, so the outer options are always restored. [-0, +0, m] */
 static int visit_member(void *ctx, const struct cli *cli, const char *id)
 {
     lua_State *L = ctx;
@@ -108,7 +115,7 @@ static int core_each_member(lua_State *L)
     return 1;
 }
 
-/* trust_members(status): see client_trust_members(). */
+/* trust_members(status): also trusts the keys of the members that a status reply lists. */
 static int core_trust_members(lua_State *L)
 {
     client_trust_members(bindings_cli(L), buffer_bytes(bindings_encode(L, 1)));

@@ -10,8 +10,6 @@
 #include "lua/value.h"
 #include "wire/fence.h"
 
-enum { NAMES_MAX = 256 };
-
 /* print(value): prints in the --output format. */
 static int core_print(lua_State *L)
 {
@@ -60,26 +58,34 @@ static enum table_style parse_style(const char *name)
     return TABLE_PLAIN;
 }
 
+/* Adds the cell on top of the stack to a table, and pops it. [-1, +0, e] */
+static void add_cell(lua_State *L, struct table *t)
+{
+    const int cell = lua_gettop(L);
+    enum table_style style = TABLE_PLAIN;
+    if (lua_istable(L, cell)) {
+        lua_rawgeti(L, cell, 2);
+        style = parse_style(luaL_optstring(L, -1, ""));
+        lua_rawgeti(L, cell, 1);
+    }
+    table_cell(t, style, "%s", luaL_tolstring(L, -1, NULL));
+    lua_settop(L, cell - 1);
+}
+
 /* table("ID|STATE", rows): prints a table. Each cell is a string or { text, style }. */
 static int core_table(lua_State *L)
 {
+    enum { ROWS = 2, ROW }; /* stack indices */
     const char *columns = luaL_checkstring(L, 1);
-    luaL_checktype(L, 2, LUA_TTABLE);
-    lua_settop(L, 2);
-    /* leaked on a Lua error, which exits the process */
+    luaL_checktype(L, ROWS, LUA_TTABLE);
+    lua_settop(L, ROWS);
+    /* A Lua error leaks the table, which is harmless because the process then exits. */
     struct table *t = table_new(columns, bindings_cli(L)->color);
-    for (lua_Integer i = 1; lua_rawgeti(L, 2, i) == LUA_TTABLE; i++) {
-        for (lua_Integer j = 1; lua_rawgeti(L, 3, j) != LUA_TNIL; j++) {
-            enum table_style style = TABLE_PLAIN;
-            if (lua_istable(L, 4)) {
-                lua_rawgeti(L, 4, 2);
-                style = parse_style(luaL_optstring(L, -1, ""));
-                lua_rawgeti(L, 4, 1);
-            }
-            table_cell(t, style, "%s", luaL_tolstring(L, -1, NULL));
-            lua_settop(L, 3);
+    for (lua_Integer i = 1; lua_rawgeti(L, ROWS, i) == LUA_TTABLE; i++) {
+        for (lua_Integer j = 1; lua_rawgeti(L, ROW, j) != LUA_TNIL; j++) {
+            add_cell(L, t);
         }
-        lua_settop(L, 2);
+        lua_settop(L, ROWS);
     }
     table_print(t, stdout);
     table_free(t);
@@ -111,6 +117,7 @@ static int core_exit(lua_State *L)
 /* nearest(word, names) -> closest match | nil */
 static int core_nearest(lua_State *L)
 {
+    enum { NAMES_MAX = 256 }; /* Further names are not considered. */
     const char *names[NAMES_MAX];
     size_t count = 0;
     while (count < NAMES_MAX && lua_rawgeti(L, 2, (lua_Integer)count + 1) == LUA_TSTRING) {

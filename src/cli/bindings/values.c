@@ -1,4 +1,4 @@
-/* Views and conversions between Lua values, MessagePack and JSON. */
+/* Views (see bindings.h) and conversions between Lua values, MessagePack and JSON. */
 #include <string.h>
 
 #include "cli/bindings/bindings.h"
@@ -14,6 +14,7 @@ static struct bytes check_view(lua_State *L, int index)
     return bytes_of(luaL_checkudata(L, index, VIEW_TYPE), lua_rawlen(L, index));
 }
 
+/* view[key] -> the field of a map, or the element of an array counted from 1 | nil */
 static int index_view(lua_State *L)
 {
     struct bytes view = check_view(L, 1), element = {0};
@@ -32,6 +33,7 @@ static int count_view(lua_State *L)
     return 1;
 }
 
+/* Pushes a view that holds a copy of the encoded value. [-0, +1, m] */
 static void push_view(lua_State *L, struct bytes value)
 {
     static const luaL_Reg methods[] = {
@@ -60,7 +62,8 @@ void bindings_push(lua_State *L, struct bytes value)
 {
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
-    if (type == WIRE_MAP || type == WIRE_ARRAY || (type == WIRE_UINT && read_u64(&r) > INT64_MAX)) {
+    const bool exceeds_lua_range = type == WIRE_UINT && read_u64(&r) > INT64_MAX;
+    if (type == WIRE_MAP || type == WIRE_ARRAY || exceeds_lua_range) {
         push_view(L, value);
     } else {
         bindings_push_decoded(L, value);
