@@ -15,18 +15,21 @@ enum { RECORD_BYTES_MAX = 16 << 10 }; /* Scripts on every node keep control reco
 /* A kv command, or an operation in a transaction. */
 struct operation {
     struct bytes name, key, prefix, from, to; /* decoded strings */
-    struct bytes value, branches[2];          /* encoded */
+    struct bytes value;                       /* encoded */
+    struct bytes branches[2];                 /* encoded lists `ops` and `otherwise` of a txn */
     bool is_conditional;                      /* requires an existing version */
     bool is_indirect;                         /* keeps the old value, or can end with a lease */
 };
 
+/* What the operations of one kv command have revealed so far. A record is a control record. */
 struct inspection {
     const struct user *user;
     int64_t wall_ms;
     struct admin_action *action;
-    bool has_records, has_invalid_record;
-    bool is_forced;         /* A record bypasses a host that may still run a service. */
-    bool has_hidden_record; /* Earlier keys push a record's key out of the subject. */
+    bool has_records;
+    bool has_invalid_record; /* A record is too large, or its operation is indirect. */
+    bool is_forced;          /* A record bypasses a host that may still run a service. */
+    bool has_hidden_record;  /* Earlier keys push a record's key out of the subject. */
 };
 
 static struct bytes decode_string(struct bytes encoded)
@@ -46,7 +49,9 @@ static bool contains(struct bytes text, const char *part)
     return text.size > 0 && memmem(text.data, text.size, part, strlen(part)) != NULL;
 }
 
-/* name is empty within a transaction. The state machine rejects what is malformed. */
+/* Decodes the arguments of an operation. Within a transaction, name is empty and the field `op`
+ * supplies it. For an operation without a single key, `key` becomes the prefix of the affected
+ * keys. Malformed arguments are not reported, because the state machine rejects them. */
 static struct operation read_operation(struct bytes name, struct bytes args)
 {
     struct operation o = {.name = name};
@@ -102,15 +107,25 @@ static bool is_administrative(const struct user *u, const struct operation *o)
     return writes_record(o) || (is_intervention && key_is_protected(u, o->key));
 }
 
-static void inspect_operation(struct inspection *in, const struct operation *o)
+/* Marks the action as administrative, and adds the key to its space-separated subject. */
+static void add_administrative_key(struct inspection *in, struct bytes key)
 {
     struct admin_action *a = in->action;
+    const bool has_earlier_key = a->is_administrative;
+    a->is_administrative = true;
+    buffer_add_format(&a->subject, "%s", has_earlier_key ? " " : "");
+    buffer_add_bytes(&a->subject, key);
+    if (has_earlier_key && is_record_key(key) && a->subject.size > ADMIN_ACTION_SUBJECT_BYTES_MAX) {
+        in->has_hidden_record = true;
+    }
+}
+
+/* Adds an operation to the inspection. Both branches of a transaction count, because the branch
+ * that will run is not known yet. */
+static void inspect_operation(struct inspection *in, const struct operation *o)
+{
     if (is_administrative(in->user, o)) {
-        buffer_add_format(&a->subject, "%s", a->is_administrative ? " " : "");
-        buffer_add_bytes(&a->subject, o->key);
-        in->has_hidden_record |= a->is_administrative && is_record_key(o->key) &&
-                                 a->subject.size > ADMIN_ACTION_SUBJECT_BYTES_MAX;
-        a->is_administrative = true;
+        add_administrative_key(in, o->key);
     }
     if (writes_record(o)) {
         in->has_records = true;
@@ -144,7 +159,8 @@ bool is_local_login(const struct user *u, struct bytes name)
     return u->is_owner && contains(name, " (local)");
 }
 
-/* Copies a record, replacing its fields `user` and `at_ms`. */
+/* Copies a record, replacing its fields `user` and `at_ms` so that a client cannot forge them. Only
+ * a name that is_local_login() accepts is kept. */
 static void stamp_record(const struct inspection *in, struct bytes record, struct buffer *out)
 {
     struct bytes user = admin_action_user_name(in->user);
@@ -179,7 +195,8 @@ static void stamp_operation(const struct inspection *in, struct bytes name, stru
     uint32_t count = read_map(&r);
     write_map(out, count);
     for (uint32_t i = 0; i < count; i++) {
-        write_raw(out, read_raw(&r));
+        write_raw(out, read_raw(&r)); /* the name of the field */
+        /* The fields of o point into args, so the address of a value identifies it. */
         bool is_branch = r.at == o.branches[0].data || r.at == o.branches[1].data;
         if (is_branch && reader_peek(&r) == WIRE_ARRAY) {
             uint32_t length = read_array(&r);
@@ -211,6 +228,7 @@ enum err admin_action_set_detail(struct admin_action *a, const char *name, struc
     a->detail_name = name;
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes text = decode_string(read_raw(&r));
+        /* One byte above the limit suffices to trigger the truncation below. */
         text.size = min_u64(text.size, DETAIL_BYTES_MAX + 1);
         buffer_add_format(&a->detail, "%s", i > 0 ? separator : "");
         if (text.size == 0 || contains(text, separator) || contains(text, "\"")) {
@@ -299,8 +317,7 @@ static enum err inspect_kv(const struct user *u, const struct machine_request *q
     }
     if (in.has_records) {
         stamp_operation(&in, q->name, q->args, &out->args);
-        out->is_control_record =
-            writes_record(&o) && starts_with(o.key, CONTROL_PREFIX) && has_type(o.value, WIRE_MAP);
+        out->is_control_record = writes_record(&o) && has_type(o.value, WIRE_MAP);
     }
     if (out->is_control_record) {
         out->state = decode_string(view_get(o.value, "state"));
@@ -318,6 +335,7 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
     }
     *out = (struct admin_action){.is_administrative = is_admin_only(q)};
     if (out->is_administrative) {
+        /* An argument that the command does not have adds nothing. */
         buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "name")));
         buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "prefix")));
     }

@@ -27,7 +27,8 @@ struct admin_action {
     struct buffer args;
 };
 
-/* A cheap test that spares the most frequent command the call of admin_action_inspect(). */
+/* Returns true for an unconditional kv `set` of a key that is not a control record. This most
+ * frequent command is never an action, so the caller can skip admin_action_inspect(). */
 bool admin_action_is_plain_write(const struct machine_request *q);
 /* Inspects an authorized command. The caller closes out even on failure. Errors: DENIED if a user
  * other than an administrator writes a control record with the field is_forced; INVALID if a control

@@ -61,6 +61,7 @@ struct budget_account *budget_account(struct budget *b, share_id user)
         return NULL;
     }
     struct budget_account *a;
+    /* A share_id is already a hash. */
     HASH_FIND_BYHASHVALUE(hh, b->accounts, &user, sizeof user, (unsigned)user, a);
     if (a == NULL) {
         a = NEW(struct budget_account);
@@ -95,7 +96,8 @@ size_t budget_headroom(const struct budget_account *a)
     if (a == NULL) {
         return SIZE_MAX;
     }
-    /* Solves used + size = 2 * (free - size). */
+    /* A charge raises the usage and lowers what is free, so it reaches the hard limit when
+     * used + size = 2 * (free - size). */
     size_t used = a->used_bytes, limit = 2 * free_bytes(a);
     size_t size = used < limit ? (limit - used) / 3 : 0;
     return size > BUDGET_SMALL_BYTES ? size : BUDGET_SMALL_BYTES;
@@ -113,6 +115,7 @@ bool budget_admits(const struct budget_account *a, size_t bytes)
 
 bool budget_can_queue(const struct budget_account *a)
 {
+    /* The soft limit is 1 times the free memory and the hard limit 2 times, so halfway is 1.5. */
     return a == NULL || a->used_bytes < free_bytes(a) / 2 * 3;
 }
 

@@ -20,7 +20,7 @@ enum {
 /* All other operations are internal to the nodes. */
 static const struct operation {
     const char *name;
-    unsigned allowed;
+    unsigned allowed; /* BY_* flags */
     const char *verb; /* for the audit trail; NULL for a query */
 } operations[] = {
     {"submit", BY_SUBMITTER, "requested a run of"},
@@ -37,7 +37,8 @@ static const struct operation {
     {"runs", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
 };
 
-/* The permission "submit" may set only the fields up to KEEP. */
+/* Argument names, in the order of fields[]. The permission "submit" may set only those up to KEEP.
+ * The later ones, and any that are not listed, are privileged. */
 enum field {
     QUEUE,
     KIND,
@@ -120,7 +121,8 @@ static enum err check_packed_args(struct bytes packed, struct errmsg *errmsg)
     enum { VALUES_MAX = 1 << 16, LEVELS_MAX = 16 };
     struct reader r = reader_of(packed);
     const struct extent extent = read_extent(&r);
-    /* The last level may be empty. */
+    /* The limit applies to values, and an empty table at the last level adds a level without
+     * any. */
     if (reader_end(&r) != ERR_OK || extent.levels > LEVELS_MAX + 1) {
         return err_format(
             errmsg, ERR_INVALID,
@@ -149,10 +151,40 @@ static enum err require_in_queue(const struct user *u, const char *word, const s
     return e;
 }
 
+/* Requires "programs" or one of the other permissions that suffice for the operation. */
+static enum err require_any_allowed(const struct user *u, const struct operation *o,
+                                    const struct arguments *a, struct errmsg *errmsg)
+{
+    const struct bytes none = {0};
+    /* With a slash, the kind "b/c" of the queue "a" would pass for the kind "c" of "a/b". */
+    const struct bytes kind = a->text[KIND];
+    const bool is_confined =
+        kind.size > 0 && memchr(kind.data, '/', kind.size) == NULL && !a->has_privileged_field;
+    const bool owns_runs = u->name.size > 0 && bytes_equal(a->text[OWNER], u->name);
+
+    /* The error names the last alternative that was tried, so the broadest comes first. */
+    enum err e = user_require(u, "programs", none, errmsg);
+    if (e != ERR_OK && (o->allowed & BY_OPERATOR) != 0) {
+        e = user_require(u, "operate", none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_OBSERVER) != 0) {
+        e = user_require(u, "observe", none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_SUBMITTER) != 0 && is_confined) {
+        e = require_in_queue(u, "submit", a, kind, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_OWNER) != 0 && owns_runs) {
+        e = require_in_queue(u, "submit", a, none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_READER) != 0) {
+        e = require_in_queue(u, "read", a, none, errmsg);
+    }
+    return e;
+}
+
 enum err jobs_authorize(const struct user *u, const struct machine_request *q,
                         struct errmsg *errmsg)
 {
-    const struct bytes none = {0};
     const struct operation *o = find_operation(q);
     struct arguments a;
     enum err e = read_arguments(q->args, &a, errmsg);
@@ -166,32 +198,9 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
         }
     }
     if (o == NULL || a.has[POLICY]) {
-        return user_require(u, "admin", none, errmsg);
+        return user_require(u, "admin", (struct bytes){0}, errmsg);
     }
-    /* With a slash, the kind "b/c" of the queue "a" would pass for the kind "c" of "a/b". */
-    const struct bytes kind = a.text[KIND];
-    const bool is_confined =
-        kind.size > 0 && memchr(kind.data, '/', kind.size) == NULL && !a.has_privileged_field;
-    const bool is_owner = u->name.size > 0 && bytes_equal(a.text[OWNER], u->name);
-
-    /* The error names the last alternative that was tried, so the broadest comes first. */
-    e = user_require(u, "programs", none, errmsg);
-    if (e != ERR_OK && (o->allowed & BY_OPERATOR) != 0) {
-        e = user_require(u, "operate", none, errmsg);
-    }
-    if (e != ERR_OK && (o->allowed & BY_OBSERVER) != 0) {
-        e = user_require(u, "observe", none, errmsg);
-    }
-    if (e != ERR_OK && (o->allowed & BY_SUBMITTER) != 0 && is_confined) {
-        e = require_in_queue(u, "submit", &a, kind, errmsg);
-    }
-    if (e != ERR_OK && (o->allowed & BY_OWNER) != 0 && is_owner) {
-        e = require_in_queue(u, "submit", &a, none, errmsg);
-    }
-    if (e != ERR_OK && (o->allowed & BY_READER) != 0) {
-        e = require_in_queue(u, "read", &a, none, errmsg);
-    }
-    return e;
+    return require_any_allowed(u, o, &a, errmsg);
 }
 
 /* Appends a phrase and a name, unless the name is empty. */
@@ -209,6 +218,8 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     const struct operation *o = find_operation(q);
     struct arguments a;
     enum err e = read_arguments(q->args, &a, errmsg);
+    /* A submission is ordinary traffic, unless it runs a cron job (slot) or its own command
+     * (argv). */
     out->is_administrative = !bytes_is(q->name, "submit") || a.has[SLOT] || a.has[ARGV];
     if (e != ERR_OK || o == NULL || !out->is_administrative) {
         return e;
@@ -219,6 +230,7 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     buffer_add_bytes(&out->subject, a.text[QUEUE]);
     add_phrase(&out->subject, "/", a.text[a.text[ID].size > 0 ? ID : KIND]);
 
+    /* For example, "canceled the run ID", "purged the failed runs of KIND" or "paused KIND". */
     struct buffer *text = &out->description;
     buffer_add_format(text, "%s", o->verb);
     if (bytes_is(q->name, "submit") && a.has[ARGV]) {

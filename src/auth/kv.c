@@ -7,7 +7,7 @@
 #include "wire/reader.h"
 
 /* Arguments that affect authorization. */
-enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, IDS, FIELDS };
+enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, IDS };
 /* All known argument names. Lease ownership is checked when the command is applied. */
 static const char *const fields[] = {
     [KEY] = "key",
@@ -73,6 +73,17 @@ static enum err deny(const struct check *c, const char *reason)
                       "%s; as written, this request requires the \"admin\" permission", reason);
 }
 
+/* Returns FIELDS_KNOWN for an unknown name. */
+static size_t find_field(struct bytes name)
+{
+    size_t field = 0;
+    while (field < FIELDS_KNOWN && !bytes_is(name, fields[field])) {
+        field++;
+    }
+    return field;
+}
+
+/* Returns true if the result of find_field() is an argument at the user's cluster version. */
 static bool is_known(const struct check *c, size_t field)
 {
     return field == IDS ? c->user->cluster_version >= AUTH_LEASE_IDS_CLUSTER_VERSION
@@ -93,21 +104,21 @@ static enum err read_arguments(const struct check *c, struct bytes encoded, stru
     if (type == WIRE_NIL || type == WIRE_NONE || (type == WIRE_ARRAY && read_array(&r) == 0)) {
         return ERR_OK; /* An empty Lua table is encoded as an array. */
     }
-    uint32_t count = type == WIRE_MAP ? read_map(&r) : 0;
+    if (type != WIRE_MAP) {
+        return deny(c, "the arguments must be a map");
+    }
+    uint32_t count = read_map(&r);
     for (uint32_t i = 0; i < count; i++) {
         struct bytes name = read_str_or_bin(&r, SIZE_MAX);
         const uint8_t *value = r.at;
         *c->work += read_skip(&r);
-        size_t field = 0;
-        while (field < FIELDS_KNOWN && !bytes_is(name, fields[field])) {
-            field++;
-        }
+        const size_t field = find_field(name);
         if (r.err != ERR_OK || !is_known(c, field) || a->at[field].size > 0) {
             return deny(c, "unknown or duplicate argument");
         }
         a->at[field] = bytes_of(value, (size_t)(r.at - value));
     }
-    return type == WIRE_MAP ? ERR_OK : deny(c, "the arguments must be a map");
+    return ERR_OK;
 }
 
 /* As in Lua, nil counts as absent. */
@@ -135,11 +146,14 @@ struct bytes kv_common_prefix(struct bytes from, struct bytes to)
     while (size < from.size && size < to.size && from.data[size] == to.data[size]) {
         size++;
     }
+    /* If `to` ends at the first difference, with the successor of the byte in `from`, then all
+     * strings below it share that byte too. For example, ["a/", "a0") has the prefix "a/". */
     bool is_next = size < from.size && size + 1 == to.size && from.data[size] + 1 == to.data[size];
-    /* ["a/", "a0") has the prefix "a/". */
     return bytes_of(from.data, is_next ? size + 1 : size);
 }
 
+/* Requires the permission for a prefix that covers the whole range. A permission is matched only
+ * against that prefix, so a write that also reaches protected keys below it requires "admin". */
 static enum err check_range(const struct check *c, const struct arguments *a,
                             const char *permission)
 {
@@ -268,11 +282,13 @@ static enum err check_lease(const struct check *c)
     return writes ? ERR_OK : user_require(c->user, "write", (struct bytes){0}, c->errmsg);
 }
 
+/* The commands and queries that do not require "admin". The scope tells what the permission must
+ * cover. */
 static const struct {
     const char *name;
     enum {
         SCOPE_KEY,
-        SCOPE_NEW_KEY,
+        SCOPE_NEW_KEY, /* a key that the state machine generates from a prefix */
         SCOPE_RANGE,
         SCOPE_KEY_OR_RANGE,
         SCOPE_ALL_KEYS,
@@ -318,6 +334,7 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
     }
     struct arguments a;
     enum err e = read_arguments(c, encoded, &a);
+    /* Any operation may carry a fence, which needs a permission of its own. */
     if (e == ERR_OK && is_present(a.at[FENCE])) {
         e = check_fence(c, a.at[FENCE]);
     }

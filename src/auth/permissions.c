@@ -108,6 +108,7 @@ static bool match_protected(const struct user *u, struct bytes text,
             return true;
         }
     }
+    /* This prefix is newer than the others; see is_applying in struct user. */
     if (!u->is_applying && matches(text, bytes_of_string(LOCKS "template/"))) {
         return true;
     }
@@ -147,12 +148,19 @@ static bool is_operator_record(struct bytes key)
            starts_with(key, CONTROL_PREFIX "singleton/");
 }
 
-/* The keys of notify, and therefore any custom prefix, can contain copies of arbitrary values. */
+/* Returns true for the keys that "operate" may read. The keys of notify are excluded, because they
+ * can contain copies of arbitrary values. So are custom prefixes, which may belong to notify. */
 static bool describes_work(struct bytes key)
 {
     return starts_with(key, CONTROL_PREFIX) || starts_with(key, "cron/") ||
            starts_with(key, "tasks/") || starts_with(key, "worker/") ||
            starts_with(key, LOCKS "singleton/");
+}
+
+/* Returns the rest of a key that starts with LOCKS. Lock tickets are lock/NAME/<index>. */
+static struct bytes skip_locks_prefix(struct bytes key)
+{
+    return bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS));
 }
 
 static bool covers_key(const struct user *u, const struct permission *granted, bool writes,
@@ -164,11 +172,13 @@ static bool covers_key(const struct user *u, const struct permission *granted, b
     if (bytes_is(granted->word, "operate")) {
         return writes ? is_operator_record(key) : describes_work(key);
     }
-    if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
-        return starts_with(key, LOCKS) && !(writes && key_is_protected(u, key)) &&
-               is_descendant(bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS)),
-                             granted->argument);
+    if (bytes_is(granted->word, "lock")) {
+        if (!starts_with(key, LOCKS) || (writes && key_is_protected(u, key))) {
+            return false;
+        }
+        return is_descendant(skip_locks_prefix(key), granted->argument);
     }
+    /* Protected keys and locks can be written only with the permissions above. */
     if (writes && (key_is_protected(u, key) || starts_with(key, LOCKS))) {
         return false;
     }
@@ -226,6 +236,7 @@ static bool covers_kind(const struct permission *granted, struct bytes argument)
            (wanted.kind.size == 0 || bytes_equal(own.kind, wanted.kind));
 }
 
+/* Returns true if one granted permission implies the requested one, which is word and argument. */
 static bool covers(const struct user *u, const struct permission *granted, const char *word,
                    struct bytes argument)
 {
@@ -256,6 +267,7 @@ bool user_of_account(struct bytes name, struct user *out)
     if (name.size >= USER_ACCOUNT_NAME_BYTES || !starts_with(name, USER_ACCOUNT_PREFIX)) {
         return false;
     }
+    /* MessagePack: ["lock"] */
     *out = (struct user){.name = name, .permissions = bytes_of_string("\x91\xa4lock")};
     return true;
 }
@@ -308,7 +320,7 @@ static struct permission required_permission(const struct user *u, const char *w
         return (struct permission){.word = bytes_of_string(is_operable ? "operate" : "programs")};
     }
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
-        struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));
+        struct bytes lock = skip_locks_prefix(argument);
         const uint8_t *slash = lock.size > 0 ? memrchr(lock.data, '/', lock.size) : NULL;
         if (slash != NULL) {
             lock.size = (size_t)(slash - lock.data);
@@ -361,6 +373,7 @@ enum err user_authorize(const struct user *u, const struct machine_request *q,
     if (q->is_query && bytes_is(q->name, "mk.dump")) {
         return user_require(u, "admin", (struct bytes){0}, errmsg);
     }
+    /* Some kv requests need no particular permission, but they still require authentication. */
     enum err e = user_require(u, "any", (struct bytes){0}, errmsg);
     if (e != ERR_OK) {
         return e;

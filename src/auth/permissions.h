@@ -44,7 +44,7 @@ struct user {
 /* Owner of the node or its host. */
 extern const struct user user_owner;
 /* Anonymous user when tokens are not required. Has all permissions except "admin", "backup",
- * "operate" and "programs". */
+ * "operate", "programs" and "submit". */
 extern const struct user user_anonymous;
 /* Unauthenticated user when tokens are required. Has no permissions. */
 extern const struct user user_unauthenticated;
@@ -52,14 +52,15 @@ extern const struct user user_unauthenticated;
 /* A local account that has a runner is the user "uid:NUMBER". No stored name contains a colon. */
 #define USER_ACCOUNT_PREFIX "uid:"
 enum { USER_ACCOUNT_NAME_BYTES = sizeof USER_ACCOUNT_PREFIX "4294967295" };
-/* Returns the user for such a name, who has only the permission "lock". Borrows the name. Returns
- * false for any other name and for a token hash. */
+/* Sets *out to the user with such a name, who has only the permission "lock". Borrows the name.
+ * Returns false for any other name and for a token hash. */
 bool user_of_account(struct bytes name, struct user *out);
 
 /* Validates a permission string. Errors: INVALID. */
 enum err permission_validate(const char *permission, struct errmsg *errmsg);
 
-/* Returns true if the user has the permission. argument may be a key or path prefix. */
+/* Returns true if the user has the permission. argument may be a key or path prefix. The word "any"
+ * is satisfied by every permission. */
 bool user_has_permission(const struct user *u, const char *word, struct bytes argument);
 /* Returns true if none of the user's permissions allows a change to replicated state. */
 bool user_is_read_only(const struct user *u);

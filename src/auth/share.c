@@ -8,7 +8,7 @@
 #include "base/assert.h"
 #include "base/hash_table.h"
 
-enum { RESERVE_DIVISOR = 8 };
+enum { RESERVE_DIVISOR = 8 }; /* An eighth of the capacity is reserved for exempt callers. */
 
 struct share {
     share_id user;
@@ -24,6 +24,7 @@ share_id share_id_of(const struct user *user)
         return SHARE_EXEMPT;
     }
     if (user->name.size == 0) {
+        /* A client without a name has permissions only if the node requires no token. */
         return user_has_permission(user, "any", (struct bytes){0}) ? SHARE_EXEMPT
                                                                    : SHARE_UNAUTHENTICATED;
     }
@@ -51,6 +52,18 @@ uint64_t share_held(const struct share_pool *pool, share_id user)
     return share != NULL ? share->used : 0;
 }
 
+/* Applies the limits that share.h describes to a user who already holds `held`. */
+static bool can_acquire(const struct share_pool *pool, uint64_t held, uint64_t amount)
+{
+    const uint64_t unreserved = pool->capacity - pool->capacity / RESERVE_DIVISOR;
+    if (pool->used + amount > unreserved) {
+        return false;
+    }
+    const uint64_t free_total = pool->capacity - pool->used;
+    const uint64_t free_unreserved = unreserved - pool->used;
+    return held < free_total && held < 2 * free_unreserved;
+}
+
 bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, struct share_claim *out)
 {
     ASSERT(out->share == NULL);
@@ -58,10 +71,7 @@ bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, stru
         return true;
     }
     struct share *share = find_share(pool, user);
-    const uint64_t held = share != NULL ? share->used : 0;
-    const uint64_t usable = pool->capacity - pool->capacity / RESERVE_DIVISOR;
-    if (pool->used + amount > usable || held >= pool->capacity - pool->used ||
-        held >= 2 * (usable - pool->used)) {
+    if (!can_acquire(pool, share != NULL ? share->used : 0, amount)) {
         return false;
     }
     if (share == NULL) {
