@@ -29,7 +29,8 @@ struct tally {
     uint64_t keys;
 };
 
-/* The prefix alone is the key of the table itself. */
+/* Returns true if a state key belongs to an entry of the key-value store. The prefix alone is the
+ * key of the table that contains the entries. */
 static bool is_kv_record(struct bytes key, const struct buffer *kv_prefix)
 {
     return key.size > kv_prefix->size &&

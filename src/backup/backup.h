@@ -29,8 +29,8 @@ enum err backup_check(const struct fs_port *fs, const char *name, struct backup_
 
 /* Receives a key of the key-value store and its value as MessagePack. Both are borrowed. */
 typedef void backup_key_fn(void *ctx, struct bytes key, struct bytes value);
-/* Calls visit for each key that has no lease, in order. The keys are verified only when the function
- * has returned successfully. Errors: see backup_check(). */
+/* Calls visit for each key that has no lease, in order. The file is verified while it is read, so
+ * the caller must not trust the keys unless the function succeeds. Errors: see backup_check(). */
 enum err backup_each_key(const struct fs_port *fs, const char *name, backup_key_fn *visit,
                          void *ctx, struct errmsg *errmsg);
 

@@ -18,7 +18,8 @@ struct findings {
     struct errmsg machine_error; /* Reason why a state machine does not load, or "". */
 };
 
-/* Copies the cluster version and the sources, and stops after the system records, which sort first. */
+/* Copies the cluster version and the sources of the state machines to the state in ctx. Both are
+ * system records, which sort first, so ERR_CANCELED ends the scan at the first other key. */
 static enum err copy_pair(void *ctx, struct bytes key, struct bytes value)
 {
     if (key.size < 2 || key.data[0] != MACHINES_KEY_SYSTEM) {
@@ -41,7 +42,9 @@ static void examine_state(struct state *state, struct findings *out)
         out->is_obsolete = true;
         out->machine_error = errmsg;
     }
-    /* A leader upgrades kv just after the cluster version, and a snapshot can fall in between. */
+    /* A state without state machines is not obsolete at any version. The version of kv is checked
+     * separately, because a leader upgrades kv just after the cluster version, and a snapshot can
+     * fall in between. */
     struct machine_info info;
     for (size_t i = 0; machines_list(machines, i, &info); i++) {
         bool is_old_kv = strcmp(info.name, "kv") == 0 && info.version < KV_VERSION_MIN;
@@ -84,7 +87,8 @@ static void examine_entry(void *ctx, const struct inspected_entry *given)
     found->is_obsolete |= cluster_version_is_obsolete(found->version, &e);
 }
 
-/* first_step and last_step are imperative phrases. */
+/* Returns ERR_VERSION with a remedy if the data is obsolete. first_step and last_step are
+ * imperative phrases that begin and end the remedy. */
 static enum err report(const struct findings *found, const char *subject, const char *first_step,
                        const char *last_step, struct errmsg *errmsg)
 {
@@ -109,6 +113,7 @@ struct newest_snapshot {
     uint64_t index; /* 0 if there is none. */
 };
 
+/* Snapshots are visited in ascending order, so the last intact one is the newest. */
 static void keep_newest(void *ctx, const struct inspected_snapshot *snapshot)
 {
     struct newest_snapshot *newest = ctx;

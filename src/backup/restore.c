@@ -16,6 +16,12 @@
 #include "store/snapshot/reader.h"
 #include "store/snapshot/writer.h"
 
+/* Returns a random node or cluster ID. The lowest bit is set because 0 means that there is none. */
+static uint64_t make_id(const struct restore_env *env)
+{
+    return entropy_u64(env->entropy) | 1;
+}
+
 /* ---- Cleanup after an interrupted attempt ---------------------------------------------------- */
 
 static void remove_if_wrong_cluster(void *ctx, const struct inspected_snapshot *s)
@@ -57,8 +63,9 @@ static enum err lock_directory(const struct fs_port *fs, struct fs_file **lock,
     return err;
 }
 
-/* Removes snapshots that belong to other clusters. Takes the directory lock, because a running node
- * may have just joined one of those clusters. */
+/* Removes snapshots that belong to other clusters, such as the one that a crash between steps 2
+ * and 3 leaves behind. Takes the directory lock, because a running node may have just joined one of
+ * those clusters. */
 static enum err remove_stale_snapshots(const struct restore_env *env, struct errmsg *errmsg)
 {
     struct inspection *inspection;
@@ -102,8 +109,9 @@ static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
     term_update->err = err_format(term_update->errmsg, err, "%s", errmsg->text);
 }
 
-/* Opens or creates the log and raises its term past both the current term and `above`. The caller
- * must close the store, even on failure. */
+/* Opens or creates the log and raises its term past both the current term and `above`. self is NULL
+ * for a survivor, whose directory already has its names. The caller must close out->store, even on
+ * failure. The store holds the directory lock until then. */
 static enum err raise_term(const struct restore_env *env, const struct restore_member *self,
                            uint64_t above, struct term_update *out, struct errmsg *errmsg)
 {
@@ -114,7 +122,7 @@ static enum err raise_term(const struct restore_env *env, const struct restore_m
                                           .disk = &out->disk.port,
                                           .entropy = env->entropy,
                                           .segment_bytes = env->segment_bytes,
-                                          .node_id = entropy_u64(env->entropy) | 1,
+                                          .node_id = make_id(env),
                                           .cluster_name = self != NULL ? self->cluster : NULL,
                                           .node_name = self != NULL ? self->name : NULL,
                                           .ctx = out,
@@ -134,7 +142,7 @@ static enum err raise_term(const struct restore_env *env, const struct restore_m
     return out->err;
 }
 
-/* ---- steps 2 and 3: the snapshot and the identity ------------------------------------------- */
+/* ---- Steps 2 and 3: the snapshot and the identity ------------------------------------------- */
 
 /* Returns the new cluster's start index, given the last entry's index and timestamp. */
 static uint64_t new_start_index(const struct restore_env *env, uint64_t last, int64_t wall_ms)
@@ -146,11 +154,12 @@ static uint64_t new_start_index(const struct restore_env *env, uint64_t last, in
     return last + RESTORE_INDEX_GAP + age_ms * RESTORE_ENTRIES_PER_MS;
 }
 
+/* The contents of the new cluster's first snapshot and identity. */
 struct restore_plan {
-    const struct store_identity *before;
+    const struct store_identity *before; /* The identity that step 3 replaces. */
     const struct restore_member *self;
-    struct snapshot_meta meta; /* Initially holds the old cluster's members. */
-    struct store_pos last;
+    struct snapshot_meta meta; /* create_cluster() replaces the members. */
+    struct store_pos last;     /* Position of the snapshot in the new log. */
     const struct state_snapshot *root;
     bool keeps_invitations; /* Preserve the invitations created by `init`. */
 };
@@ -195,6 +204,7 @@ static void keep_invitations(const struct restore_plan *plan, struct membership 
     members->invited_count = first.invited_count;
     for (uint32_t i = 0; i < first.invited_count; i++) {
         members->invited[i] = first.invited[i];
+        /* The member holds the token, so that removing the member also revokes the invitation. */
         memcpy(members->at[0].token, first.invited[i].token, MEMBER_KEY_BYTES);
         members->invited[i].expires_ms += plan->meta.cluster_time_ms;
     }
@@ -204,8 +214,8 @@ static void keep_invitations(const struct restore_plan *plan, struct membership 
 static enum err create_cluster(const struct restore_env *env, struct restore_plan *plan,
                                struct errmsg *errmsg)
 {
-    struct store_identity now = {.node_id = entropy_u64(env->entropy) | 1};
-    now.cluster_id = entropy_u64(env->entropy) | 1;
+    struct store_identity now = {.node_id = make_id(env)};
+    now.cluster_id = make_id(env);
     struct membership *members = &plan->meta.members;
     memcpy(now.uuid, plan->before->uuid, sizeof now.uuid);
     snprintf(now.cluster_name, sizeof now.cluster_name, "%s", plan->self->cluster);
@@ -249,7 +259,7 @@ static enum err remove_marker(const struct restore_env *env, const char *name,
     return ERR_OK;
 }
 
-/* ---- from a backup --------------------------------------------------------------------------- */
+/* ---- From a backup --------------------------------------------------------------------------- */
 
 static enum err add_pair(void *ctx, struct bytes key, struct bytes value)
 {
@@ -276,14 +286,14 @@ static enum err load_state(struct snapshot_reader *reader, struct state *state,
 struct snapshot_scan {
     const struct snapshot_header *backup;
     uint64_t log_index; /* Last index in the directory's log. */
-    bool any;           /* The directory has a snapshot. */
+    bool has_snapshot;  /* The directory has a snapshot. */
     bool is_done;       /* It has the snapshot that restoring the backup creates. */
 };
 
 static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
 {
     struct snapshot_scan *scan = ctx;
-    scan->any = true;
+    scan->has_snapshot = true;
     /* A snapshot describes the directory's state only if no log entry follows it. */
     if (s->corruption != ERR_OK || s->info.last.index < scan->log_index) {
         return;
@@ -297,12 +307,16 @@ static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
 /* Returns true if the directory has no cluster, or was created by `init` and never started. */
 static bool is_unused(const struct inspected *found)
 {
-    struct membership first;
     const struct store_identity *id = &found->identity;
-    return found->last.index == 0 &&
-           (id->cluster_id == 0 ||
-            (membership_decode(buffer_bytes(&id->bootstrap), &first) == ERR_OK &&
-             first.count == 1 && first.at[0].id == id->node_id));
+    if (found->last.index != 0) {
+        return false;
+    }
+    if (id->cluster_id == 0) {
+        return true;
+    }
+    struct membership first;
+    return membership_decode(buffer_bytes(&id->bootstrap), &first) == ERR_OK && first.count == 1 &&
+           first.at[0].id == id->node_id;
 }
 
 /* Checks that the directory is unused. Sets *is_done if it already contains this backup. */
@@ -317,7 +331,7 @@ static enum err check_new(const struct restore_env *env, const struct snapshot_h
     }
     snapshot_scan.log_index = inspect_summary(inspection)->last.index;
     err = inspect_snapshots(inspection, false, match_snapshot, &snapshot_scan, errmsg);
-    bool is_new = !snapshot_scan.any && is_unused(inspect_summary(inspection));
+    bool is_new = !snapshot_scan.has_snapshot && is_unused(inspect_summary(inspection));
     inspect_close(inspection);
     *is_done = snapshot_scan.is_done;
     if (err == ERR_OK && !is_new && !snapshot_scan.is_done) {
@@ -329,6 +343,7 @@ static enum err check_new(const struct restore_env *env, const struct snapshot_h
     return err;
 }
 
+/* Performs steps 1 to 3 with the state that was loaded from the reader. */
 static enum err install_state(const struct restore_env *env, const struct restore_member *self,
                               const struct snapshot_reader *reader, struct state *state,
                               struct errmsg *errmsg)
@@ -357,30 +372,38 @@ static enum err install_state(const struct restore_env *env, const struct restor
     return err;
 }
 
+/* Checks that the backup may be restored here, and creates the marker unless an earlier call has
+ * already restored it, which *is_done reports. The marker precedes the loading of the backup, so
+ * that a failure there cannot leave a directory that starts as an empty cluster. */
+static enum err begin_restore(const struct restore_env *env, const struct snapshot_header *backup,
+                              bool *is_done, struct errmsg *errmsg)
+{
+    enum err err = machines_self_test(errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = remove_stale_snapshots(env, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = check_new(env, backup, is_done, errmsg);
+    if (err != ERR_OK || *is_done) {
+        return err;
+    }
+    return create_marker(env, RESTORE_MARKER_FILE, errmsg);
+}
+
 enum err restore_from_backup(const struct restore_env *env, const struct restore_member *self,
                              struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg)
 {
     bool is_done = false;
     struct state *state = state_new();
-    enum err err = machines_self_test(errmsg);
+    enum err err = begin_restore(env, &backup->header, &is_done, errmsg);
     if (err != ERR_OK) {
         goto done;
     }
-    err = remove_stale_snapshots(env, errmsg);
-    if (err != ERR_OK) {
-        goto done;
-    }
-    err = check_new(env, &backup->header, &is_done, errmsg);
-    if (err != ERR_OK) {
-        goto done;
-    }
-    if (!is_done) {
-        err = create_marker(env, RESTORE_MARKER_FILE, errmsg);
-        if (err != ERR_OK) {
-            goto done;
-        }
-    }
+    /* A repeated call also loads the state, because the review needs it. */
     err = load_state(backup, state, errmsg);
     if (err != ERR_OK) {
         goto done;
@@ -405,13 +428,15 @@ done:
     return err;
 }
 
-/* ---- from a survivor ------------------------------------------------------------------------- */
+/* ---- From a survivor ------------------------------------------------------------------------- */
 
 static bool is_damage(enum err err)
 {
     return err == ERR_CORRUPT || err == ERR_IO;
 }
 
+/* Snapshots and then entries are visited in ascending order, so that the newest values remain in
+ * the struct survivor. */
 static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
 {
     struct survivor *out = ctx;
@@ -466,6 +491,8 @@ static enum err inspect_salvage(const struct restore_env *env, struct survivor *
     return err;
 }
 
+/* Adds the snapshots and the log to out. Damage is recorded there, and is an error only if nothing
+ * can be salvaged. */
 static enum err inspect_data(const struct restore_env *env, const struct inspection *inspection,
                              struct survivor *out, struct errmsg *errmsg)
 {
@@ -486,7 +513,8 @@ static enum err inspect_data(const struct restore_env *env, const struct inspect
     if (survivor_is_damaged(out)) {
         return inspect_salvage(env, out, errmsg);
     }
-    /* A restored directory keeps the old log until its first start. */
+    /* A restored directory keeps the old log until its first start. Its entries precede the
+     * snapshot, and must not replace the members found there. */
     return inspect_entries(inspection, out->snapshot.index + 1, UINT64_MAX, on_inspected_entry, out,
                            errmsg);
 }
@@ -594,6 +622,7 @@ static enum err apply_all(struct node *n, struct inline_disk *disk, struct errms
                       reason != NULL ? reason : "the log cannot be applied");
 }
 
+/* Applies the log of an offline node, and performs steps 2 and 3 with the resulting state. */
 static enum err restore_node(const struct restore_env *env, const struct restore_member *self,
                              struct node *n, struct inline_disk *disk, struct errmsg *errmsg)
 {
@@ -667,6 +696,7 @@ enum err restore_from_survivor(const struct restore_env *env, const struct survi
             return err;
         }
     }
+    /* The store is closed at once, because the offline node opens the directory itself. */
     struct term_update term_update = {0};
     err = raise_term(env, NULL, 0, &term_update, errmsg);
     store_close(term_update.store);

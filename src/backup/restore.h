@@ -63,7 +63,7 @@ struct survivor {
     int64_t wall_ms;           /* Timestamp of the last entry. */
     struct membership members;
     struct errmsg damage;   /* Description of a damaged file, or empty. */
-    uint64_t reached_index; /* With damage: see struct salvage. */
+    uint64_t reached_index; /* With damage: an index that the log is known to have reached. */
     uint64_t reached_term;  /* With damage: the highest term found. */
 };
 

@@ -11,7 +11,7 @@ struct listing {
     const char *machine, *query;
     const char *field; /* Field of the reply that contains the items. */
     void (*visit)(struct bytes item, struct restore_review *out);
-    bool has_all; /* Pass the argument all = true. */
+    bool has_all; /* Pass the argument all = true, which includes inactive items. */
 };
 
 static struct bytes get_string(struct bytes map, const char *key)
@@ -80,6 +80,7 @@ static void visit_user(struct bytes user, struct restore_review *out)
     add_name(&out->users, get_string(user, "name"));
 }
 
+/* In mk.jobs, a serial kind is a cron job, and the runs of any other kind are tasks. */
 static void visit_kind(struct bytes kind, struct restore_review *out)
 {
     if (!view_bool(kind, "is_serial")) {
