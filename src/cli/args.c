@@ -19,7 +19,7 @@ enum { FLAGS_MAX = 48, STDIN_BYTES_MAX = 64 << 20 };
 struct parser {
     struct cli *cli;
     const struct usage *usage;
-    struct flag flags[FLAGS_MAX];
+    struct flag flags[FLAGS_MAX]; /* those of the usage, followed by the global ones */
     size_t flags_count;
     bool is_given[FLAGS_MAX]; /* on the command line */
     const char *output, *timeout, *color, *keys, *token_file;
@@ -83,6 +83,10 @@ static bool is_listed(const char *const *names, const struct flag *f)
 
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
+    const bool is_hidden = f->help == NULL, takes_value = f->value != NULL;
+    if (is_hidden || !takes_value) {
+        return true;
+    }
     /* MOONKEEPER_CONFIG names the configuration of a node, not the settings of an app. */
     return is_listed(flags_without_variable, f) ||
            (strcmp(f->name, "config") == 0 &&
@@ -104,8 +108,7 @@ static void read_environment(struct parser *p)
     for (size_t i = 0; i < p->flags_count; i++) {
         const struct flag *f = &p->flags[i];
         const char *value = cli_getenv(f->name);
-        if (f->help != NULL && f->value != NULL && value != NULL &&
-            !ignores_environment(p->cli, f) && !is_service_link(f, value)) {
+        if (value != NULL && !ignores_environment(p->cli, f) && !is_service_link(f, value)) {
             *f->value = value;
         }
     }
@@ -118,6 +121,7 @@ static bool scan_duration(const char *text, double *out_ms, bool *has_unit)
         const char *unit;
         double ms;
     } units[] = {{"", 1}, {"ms", 1}, {"s", 1000}, {"m", 60000}, {"h", 3600000}, {"d", 86400000}};
+    const double max_ms = 1e15; /* A double represents all integers up to here exactly. */
     char *end;
     double number = strtod(text, &end);
     /* In a hexadecimal number, the unit d would count as a digit. */
@@ -125,7 +129,7 @@ static bool scan_duration(const char *text, double *out_ms, bool *has_unit)
         return false;
     }
     for (size_t i = 0; i < sizeof units / sizeof units[0]; i++) {
-        if (strcmp(end, units[i].unit) == 0 && number * units[i].ms < 1e15) {
+        if (strcmp(end, units[i].unit) == 0 && number * units[i].ms < max_ms) {
             *out_ms = number * units[i].ms;
             *has_unit = *end != 0;
             return true;
@@ -227,7 +231,7 @@ static int set_flag(struct parser *p, const struct flag *f, const char *value)
         return cli_usage_error(p->cli, "--%s takes one value and cannot be repeated", f->name);
     }
     *is_given = true;
-    bool is_own = f < p->flags + p->usage->flags_count;
+    bool is_own = f < p->flags + p->usage->flags_count; /* not a global flag */
     if (is_own && p->usage->rejects_empty && value != NULL && *value == 0) {
         return cli_usage_error(p->cli, "--%s must not be empty", f->name);
     }
@@ -243,19 +247,21 @@ static int set_flag(struct parser *p, const struct flag *f, const char *value)
     return EXIT_OK;
 }
 
-/* Parses the flag at argv[*at] and advances *at past its value. */
+/* Parses the flag at argv[*at], whose value may be attached, as in --name=VALUE and -nVALUE.
+ * If the value is the next argument instead, advances *at to it. */
 static int parse_flag(struct parser *p, int argc, char **argv, int *at)
 {
     char *text = argv[*at];
     const struct flag *f;
     const char *value = NULL;
     if (text[1] == '-') {
-        size_t size = strcspn(text + 2, "=");
-        f = find_flag(p, text + 2, size);
+        const char *name = text + 2;
+        size_t size = strcspn(name, "=");
+        f = find_flag(p, name, size);
         if (f == NULL) {
-            return unknown_flag(p, text + 2, size);
+            return unknown_flag(p, name, size);
         }
-        value = text[2 + size] == '=' ? text + 2 + size + 1 : NULL;
+        value = name[size] == '=' ? name + size + 1 : NULL;
     } else {
         f = find_short_flag(p, text[1]);
         if (f == NULL) {
@@ -388,6 +394,8 @@ int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage
             return (int)i;
         }
     }
+    /* No action matches. Parsing handles --help and a missing action, and otherwise leaves the
+     * unknown word in argv[0]. */
     if (cli_parse(cli, argc, argv, usage, exit_code) < 0) {
         return -1;
     }

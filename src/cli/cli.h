@@ -101,8 +101,8 @@ const char *cli_getenv(const char *key);
 /* Appends the argument to out, or all of stdin if the argument is "-". Reports I/O errors. */
 int cli_read_argument(const struct cli *cli, const char *argument, struct buffer *out);
 
-/* Moves the first positional argument to argv[1] and returns it, so `-o json kv get a` becomes `kv
- * -o json get a`. Returns NULL if there is none or a non-global flag precedes it. */
+/* Moves the first positional argument to argv[1] and returns it. For example, `-o json kv get a`
+ * becomes `kv -o json get a`. Returns NULL if there is none or a non-global flag precedes it. */
 const char *cli_hoist_subcommand(int argc, char **argv);
 
 /* Moves the action name to argv[1], updates cli->subcommand and returns the index of the action.

@@ -12,6 +12,7 @@ static void print_overview(void)
     puts("moonkeeper: a coordination node that you script in Lua.\n\n"
          "Usage: moonkeeper COMMAND [flags]");
     for (size_t i = 0; i < cli_subcommands_count; i++) {
+        /* The rows of a group share one string, so comparing the pointers suffices. */
         if (i == 0 || cli_subcommands[i].group != cli_subcommands[i - 1].group) {
             printf("\n%s:\n", cli_subcommands[i].group);
         }
@@ -52,14 +53,21 @@ static const struct cli_subcommand *find_subcommand(const char *name)
     return NULL;
 }
 
+/* Returns true for `help` and `help COMMAND`, without flags. */
+static bool is_plain_request(int argc, char **argv)
+{
+    return argc < 2 || (argc == 2 && argv[1][0] != '-' && topic_find(argv[1]) == NULL);
+}
+
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
                                 .description = "Show help for a command or topic.",
                                 .arguments_max = 2};
     int exit_code = EXIT_OK;
-    /* Without flags, the overview and the help of a command are printed even if the environment is invalid. */
-    bool must_parse = argc > 2 || (argc == 2 && (argv[1][0] == '-' || topic_find(argv[1]) != NULL));
+    /* cli_parse() fails on an invalid environment variable, which must not prevent plain help. */
+    bool must_parse = !is_plain_request(argc, argv);
+    /* The word is saved first, because cli_parse() rearranges argv. */
     char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
     if (must_parse && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;

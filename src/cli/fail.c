@@ -53,7 +53,7 @@ int cli_fail(const struct cli *cli, enum err e, const char *errmsg, const char *
         print_json(err_name(e), errmsg, hint);
         return cli_exit_code(e);
     }
-    fflush(stdout);
+    fflush(stdout); /* The error must follow earlier output if both streams go to one place. */
     const char *red = cli->color_err ? "\033[31m" : "", *off = cli->color_err ? "\033[0m" : "";
     struct buffer text = {0};
     buffer_add_format(&text, "%smoonkeeper %s:%s ", red, cli->subcommand, off);
