@@ -28,7 +28,7 @@ void *alloc_resize(void *old, size_t count, size_t size_bytes)
 {
     size_t total;
     if (__builtin_mul_overflow(count, size_bytes, &total)) {
-        check_allocation(NULL, SIZE_MAX);
+        check_allocation(NULL, SIZE_MAX); /* Aborts. */
     }
     return check_allocation(realloc(old, total), total);
 }

@@ -61,7 +61,9 @@ bool base64_read(struct bytes text, struct buffer *out)
             return false;
         }
         bits = bits << 6 | value;
-        if (i % 4 != 0) { /* Each digit except the first of its group completes a byte. */
+        /* Each digit except the first of its group completes a byte, and leaves 4, 2 or 0 low bits
+         * for the next one. */
+        if (i % 4 != 0) {
             *to++ = (uint8_t)(bits >> (6 - 2 * (i % 4)));
         }
     }
@@ -72,7 +74,7 @@ bool base64_read(struct bytes text, struct buffer *out)
 /* Converts text to the standard form: no line breaks, the standard alphabet, and padding. */
 static void normalize(struct bytes text, struct buffer *out)
 {
-    uint8_t *to = buffer_reserve(out, text.size + 2);
+    uint8_t *to = buffer_reserve(out, text.size + 2); /* The padding has at most two characters. */
     size_t size = 0;
     for (size_t i = 0; i < text.size; i++) {
         uint8_t c = text.data[i];
@@ -84,7 +86,7 @@ static void normalize(struct bytes text, struct buffer *out)
             to[size++] = c;
         }
     }
-    /* A group of one digit is invalid, and so is incomplete padding. */
+    /* A final group of one digit and incomplete padding are left for base64_read() to reject. */
     bool is_unpadded = size % 4 >= 2 && to[size - 1] != '=';
     while (is_unpadded && size % 4 != 0) {
         to[size++] = '=';

@@ -2,21 +2,25 @@
 
 #include <string.h>
 
-/* Returns the length of the ASCII prefix. */
+/* The high bit of each byte in a word. None of them is set in ASCII text. */
+#define HIGH_BITS UINT64_C(0x8080808080808080)
+
+/* Returns the length of the ASCII prefix. For speed, it tests 32 bytes at a time, then 8, then
+ * 1. */
 static size_t ascii_prefix_size(const uint8_t *at, const uint8_t *end)
 {
     const uint8_t *start = at;
     uint64_t words[4];
     while ((size_t)(end - at) >= sizeof words) {
         memcpy(words, at, sizeof words);
-        if (((words[0] | words[1] | words[2] | words[3]) & 0x8080808080808080u) != 0) {
+        if (((words[0] | words[1] | words[2] | words[3]) & HIGH_BITS) != 0) {
             break;
         }
         at += sizeof words;
     }
     while ((size_t)(end - at) >= sizeof words[0]) {
         memcpy(words, at, sizeof words[0]);
-        if ((words[0] & 0x8080808080808080u) != 0) {
+        if ((words[0] & HIGH_BITS) != 0) {
             break;
         }
         at += sizeof words[0];
@@ -67,12 +71,12 @@ bool text_is_utf8(struct bytes text)
         }
         const uint8_t lead = at[0];
         const size_t size = size_from_lead(lead);
-        if (lead < 0xc2 || lead > 0xf4 || (size_t)(end - at) < size ||
-            !is_valid_second_byte(lead, at[1])) {
+        const bool is_valid_lead = lead >= 0xc2 && lead <= 0xf4; /* RFC 3629 §4 */
+        if (!is_valid_lead || (size_t)(end - at) < size || !is_valid_second_byte(lead, at[1])) {
             return false;
         }
         for (size_t i = 2; i < size; i++) {
-            if ((at[i] & 0xc0) != 0x80) {
+            if ((at[i] & 0xc0) != 0x80) { /* A continuation byte is 10xxxxxx. */
                 return false;
             }
         }
@@ -108,8 +112,8 @@ static bool is_c1_control(struct bytes text, size_t offset)
            (text.data[offset + 1] & 0xe0) == 0x80;
 }
 
-/* Returns the length of the prefix that needs no escaping. valid indicates that text is known to be
- * UTF-8. */
+/* Returns the length of the prefix that needs no escaping. Unless text is known to be valid UTF-8,
+ * the prefix ends at the first non-ASCII byte, so that the caller can check that sequence. */
 static size_t unescaped_prefix_size(struct bytes text, bool valid)
 {
     size_t size = 0;
@@ -146,7 +150,7 @@ void json_add_escaped(struct buffer *out, struct bytes text)
         } else if (text.data[0] < 0x80) {
             size = 1;
             add_escaped(out, text.data[0]);
-        } else if (is_c1_control(text, 0)) {
+        } else if (is_c1_control(text, 0)) { /* Its second byte equals its code point. */
             size = 2;
             add_escaped(out, text.data[1]);
         } else {

@@ -119,6 +119,7 @@ static void add_key(struct buffer *line, const char *key, bool json)
     buffer_add_u8(line, '=');
 }
 
+/* The format_* functions write the start of a line, to which log_write() adds the fields. */
 static void format_json(struct buffer *line, const struct log *log, enum log_level level,
                         struct bytes message)
 {
@@ -169,7 +170,8 @@ static void format_console(struct buffer *line, const struct log *log, enum log_
     add_message(line, message);
 }
 
-/* Every line of a multi-line message gets the prefix, so that its text cannot set a priority. */
+/* Prefixes the text with the syslog priority of the level. Every line of a multi-line message gets
+ * the prefix, so that its text cannot set a priority. */
 static void add_priorities(struct buffer *text, enum log_level level)
 {
     static const char *const priorities[] = {"<7>", "<6>", "<4>", "<3>", ""};
@@ -231,21 +233,30 @@ static struct log_message_limit *find_limit(struct log_message_limits *limits, c
     return NULL;
 }
 
+/* If a new period has begun, resets the count and reports the lines that were suppressed. */
+static void advance_period(const struct log *log, enum log_level level, const char *message,
+                           struct log_message_limit *limit)
+{
+    int64_t period = log->wall_ms(log->clock) / LOG_MESSAGE_PERIOD_MS;
+    if (atomic_exchange(&limit->period, period) == period) {
+        return;
+    }
+    uint64_t earlier = atomic_exchange(&limit->lines, 0);
+    if (earlier > LOG_MESSAGE_LINES_MAX) {
+        const struct log_field summary[] = {log_text("message", message),
+                                            log_u64("lines", earlier - LOG_MESSAGE_LINES_MAX)};
+        log_write(log, level, bytes_of_string("repeated message suppressed"), summary,
+                  sizeof summary / sizeof summary[0]);
+    }
+}
+
 void log_write_limited(const struct log *log, enum log_level level, const char *message,
                        const struct log_field *fields, size_t fields_count)
 {
     bool is_limited = log->limits != NULL && level > LOG_LEVEL_DEBUG;
     struct log_message_limit *limit = is_limited ? find_limit(log->limits, message) : NULL;
     if (limit != NULL) {
-        int64_t period = log->wall_ms(log->clock) / LOG_MESSAGE_PERIOD_MS;
-        bool is_new_period = atomic_exchange(&limit->period, period) != period;
-        uint64_t earlier = is_new_period ? atomic_exchange(&limit->lines, 0) : 0;
-        if (earlier > LOG_MESSAGE_LINES_MAX) {
-            const struct log_field summary[] = {log_text("message", message),
-                                                log_u64("lines", earlier - LOG_MESSAGE_LINES_MAX)};
-            log_write(log, level, bytes_of_string("repeated message suppressed"), summary,
-                      sizeof summary / sizeof summary[0]);
-        }
+        advance_period(log, level, message, limit);
         if (atomic_fetch_add(&limit->lines, 1) >= LOG_MESSAGE_LINES_MAX) {
             return;
         }

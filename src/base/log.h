@@ -61,7 +61,7 @@ struct log_message_limits {
     struct log_message_limit {
         const char *_Atomic message; /* Compared by address. NULL if the slot is free. */
         _Atomic int64_t period;      /* Number of the period in which lines were counted. */
-        _Atomic uint64_t lines;
+        _Atomic uint64_t lines;      /* Includes the suppressed lines. */
     } slots[LOG_MESSAGES_MAX];
 };
 
@@ -104,6 +104,7 @@ void log_write_limited(const struct log *log, enum log_level level, const char *
 void log_write_audit(const struct log *log, enum log_level level, const char *message,
                      const struct log_field *fields, size_t fields_count);
 
+/* The array starts with a dummy field, because C does not allow an empty initializer. */
 #define LOG_AT(log_, level_, message_, ...)                                        \
     do {                                                                           \
         const struct log *log_sink_ = (log_);                                      \

@@ -31,6 +31,7 @@ static void add_escaped(struct buffer *out, const char *text, bool quoted)
     buffer_close(&valid);
 }
 
+/* le is the upper bound of a histogram bucket, or NULL for any other sample. */
 static void add_labels(struct buffer *out, const struct metrics_label *labels, uint32_t count,
                        const char *le)
 {

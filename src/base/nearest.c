@@ -29,13 +29,15 @@ unsigned nearest_distance(const char *a, const char *b)
     }
     for (size_t i = 1; i <= a_size; i++) {
         unsigned *row = rows[i % 3];
-        const unsigned *prev = rows[(i + 2) % 3], *prev2 = rows[(i + 1) % 3];
+        const unsigned *prev = rows[(i + 2) % 3];  /* row i - 1 */
+        const unsigned *prev2 = rows[(i + 1) % 3]; /* row i - 2 */
         row[0] = (unsigned)i;
         for (size_t j = 1; j <= b_size; j++) {
             unsigned replace = prev[j - 1] + !chars_equal_nocase(a[i - 1], b[j - 1]);
             row[j] = min_of(replace, min_of(prev[j], row[j - 1]) + 1);
-            if (i > 1 && j > 1 && chars_equal_nocase(a[i - 1], b[j - 2]) &&
-                chars_equal_nocase(a[i - 2], b[j - 1])) {
+            bool is_transposed = i > 1 && j > 1 && chars_equal_nocase(a[i - 1], b[j - 2]) &&
+                                 chars_equal_nocase(a[i - 2], b[j - 1]);
+            if (is_transposed) {
                 row[j] = min_of(row[j], prev2[j - 2] + 1);
             }
         }

@@ -4,9 +4,11 @@
 
 #include "base/alloc.h"
 
-/* Consecutive keys map to adjacent slots for cache locality. */
-enum { GROUP_SIZE = 8 };
+enum { GROUP_SIZE = 8, FIRST_CAPACITY = 1024 };
 
+/* Returns the slot at which the search for a key starts. The hash, whose multipliers are those of
+ * splitmix64, selects a group of slots, and the low bits of key.a select the slot within it.
+ * Consecutive keys therefore share cache lines. */
 static size_t home_slot(const struct pair_map *m, struct pair_key key)
 {
     uint64_t h = key.a / GROUP_SIZE * UINT64_C(0x9e3779b97f4a7c15);
@@ -27,7 +29,7 @@ static struct pair_map_slot *find_slot(const struct pair_map *m, struct pair_key
 static void grow(struct pair_map *m)
 {
     struct pair_map old = *m;
-    m->capacity = old.capacity == 0 ? 1024 : old.capacity * 2;
+    m->capacity = old.capacity == 0 ? FIRST_CAPACITY : old.capacity * 2;
     m->slots = alloc_zeroed(m->capacity, sizeof *m->slots);
     for (size_t i = 0; i < old.capacity; i++) {
         if (old.slots[i].used) {

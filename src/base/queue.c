@@ -42,7 +42,7 @@ bool queue_push(struct queue *q, void *item)
 {
     ASSERT(item != NULL);
     pthread_mutex_lock(&q->lock);
-    bool accepted = !q->closed && q->count < q->limit;
+    bool accepted = !q->is_shut_down && q->count < q->limit;
     bool was_empty = q->count == 0;
     if (accepted) {
         if (q->count == q->capacity) {
@@ -55,7 +55,8 @@ bool queue_push(struct queue *q, void *item)
     if (!accepted || !was_empty) {
         return accepted;
     }
-    /* Signal after unlocking so that the consumer does not immediately block on the mutex. */
+    /* The only consumer waits only on an empty queue, so later items need no signal. Signal after
+     * unlocking so that the consumer does not immediately block on the mutex. */
     pthread_cond_signal(&q->not_empty);
     if (q->wake != NULL) {
         q->wake(q->wake_ctx);
@@ -85,7 +86,7 @@ void *queue_pop(struct queue *q)
 void *queue_wait(struct queue *q)
 {
     pthread_mutex_lock(&q->lock);
-    while (q->count == 0 && !q->closed) {
+    while (q->count == 0 && !q->is_shut_down) {
         pthread_cond_wait(&q->not_empty, &q->lock);
     }
     void *item = pop_locked(q);
@@ -96,7 +97,7 @@ void *queue_wait(struct queue *q)
 void queue_shutdown(struct queue *q)
 {
     pthread_mutex_lock(&q->lock);
-    q->closed = true;
+    q->is_shut_down = true;
     pthread_cond_broadcast(&q->not_empty);
     pthread_mutex_unlock(&q->lock);
 }

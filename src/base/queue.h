@@ -16,7 +16,7 @@ struct queue {
     size_t head;
     size_t count;
     size_t limit; /* Maximum number of items. */
-    bool closed;
+    bool is_shut_down;
     void (*wake)(void *ctx);
     void *wake_ctx;
 };

@@ -46,6 +46,7 @@ uint64_t rng_range(struct rng *r, uint64_t lo, uint64_t hi)
 
 double rng_unit(struct rng *r)
 {
+    /* The top 53 bits fill the significand of a double. */
     return (double)(rng_next(r) >> 11) * 0x1.0p-53;
 }
 

@@ -45,7 +45,9 @@ static const char *parse_scheme(const char *text, bool *tls)
     return strncmp(text + i, "://", 3) == 0 ? text + i + 3 : NULL;
 }
 
-/* Parses the host. Returns a pointer past it, or NULL if it is invalid. */
+/* Parses the host. Returns a pointer past it, or NULL if it is empty or lacks its closing bracket.
+ * A name that is too long or has an invalid character ends early, and parse_port() rejects the
+ * rest. */
 static const char *parse_host(const char *text, const char *end, struct url *out)
 {
     bool is_ipv6 = text < end && *text == '[';
@@ -53,8 +55,8 @@ static const char *parse_host(const char *text, const char *end, struct url *out
     if (is_ipv6) {
         text++;
     }
-    while (text < end && size < URL_HOST_MAX &&
-           (is_ipv6 ? is_ipv6_char(lower(*text)) : is_name_char(lower(*text)))) {
+    bool (*is_host_char)(char c) = is_ipv6 ? is_ipv6_char : is_name_char;
+    while (text < end && size < URL_HOST_MAX && is_host_char(lower(*text))) {
         out->host[size++] = lower(*text++);
     }
     out->host[size] = 0;
@@ -86,7 +88,8 @@ static bool parse_port(const char *text, const char *end, struct url *out)
 /* Parses the path and query, rejecting characters that are unsafe in a request line. */
 static enum err parse_target(const char *text, struct url *out, struct errmsg *errmsg)
 {
-    size_t size = strcspn(text, "#"), slash = *text == '/' ? 0 : 1;
+    const size_t size = strcspn(text, "#");
+    const size_t slash = *text == '/' ? 0 : 1; /* A missing leading slash is added. */
     for (size_t i = 0; i < size; i++) {
         if (text[i] <= ' ' || text[i] > '~') {
             return err_format(errmsg, ERR_INVALID,
@@ -103,15 +106,17 @@ static enum err parse_target(const char *text, struct url *out, struct errmsg *e
     return ERR_OK;
 }
 
-/* Returns the length of the prefix that an error may quote. The rest could contain a secret, and
- * so could anything that precedes an @ sign. */
+/* Returns the length of the prefix that an error may quote: the scheme and the host. The rest could
+ * contain a secret. If the text has an @ sign, what looks like the host could be a password. */
 static int quotable_size(const char *text)
 {
     enum { QUOTED_BYTES_MAX = 100 };
-    size_t size = strcspn(text, ":/?#@");
-    bool has_scheme = strncmp(text + size, "://", 3) == 0;
-    size_t host_start = has_scheme ? size + 3 : 0;
-    size = host_start + (strchr(text, '@') == NULL ? strcspn(text + host_start, "/?#") : 0);
+    const size_t scheme_size = strcspn(text, ":/?#@");
+    const bool has_scheme = strncmp(text + scheme_size, "://", 3) == 0;
+    size_t size = has_scheme ? scheme_size + 3 : 0;
+    if (strchr(text, '@') == NULL) {
+        size += strcspn(text + size, "/?#");
+    }
     return size < QUOTED_BYTES_MAX ? (int)size : QUOTED_BYTES_MAX;
 }
 
@@ -155,8 +160,9 @@ const char *url_text(const struct url *u, char out[URL_TEXT_MAX])
 {
     char host[URL_TEXT_MAX];
     url_host_text(u, host);
-    /* url_parse() limits the length of both the host and the target. */
-    snprintf(out, URL_TEXT_MAX, "%s://%.*s%s", u->tls ? "https" : "http", URL_HOST_MAX + 8, host,
+    /* url_parse() limits the length of both the host and the target, so nothing is truncated. */
+    enum { AUTHORITY_MAX = URL_HOST_MAX + sizeof "[]:65535" - 1 };
+    snprintf(out, URL_TEXT_MAX, "%s://%.*s%s", u->tls ? "https" : "http", AUTHORITY_MAX, host,
              u->target);
     return out;
 }
@@ -211,6 +217,6 @@ bool url_decode_path(struct bytes path, struct buffer *out)
         return false;
     }
     size_t start = out->size;
-    url_decode(path, out);
+    url_decode(path, out); /* A stray percent sign is tolerated. */
     return memchr(out->data + start, 0, out->size - start) == NULL;
 }

@@ -6,6 +6,7 @@
 #include "base/assert.h"
 #include "base/hash_table.h"
 
+/* The prefix_size of a group that waits for one key. No prefix has this size. */
 enum { WHOLE_KEY = WAITERS_PREFIX_BYTES_MAX + 1 };
 
 /* A group is identified by a 64-bit hash alone, because a collision only wakes readers early. */
@@ -20,7 +21,7 @@ struct waiter_group {
     UT_hash_handle hh;
     TAILQ_HEAD(, key_waiter) members;
     bool is_woken;
-    uint64_t tag;
+    uint64_t tag; /* of the write that woke the group */
     TAILQ_ENTRY(waiter_group) woken_link;
 };
 
@@ -124,6 +125,7 @@ void waiters_wake(struct waiters *w, struct bytes key, uint64_t tag)
             wake_group(w, find_group(w, identify_prefix(key, size)), tag);
         }
     }
+    /* The test avoids hashing the key if no group is left. */
     if (waiters_are_waiting(w)) {
         const struct group_id id = {.hash = hash_bytes(key), .prefix_size = WHOLE_KEY};
         wake_group(w, find_group(w, id), tag);

@@ -22,6 +22,7 @@ void wheel_set(struct wheel *w, struct wheel_timer *t, uint64_t due_us)
 {
     ASSERT(!t->set);
     uint64_t tick = due_us / WHEEL_SLOT_US;
+    /* A slot that has been scanned would not be visited again for a whole revolution. */
     if (tick < w->next_tick) {
         tick = w->next_tick;
     }
@@ -73,6 +74,7 @@ struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us)
     if (tick > w->next_tick + WHEEL_SLOTS) { /* One revolution covers every slot. */
         w->next_tick = tick - WHEEL_SLOTS;
     }
+    /* Only ticks that have ended are scanned, so that each needs a single scan. */
     while (LIST_EMPTY(&w->due) && w->next_tick < tick) {
         collect_expired(w, slot_at(w, w->next_tick), now_us);
         w->next_tick++;
@@ -86,6 +88,7 @@ struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us)
     return t;
 }
 
+/* Returns the end of the tick, when its slot can be scanned, or 0 if a timer is already due. */
 static uint64_t deadline_for_tick(const struct wheel *w, uint64_t tick)
 {
     if (w->count == 0) {

@@ -22,12 +22,13 @@ struct wheel_timer {
     bool set;
 };
 
+/* A tick is a time divided by WHEEL_SLOT_US. Its timers are in the slot tick % WHEEL_SLOTS. */
 struct wheel {
     LIST_HEAD(wheel_slot, wheel_timer) slots[WHEEL_SLOTS];
     struct wheel_slot due; /* Expired timers that have not been popped yet. */
-    uint64_t next_tick;    /* Absolute number of the next slot to scan. */
+    uint64_t next_tick;    /* The next tick whose slot must be scanned. */
     uint64_t wake_tick;    /* No timer in the slots expires before this tick. */
-    uint32_t count;
+    uint32_t count;        /* Number of timers in the slots and in `due`. */
 };
 
 void wheel_init(struct wheel *w, uint64_t now_us);
