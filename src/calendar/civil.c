@@ -1,7 +1,7 @@
 #include "calendar/civil.h"
 
-/* The calendar repeats every 400 years. Years start on March 1 here, so that the leap day comes
- * last. */
+/* The calendar repeats every 400 years, which are called an era. Years start on March 1 here, so
+ * that the leap day comes last. */
 enum {
     ERA_YEARS = 400,
     ERA_DAYS = 146097,
@@ -26,30 +26,38 @@ static int64_t days_before_month(int64_t month)
     return (153 * month + 2) / 5;
 }
 
+static int64_t days_before_year(int64_t year_of_era)
+{
+    return year_of_era * 365 + year_of_era / 4 - year_of_era / 100;
+}
+
 int64_t civil_days(int64_t year, unsigned month, int64_t day)
 {
-    int64_t y = month > 2 ? year : year - 1;
-    int64_t era = civil_floor_div(y, ERA_YEARS);
-    int64_t in_era = y - era * ERA_YEARS;
-    int64_t m = month > 2 ? (int64_t)month - 3 : (int64_t)month + 9;
-    return DAYS_0000_03_01 + era * ERA_DAYS + in_era * 365 + in_era / 4 - in_era / 100 +
-           days_before_month(m) + day - 1;
+    int64_t march_year = month > 2 ? year : year - 1;
+    int64_t march_month = month > 2 ? (int64_t)month - 3 : (int64_t)month + 9;
+    int64_t era = civil_floor_div(march_year, ERA_YEARS);
+    int64_t year_of_era = march_year - era * ERA_YEARS;
+    return DAYS_0000_03_01 + era * ERA_DAYS + days_before_year(year_of_era) +
+           days_before_month(march_month) + day - 1;
 }
 
 struct civil_date civil_from_days(int64_t days)
 {
     int64_t since = days - DAYS_0000_03_01;
     int64_t era = civil_floor_div(since, ERA_DAYS);
-    int64_t d = since - era * ERA_DAYS;
-    /* Subtract leap days using the 4-, 100- and 400-year rules. */
-    int64_t y = (d - d / 1460 + d / 36524 - d / (ERA_DAYS - 1)) / 365;
-    int64_t in_year = d - (y * 365 + y / 4 - y / 100);
-    int64_t m = (5 * in_year + 2) / 153;
-    unsigned month = (unsigned)(m < 10 ? m + 3 : m - 9);
+    int64_t day_of_era = since - era * ERA_DAYS;
+    /* Without the leap days, every year has 365 days. One follows every 1460 ordinary days (4
+     * years), except at the end of a century (36524 days), and the last day of the era is one
+     * again. */
+    int64_t leap_days = day_of_era / 1460 - day_of_era / 36524 + day_of_era / (ERA_DAYS - 1);
+    int64_t year_of_era = (day_of_era - leap_days) / 365;
+    int64_t day_of_year = day_of_era - days_before_year(year_of_era);
+    int64_t march_month = (5 * day_of_year + 2) / 153; /* the inverse of days_before_month() */
+    unsigned month = (unsigned)(march_month < 10 ? march_month + 3 : march_month - 9);
     return (struct civil_date){
-        .year = era * ERA_YEARS + (month > 2 ? y : y + 1),
+        .year = era * ERA_YEARS + (month > 2 ? year_of_era : year_of_era + 1),
         .month = month,
-        .day = (unsigned)(in_year - days_before_month(m)) + 1,
+        .day = (unsigned)(day_of_year - days_before_month(march_month)) + 1,
     };
 }
 

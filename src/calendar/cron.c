@@ -50,7 +50,8 @@ static bool has_weekday(const struct cron *c, unsigned week, unsigned weekday)
     return has_bit(c->weekdays, week * CRON_WEEK_BITS + weekday);
 }
 
-/* `last` is the last day of the month. */
+/* Checks both day fields. `days` counts from 1970-01-01, `day` is the same date as a day of the
+ * month, and `last` is the last day of that month. */
 static bool day_matches(const struct cron *c, int64_t days, unsigned day, unsigned last)
 {
     const unsigned weekday = civil_weekday(days);
@@ -90,7 +91,7 @@ static int64_t next_day(const struct cron *c, int64_t days)
     return NEVER;
 }
 
-/* Returns the first matching local time at or after from_s. */
+/* Returns the first matching local time at or after from_s, or NEVER. */
 static int64_t next_local(const struct cron *c, int64_t from_s)
 {
     int64_t minutes = -civil_floor_div(-from_s, MINUTE_S); /* rounded up */
@@ -114,7 +115,8 @@ static int64_t max_time(int64_t a, int64_t b)
     return a > b ? a : b;
 }
 
-/* Returns the highest local time reached by at_s. */
+/* Returns the highest local time reached by at_s. After the clock has been set back, this is the
+ * time just before that transition. Transitions older than OFFSET_RANGE_S cannot matter. */
 static int64_t max_local_time(const struct time_zone *zone, int64_t at_s)
 {
     struct time_zone_span span = time_zone_span(zone, at_s);
@@ -133,6 +135,7 @@ static int64_t local_to_utc_after(const struct time_zone *zone, int64_t after_s,
     int64_t at_s = max_time(after_s + 1, local_s - OFFSET_RANGE_S);
     for (;;) {
         struct time_zone_span span = time_zone_span(zone, at_s);
+        /* If a transition has skipped local_s, this is the start of the span that follows it. */
         int64_t moment = max_time(local_s - span.offset_s, at_s);
         if (moment < span.to_s) {
             return moment;
@@ -161,6 +164,7 @@ static int64_t next_hourly_run(const struct cron *c, const struct time_zone *zon
         if (local_s - span.offset_s < span.to_s) {
             return local_s - span.offset_s;
         }
+        /* The offset changes before the match, so the search is repeated in a later span. */
         at_s = max_time(span.to_s, local_s - OFFSET_RANGE_S);
     }
 }

@@ -22,7 +22,9 @@
 #include "base/err.h"
 #include "calendar/time_zone.h"
 
-enum { CRON_LAST_DAY = 0, CRON_EVERY_WEEK = 0, CRON_LAST_WEEK = 6, CRON_WEEK_BITS = 8 };
+enum { CRON_LAST_DAY = 0 }; /* The bit in `days` that stands for "L". */
+/* The weeks of a month are numbered from 1 to 5. Two more numbers stand for "mon" and "monL". */
+enum { CRON_EVERY_WEEK = 0, CRON_LAST_WEEK = 6, CRON_WEEK_BITS = 8 };
 
 /* Either an interval, or a bit set for each field. */
 struct cron {
@@ -31,8 +33,7 @@ struct cron {
     uint32_t hours;
     uint32_t days;   /* bit 1 is the first day of the month; see also CRON_LAST_DAY */
     uint32_t months; /* bit 1 is January */
-    /* CRON_WEEK_BITS for each of CRON_EVERY_WEEK, the weeks 1 to 5 and CRON_LAST_WEEK, starting with
-     * Sunday. */
+    /* Bit week * CRON_WEEK_BITS + weekday selects a weekday (0 is Sunday) in that week. */
     uint64_t weekdays;
     bool either_day; /* match days OR weekdays instead of AND */
 };

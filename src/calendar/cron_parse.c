@@ -50,7 +50,7 @@ struct parse {
     struct errmsg *errmsg;
 };
 
-/* "cron expression '61 * * * *': minute: ..." */
+/* Reports an error in the current field, as in "cron expression '61 * * * *': minute: ...". */
 static enum err fail(const struct parse *p, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 static enum err fail(const struct parse *p, const char *format, ...)
@@ -104,6 +104,7 @@ static enum err parse_name(struct parse *p, unsigned *out)
     while (isalpha((unsigned char)p->at[size])) {
         size++;
     }
+    /* The L in "friL" is not part of the name. parse_week() consumes it. */
     if (p->field == &fields[WEEKDAY] && is_last_mark(p->at + size - 1)) {
         size--;
     }
@@ -196,7 +197,7 @@ static enum err add_range(struct parse *p, unsigned first, unsigned last, uint64
     return ERR_OK;
 }
 
-/* "*", "5", "1-5", "8-18/2", "L", "5#2", "5L" */
+/* Adds one item of a list to the set: "*", "5", "1-5", "8-18/2", "L", "5#2" or "5L". */
 static enum err parse_item(struct parse *p, uint64_t *set)
 {
     if (p->field == &fields[DAY] && is_last_mark(p->at)) {
@@ -231,7 +232,7 @@ static enum err parse_item(struct parse *p, uint64_t *set)
         return e;
     }
     if (is_weekday && last == 0 && first > 0) {
-        last = 7; /* "fri-sun" */
+        last = 7; /* In "fri-sun", Sunday ends the week. */
     }
     return add_range(p, first, last, set);
 }
@@ -270,7 +271,7 @@ static int64_t find_unit_s(char unit)
     }
 }
 
-/* "@every 20h", "@every 1h30m" */
+/* Parses an expression such as "@every 20h" or "@every 1h30m". */
 static enum err parse_interval(const char *whole, struct cron *out, struct errmsg *errmsg)
 {
     const int64_t max_s = (int64_t)INTERVAL_DAYS_MAX * SECONDS_PER_DAY;
@@ -285,6 +286,7 @@ static enum err parse_interval(const char *whole, struct cron *out, struct errms
                 errmsg, ERR_INVALID,
                 "cron expression '%s': expected an interval such as 90m, 20h, 1h30m or 10d", whole);
         }
+        /* A huge count is clamped so that it cannot overflow but still fails the check below. */
         interval_s += (count > max_s ? max_s + 1 : count) * find_unit_s(*unit);
         at = unit + 1;
     } while (*at != 0);
@@ -345,7 +347,8 @@ static unsigned split(char *text, char *words[FIELDS])
     return count;
 }
 
-/* Returns true if the expression selects any day. These 28 years have every possible calendar. */
+/* Returns true if the expression selects any day. The years 2000 to 2027 suffice, because they
+ * include a common year and a leap year that start on each weekday. */
 static bool has_valid_date(const struct cron *c)
 {
     const int64_t end = civil_days(2028, 1, 1);

@@ -4,7 +4,8 @@
 
 enum {
     HEADER_BYTES = 44,
-    COUNTS_OFFSET = 20, /* in a header */
+    VERSION_OFFSET = 4, /* in a header */
+    COUNTS_OFFSET = 20,
     TYPE_BYTES = 6,
     TYPES_MAX = 256,
     /* Covers the offset range recommended by RFC 8536. */
@@ -16,7 +17,16 @@ struct counts {
     uint32_t ut_marks, standard_marks, leaps, changes, types, name_bytes;
 };
 
-/* A TZif data block. The first block has 32-bit times. */
+/* A TZif data block (RFC 8536, §3.2). It consists of these arrays, of which only the first three
+ * are read:
+ *
+ *   changes         transition times, of time_bytes each
+ *   changes         type indexes, of one byte each
+ *   types           time types, of TYPE_BYTES each, which begin with the UTC offset
+ *   name_bytes      bytes of abbreviations
+ *   leaps           leap second records, of time_bytes + 4 each
+ *   standard_marks  bytes
+ *   ut_marks        bytes */
 struct block {
     const uint8_t *data;
     struct counts counts;
@@ -62,14 +72,16 @@ static bool find_block(struct bytes file, size_t offset, size_t time_bytes, stru
     return out->size <= file.size - offset - HEADER_BYTES;
 }
 
-/* Locates the newest data block and the footer rule. */
+/* Locates the newest data block and the footer rule. Every file starts with a block of 32-bit
+ * times. From version 2 on, a block of 64-bit times follows, and then the rule between two
+ * newlines. */
 static bool find_data(struct bytes file, struct block *out, struct bytes *rule)
 {
     *rule = (struct bytes){0};
     if (!find_block(file, 0, 4, out)) {
         return false;
     }
-    if (file.data[4] == 0) { /* version 1 */
+    if (file.data[VERSION_OFFSET] == 0) { /* version 1 */
         return true;
     }
     if (!find_block(file, HEADER_BYTES + out->size, 8, out)) {
@@ -112,15 +124,16 @@ static bool read_type(const struct block *b, uint32_t type, int32_t *out)
 
 static bool read_transitions(const struct block *b, struct time_zone *out)
 {
-    const uint8_t *types = b->data + (size_t)b->counts.changes * b->time_bytes;
+    const uint8_t *type_indexes = b->data + (size_t)b->counts.changes * b->time_bytes;
+    /* Type 0 applies before the first transition. */
     if (b->counts.types > TYPES_MAX || !read_type(b, 0, &out->first_offset_s)) {
         return false;
     }
     for (uint32_t i = 0; i < b->counts.changes; i++) {
         struct time_zone_transition *change = &out->transitions[i];
         change->at_s = read_time(b->data + i * b->time_bytes, b->time_bytes);
-        if ((i > 0 && change->at_s <= change[-1].at_s) ||
-            !read_type(b, types[i], &change->offset_s)) {
+        const bool is_ascending = i == 0 || change->at_s > out->transitions[i - 1].at_s;
+        if (!is_ascending || !read_type(b, type_indexes[i], &change->offset_s)) {
             return false;
         }
     }
@@ -156,9 +169,10 @@ enum err time_zone_read(const char *name, struct bytes file, struct time_zone *o
     return ERR_OK;
 }
 
-struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
+/* Returns the number of transitions at or before at_s. */
+static uint32_t count_passed(const struct time_zone *zone, int64_t at_s)
 {
-    uint32_t low = 0, high = zone->transitions_count; /* Count the transitions at or before at_s. */
+    uint32_t low = 0, high = zone->transitions_count;
     while (low < high) {
         uint32_t middle = low + (high - low) / 2;
         if (zone->transitions[middle].at_s <= at_s) {
@@ -167,16 +181,22 @@ struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
             high = middle;
         }
     }
-    const struct time_zone_transition *last = low > 0 ? &zone->transitions[low - 1] : NULL;
+    return low;
+}
+
+struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
+{
+    const uint32_t passed = count_passed(zone, at_s);
+    const struct time_zone_transition *last = passed > 0 ? &zone->transitions[passed - 1] : NULL;
     int64_t from_s = last != NULL ? last->at_s : INT64_MIN;
-    if (low == zone->transitions_count && zone->has_rule) {
+    if (passed == zone->transitions_count && zone->has_rule) {
         struct time_zone_span span = zone_rule_span(&zone->rule, at_s);
         span.from_s = span.from_s > from_s ? span.from_s : from_s;
         return span;
     }
     return (struct time_zone_span){
         .from_s = from_s,
-        .to_s = low < zone->transitions_count ? zone->transitions[low].at_s : INT64_MAX,
+        .to_s = passed < zone->transitions_count ? zone->transitions[passed].at_s : INT64_MAX,
         .offset_s = last != NULL ? last->offset_s : zone->first_offset_s,
     };
 }

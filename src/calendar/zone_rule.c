@@ -39,15 +39,16 @@ static bool parse_number(struct text *t, unsigned max, unsigned *out)
     return t->at > begin;
 }
 
-/* "CET", or "<+03>". */
+/* Skips a zone abbreviation such as "CET" or "<+03>". Digits and signs require the brackets. */
 static bool parse_name(struct text *t)
 {
     bool quoted = consume(t, '<');
     const uint8_t *begin = t->at;
     for (; t->at < t->end; t->at++) {
         uint8_t c = *t->at;
-        bool letter = (c | 0x20) >= 'a' && (c | 0x20) <= 'z';
-        if (!letter && !(quoted && (is_digit(c) || c == '+' || c == '-'))) {
+        bool is_letter = (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z');
+        bool is_allowed = is_letter || (quoted && (is_digit(c) || c == '+' || c == '-'));
+        if (!is_allowed) {
             break;
         }
     }
@@ -100,7 +101,7 @@ static bool parse_day(struct text *t, struct zone_yearly *out)
     return parse_in_range(t, 0, 365, &out->day);
 }
 
-/* ",M3.5.0/3" */
+/* Parses a day and an optional time, as in ",M3.5.0/3". The default time is 02:00. */
 static bool parse_transition(struct text *t, struct zone_yearly *out)
 {
     *out = (struct zone_yearly){.time_s = 2 * HOUR_S};
@@ -138,6 +139,7 @@ bool zone_rule_parse(struct bytes text, struct zone_rule *out)
 
 /* ---- transitions ----------------------------------------------------------------------------- */
 
+/* Returns the day of a transition in this year, counted from 1970-01-01. */
 static int64_t transition_day(const struct zone_yearly *y, int64_t year)
 {
     int64_t first = civil_days(year, 1, 1);
@@ -147,11 +149,13 @@ static int64_t transition_day(const struct zone_yearly *y, int64_t year)
     if (y->kind == ZONE_DAY_JULIAN) {
         enum { MARCH_1 = 60 };
         const bool follows_leap_day = civil_is_leap(year) && y->day >= MARCH_1;
-        return first + y->day - (follows_leap_day ? 0 : 1);
+        return first + (y->day - 1) + (follows_leap_day ? 1 : 0);
     }
-    int64_t month = civil_days(year, y->month, 1);
-    int64_t day = month + (y->weekday + 7 - civil_weekday(month)) % 7 + (y->week - 1) * 7;
-    return day < month + civil_month_days(year, y->month) ? day : day - 7;
+    int64_t month_start = civil_days(year, y->month, 1);
+    int64_t first_match = month_start + (y->weekday + 7 - civil_weekday(month_start)) % 7;
+    int64_t day = first_match + (y->week - 1) * 7;
+    /* Week 5 means the last occurrence of the weekday, which may be the fourth. */
+    return day < month_start + civil_month_days(year, y->month) ? day : day - 7;
 }
 
 /* Returns a transition's UTC time, given the offset in effect before it. */
@@ -181,7 +185,7 @@ struct time_zone_span zone_rule_span(const struct zone_rule *rule, int64_t at_s)
     if (!rule->has_dst) {
         return span;
     }
-    struct change changes[6];
+    struct change changes[6]; /* two in each of three years */
     unsigned count = 0;
     int64_t year = civil_from_days(civil_floor_div(at_s, SECONDS_PER_DAY)).year;
     /* The time of day and offset can move a transition into an adjacent year. */
