@@ -40,7 +40,7 @@ struct history *history_new(const char *position_label)
 {
     struct history *h = NEW(struct history);
     h->position_label = position_label;
-    add_value(h, bytes_of(NULL, 0));
+    add_value(h, bytes_of(NULL, 0)); /* HISTORY_NIL */
     return h;
 }
 
@@ -68,13 +68,14 @@ struct bytes history_value(const struct history *h, uint32_t number)
     return v->size == 0 ? bytes_of("", 0) : bytes_of(h->bytes.data + v->offset, v->size);
 }
 
+/* Stores the ID of a value in *number, and adds the value if it is new. Errors: TOO_LARGE. */
 static enum err intern_value(struct history *h, struct bytes v, uint32_t *number)
 {
     *number = HISTORY_NIL;
     if (v.data == NULL) {
         return ERR_OK;
     }
-    /* Resolve hash collisions by linear probing. */
+    /* If another value has the same hash, the following keys of the map are tried in turn. */
     XXH128_hash_t hash = XXH3_128bits(v.data, v.size);
     struct pair_key key = {.a = hash.low64, .b = hash.high64};
     const uint64_t *found;

@@ -2,7 +2,6 @@
 
 #include <stdlib.h>
 
-#include "base/alloc.h"
 #include "base/assert.h"
 #include "checker/linearizability_internal.h"
 
@@ -23,7 +22,7 @@ struct check {
 
 /* ---- prefix minimization --------------------------------------------------------------------- */
 
-/* Checks the first `events` events. */
+/* Truncates the partition to its first `events` events and checks it. The outcome has no order. */
 static struct lin_outcome search_prefix(struct check *c, struct lin_partition *part,
                                         uint32_t events)
 {
@@ -51,11 +50,12 @@ static uint32_t last_return(const struct check *c, const struct lin_partition *p
 }
 
 /* Truncates a partition to its shortest illegal prefix and returns the operation that ends it.
- * Binary search works because every extension of an illegal prefix is illegal. */
+ * Binary search works because every extension of an illegal prefix is illegal. frontier comes from
+ * the search that found the partition illegal; see struct lin_outcome. */
 static uint32_t find_shortest(struct check *c, struct lin_partition *part, uint32_t frontier,
                               bool *is_shortest)
 {
-    uint32_t legal = frontier, illegal = part->events;
+    uint32_t legal = frontier, illegal = part->events; /* lengths of prefixes */
     bool gave_up = false;
     /* The prefix usually ends at the frontier. */
     uint32_t guess = frontier + 1;
@@ -100,19 +100,20 @@ static uint32_t partition_key(const struct check *c, uint32_t operation)
 
 static void sort_by_key(struct check *c, uint32_t count)
 {
-    struct by_key *all = alloc_zeroed((size_t)count + 1, sizeof *all);
+    struct by_key *all = lin_alloc_array(count, sizeof *all);
     for (uint32_t i = 0; i < count; i++) {
         all[i] = (struct by_key){.key = partition_key(c, i), .number = i};
     }
     qsort(all, count, sizeof *all, compare_keys);
-    c->sorted = alloc_zeroed((size_t)count + 1, sizeof *c->sorted);
+    c->sorted = lin_alloc_array(count, sizeof *c->sorted);
     for (uint32_t i = 0; i < count; i++) {
         c->sorted[i] = all[i].number;
     }
     free(all);
 }
 
-/* Checks a partition, stopping at the shortest illegal prefix found so far. */
+/* Checks a partition, stopping at the shortest illegal prefix found so far. If it has a shorter
+ * one, updates the verdict and stores the truncated partition in *worst. */
 static void check_partition(struct check *c, struct lin_partition *part,
                             struct lin_partition *worst)
 {
@@ -153,11 +154,12 @@ static void check_partitions(struct check *c, uint32_t count, struct lin_partiti
 
 /* ---- the verdict ----------------------------------------------------------------------------- */
 
-/* Reports and removes failed operations that end the illegal prefix, then explains the operation
- * that observed their effect. */
+/* Explains the operation that ends the illegal prefix. If that operation failed, the real anomaly
+ * is that another one observed its effect. It is then reported and removed, and the partition is
+ * minimized again, until the observer ends the prefix. */
 static void explain_operation(struct check *c, const struct lin_partition *worst)
 {
-    uint32_t *others = alloc_zeroed((size_t)worst->operations_count + 1, sizeof *others);
+    uint32_t *others = lin_alloc_array(worst->operations_count, sizeof *others);
     struct lin_partition part = *worst;
     struct lin_outcome outcome = {.result = LIN_ILLEGAL};
     uint32_t operation = c->verdict->operation;

@@ -13,11 +13,11 @@ enum { SHOWN_MAX_BYTES = 48, CANDIDATES_MAX = 16 };
 struct explanation {
     const struct lin_partition *part;
     const struct history_operation *operations; /* all operations in the history */
-    const struct history_operation *suspect;
+    const struct history_operation *suspect;    /* the operation whose return ends the prefix */
     uint32_t suspect_number;
     struct lin_budget *budget;
     struct buffer *text;
-    bool appends;
+    bool appends; /* The partition contains an append. */
 };
 
 /* ---- formatting ------------------------------------------------------------------------------ */
@@ -135,6 +135,7 @@ static bool may_be_visible(const struct explanation *e, const struct history_ope
     return o->returned >= e->part->events || find_overwriter(e, o) == NULL;
 }
 
+/* In the kv model, which is the one with keys, the empty string equals nil. */
 static bool is_initial(const struct explanation *e, uint32_t value)
 {
     return value == HISTORY_NIL ||
@@ -175,6 +176,7 @@ static void explain_needed_value(const struct explanation *e)
 
 /* ---- possible values ------------------------------------------------------------------------- */
 
+/* Returns true if the prefix would be legal had the suspect operation read this value. */
 static bool is_possible_value(const struct explanation *e, uint32_t value)
 {
     struct lin_partition part = *e->part;
@@ -189,7 +191,7 @@ static bool is_possible_value(const struct explanation *e, uint32_t value)
 struct candidates {
     uint32_t values[CANDIDATES_MAX];
     uint32_t count;
-    bool is_complete;
+    bool is_complete; /* No value was dropped for lack of room. */
 };
 
 static void add_candidate(const struct explanation *e, struct candidates *c, uint32_t value)
@@ -206,6 +208,8 @@ static void add_candidate(const struct explanation *e, struct candidates *c, uin
     }
 }
 
+/* Lists the values that the suspect operation could have read. Each needs a search, so only the
+ * latest writes that may be visible, and the initial value, are tried. */
 static void explain_possible_values(const struct explanation *e)
 {
     struct candidates c = {.is_complete = true};
@@ -273,8 +277,9 @@ static void explain_lost_append(const struct explanation *e)
     for (uint32_t i = 0; i < e->part->operations_count; i++) {
         const struct history_operation *o = operation_at(e, i);
         struct bytes v = history_value(e->part->history, o->value);
-        if (o->function == HISTORY_APPEND && o->outcome == HISTORY_OK && o->invoked >= cleared &&
-            o->returned < e->suspect->invoked && !contains(read, v)) {
+        bool must_be_visible = o->function == HISTORY_APPEND && o->outcome == HISTORY_OK &&
+                               o->invoked >= cleared && o->returned < e->suspect->invoked;
+        if (must_be_visible && !contains(read, v)) {
             buffer_add_format(e->text, "  missing append: ");
             format_operation(e, o);
             buffer_add_format(e->text, "\n");
@@ -283,7 +288,8 @@ static void explain_lost_append(const struct explanation *e)
     }
 }
 
-/* Compares the value read with the result of one legal order. */
+/* Compares the value read with the result of one legal order of the other operations. The excerpts
+ * are centered on the first difference. */
 static void explain_by_example(const struct explanation *e)
 {
     uint32_t *others = alloc_zeroed(e->part->operations_count, sizeof *others);
@@ -321,6 +327,9 @@ static void explain_by_example(const struct explanation *e)
     free(others);
 }
 
+/* ---- entry points ---------------------------------------------------------------------------- */
+
+/* Prepares an explanation, and starts the text with the key if the model has keys. */
 static struct explanation begin_explanation(const struct lin_partition *part, uint32_t operation,
                                             struct lin_budget *budget, struct buffer *text)
 {

@@ -1,8 +1,20 @@
-/* Private definitions shared by the checker's search, models, memoization and explanations. */
+/* Private definitions shared by the checker's search, models, memoization and explanations.
+ *
+ * An operation is known if it succeeded within the events being checked, so that every
+ * linearization must contain it. Otherwise it is unknown, and may be left out. To place an
+ * operation is to append it to the linearization under construction. */
 #ifndef MK_CHECKER_LINEARIZABILITY_INTERNAL_H
 #define MK_CHECKER_LINEARIZABILITY_INTERNAL_H
 
+#include "base/alloc.h"
 #include "checker/linearizability.h"
+
+/* Allocates a zeroed array. A spare element keeps an empty array from being NULL, which qsort() and
+ * memcpy() do not accept. */
+static inline void *lin_alloc_array(size_t count, size_t size_bytes)
+{
+    return alloc_zeroed(count + 1, size_bytes);
+}
 
 /* ---- models ---------------------------------------------------------------------------------- */
 
@@ -12,7 +24,8 @@ typedef uint64_t lin_state;
 /* The weakest state. An operation that is legal in LIN_DEAD is legal in every state, with an equal
  * or stronger result. To reduce the search space, LIN_DEAD also represents every state that no
  * operation can distinguish from it. */
-#define LIN_DEAD     UINT64_MAX
+#define LIN_DEAD UINT64_MAX
+/* The absence of a state. */
 #define LIN_NO_STATE (UINT64_MAX - 1)
 
 /* The search's view of an operation. */
@@ -27,14 +40,14 @@ struct lin_operation {
 
     /* Set by the model. */
     bool pure;        /* never changes the state */
-    uint32_t reads;   /* required observed value, or UINT32_MAX */
-    lin_state writes; /* resulting state, if independent of the previous state */
+    uint32_t reads;   /* index of the observed value that it requires, or UINT32_MAX */
+    lin_state writes; /* resulting state, or LIN_NO_STATE for a read or an append */
     uint32_t kind;    /* equivalence class of operations with identical effects */
 };
 
 /* Operation semantics for one partition. prepare() receives the known operations followed by the
  * unknown ones, each in invocation order. place() and unplace() track the linearized operations in
- * LIFO order. */
+ * LIFO order. `part` is the result of prepare(), and `operation` is an index into its array. */
 struct lin_model {
     const char *name;
     bool by_key; /* keys are independent */
@@ -50,7 +63,7 @@ struct lin_model {
      * itself. */
     lin_state (*normalize)(const void *part, lin_state state);
     /* Returns true if the transition from `left` to `state` makes a required operation
-     * impossible. */
+     * impossible. `left` is LIN_NO_STATE for the initial state. */
     bool (*is_dead_end)(const void *part, lin_state left, lin_state state);
     /* Returns true if no remaining operation could observe this placed operation, here or at any
      * later position. */
@@ -111,6 +124,7 @@ struct lin_outcome {
     uint32_t order_count;
 };
 
+/* Searches for a linearization of the partition, and adds the steps taken to the budget. */
 void lin_search(const struct lin_partition *part, struct lin_budget *budget,
                 struct lin_outcome *out);
 

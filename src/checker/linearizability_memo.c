@@ -23,7 +23,7 @@ enum { ENTRY_WORDS = sizeof(struct entry) / sizeof(uint64_t), SLOTS_MIN = 1024 }
 
 struct lin_memo {
     uint64_t *arena;
-    size_t words, words_capacity; /* word 0 is not used */
+    size_t words, words_capacity; /* Word 0 is unused, so that offset 0 can mean no entry. */
     /* Offset of the first entry in each hash chain; 0 if the slot is free. */
     uint64_t *slots;
     size_t slots_count; /* a power of two */
@@ -82,7 +82,8 @@ static void double_slots(struct lin_memo *m)
     free(old);
 }
 
-/* Reserves space for an entry. Returns false at the memory limit. */
+/* Reserves space for an entry, and keeps the table at most half full. Returns false at the memory
+ * limit. */
 static bool reserve_entry(struct lin_memo *m, size_t words)
 {
     if (m->words + words > m->words_capacity) {
@@ -102,6 +103,8 @@ static bool reserve_entry(struct lin_memo *m, size_t words)
     return true;
 }
 
+/* The unknown operations are left out, so that subsumes() finds its candidates in one chain. The
+ * multiplier only spreads the bits of the state. */
 static uint64_t hash_configuration(const struct lin_configuration *c)
 {
     uint64_t seed = c->state * UINT64_C(0x9e3779b97f4a7c15) ^ c->known_first;
@@ -109,7 +112,7 @@ static uint64_t hash_configuration(const struct lin_configuration *c)
 }
 
 /* Returns true if e has the same state and known operations as c, and a subset of its unknown
- * operations. */
+ * operations. Unknown operations are optional, so every order that continues c also continues e. */
 static bool subsumes(const struct entry *e, const struct lin_configuration *c)
 {
     const uint64_t *known = (const uint64_t *)(e + 1), *unknown = known + e->known_words;
@@ -127,6 +130,7 @@ static bool subsumes(const struct entry *e, const struct lin_configuration *c)
     return true;
 }
 
+/* Copies an entry into the space that reserve_entry() has provided. Returns its offset. */
 static uint64_t append(struct lin_memo *m, const struct lin_configuration *c, struct entry head)
 {
     uint64_t offset = m->words, *known = m->arena + offset + ENTRY_WORDS;

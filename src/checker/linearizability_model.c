@@ -20,15 +20,16 @@ struct register_part {
     const struct lin_operation *operations;
     uint32_t count;
     bool nil_is_empty;
-    bool appends;
+    bool appends; /* The partition contains an append. */
 
     struct bytes *observed; /* sorted, distinct; nil first */
     uint32_t observed_count;
 
     /* The remaining fields track unplaced operations. */
     uint32_t *reader_counts; /* number of known readers per observed value */
-    /* The first three fields below have one list per observed value. If the partition contains
-     * appends, the first two have a single list each. */
+    /* known_readers, writers and readers have one list per observed value, whose head is count plus
+     * the index of the value. With appends, known_readers and writers are single lists, as
+     * overwriters always is. The head of a single list is count. */
     struct lin_list known_readers; /* known readers, by return */
     /* Operations that write observable values, sorted by invocation time. */
     struct lin_list writers;
@@ -59,24 +60,36 @@ static bool begins_with(struct bytes v, struct bytes prefix)
     return v.size >= prefix.size && memcmp(v.data, prefix.data, prefix.size) == 0;
 }
 
+/* Returns the state for the first `size` bytes of an observed value. A state other than LIN_DEAD
+ * is called live. */
 static lin_state state_at(uint32_t observed, size_t size)
 {
     return (uint64_t)observed << 32 | size;
 }
 
+static uint32_t state_index(lin_state s)
+{
+    return (uint32_t)(s >> 32);
+}
+
+static uint32_t state_size(lin_state s)
+{
+    return (uint32_t)s;
+}
+
 /* Returns the value of a live state. */
 static struct bytes bytes_of_state(const struct register_part *p, lin_state s)
 {
-    return bytes_of(p->observed[s >> 32].data, (uint32_t)s);
+    return bytes_of(p->observed[state_index(s)].data, state_size(s));
 }
 
 /* Returns the index of the observed value equal to the state, or NOTHING. */
 static uint32_t observed_at(const struct register_part *p, lin_state s)
 {
-    if (s == LIN_DEAD || p->observed[s >> 32].size != (uint32_t)s) {
+    if (s == LIN_DEAD || p->observed[state_index(s)].size != state_size(s)) {
         return NOTHING;
     }
-    return (uint32_t)(s >> 32);
+    return state_index(s);
 }
 
 /* Compares v with the concatenation of prefix and rest. */
@@ -108,6 +121,7 @@ static lin_state find_concatenated_state(const struct register_part *p, uint32_t
             hi = middle;
         }
     }
+    /* If any observed value starts with the concatenation, the first one not below it does. */
     if (lo == p->observed_count || p->observed[lo].size < size ||
         memcmp(p->observed[lo].data, prefix.data, prefix.size) != 0 ||
         memcmp(p->observed[lo].data + prefix.size, rest.data, rest.size) != 0) {
@@ -139,7 +153,7 @@ static lin_state state_of(const struct register_part *p, struct bytes v)
 
 static void collect_observed(struct register_part *p)
 {
-    p->observed = alloc_zeroed((size_t)p->count + 1, sizeof *p->observed);
+    p->observed = lin_alloc_array(p->count, sizeof *p->observed);
     for (uint32_t i = 0; i < p->count; i++) {
         const struct lin_operation *o = &p->operations[i];
         p->appends |= o->function == HISTORY_APPEND;
@@ -175,6 +189,7 @@ static void compute_effect(const struct register_part *p, struct lin_operation *
     case HISTORY_CAS:
         o->reads = find_observed(p, value_of(p, o->expected));
         o->writes = state_of(p, value_of(p, o->value));
+        /* A compare-and-set that writes the value that it expects changes nothing. */
         o->pure = o->reads == observed_at(p, o->writes);
         break;
     case HISTORY_APPEND:
@@ -182,10 +197,11 @@ static void compute_effect(const struct register_part *p, struct lin_operation *
     }
 }
 
-/* Fields that determine an operation's equivalence class. */
+/* The fields before `operation` determine the equivalence class. They are compared as bytes, so
+ * there must be no padding between them. */
 struct effect {
     uint32_t function, reads;
-    lin_state makes;
+    lin_state writes;
     uint32_t appended;
     uint32_t operation;
 };
@@ -197,12 +213,12 @@ static int compare_effects(const void *a, const void *b)
 
 static void assign_kinds(struct lin_operation *operations, uint32_t count)
 {
-    struct effect *all = alloc_zeroed((size_t)count + 1, sizeof *all);
+    struct effect *all = lin_alloc_array(count, sizeof *all);
     for (uint32_t i = 0; i < count; i++) {
         const struct lin_operation *o = &operations[i];
         all[i] = (struct effect){.function = o->function,
                                  .reads = o->reads,
-                                 .makes = o->writes,
+                                 .writes = o->writes,
                                  .appended = o->function == HISTORY_APPEND ? o->value : 0,
                                  .operation = i};
     }
@@ -227,6 +243,7 @@ static int compare_events(const void *a, const void *b)
     return x->event < y->event ? -1 : x->event > y->event;
 }
 
+/* Returns true if the operation, should it take effect, replaces the state with a live one. */
 static bool is_writer(const struct lin_operation *o)
 {
     return !o->pure && o->writes != LIN_NO_STATE && o->writes != LIN_DEAD;
@@ -273,12 +290,13 @@ static void list_by_invocation(struct register_part *p, uint32_t i)
 }
 
 /* For each operation, finds the earliest return of an overwriter invoked after the operation
- * returned. */
+ * returned. invocations is sorted. The operations are visited from the last return to the first, so
+ * the set of such overwriters only grows. It consists of those from invocations[later] on. */
 static void compute_visibility(struct register_part *p, const struct by_event *invocations)
 {
     uint32_t earliest = UINT32_MAX, later = p->count;
-    p->visible_until = alloc_zeroed((size_t)p->count + 1, sizeof *p->visible_until);
-    struct by_event *returns = alloc_zeroed((size_t)p->count + 1, sizeof *returns);
+    p->visible_until = lin_alloc_array(p->count, sizeof *p->visible_until);
+    struct by_event *returns = lin_alloc_array(p->count, sizeof *returns);
     for (uint32_t i = 0; i < p->count; i++) {
         returns[i] = (struct by_event){p->operations[i].returned, i};
     }
@@ -297,12 +315,13 @@ static void compute_visibility(struct register_part *p, const struct by_event *i
 
 static void make_lists(struct register_part *p)
 {
-    uint32_t n = p->count, heads = p->observed_count + 1;
+    const uint32_t n = p->count;
+    const uint32_t heads = p->observed_count + 1; /* at least one, for a single list */
     lin_list_init(&p->known_readers, n, heads);
     lin_list_init(&p->writers, n, heads);
     lin_list_init(&p->readers, n, heads);
     lin_list_init(&p->overwriters, n, 1);
-    struct by_event *sorted = alloc_zeroed((size_t)n + 1, sizeof *sorted);
+    struct by_event *sorted = lin_alloc_array(n, sizeof *sorted);
     for (uint32_t i = 0; i < n; i++) {
         sorted[i] = (struct by_event){p->operations[i].returned, i};
     }
@@ -332,7 +351,7 @@ static void *prepare(const struct history *h, bool nil_is_empty, struct lin_oper
         compute_effect(p, &operations[i]);
     }
     assign_kinds(operations, count);
-    p->reader_counts = alloc_zeroed((size_t)p->observed_count + 1, sizeof *p->reader_counts);
+    p->reader_counts = lin_alloc_array(p->observed_count, sizeof *p->reader_counts);
     for (uint32_t i = 0; i < count; i++) {
         if (operations[i].known && operations[i].reads != NOTHING) {
             p->reader_counts[operations[i].reads]++;
@@ -380,7 +399,8 @@ static lin_state append(const struct register_part *p, lin_state from, uint32_t 
         return LIN_DEAD;
     }
     struct bytes rest = value_of(p, value), before = bytes_of_state(p, from);
-    uint32_t lo = (uint32_t)(from >> 32);
+    /* The first observed value with the old prefix is also the first candidate for the new one. */
+    uint32_t lo = state_index(from);
     struct bytes first = p->observed[lo];
     if (first.size >= before.size + rest.size &&
         memcmp(first.data + before.size, rest.data, rest.size) == 0) {
@@ -475,9 +495,12 @@ static lin_state normalize(const void *part, lin_state state)
     if (p->appends || at == NOTHING) {
         return state;
     }
-    uint32_t needed = first_invoked(p, &p->readers, p->count + at);
-    uint32_t changed = first_returned(p, &p->overwriters, p->count);
-    return needed == UINT32_MAX || (changed < needed && !is_unreachable(p, at)) ? LIN_DEAD : state;
+    uint32_t first_read = first_invoked(p, &p->readers, p->count + at);
+    if (first_read == UINT32_MAX) {
+        return LIN_DEAD;
+    }
+    bool is_overwritten = first_returned(p, &p->overwriters, p->count) < first_read;
+    return is_overwritten && !is_unreachable(p, at) ? LIN_DEAD : state;
 }
 
 static bool is_unobservable(const void *part, uint32_t operation)
@@ -507,22 +530,26 @@ static bool is_prefix_state(const struct register_part *p, lin_state state, uint
     return state != LIN_DEAD && begins_with(p->observed[observed], bytes_of_state(p, state));
 }
 
-/* Returns true if a required read can no longer be satisfied and no write can precede it. */
+/* Implements is_dead_end() for a partition with appends. Until the next write, the value can only
+ * grow, so it must be a prefix of what a known reader requires. */
 static bool has_unsatisfiable_read(const struct register_part *p, lin_state left, lin_state state)
 {
-    uint32_t need = p->known_readers.next[p->count], reset = p->writers.next[p->count];
-    if (need == p->count) {
+    const uint32_t head = p->count;
+    const uint32_t reader = p->known_readers.next[head]; /* the first to return */
+    const uint32_t writer = p->writers.next[head];       /* the first to be invoked */
+    if (reader == head) {
         return false;
     }
-    if (reset == p->count) {
+    if (writer == head) {
+        /* No write remains, so the readers of the state that was left depend on appends too. */
         uint32_t at = left == LIN_NO_STATE ? NOTHING : observed_at(p, left);
         if (at != NOTHING && p->reader_counts[at] > 0 && !is_prefix_state(p, state, at)) {
             return true;
         }
-    } else if (p->operations[reset].invoked < p->operations[need].returned) {
-        return false;
+    } else if (p->operations[writer].invoked < p->operations[reader].returned) {
+        return false; /* The write can still precede the read. */
     }
-    return !is_prefix_state(p, state, p->operations[need].reads);
+    return !is_prefix_state(p, state, p->operations[reader].reads);
 }
 
 static bool is_dead_end(const void *part, lin_state left, lin_state state)
@@ -534,6 +561,7 @@ static bool is_dead_end(const void *part, lin_state left, lin_state state)
     if (left == LIN_NO_STATE) {
         return has_unreachable_value(p, state);
     }
+    /* After the check of the initial state, only the value that was just replaced is examined. */
     uint32_t at = observed_at(p, left);
     return at != NOTHING && left != state && is_unreachable(p, at);
 }

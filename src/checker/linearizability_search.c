@@ -30,13 +30,14 @@ struct frame {
 
 struct search {
     const struct lin_model *model;
-    void *part;
+    void *part; /* the result of model->prepare() */
     /* Operations with known outcomes precede those with unknown outcomes. Each group is sorted by
      * invocation time. */
     struct lin_operation *operations;
     uint32_t known_count, count;
 
-    /* Unplaced operations: */
+    /* The unplaced operations. List heads are numbered from count upward, so a node below count is
+     * an operation. */
     struct lin_list waiting; /* sorted by invocation time; one list per outcome (known, unknown) */
     struct lin_list returns; /* operations with known outcomes, sorted by return time */
     struct lin_list kinds;   /* one list per kind, sorted by return time; unknown outcomes last */
@@ -53,7 +54,7 @@ struct search {
      * differently in this state than in the current one. */
     lin_state pre_unknown;
 
-    uint32_t *order;
+    uint32_t *order; /* the placed operations */
     uint32_t order_count;
     struct frame *frames;
     uint32_t depth;
@@ -61,8 +62,19 @@ struct search {
     struct lin_memo *memo;
     struct lin_budget *budget;
     bool gave_up;
-    uint32_t frontier;
+    uint32_t frontier; /* the highest deadline() of any visited configuration */
 };
+
+/* These return the heads of the two lists in `waiting`. */
+static uint32_t known_head(const struct search *s)
+{
+    return s->count;
+}
+
+static uint32_t unknown_head(const struct search *s)
+{
+    return s->count + 1;
+}
 
 /* ---- preparing ------------------------------------------------------------------------------- */
 
@@ -91,6 +103,7 @@ static bool convert_operation(const struct lin_partition *part, uint32_t number,
     if (o->invoked >= part->events || (returned && o->outcome == HISTORY_FAILED)) {
         return false;
     }
+    /* A read without a result neither changes nor constrains the state. */
     return returned || o->function != HISTORY_READ;
 }
 
@@ -106,7 +119,7 @@ static void add_operations(struct search *s, const struct lin_partition *part, b
 
 static void collect(struct search *s, const struct lin_partition *part)
 {
-    s->operations = alloc_zeroed((size_t)part->operations_count + 1, sizeof *s->operations);
+    s->operations = lin_alloc_array(part->operations_count, sizeof *s->operations);
     add_operations(s, part, true);
     s->known_count = s->count;
     add_operations(s, part, false);
@@ -149,10 +162,10 @@ static void make_lists(struct search *s)
     lin_list_init(&s->waiting, n, 2);
     lin_list_init(&s->returns, n, 1);
     lin_list_init(&s->kinds, n, n);
-    struct by_return *sorted = alloc_zeroed((size_t)n + 1, sizeof *sorted);
+    struct by_return *sorted = lin_alloc_array(n, sizeof *sorted);
     for (uint32_t i = 0; i < n; i++) {
         if (!is_useless(&s->operations[i])) {
-            lin_list_add(&s->waiting, i < s->known_count ? n : n + 1, i);
+            lin_list_add(&s->waiting, i < s->known_count ? known_head(s) : unknown_head(s), i);
         }
         sorted[i] = (struct by_return){s->operations[i].returned, i};
     }
@@ -176,8 +189,8 @@ static void search_init(struct search *s, const struct lin_partition *part,
     s->part = s->model->prepare(part->history, s->operations, s->count);
     make_lists(s);
     size_t n = s->count, known = s->known_count;
-    s->known_before = alloc_zeroed(known + 1, sizeof *s->known_before);
-    s->unknown_before = alloc_zeroed(known + 1, sizeof *s->unknown_before);
+    s->known_before = lin_alloc_array(known, sizeof *s->known_before);
+    s->unknown_before = lin_alloc_array(known, sizeof *s->unknown_before);
     for (uint32_t i = 0; i < s->known_count; i++) {
         uint32_t returned = s->operations[i].returned;
         s->known_before[i] = count_before(s, 0, s->known_count, returned);
@@ -185,8 +198,8 @@ static void search_init(struct search *s, const struct lin_partition *part,
     }
     s->placed = alloc_zeroed(known / 64 + 1, sizeof *s->placed);
     s->placed_unknown = alloc_zeroed((n - known) / 64 + 1, sizeof *s->placed_unknown);
-    s->order = alloc_zeroed(n + 1, sizeof *s->order);
-    s->frames = alloc_zeroed(n + 1, sizeof *s->frames);
+    s->order = lin_alloc_array(n, sizeof *s->order);
+    s->frames = lin_alloc_array(n, sizeof *s->frames);
     s->memo = lin_memo_new(budget->limits.memory_max_bytes);
     s->state = s->model->initial(s->part);
 }
@@ -250,12 +263,13 @@ static uint32_t deadline(const struct search *s)
     return first == s->count ? UINT32_MAX : s->operations[first].returned;
 }
 
-/* Places all currently legal pure operations. Returns true if there were any. */
+/* Places all currently legal pure operations, and then normalizes the state. Returns true if it
+ * placed any. */
 static bool place_pure(struct search *s)
 {
     uint32_t before = s->order_count, next;
     lin_state same;
-    for (uint32_t i = s->waiting.next[s->count]; i < s->count; i = next) {
+    for (uint32_t i = s->waiting.next[known_head(s)]; i < s->count; i = next) {
         const struct lin_operation *o = &s->operations[i];
         next = s->waiting.next[i];
         if (o->invoked > deadline(s)) {
@@ -298,16 +312,21 @@ static bool is_unknown_redundant(const struct search *s, const struct lin_operat
 static bool try_operation(struct search *s, uint32_t operation)
 {
     const struct lin_operation *o = &s->operations[operation];
-    const struct frame f = {.operation = operation,
-                            .placed_before = s->order_count,
-                            .state_before = s->state,
-                            .saved_pre_unknown = s->pre_unknown};
+    struct frame f = {.operation = operation,
+                      .placed_before = s->order_count,
+                      .state_before = s->state,
+                      .saved_pre_unknown = s->pre_unknown};
     lin_state to;
     s->budget->steps++;
-    if (!s->model->step(s->part, s->state, o, &to) || (!o->known && to == s->state) ||
-        is_unknown_redundant(s, o, to) || has_earlier_equivalent(s, operation)) {
+    if (!s->model->step(s->part, s->state, o, &to)) {
         return false;
     }
+    const bool can_be_omitted = !o->known && to == s->state;
+    if (can_be_omitted || is_unknown_redundant(s, o, to) || has_earlier_equivalent(s, operation)) {
+        return false;
+    }
+    /* The model judges a state by the operations that remain, so this one is placed first. An
+     * unknown operation whose result nothing can observe is better left out. */
     place(s, operation);
     if (s->model->is_dead_end(s->part, f.state_before, to) ||
         (!o->known && s->model->normalize(s->part, to) == LIN_DEAD)) {
@@ -315,34 +334,38 @@ static bool try_operation(struct search *s, uint32_t operation)
         return false;
     }
     s->state = to;
-    bool is_used = place_pure(s) || o->known;
-    s->pre_unknown = is_used ? LIN_NO_STATE : f.state_before;
-    s->frames[s->depth] = f;
-    s->frames[s->depth++].is_final = f.state_before == LIN_DEAD && s->state == LIN_DEAD &&
-                                     s->model->is_unobservable(s->part, operation);
+    const bool is_observed = place_pure(s);
+    s->pre_unknown = o->known || is_observed ? LIN_NO_STATE : f.state_before;
+    /* Between two dead states, an operation that nothing else can observe cannot affect the rest of
+     * the order, so no other choice here would succeed where this one fails. */
+    f.is_final = f.state_before == LIN_DEAD && s->state == LIN_DEAD &&
+                 s->model->is_unobservable(s->part, operation);
+    s->frames[s->depth++] = f;
     return true;
 }
 
-/* Places the first viable candidate following `after`. If `after` is NONE, starts with the first
- * candidate. */
-static bool descend(struct search *s, uint32_t after)
+/* Places the first viable candidate that follows a node in its `waiting` list. */
+static bool try_following(struct search *s, uint32_t node)
 {
-    uint32_t limit = deadline(s), n = s->count;
-    uint32_t i = after == NONE ? s->waiting.next[n] : s->waiting.next[after];
-    if (after == NONE || after < s->known_count) {
-        for (; i < n && s->operations[i].invoked < limit; i = s->waiting.next[i]) {
-            if (try_operation(s, i)) {
-                return true;
-            }
-        }
-        i = s->waiting.next[n + 1];
-    }
-    for (; i < n && s->operations[i].invoked < limit; i = s->waiting.next[i]) {
+    const uint32_t limit = deadline(s);
+    for (uint32_t i = s->waiting.next[node]; i < s->count && s->operations[i].invoked < limit;
+         i = s->waiting.next[i]) {
         if (try_operation(s, i)) {
             return true;
         }
     }
     return false;
+}
+
+/* Places the first viable candidate following `after`. If `after` is NONE, starts with the first
+ * candidate. Known operations are tried before unknown ones. Returns false if none is left. */
+static bool descend(struct search *s, uint32_t after)
+{
+    if (after != NONE && after >= s->known_count) {
+        return try_following(s, after);
+    }
+    return try_following(s, after == NONE ? known_head(s) : after) ||
+           try_following(s, unknown_head(s));
 }
 
 /* Backtracks to the next alternative. Returns false if the search is exhausted. */
@@ -364,14 +387,18 @@ static bool backtrack(struct search *s)
 
 /* ---- the search ------------------------------------------------------------------------------ */
 
-/* Records the current configuration. Returns false if it was already explored. */
+/* Records the current configuration, advances the frontier, and sets gave_up at a limit. Returns
+ * false if the configuration was already explored or does not fit. */
 static bool visit(struct search *s)
 {
-    uint32_t first = s->waiting.next[s->count], due = s->returns.next[s->count];
+    uint32_t first = s->waiting.next[known_head(s)];
+    uint32_t due = s->returns.next[s->count];
     uint32_t limit = deadline(s);
     if (limit > s->frontier) {
         s->frontier = limit;
     }
+    /* The known operations before `first` are all placed, and no operation that was invoked after
+     * the return of `due` is. Only the words of the bitmaps between those bounds are recorded. */
     ASSERT(first < s->known_before[due]);
     uint32_t word = first / 64, unknown = s->unknown_before[due];
     struct lin_configuration c = {
@@ -418,7 +445,7 @@ void lin_search(const struct lin_partition *part, struct lin_budget *budget,
     *out = (struct lin_outcome){.result = run(&s), .frontier = s.frontier};
     if (out->result == LIN_LEGAL) {
         out->order_count = s.order_count;
-        out->order = alloc_zeroed((size_t)s.order_count + 1, sizeof *out->order);
+        out->order = lin_alloc_array(s.order_count, sizeof *out->order);
         for (uint32_t i = 0; i < s.order_count; i++) {
             out->order[i] = s.operations[s.order[i]].number;
         }
