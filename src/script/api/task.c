@@ -654,7 +654,7 @@ static int core_locate_running_work(lua_State *L)
 {
     const struct task *child;
     TAILQ_FOREACH (child, &thread_app(L)->host->current->children, sibling) {
-        if (child->role == TASK_WORK && child->canceled == ERR_OK) {
+        if (task_has(child, TRAIT_BACKGROUND) && child->canceled == ERR_OK) {
             lua_pushfstring(L, "%s:%d", child->origin.file, child->origin.line);
             return 1;
         }

@@ -70,6 +70,29 @@ enum task_trait {
     TRAIT_STOPS_TIMERS = 1 << 17,
     /* A long wait for its work is a warning in `status`; see open_calls.h. */
     TRAIT_WARNS_IF_OPEN = 1 << 18,
+    /* Its first wait or its return starts the app, and its error fails the app. */
+    TRAIT_STARTS_APP = 1 << 19,
+    /* All hooks and work that it registers are part of the app's version, even after a wait. */
+    TRAIT_DECLARES = 1 << 20,
+    /* The host receives its error, as a joining task would. */
+    TRAIT_JOINED_BY_HOST = 1 << 21,
+    /* Its field `owner` is the hook that has started it. Lua never receives its results. */
+    TRAIT_HAS_HOOK = 1 << 22,
+    /* The hooks that it owns keep it running, as its work does. */
+    TRAIT_AWAITS_HOOKS = 1 << 23,
+    /* It holds a lease, which makes it exclusive work (exclusive.h). */
+    TRAIT_HOLDS_LEASE = 1 << 24,
+    /* It repeats until it is stopped, so stopping it drops no work. */
+    TRAIT_REPEATS = 1 << 25,
+    /* Its parent's function waits for its result. After a cancellation, only the outcome of its
+     * deferred functions can fail that parent. */
+    TRAIT_COLLECTED = 1 << 26,
+    /* It serves a program of its parent, and its error belongs to that program. */
+    TRAIT_SERVES_PROGRAM = 1 << 27,
+    /* While its parent runs deferred functions, it is a part of them; see task_is_deferred_block(). */
+    TRAIT_PART_OF_DEFERRED = 1 << 28,
+    /* It runs a function of the script concurrently with its parent, and nothing supervises it. */
+    TRAIT_BACKGROUND = 1 << 29,
 };
 
 struct task_role_info {

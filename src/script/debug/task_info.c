@@ -128,8 +128,7 @@ void task_info_locate_task(const struct task *task, struct task_location *out)
             return;
         }
     }
-    const struct hook *hook =
-        task_has(task, TRAIT_HOOK_CALL) || task->role == TASK_LEAD ? task->owner : NULL;
+    const struct hook *hook = task_has(task, TRAIT_HAS_HOOK) ? task->owner : NULL;
     if (hook == NULL && task->origin.line == 0) {
         hook = task->lead; /* The library has started the task, as it does for a subscription. */
     }

@@ -99,13 +99,12 @@ static bool has_succeeded_so_far(const struct task *task)
 
 bool ending_awaits(const struct task *task, const struct task *child)
 {
-    if (child->role == TASK_REPEATING_TIMER && task_has(task, TRAIT_STOPS_TIMERS)) {
+    if (task_has(child, TRAIT_REPEATS) && task_has(task, TRAIT_STOPS_TIMERS)) {
         return child->canceled != ERR_OK || child->state == TASK_ENDING;
     }
     return task_has(child, TRAIT_WORK);
 }
 
-/* The hooks of leader-only work also keep it running. */
 static bool has_work(const struct task *task)
 {
     const struct task *child;
@@ -114,7 +113,8 @@ static bool has_work(const struct task *task)
             return true;
         }
     }
-    return task->role == TASK_LEAD && has_succeeded_so_far(task) && task_owns_hooks(task);
+    return task_has(task, TRAIT_AWAITS_HOOKS) && has_succeeded_so_far(task) &&
+           task_owns_hooks(task);
 }
 
 bool ending_is_waiting(const struct task *task)
@@ -150,7 +150,7 @@ static bool stop_repeating_timers(const struct task *task)
     bool is_found = false;
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        if (child->role == TASK_REPEATING_TIMER) {
+        if (task_has(child, TRAIT_REPEATS)) {
             stop_child(child);
             is_found = true;
         }
@@ -175,7 +175,7 @@ void ending_drop_work(const struct task *task)
      * Repeating that for each task of a chain would take quadratic time. */
     const bool is_being_canceled = task->notice == NOTICE_PENDING;
     /* A repeating timer never finishes, so stopping it or its current call drops nothing. */
-    while (task->role != TASK_REPEATING_TIMER && task->parent != NULL &&
+    while (!task_has(task, TRAIT_REPEATS) && task->parent != NULL &&
            task->parent->canceled != ERR_OK) {
         if (task->parent->ending.fault == FAULT_NONE) {
             task->parent->ending.fault = FAULT_DROPPED_WORK;

@@ -87,7 +87,7 @@ static bool is_in_scope(const struct task *task)
 static bool fails_its_scope(const struct task *task)
 {
     if (!is_in_scope(task) || task->parent->canceled != ERR_OK || task_has(task, TRAIT_BLOCK) ||
-        task->role == TASK_READER) {
+        task_has(task, TRAIT_SERVES_PROGRAM)) {
         return false;
     }
     return task_has(task, TRAIT_WORK) || find_joiner(task) == NULL;
@@ -113,13 +113,12 @@ static enum destination find_destination(const struct task *task)
     if (fails_its_scope(task)) {
         return TO_SCOPE;
     }
-    /* The host receives the error of an evaluation. */
-    if (find_joiner(task) != NULL || task->role == TASK_EVAL || task->role == TASK_SETTINGS) {
+    if (find_joiner(task) != NULL || task_has(task, TRAIT_JOINED_BY_HOST)) {
         return TO_JOINER;
     }
     if (task->outcome == TASK_WAS_KILLED) {
-        const bool is_killed_with_starter =
-            task->role == TASK_READER && task->parent != NULL && task->parent->kill_requested;
+        const bool is_killed_with_starter = task_has(task, TRAIT_SERVES_PROGRAM) &&
+                                            task->parent != NULL && task->parent->kill_requested;
         return task->lease_lost || is_killed_with_starter ? TO_NOBODY : TO_REPORT;
     }
     return belongs_to_caller(task) ? TO_NOBODY : TO_REPORT;
@@ -368,11 +367,11 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     /* This cancels the task too, so it is not listed as dead while its owner is restarted. */
     fail_owner(L, task, index);
     fail_call(task);
-    if (task->role == TASK_MAIN) {
+    if (task_has(task, TRAIT_STARTS_APP)) {
         app_mark_failed(task->app, message, traceback);
     }
     /* The reload reports the failure of a staged main chunk. */
-    if (task->role != TASK_MAIN || task->app->phase != APP_STAGED) {
+    if (!task_has(task, TRAIT_STARTS_APP) || task->app->phase != APP_STAGED) {
         dead_tasks_add(task, message);
         if (!is_reported(L, task, index)) {
             task->app->host->on_uncaught(task->app, task, task->where, message, traceback,
@@ -394,7 +393,7 @@ static void fail_scope(lua_State *L, const struct task *task, int index)
  * happens if its program ignores the stop signal. */
 static bool has_only_lingered(lua_State *L, struct task *task)
 {
-    if (task->role != TASK_MAP_CALL || task->canceled == ERR_OK ||
+    if (!task_has(task, TRAIT_COLLECTED) || task->canceled == ERR_OK ||
         task->outcome != TASK_WAS_KILLED) {
         return false;
     }
@@ -420,7 +419,7 @@ static bool propagate(lua_State *L, struct task *task, int index)
 
 void failure_on_later_error(lua_State *L, struct task *task, int index, const char *traceback)
 {
-    if (task->role == TASK_MAP_CALL && fails_its_scope(task)) {
+    if (task_has(task, TRAIT_COLLECTED) && fails_its_scope(task)) {
         fail_scope(L, task, index);
     } else {
         task->app->host->on_uncaught(task->app, task, task->where, report_text(L, index), traceback,
@@ -439,7 +438,7 @@ static int propagate_protected(lua_State *L)
 void failure_on_raise(lua_State *L, struct task *task, int index)
 {
     /* A staged app is freed as soon as it has failed, which would skip its deferred functions. */
-    if (task->role != TASK_MAIN) {
+    if (!task_has(task, TRAIT_STARTS_APP)) {
         call_protected(L, propagate_protected, task, index);
     }
 }

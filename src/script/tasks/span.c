@@ -64,7 +64,7 @@ static struct span *new_span(struct app *app, const struct action *what, bool is
 /* A task that is being dropped with its app has no on_finish, and is no longer a call. */
 static bool is_hook_call(const struct task *task)
 {
-    return (task_has(task, TRAIT_HOOK_CALL) || task->role == TASK_LEAD) && task->on_finish != NULL;
+    return task_has(task, TRAIT_HAS_HOOK) && task->on_finish != NULL;
 }
 
 static struct span *begin_action(struct app *app, const struct action *what)

@@ -106,19 +106,14 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
 
 bool task_is_deferred_block(const struct task *task)
 {
-    const bool is_part = task_has(task, TRAIT_BLOCK) || task->role == TASK_KEEPER ||
-                         (task->role == TASK_READER && task->began_in_deferred);
+    const bool is_part = task_has(task, TRAIT_PART_OF_DEFERRED) ||
+                         (task_has(task, TRAIT_SERVES_PROGRAM) && task->began_in_deferred);
     return is_part && task_is_in_deferred(task->parent) && task->canceled == ERR_OK;
-}
-
-static bool always_declares(const struct task *task)
-{
-    return task->role == TASK_MAIN || task->role == TASK_SETTINGS;
 }
 
 static bool is_exclusive_work(const struct task *task, const struct task_spec *spec)
 {
-    return task->role == TASK_LEAD || task->role == TASK_LEASE ||
+    return task_has(task, TRAIT_HOLDS_LEASE) ||
            (spec->work_id != 0 && task_has(task, TRAIT_OWNS_HOOKS));
 }
 
@@ -132,9 +127,9 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
     task->is_declaring =
-        always_declares(task) || (spec->creator != NULL && spec->creator->is_declaring);
+        task_has(task, TRAIT_DECLARES) || (spec->creator != NULL && spec->creator->is_declaring);
     /* Apps that are loaded after the node has started are staged. */
-    task->starts_with_node = spec->role == TASK_MAIN
+    task->starts_with_node = task_has(task, TRAIT_STARTS_APP)
                                  ? app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE
                                  : spec->creator != NULL && spec->creator->starts_with_node;
     task->parent = spec->parent;
@@ -337,7 +332,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     struct script_host *host = task->app->host;
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
-    task->is_declaring = always_declares(task);
+    task->is_declaring = task_has(task, TRAIT_DECLARES);
     task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
     task->wake = WAKE_NONE;
@@ -392,7 +387,7 @@ static bool search_waiters(const struct task *waiter, struct task *task, uint64_
     if (parent == NULL) {
         return false;
     }
-    const bool is_awaited = task->role == TASK_MAP_CALL ||
+    const bool is_awaited = task_has(task, TRAIT_COLLECTED) ||
                             (parent->ending.awaited == AWAITS_WORK && ending_awaits(parent, task));
     return is_awaited && search_waiters(waiter, parent, search_id);
 }

@@ -76,7 +76,7 @@ static int store_result(lua_State *L)
         return store_error(L, task);
     }
     int results = lua_gettop(task->L);
-    if (results > 0 && task->role != TASK_MAIN && task->role != TASK_LEAD) {
+    if (results > 0 && !task_has(task, TRAIT_STARTS_APP) && !task_has(task, TRAIT_HAS_HOOK)) {
         luaL_checkstack(L, results + 4, "results");
         lua_createtable(L, results, 1);
         lua_xmove(task->L, L, results);
@@ -185,6 +185,18 @@ static void drop_resources(struct task *task)
     task->nest_count = 0;
 }
 
+static void end_main_chunk(const struct task *task, bool is_result_stored)
+{
+    struct app *app = task->app;
+    if (!is_result_stored && task->outcome != TASK_RETURNED) {
+        app_mark_failed(app, "main chunk failed; not enough memory to report the error", NULL);
+    } else {
+        app_mark_started(app);
+    }
+    app->main_ended = true;
+    manager_notify(app->host);
+}
+
 /* Finalizes the task and wakes all waiters. */
 static void finalize_task(struct task *task)
 {
@@ -209,7 +221,7 @@ static void finalize_task(struct task *task)
             overuse_on_kill(task);
         }
     }
-    bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
+    const bool is_stored = is_returned_hook(task) || app_protect(app, store_result, task);
     if (task->ending.fault == FAULT_DESCENDANT) {
         app_protect(app, store_descendant_error, task);
         task->outcome = TASK_FAILED; /* also if there was no memory for that call */
@@ -218,14 +230,8 @@ static void finalize_task(struct task *task)
     if (task->notice == NOTICE_LATE && task->outcome != TASK_RETURNED) {
         ending_drop_work(task);
     }
-    if (task->role == TASK_MAIN && !kept && task->outcome != TASK_RETURNED) {
-        app_mark_failed(app, "main chunk failed; not enough memory to report the error", NULL);
-    } else if (task->role == TASK_MAIN) {
-        app_mark_started(app);
-    }
-    if (task->role == TASK_MAIN) {
-        app->main_ended = true;
-        manager_notify(app->host);
+    if (task_has(task, TRAIT_STARTS_APP)) {
+        end_main_chunk(task, is_stored);
     }
     if (task->on_finish != NULL) {
         task->on_finish(task);
@@ -345,9 +351,9 @@ static void handle_yield(struct task *task)
         ASSERT(task->state == TASK_WAITING);
         if (task->kill_requested) {
             kill_now(task);
-        } else if (task->role == TASK_MAIN) {
+        } else if (task_has(task, TRAIT_STARTS_APP)) {
             app_mark_started(task->app);
-        } else if (task->role == TASK_SETTINGS) {
+        } else if (task_has(task, TRAIT_DECLARES)) {
             app_resume_hooks(task->app);
         } else {
             complete_early(task);
