@@ -117,7 +117,7 @@ static int core_socket_connect(lua_State *L)
     task_require_waitable(L);
     if (task_has(owner, TRAIT_ACTS_AS_APP)) {
         owner = NULL;
-    } else if (owner->state >= TASK_ENDING) {
+    } else if (owner->state >= TASK_RELEASING) {
         return report_fail(L, ERR_CANCELED, "the task that created the socket has finished");
     }
     struct errmsg errmsg;

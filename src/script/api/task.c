@@ -556,7 +556,7 @@ static int core_extend_for_deferred(lua_State *L)
 static int core_set_urgent(lua_State *L)
 {
     struct task *task = check_task(L, 1);
-    if (task->state < TASK_ENDING) {
+    if (task->state < TASK_RELEASING) {
         run_queue_set_urgent(task, lua_toboolean(L, 2));
     }
     return 0;
@@ -605,7 +605,7 @@ static int task_tostring(lua_State *L)
     static const char *const states[] = {[TASK_READY] = "ready",
                                          [TASK_RUNNING] = "running",
                                          [TASK_WAITING] = "waiting",
-                                         [TASK_ENDING] = "ending",
+                                         [TASK_RELEASING] = "ending",
                                          [TASK_ENDED] = "ended"};
     struct task *task = check_task(L, 1);
     lua_pushfstring(L, "task %I (%s): %s", (LUAI_UACINT)task->id, states[task->state], task->where);

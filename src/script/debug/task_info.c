@@ -258,7 +258,7 @@ static void summarize_stack(const struct task *task, struct stack_summary *s)
 static const char *describe_wait(const struct task *task, const struct stack_summary *s)
 {
     if (task->state != TASK_WAITING) {
-        return task->state == TASK_ENDING ? "process exit" : "runnable";
+        return task->state == TASK_RELEASING ? "process exit" : "runnable";
     }
     if (task_has(task, TRAIT_TIMER)) {
         return deadline_is_set(&task->alarm) ? "next tick" : "callback";

@@ -100,7 +100,7 @@ static bool has_succeeded_so_far(const struct task *task)
 bool ending_awaits(const struct task *task, const struct task *child)
 {
     if (task_has(child, TRAIT_REPEATS) && task_has(task, TRAIT_STOPS_TIMERS)) {
-        return child->canceled != ERR_OK || child->state == TASK_ENDING;
+        return child->canceled != ERR_OK || child->state == TASK_RELEASING;
     }
     return task_has(child, TRAIT_WORK);
 }
@@ -190,8 +190,6 @@ void ending_drop_work(const struct task *task)
 
 /* In this section, the stack holds the message handler, and then the results or the error. */
 
-static const char deferred_reason[] = "killed: deferred functions timed out";
-
 /* Saves the results for a task that replies before it waits. */
 static void save_results(lua_State *L, struct task *task)
 {
@@ -215,9 +213,7 @@ static int await_work(lua_State *L, struct task *task)
         save_results(L, task);
     }
     /* The time limit of deferred functions does not apply to the work that they have started. */
-    if (task->end_reason == deferred_reason) {
-        deadline_clear(&task->app->host->deadlines, &task->kill_deadline);
-    }
+    task_clear_deferred_limit(task);
     task->ending.phase = TASK_AWAITING_WORK;
     return ending_join_work(L, task, on_step_done);
 }
@@ -330,7 +326,7 @@ static int on_step_done(lua_State *L, int status, lua_KContext ctx)
             break;
         }
         task->ending.phase = TASK_IN_DEFERRED;
-        task_set_kill_deadline(task, task_unwind_deadline(task), deferred_reason);
+        task_set_deferred_limit(task);
         status = lua_pcallk(L, 0, 0, 1, 0, on_step_done);
     }
     if (task_has(task, TRAIT_JOINS_ALL) && !TAILQ_EMPTY(&task->children)) {

@@ -249,7 +249,7 @@ static bool is_catchable(const struct task *task)
         if (!task_has(task, TRAIT_BLOCK) && !is_in_scope(task)) {
             break;
         }
-        if (task_has(task, TRAIT_BLOCK) && task->parent->state < TASK_ENDING &&
+        if (task_has(task, TRAIT_BLOCK) && task->parent->state < TASK_RELEASING &&
             may_catch(task->parent)) {
             return true;
         }

@@ -58,7 +58,7 @@ static void on_alarm(struct deadline *d)
 static void on_kill_deadline(struct deadline *d)
 {
     struct task *task = (struct task *)((char *)d - offsetof(struct task, kill_deadline));
-    if (task->state == TASK_ENDING) {
+    if (task->state == TASK_RELEASING) {
         task_force_finish(task);
     } else {
         task_kill_overdue(task);
@@ -442,7 +442,7 @@ struct task *task_find(const struct app *app, uint64_t id)
     while (task != NULL && task->id != id) {
         task = TAILQ_NEXT(task, app_link);
     }
-    return task != NULL && task->state < TASK_ENDING ? task : NULL;
+    return task != NULL && task->state < TASK_RELEASING ? task : NULL;
 }
 
 struct task *task_find_enclosing(struct task *task, enum task_trait trait)

@@ -34,7 +34,7 @@ enum task_state {
     TASK_READY,
     TASK_RUNNING,
     TASK_WAITING,
-    TASK_ENDING, /* code has finished; processes or children remain */
+    TASK_RELEASING, /* code has finished; processes or children remain */
     TASK_ENDED
 };
 enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELED, TASK_WAS_KILLED };
@@ -44,6 +44,15 @@ enum task_notice {
     NOTICE_RAISED,
     NOTICE_CAUGHT, /* raised, and caught since */
     NOTICE_LATE,   /* not at all, because its deferred functions were already running */
+};
+/* The time limit that a kill deadline enforces. */
+struct task_limit {
+    enum {
+        LIMIT_IMPOSED,  /* by a lease or by another module */
+        LIMIT_UNWIND,   /* for ending after a cancellation */
+        LIMIT_DEFERRED, /* for running the deferred functions */
+    } kind;
+    const char *reason; /* static text for the kill */
 };
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
@@ -158,9 +167,9 @@ struct task {
     bool raising; /* killed while unable to yield; every instruction raises an error */
     char kill_reason[TASK_WHERE_MAX];
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
-    struct deadline kill_deadline; /* time at which the task is killed with end_reason */
+    struct deadline kill_deadline; /* time at which `limit` expires */
     struct deadline pause_check;   /* see task_check_pause() */
-    const char *end_reason;
+    struct task_limit limit;
     bool overdue;           /* the deadline was extended because of the children */
     uint64_t delay_us;      /* time spent waiting for the children since the cancellation */
     uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
@@ -284,6 +293,10 @@ uint64_t task_unwind_deadline(const struct task *task);
 void task_kill(struct task *task, const char *reason);
 /* Schedules task_kill() no later than at_us. reason must be a static string. */
 void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
+/* Sets the kill deadline for the deferred functions, unless the task has an earlier one. */
+void task_set_deferred_limit(struct task *task);
+/* Clears the kill deadline if it is the limit for deferred functions. */
+void task_clear_deferred_limit(struct task *task);
 /* Postpones the kill deadline if this periodic check is late, because the node was then paused. It
  * does not apply to leader-only work, whose kill deadline protects the leader's lease. Other leases
  * rely on expires_us. */
@@ -319,10 +332,10 @@ void task_make_ready(struct task *task);
 /* Clears the task's timer, wait queue entry and pending request. */
 void task_clear_wait(struct task *task);
 
-/* Called when a process or child task exits. Finishes a TASK_ENDING task once all its processes
+/* Called when a process or child task exits. Finishes a TASK_RELEASING task once all its processes
  * have exited. A killed task must also have no remaining children. */
 void task_try_finish(struct task *task);
-/* Finishes a TASK_ENDING task without waiting for its processes or children. */
+/* Finishes a TASK_RELEASING task without waiting for its processes or children. */
 void task_force_finish(struct task *task);
 
 /* Runs a ready task, which is in no queue, for one time slice. May free the task. */

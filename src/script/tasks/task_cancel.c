@@ -11,6 +11,13 @@
 
 enum { PAUSE_CHECK_US = 250000 };
 
+static const struct task_limit unwind_limit = {LIMIT_UNWIND,
+                                               "killed: did not exit in time after cancellation"};
+static const struct task_limit deferred_limit = {LIMIT_DEFERRED,
+                                                 "killed: deferred functions timed out"};
+static const struct task_limit grace_limit = {LIMIT_IMPOSED,
+                                              "killed: the grace period of its lease has ended"};
+
 static uint64_t longest_grace_us(const struct task *task)
 {
     uint64_t grace_us = task->grace_us;
@@ -40,11 +47,30 @@ void task_notify_exit(struct task *task)
     }
 }
 
-static const char overdue_reason[] = "killed: did not exit in time after cancellation";
+static void schedule_pause_check(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    const uint64_t at_us = host_now_us(host) + PAUSE_CHECK_US;
+    if (task->lead == NULL) {
+        deadline_set(&host->deadlines, &task->pause_check, at_us);
+    }
+}
+
+/* Does nothing if the task already has an earlier deadline. */
+static void set_limit(struct task *task, uint64_t at_us, struct task_limit limit)
+{
+    struct deadline *d = &task->kill_deadline;
+    if (task->state >= TASK_RELEASING || (deadline_is_set(d) && d->at_us <= at_us)) {
+        return;
+    }
+    task->limit = limit;
+    deadline_set(&task->app->host->deadlines, d, at_us);
+    schedule_pause_check(task);
+}
 
 static void set_tree_kill_deadline(struct task *task, uint64_t end_us)
 {
-    task_set_kill_deadline(task, end_us, overdue_reason);
+    set_limit(task, end_us, unwind_limit);
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
         set_tree_kill_deadline(child, end_us);
@@ -58,8 +84,8 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
         return;
     }
     failure_on_cancel(task);
-    task_set_kill_deadline(task, end_us, overdue_reason);
-    if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
+    set_limit(task, end_us, unwind_limit);
+    if (task->canceled == ERR_OK && task->state != TASK_RELEASING) {
         task->canceled = cause;
         task->notice = task_is_in_deferred(task) ? NOTICE_LATE : NOTICE_PENDING;
         if (task->notice == NOTICE_PENDING) {
@@ -92,7 +118,7 @@ void task_kill(struct task *task, const char *reason)
     TAILQ_FOREACH (child, &task->children, sibling) {
         task_kill(child, reason);
     }
-    if (task->state == TASK_ENDING) {
+    if (task->state == TASK_RELEASING) {
         return;
     }
     if (!task->kill_requested) {
@@ -105,8 +131,6 @@ void task_kill(struct task *task, const char *reason)
         task_make_ready(task);
     }
 }
-
-static const char grace_ended_reason[] = "killed: the grace period of its lease has ended";
 
 void task_enforce_expiry(struct task *task)
 {
@@ -124,17 +148,8 @@ void task_enforce_expiry(struct task *task)
         }
         task->lease_lost = true;
         if (!task->kill_requested) {
-            task_kill(holder->cancels_at_expiry ? task : holder, grace_ended_reason);
+            task_kill(holder->cancels_at_expiry ? task : holder, grace_limit.reason);
         }
-    }
-}
-
-static void schedule_pause_check(struct task *task)
-{
-    struct script_host *host = task->app->host;
-    const uint64_t at_us = host_now_us(host) + PAUSE_CHECK_US;
-    if (task->lead == NULL) {
-        deadline_set(&host->deadlines, &task->pause_check, at_us);
     }
 }
 
@@ -174,13 +189,19 @@ void task_enforce_deadlines(struct task *task)
 
 void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason)
 {
-    struct deadline *d = &task->kill_deadline;
-    if (task->state >= TASK_ENDING || (deadline_is_set(d) && d->at_us <= at_us)) {
-        return;
+    set_limit(task, at_us, (struct task_limit){LIMIT_IMPOSED, reason});
+}
+
+void task_set_deferred_limit(struct task *task)
+{
+    set_limit(task, task_unwind_deadline(task), deferred_limit);
+}
+
+void task_clear_deferred_limit(struct task *task)
+{
+    if (task->limit.kind == LIMIT_DEFERRED) {
+        deadline_clear(&task->app->host->deadlines, &task->kill_deadline);
     }
-    task->end_reason = reason;
-    deadline_set(&task->app->host->deadlines, d, at_us);
-    schedule_pause_check(task);
 }
 
 static uint64_t get_extension_us(const struct task *task)
@@ -191,25 +212,25 @@ static uint64_t get_extension_us(const struct task *task)
 /* Keeps slow children from costing a task its deferred functions. If the task is still waiting,
  * the same rule is applied to each child, so that only the tasks that hold up the others are
  * killed. Returns false if the task itself must be killed. */
-static bool extend_deadline(struct task *task, uint64_t from_us, const char *reason)
+static bool extend_deadline(struct task *task, uint64_t from_us, struct task_limit limit)
 {
     struct script_host *host = task->app->host;
     bool is_leadership_over =
         task->lead != NULL && (task->lease_lost || host->leadership.is_hurried);
     uint64_t extension_us = get_extension_us(task);
-    if (task->overdue || task->state >= TASK_ENDING || is_leadership_over || extension_us == 0) {
+    if (task->overdue || task->state >= TASK_RELEASING || is_leadership_over || extension_us == 0) {
         return false;
     }
     task->overdue = true;
-    task->end_reason = reason;
+    task->limit = limit;
     deadline_set(&host->deadlines, &task->kill_deadline, from_us + extension_us);
     if (task->ending.awaited != AWAITS_NOTHING) {
         struct task *child;
         TAILQ_FOREACH (child, &task->children, sibling) {
             /* The child usually has the same deadline, which may have been handled first. A later
              * one must not let it use up the extension of its parent. */
-            if (!child->overdue && !extend_deadline(child, host_now_us(host), reason)) {
-                task_kill(child, reason);
+            if (!child->overdue && !extend_deadline(child, host_now_us(host), limit)) {
+                task_kill(child, limit.reason);
             }
         }
     }
@@ -228,7 +249,7 @@ static void mark_lease_lost(struct task *task)
 uint64_t task_extend_for_deferred(struct task *task)
 {
     const uint64_t from_us = max_u64(host_now_us(task->app->host), task->kill_deadline.at_us);
-    if (!extend_deadline(task, from_us, grace_ended_reason)) {
+    if (!extend_deadline(task, from_us, grace_limit)) {
         return 0;
     }
     mark_lease_lost(task);
@@ -237,14 +258,14 @@ uint64_t task_extend_for_deferred(struct task *task)
 
 void task_kill_overdue(struct task *task)
 {
-    if (extend_deadline(task, host_now_us(task->app->host), task->end_reason)) {
+    if (extend_deadline(task, host_now_us(task->app->host), task->limit)) {
         return;
     }
     char reason[2 * TASK_WHERE_MAX];
     /* A late cancellation is not the cause if the deferred functions have used up their own time. */
-    const bool is_cause = task->notice != NOTICE_LATE || task->end_reason == overdue_reason;
+    const bool is_cause = task->notice != NOTICE_LATE || task->limit.kind == LIMIT_UNWIND;
     const bool has_reason = is_cause && task->cancel_reason[0] != 0;
-    snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, has_reason ? ": " : "",
+    snprintf(reason, sizeof reason, "%s%s%s", task->limit.reason, has_reason ? ": " : "",
              has_reason ? task->cancel_reason : "");
     task_kill(task, reason);
 }

@@ -283,7 +283,7 @@ static void finish(struct task *task, enum task_outcome outcome)
         return;
     }
     drop_resources(task);
-    task->state = TASK_ENDING;
+    task->state = TASK_RELEASING;
     deadline_set(&host->deadlines, &task->kill_deadline,
                  host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
     cancel_children(task);
@@ -291,14 +291,14 @@ static void finish(struct task *task, enum task_outcome outcome)
 
 void task_try_finish(struct task *task)
 {
-    if (task->state == TASK_ENDING && release_dependents(task)) {
+    if (task->state == TASK_RELEASING && release_dependents(task)) {
         finalize_task(task);
     }
 }
 
 void task_force_finish(struct task *task)
 {
-    ASSERT(task->state == TASK_ENDING);
+    ASSERT(task->state == TASK_RELEASING);
     finalize_task(task);
 }
 
