@@ -339,6 +339,9 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX]);
 /* Drains the inbox, fires timers and runs ready tasks. Returns the time of the next run in
  * microseconds: no later than now if work remains, or UINT64_MAX if the host is idle. */
 uint64_t script_host_run(struct script_host *host);
+/* Aborts if an invariant of tasks or hooks does not hold. The simulator and tests call this after
+ * each run. A large host is checked less often, so that the average cost of a call is constant. */
+void script_host_check(struct script_host *host);
 /* Returns the sequence number of the run in progress, or 0 between runs. [any thread] */
 uint64_t script_host_current_run(const struct script_host *host);
 /* Copies the name of the app that is running or loading, or "" if there is none. [any thread] */

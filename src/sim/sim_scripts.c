@@ -98,6 +98,7 @@ static void on_run(void *ctx, uint64_t incarnation)
         return;
     }
     s->due_us = script_host_run(s->host);
+    script_host_check(s->host);
     script_actions_on_run(p->options.actions, p->options.host);
     world_mix(p->world, UINT64_C(0x200) | p->options.host, s->due_us);
     report_queues(s);

@@ -250,6 +250,7 @@ struct script_host {
     uint64_t task_ids;
     uint64_t search_ids; /* last ID from task_is_waiting_for() */
     uint64_t runs;
+    uint64_t next_checked_run;    /* see script_host_check() */
     uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */
     _Atomic uint64_t current_run; /* see script_host_current_run() */
     /* Name of the app that is running or loading, or NULL. Other threads hold publish_lock while

@@ -112,6 +112,8 @@ bool hook_push(lua_State *L, const struct hook *hook);
 /* Activates the staged hooks of an app, which must have become live. Each inherits the events and
  * counters of the hook with the same name in `old`, the previous generation, which may be NULL. */
 void hooks_activate(struct app *app, struct app *old);
+/* Returns true if the state and the phase of the hook's app let it start a call. */
+bool hook_can_dispatch(const struct hook *hook);
 /* Starts the next call if an event is queued. Frees the hook if it was removed. */
 void hook_dispatch(struct hook *hook);
 /* Returns true if the hook's calls are repeated until they succeed. */

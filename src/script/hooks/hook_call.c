@@ -76,7 +76,7 @@ void hook_invoke(struct hook *hook, lua_CFunction start, void *arg)
     }
 }
 
-static bool can_dispatch(const struct hook *hook)
+bool hook_can_dispatch(const struct hook *hook)
 {
     /* A main chunk or a handler of settings that has only been preempted may yet register a hook that
      * must run first, or remove one whose position this hook needs. */
@@ -94,14 +94,21 @@ void hook_dispatch(struct hook *hook)
     }
     if (hook->removed) {
         hook_release(hook);
-    } else if (!can_dispatch(hook)) {
         return;
-    } else if (hook->state == HOOK_ON && hook->kind == HOOK_COMMIT) {
-        commit_hook_dispatch(hook);
-    } else if (hook->state == HOOK_ON && hook->kind == HOOK_EVENT) {
+    }
+    if (hook->state != HOOK_ON || !hook_can_dispatch(hook)) {
+        return;
+    }
+    switch (hook->kind) {
+    case HOOK_EVENT:
         event_hook_dispatch(hook);
-    } else if (hook->state == HOOK_ON && hook->kind == HOOK_LEAD) {
+        break;
+    case HOOK_COMMIT:
+        commit_hook_dispatch(hook);
+        break;
+    case HOOK_LEAD:
         lead_dispatch(hook);
+        break;
     }
 }
 

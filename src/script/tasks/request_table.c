@@ -39,7 +39,7 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
     return (uint64_t)s->generation << 32 | (slot + 1);
 }
 
-static struct request_slot *find_slot(struct request_table *all, uint64_t id)
+struct request_slot *request_table_find(const struct request_table *all, uint64_t id)
 {
     const uint32_t slot = (uint32_t)id - 1;
     struct request_slot *s = slot < all->count ? &all->slots[slot] : NULL;
@@ -59,7 +59,7 @@ static void free_slot(struct request_table *all, struct request_slot *s)
 
 struct task *request_table_take(struct request_table *all, uint64_t id)
 {
-    struct request_slot *s = find_slot(all, id);
+    struct request_slot *s = request_table_find(all, id);
     if (s == NULL) {
         return NULL;
     }
@@ -69,7 +69,7 @@ struct task *request_table_take(struct request_table *all, uint64_t id)
 
 void request_table_abandon(struct request_table *all, uint64_t id)
 {
-    struct request_slot *s = find_slot(all, id);
+    struct request_slot *s = request_table_find(all, id);
     if (s != NULL && s->cost.kind == REQUEST_FILE) {
         s->task = NULL;
     } else if (s != NULL) {

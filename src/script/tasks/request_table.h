@@ -44,6 +44,8 @@ void request_table_close(struct request_table *all);
  * users.capacity. */
 uint64_t request_table_add(struct request_table *all, struct task *task, share_id user,
                            struct request_cost cost);
+/* Returns the slot of a pending request, or NULL. */
+struct request_slot *request_table_find(const struct request_table *all, uint64_t id);
 /* Removes a request and returns the waiting task, or NULL. */
 struct task *request_table_take(struct request_table *all, uint64_t id);
 /* Records that the task has stopped waiting. A file operation cannot be canceled, so its cost remains

@@ -160,11 +160,18 @@ static inline uint32_t count_listed_hooks(struct fixture *f)
     return count;
 }
 
+static inline uint64_t run_and_check(struct fixture *f)
+{
+    const uint64_t next_us = script_host_run(f->host);
+    script_host_check(f->host);
+    return next_us;
+}
+
 /* Runs all work that is due. The clock advances only by the scripts' CPU time. */
 static inline void settle(struct fixture *f)
 {
     for (int i = 0; i < 100000; i++) {
-        uint64_t next_us = script_host_run(f->host);
+        uint64_t next_us = run_and_check(f);
         if (f->host->busy_until_us > f->now_us) {
             f->now_us = f->host->busy_until_us;
         } else if (next_us > f->now_us) {
@@ -179,7 +186,7 @@ static inline void run_for(struct fixture *f, uint64_t ms)
 {
     uint64_t end_us = f->now_us + ms * 1000;
     for (;;) {
-        uint64_t next_us = script_host_run(f->host);
+        uint64_t next_us = run_and_check(f);
         if (next_us > end_us) {
             break;
         }
@@ -188,7 +195,7 @@ static inline void run_for(struct fixture *f, uint64_t ms)
         }
     }
     f->now_us = end_us;
-    script_host_run(f->host);
+    run_and_check(f);
 }
 
 static inline void load(struct fixture *f, const char *source)
