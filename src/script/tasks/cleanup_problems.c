@@ -37,7 +37,7 @@ static void list_failure(const struct script_host *host,
         return;
     }
     int app_bytes = (int)strcspn(label, "/");
-    const char *command = label + app_bytes + (label[app_bytes] == '/');
+    const char *command = label[app_bytes] == '/' ? label + app_bytes + 1 : "";
     problem_set_remedy(problems_add(list, PROBLEM_CLEANUP_FAILED, label,
                                     "app \"%.*s\": cleanup command `%s` failed%s%s", app_bytes,
                                     label, command, has_cause ? ": " : " or was interrupted",

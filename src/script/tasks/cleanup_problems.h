@@ -13,12 +13,11 @@ struct script_host;
 struct task;
 
 struct cleanup_problems {
-    struct problems marked; /* Result of the last reading of the markers. */
-    struct problems
-        unmarked;         /* Deferred functions, and commands whose marker could not be written. */
-    struct deadline poll; /* Next reading. */
-    bool has_commands;    /* This node process has registered a command. */
-    struct errmsg untracked; /* Why the latest command could not be recorded, or empty. */
+    struct problems marked;   /* result of the last reading of the markers */
+    struct problems unmarked; /* deferred functions, and commands that have no marker */
+    struct deadline poll;     /* next reading */
+    bool has_commands;        /* this node process has registered a command */
+    struct errmsg untracked;  /* reason why the latest command could not be recorded, or empty */
 };
 
 /* Schedules the first check for the first run of the host. */

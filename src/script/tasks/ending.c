@@ -125,6 +125,13 @@ bool ending_is_waiting(const struct task *task)
     return task->ending.awaited == AWAITS_ALL && !TAILQ_EMPTY(&task->children);
 }
 
+void ending_wake_if_done(struct task *task)
+{
+    if (task->ending.awaited != AWAITS_NOTHING && !ending_is_waiting(task)) {
+        task_wake(task, WAKE_CALL);
+    }
+}
+
 int ending_join_work(lua_State *L, struct task *task, lua_KFunction k)
 {
     if (!has_work(task)) {
@@ -144,7 +151,7 @@ static void stop_child(struct task *child)
                 task_unwind_deadline(child));
 }
 
-/* Returns true if the task had any. */
+/* Cancels the task's repeating timers. Returns false if it has none. */
 static bool stop_repeating_timers(const struct task *task)
 {
     bool is_found = false;
@@ -282,9 +289,11 @@ bool ending_has_unfinished_deferred(lua_State *L, int index)
     bool is_found = false;
     if (lua_getiuservalue(L, index, TASK_UV_DEFERRED) == LUA_TTABLE) {
         const lua_Integer last = (lua_Integer)lua_rawlen(L, -1);
-        for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last && !is_found; i++) {
-            is_found =
-                lua_rawgeti(L, -1, i) == LUA_TFUNCTION && !task_info_is_library_function(L, -1);
+        for (lua_Integer i = TASK_DEFERRED_RUNNING; i <= last; i++) {
+            if (lua_rawgeti(L, -1, i) == LUA_TFUNCTION && !task_info_is_library_function(L, -1)) {
+                is_found = true;
+                break;
+            }
             lua_pop(L, 1);
         }
     }
@@ -292,14 +301,21 @@ bool ending_has_unfinished_deferred(lua_State *L, int index)
     return is_found;
 }
 
+/* Returns true if the task must wait in step 1. Once its other work has finished, this stops its
+ * repeating timers, which are then the work that remains. */
 static bool must_await_work(lua_State *L, struct task *task)
 {
     /* Such a wait would send the reply, although a later deferred function can still fail. */
     if (task_is_in_deferred(task) && task_has(task, TRAIT_REPLIES_EARLY) && has_deferred(L, task)) {
         return false;
     }
-    return task_has(task, TRAIT_AWAITS_WORK) && has_succeeded_so_far(task) &&
-           (has_work(task) || stop_repeating_timers(task));
+    if (!task_has(task, TRAIT_AWAITS_WORK) || !has_succeeded_so_far(task)) {
+        return false;
+    }
+    if (has_work(task)) {
+        return true;
+    }
+    return stop_repeating_timers(task);
 }
 
 /* Takes the next step, after a wait or a call of the task's code has ended with `status`. */
@@ -344,7 +360,7 @@ static int handle_returned_error(lua_State *L, struct task *task)
     } else if (task_has(task, TRAIT_STOPS_ON_RESULT)) {
         task->ending.result = RESULT_RETURNED_ERROR;
     } else if (task_has(task, TRAIT_RAISES_RESULT)) {
-        /* The error passes through the message handler, like one that was raised. */
+        /* The error passes through the message handler, like a raised error. */
         lua_settop(L, 3);
         lua_pushcfunction(L, lua_error);
         lua_replace(L, 2);

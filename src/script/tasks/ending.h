@@ -1,4 +1,4 @@
-/* How a task ends, whoever has started it. Its role (core/role.h) selects the steps that apply:
+/* The steps by which every task ends. Its role (core/role.h) selects the steps that apply:
  *
  * 1. If it has succeeded so far, it waits for its work, and then stops its repeating timers. Otherwise,
  *    it cancels all of its children and waits for them, because step 2 may release what they use.
@@ -20,30 +20,30 @@ struct task;
 
 enum task_phase {
     TASK_IN_FUNCTION,
-    TASK_AWAITING_WORK,
-    TASK_STOPPING_CHILDREN,
-    TASK_IN_DEFERRED,
-    TASK_STOPPING_REST,
+    TASK_AWAITING_WORK,     /* step 1, after a success */
+    TASK_STOPPING_CHILDREN, /* step 1, after an error or a cancellation */
+    TASK_IN_DEFERRED,       /* step 2 */
+    TASK_STOPPING_REST,     /* step 3 */
 };
 
 /* The children for which a task is in a wait that a cancellation does not interrupt. */
 enum task_awaited { AWAITS_NOTHING, AWAITS_WORK, AWAITS_ALL };
 
-/* What has come of a task's own code, which is its function and its deferred functions. */
+/* The result of a task's own code, which is its function and its deferred functions. */
 enum task_result {
     RESULT_OK,             /* no error so far */
     RESULT_RETURNED_ERROR, /* see TRAIT_STOPS_ON_RESULT */
     RESULT_RAISED,         /* the error is stored in place of the results */
 };
 
-/* What its descendants have contributed. */
+/* The effect of its descendants on the outcome of a task. */
 enum task_fault {
     FAULT_NONE,
     FAULT_DROPPED_WORK, /* its cancellation has kept some work from finishing */
     FAULT_DESCENDANT,   /* it was canceled because of the error in TASK_UV_CHILD_ERROR */
 };
 
-/* What has become of the task that would receive the error of a block. */
+/* The state of the task that would receive the error of a block. */
 enum task_caller {
     CALLER_PRESENT,
     CALLER_CANCELED,
@@ -75,6 +75,8 @@ int ending_try(lua_State *L);
 bool ending_awaits(const struct task *task, const struct task *child);
 /* Returns true if the task is waiting for children, and some of them remain. */
 bool ending_is_waiting(const struct task *task);
+/* Wakes the task if it is waiting for children, and none of them remains. */
+void ending_wake_if_done(struct task *task);
 /* Makes the running task wait for its work, if it has any, and then continues in k. The continuation
  * must reset ending.awaited. Use only as `return ending_join_work(...)`. */
 int ending_join_work(lua_State *L, struct task *task, lua_KFunction k);

@@ -14,11 +14,14 @@ uint64_t exclusive_id_for_callback(lua_State *L, int index)
 
 bool exclusive_needs_keeper(const struct task *task)
 {
-    const struct task *work = task->work_id != 0 ? task : NULL;
+    if (task->work_id == 0) {
+        return false;
+    }
+    const struct task *work = task;
     while (work != NULL && work->id != task->work_id) {
         work = work->parent;
     }
-    return task->work_id != 0 && work == NULL;
+    return work == NULL;
 }
 
 static bool accepts_helper(const struct task *task)

@@ -219,7 +219,8 @@ static struct task *find_final_task(struct task *task)
 /* Expects the task at stack index 1 and its error at index 2. */
 static int report_early(lua_State *L)
 {
-    struct task *task = lua_touserdata(L, 1), *final = find_final_task(task);
+    struct task *task = lua_touserdata(L, 1);
+    struct task *final = find_final_task(task);
     if (final == NULL || is_reported(L, final, 2) || failure_is_superseded(task)) {
         return 0;
     }
@@ -370,15 +371,14 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     if (task_has(task, TRAIT_STARTS_APP)) {
         app_mark_failed(task->app, message, traceback);
     }
-    /* The reload reports the failure of a staged main chunk. */
-    if (!task_has(task, TRAIT_STARTS_APP) || task->app->phase != APP_STAGED) {
+    if (task_has(task, TRAIT_STARTS_APP) && task->app->phase == APP_STAGED) {
+        report_withhold(task->app, task->where, message, traceback); /* The reload reports it. */
+    } else {
         dead_tasks_add(task, message);
         if (!is_reported(L, task, index)) {
             task->app->host->on_uncaught(task->app, task, task->where, message, traceback,
                                          task->app->errors + 1);
         }
-    } else {
-        report_withhold(task->app, task->where, message, traceback);
     }
     lua_settop(L, top);
 }
@@ -431,7 +431,9 @@ void failure_on_later_error(lua_State *L, struct task *task, int index, const ch
 static int propagate_protected(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
-    task->ending.is_error_delivered = !task_is_cancellation(L, task, 2) && propagate(L, task, 2);
+    if (!task_is_cancellation(L, task, 2)) {
+        task->ending.is_error_delivered = propagate(L, task, 2);
+    }
     return 0;
 }
 

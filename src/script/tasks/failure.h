@@ -23,10 +23,10 @@
 
 #include "script/tasks/task.h"
 
-/* Returns the message of the task's failure, followed by the line at which it failed unless the message
- * names one, as that of `error "text"` does. The result is message,
- * or is stored in out. */
 enum { FAILURE_TEXT_BYTES = 1024 };
+
+/* Returns the message of the task's failure, followed by the line at which it failed unless the
+ * message already names a line. The result is either `message` or `out`. */
 const char *failure_describe(const struct task *task, const char *message,
                              char out[FAILURE_TEXT_BYTES]);
 

@@ -51,11 +51,16 @@ void heap_claim_charge(struct task *task, size_t bytes)
 
 static struct task *find_oldest_waiter(struct heap_user *user)
 {
-    struct task *holder = TAILQ_EMPTY(&user->waiting) ? NULL : TAILQ_FIRST(&user->holders);
-    while (holder != NULL && holder->queue != &user->waiting) {
-        holder = TAILQ_NEXT(holder, heap.link);
+    if (TAILQ_EMPTY(&user->waiting)) {
+        return NULL;
     }
-    return holder;
+    struct task *holder;
+    TAILQ_FOREACH (holder, &user->holders, heap.link) {
+        if (holder->queue == &user->waiting) {
+            return holder;
+        }
+    }
+    return NULL;
 }
 
 void heap_claim_release(struct task *task)

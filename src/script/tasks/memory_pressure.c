@@ -23,8 +23,8 @@ static bool exceeds(const struct app *app, unsigned percent)
 static bool serves_request(const struct task *task)
 {
     const struct task *root = task;
-    for (const struct task *t = task; t != NULL; t = t->parent) {
-        root = t;
+    while (root->parent != NULL) {
+        root = root->parent;
     }
     return root->client == CLIENT_CONSOLE ||
            (root->client != CLIENT_NONE && !task_has(root, TRAIT_SPAWNED));
@@ -67,8 +67,9 @@ void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
     }
     if (!is_moving) {
         task_info_locate_task(task, &task->failed_at);
-        app->pressure.refused_at =
-            serves_request(task) ? app->pressure.refused_at : task->failed_at;
+        if (!serves_request(task)) {
+            app->pressure.refused_at = task->failed_at;
+        }
     }
 }
 
@@ -156,8 +157,9 @@ void memory_pressure_update(struct app *app)
     }
     /* By default Lua waits for the heap to double, which would trigger an emergency full collection
      * and stall all scripts. */
-    lua_gc(app->main, LUA_GCINC, app->memory.used_bytes > app->memory.limit_bytes / 3 ? 125 : 200,
-           0, 0);
+    enum { DEFAULT_PAUSE_PERCENT = 200, SHORT_PAUSE_PERCENT = 125 };
+    const bool is_large = app->memory.used_bytes > app->memory.limit_bytes / 3;
+    lua_gc(app->main, LUA_GCINC, is_large ? SHORT_PAUSE_PERCENT : DEFAULT_PAUSE_PERCENT, 0, 0);
     if (app->host->manager == NULL) {
         return;
     }

@@ -33,19 +33,11 @@ static void describe(const struct task *child, char out[OPEN_CALL_TEXT_BYTES])
              describe_kind(child), child->origin.file, child->origin.line, describe_kind(child));
 }
 
-static bool is_within(const struct task *task, const struct task *ancestor)
-{
-    while (task != NULL && task != ancestor) {
-        task = task->parent;
-    }
-    return task != NULL;
-}
-
 bool open_calls_describe(const struct task *task, char out[OPEN_CALL_TEXT_BYTES])
 {
     const struct task *call;
     TAILQ_FOREACH (call, &task->app->open_calls, join_link) {
-        const struct task *child = is_within(call, task) ? find_child(call) : NULL;
+        const struct task *child = task_is_within(call, task) ? find_child(call) : NULL;
         if (child != NULL) {
             describe(child, out);
             return true;

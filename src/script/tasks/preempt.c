@@ -65,9 +65,7 @@ static void read_slice_cpu(struct script_host *host)
     uint64_t cpu_us = port->cpu_us(port->ctx);
     uint64_t passed_us =
         host_now_us(host) - atomic_load_explicit(&host->slice_at_us, memory_order_relaxed);
-    uint64_t used_us =
-        passed_us < host->options.limits.slice_us ? passed_us : host->options.limits.slice_us;
-    used_us = used_us < cpu_us ? used_us : cpu_us;
+    uint64_t used_us = min_u64(min_u64(passed_us, host->options.limits.slice_us), cpu_us);
     atomic_store_explicit(&host->slice_cpu_us, cpu_us - used_us, memory_order_relaxed);
 }
 
@@ -107,10 +105,13 @@ uint64_t preempt_budget_us(const struct task *task)
 
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
-    uint64_t exempt_us = task->client == CLIENT_CONSOLE ? 0 : task->exempt_us;
-    bool over = used_us >= preempt_budget_us(task) / (task->closing ? 5 : 1) + exempt_us;
-    return (over && task->app->kind != SCRIPT_APP_MANAGER) ||
-           (task->kill_requested && !task->closing);
+    enum { CLOSING_DIVISOR = 5 };
+    if (task->kill_requested && !task->closing) {
+        return true;
+    }
+    const uint64_t budget_us = preempt_budget_us(task) / (task->closing ? CLOSING_DIVISOR : 1);
+    const uint64_t exempt_us = task->client == CLIENT_CONSOLE ? 0 : task->exempt_us;
+    return used_us >= budget_us + exempt_us && task->app->kind != SCRIPT_APP_MANAGER;
 }
 
 static void on_count(lua_State *L, lua_Debug *ar);

@@ -13,11 +13,11 @@ void process_add(struct app *app, struct task *owner, struct task *keeper, uint6
 {
     struct process *p = NEW(struct process);
     *p = (struct process){.id = id, .app = app, .owner = owner, .keeper = keeper};
-    if (spec->cleanup.timeout_us == 0) {
+    const bool is_cleanup = spec->cleanup.timeout_us != 0;
+    if (!is_cleanup) {
         p->scopes = spec->scopes;
     }
-    p->span = span_begin(app, ACTION_PROGRAM, spec->cleanup.timeout_us == 0 ? "run" : "defer",
-                         spec->argv[0]);
+    p->span = span_begin(app, ACTION_PROGRAM, is_cleanup ? "defer" : "run", spec->argv[0]);
     LIST_INSERT_HEAD(&app->host->processes, p, link);
 }
 
@@ -35,7 +35,10 @@ bool process_is_dying_in(const struct script_host *host, uint64_t scope)
 {
     const struct process *p;
     LIST_FOREACH (p, &host->processes, link) {
-        for (uint32_t i = 0; p->release != 0 && i < p->scopes.count; i++) {
+        if (p->release == 0) {
+            continue;
+        }
+        for (uint32_t i = 0; i < p->scopes.count; i++) {
             if (p->scopes.ids[i] == scope) {
                 return true;
             }
@@ -48,11 +51,8 @@ bool process_exists_under(const struct task *ancestor)
 {
     const struct process *p;
     LIST_FOREACH (p, &ancestor->app->host->processes, link) {
-        const struct task *task = p->keeper != NULL ? p->keeper : p->owner;
-        for (; task != NULL; task = task->parent) {
-            if (task == ancestor) {
-                return true;
-            }
+        if (task_is_within(p->keeper != NULL ? p->keeper : p->owner, ancestor)) {
+            return true;
         }
     }
     return false;

@@ -24,8 +24,9 @@ void request_add_to_label(const struct app *app, const char *words, const char *
                           struct call_label *label);
 
 /* The individual steps of request_wait(), for requests to ports. request_begin() returns an ID for
- * script_host_reply(), or 0 if the app has reached a limit on its pending requests. request_await() blocks until the
- * reply or until_us, then continues in k. Nothing may raise between the two calls. */
+ * script_host_reply(), or 0 if the app has reached a limit on its pending requests.
+ * request_await() blocks until the reply or until_us, then continues in k. Nothing may raise
+ * between the two calls. */
 uint64_t request_begin(lua_State *L, struct request_cost cost);
 int request_await(lua_State *L, uint64_t until_us, lua_KFunction k);
 /* Pushes the result or nil, err, and returns the count. Raises an error if the task was canceled.

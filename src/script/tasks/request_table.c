@@ -42,8 +42,11 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
 struct request_slot *request_table_find(const struct request_table *all, uint64_t id)
 {
     const uint32_t slot = (uint32_t)id - 1;
-    struct request_slot *s = slot < all->count ? &all->slots[slot] : NULL;
-    return s != NULL && s->generation == id >> 32 && s->app != NULL ? s : NULL;
+    if (slot >= all->count) {
+        return NULL;
+    }
+    struct request_slot *s = &all->slots[slot];
+    return s->generation == id >> 32 && s->app != NULL ? s : NULL;
 }
 
 static void free_slot(struct request_table *all, struct request_slot *s)

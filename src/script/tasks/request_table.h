@@ -40,8 +40,8 @@ struct request_table {
 };
 
 void request_table_close(struct request_table *all);
-/* Registers a request, adds its cost to the totals of the task's app, and returns its ID. Returns 0 if the user has reached its share of
- * users.capacity. */
+/* Registers a request, adds its cost to the totals of the task's app, and returns its ID.
+ * Returns 0 if the user has reached its share of users.capacity. */
 uint64_t request_table_add(struct request_table *all, struct task *task, share_id user,
                            struct request_cost cost);
 /* Returns the slot of a pending request, or NULL. */

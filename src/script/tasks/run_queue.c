@@ -225,7 +225,9 @@ void run_queue_end_burst(struct task *task)
     task->is_slow = task->has_overrun = false;
     if (s->preempted == task) {
         s->preempted = NULL;
-        s->blocked_us += task->is_urgent ? 0 : host_now_us(host) - s->preempted_at_us;
+        if (!task->is_urgent) {
+            s->blocked_us += host_now_us(host) - s->preempted_at_us;
+        }
     }
 }
 

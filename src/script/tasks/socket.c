@@ -97,7 +97,9 @@ bool script_socket_close(struct script_socket *s, bool is_interrupted)
         free_socket(s, false);
         return true;
     }
-    s->owner = s->has_leased_data ? s->owner : NULL;
+    if (!s->has_leased_data) {
+        s->owner = NULL;
+    }
     s->is_draining = true;
     s->until_us = min_u64(s->until_us, host_now_us(s->app->host) + DRAIN_US);
     s->poll.fire = on_poll;
@@ -114,8 +116,13 @@ bool script_socket_close_by_task(struct task *owner)
     bool is_done = true;
     for (struct script_socket *s = LIST_FIRST(&owner->app->sockets), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        if (s->owner == owner && (s->is_draining || !script_socket_close(s, is_interrupted))) {
+        if (s->owner != owner) {
+            continue;
+        }
+        if (s->is_draining) {
             is_done = false;
+        } else {
+            is_done &= script_socket_close(s, is_interrupted);
         }
     }
     return is_done;
@@ -125,11 +132,7 @@ void script_socket_abort_under(const struct task *root)
 {
     for (struct script_socket *s = LIST_FIRST(&root->app->sockets), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        const struct task *task = s->owner;
-        while (task != NULL && task != root) {
-            task = task->parent;
-        }
-        if (task != NULL) {
+        if (task_is_within(s->owner, root)) {
             script_socket_abort(s);
         }
     }

@@ -19,6 +19,11 @@ static bool is_library_line(const char *line)
     return strncmp(line, "moonkeeper/", strlen("moonkeeper/")) == 0;
 }
 
+static bool has_script_line(const struct script_call_site *site)
+{
+    return site->line[0] != 0 && !is_library_line(site->line);
+}
+
 static void format_location(const struct task_location *location, struct script_call_site *out)
 {
     if (location->line != 0) {
@@ -76,8 +81,7 @@ static struct span *begin_action(struct app *app, const struct action *what)
     struct span *s = new_span(app, what, action_is_background(what));
     script_host_call_site(app->host, &s->site);
     /* A tail call removes the callback from the stack, but its registration is known. */
-    for (; task != NULL && (s->site.line[0] == 0 || is_library_line(s->site.line));
-         task = task->parent) {
+    for (; task != NULL && !has_script_line(&s->site); task = task->parent) {
         if (task->run != NULL && task->run->site.line[0] != 0) {
             text_copy(s->site.line, sizeof s->site.line, task->run->site.line);
         } else if (is_hook_call(task)) {
@@ -258,7 +262,28 @@ void span_add_commit_call(struct task *task, const struct task_location *origin,
     if (task->run != NULL) {
         task->run->started_us = task->created_us;
         struct trace_run run = finish(&task->run, describe_outcome(task));
-        *traced = is_ok ? run : *traced;
+        if (is_ok) {
+            *traced = run;
+        }
+    }
+}
+
+/* Stores the innermost line of the script in a traceback, if there is one. */
+static void locate_error(const char *traceback, struct script_call_site *out)
+{
+    const char *frame = strstr(traceback, "stack traceback:");
+    if (frame == NULL) {
+        return;
+    }
+    while ((frame = strstr(frame, "\n\t")) != NULL) {
+        frame += 2;
+        const char *end = strstr(frame, ": in ");
+        /* Lua writes "[C]" for a C function, and "(...tail calls...)" for frames that are gone. */
+        const bool is_script = frame[0] != '[' && frame[0] != '(' && !is_library_line(frame);
+        if (is_script && end != NULL && end > frame) {
+            snprintf(out->line, sizeof out->line, "%.*s", (int)(end - frame), frame);
+            return;
+        }
     }
 }
 
@@ -266,14 +291,7 @@ void span_add_error(struct app *app, const char *where, const char *traceback)
 {
     const struct action what = new_action(app, ACTION_ERROR, "", where);
     struct span *s = new_span(app, &what, false);
-    const char *frame = strstr(traceback, "stack traceback:");
-    while (frame != NULL && s->site.line[0] == 0 && (frame = strstr(frame, "\n\t")) != NULL) {
-        frame += 2;
-        const char *end = strstr(frame, ": in ");
-        if (end != NULL && frame[0] != '[' && frame[0] != '(' && !is_library_line(frame)) {
-            snprintf(s->site.line, sizeof s->site.line, "%.*s", (int)(end - frame), frame);
-        }
-    }
+    locate_error(traceback, &s->site);
     finish(&s, "failed");
 }
 

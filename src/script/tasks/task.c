@@ -117,7 +117,30 @@ static bool is_exclusive_work(const struct task *task, const struct task_spec *s
            (spec->work_id != 0 && task_has(task, TRAIT_OWNS_HOOKS));
 }
 
-static void link_task(struct task *task, const struct task_spec *spec)
+static void inherit_from_creator(struct task *task, const struct task *creator)
+{
+    task->is_declaring |= creator->is_declaring;
+    task->starts_with_node = creator->starts_with_node;
+    task->principal = slice_ref(creator->principal);
+    task->call_id = creator->call_id;
+    task->call_key = creator->call_key;
+    task->client = creator->client;
+    run_queue_set_urgent(task, creator->is_urgent);
+}
+
+static void inherit_from_parent(struct task *task, struct task *parent)
+{
+    task->parent = parent;
+    task->grace_us = parent->grace_us;
+    task->promotion_term = parent->promotion_term;
+    task->user = parent->user;
+    task->account = parent->account;
+    task->lead = parent->lead;
+    task->lease_lost = parent->lease_lost;
+    task->began_in_deferred = task_is_in_deferred(parent);
+}
+
+static void init_task(struct task *task, const struct task_spec *spec)
 {
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
@@ -126,27 +149,20 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
-    task->is_declaring =
-        task_has(task, TRAIT_DECLARES) || (spec->creator != NULL && spec->creator->is_declaring);
-    /* Apps that are loaded after the node has started are staged. */
-    task->starts_with_node = task_has(task, TRAIT_STARTS_APP)
-                                 ? app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE
-                                 : spec->creator != NULL && spec->creator->starts_with_node;
-    task->parent = spec->parent;
-    task->grace_us = spec->parent != NULL ? spec->parent->grace_us : 0;
-    task->promotion_term = spec->parent != NULL ? spec->parent->promotion_term : 0;
-    task->user = spec->parent != NULL ? spec->parent->user : spec->user;
-    task->account = spec->parent != NULL ? spec->parent->account : spec->account;
+    task->is_declaring = task_has(task, TRAIT_DECLARES);
     if (spec->creator != NULL) {
-        task->principal = slice_ref(spec->creator->principal);
-        task->call_id = spec->creator->call_id;
-        task->call_key = spec->creator->call_key;
-        task->client = spec->creator->client;
-        run_queue_set_urgent(task, spec->creator->is_urgent);
+        inherit_from_creator(task, spec->creator);
     }
-    task->lead = spec->parent != NULL ? spec->parent->lead : spec->lead;
-    if (task->lead != NULL) {
-        app->host->leadership.on_task_start(task);
+    if (task_has(task, TRAIT_STARTS_APP)) {
+        /* Apps that are loaded after the node has started are staged. */
+        task->starts_with_node = app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE;
+    }
+    if (spec->parent != NULL) {
+        inherit_from_parent(task, spec->parent);
+    } else {
+        task->user = spec->user;
+        task->account = spec->account;
+        task->lead = spec->lead;
     }
     task->alarm.fire = on_alarm;
     task->kill_deadline.fire = on_kill_deadline;
@@ -154,13 +170,20 @@ static void link_task(struct task *task, const struct task_spec *spec)
     text_copy(task->where, sizeof task->where, spec->where);
     TAILQ_INIT(&task->children);
     TAILQ_INIT(&task->joiners);
+}
+
+/* Lists a new task. It starts canceled if its parent or its app is stopping. */
+static void link_task(struct task *task)
+{
+    struct app *app = task->app;
+    if (task->lead != NULL) {
+        app->host->leadership.on_task_start(task);
+    }
     TAILQ_INSERT_TAIL(&app->tasks, task, app_link);
     app->tasks_count++;
     app->regular_roots_count += task->parent == NULL && !task->is_daemon;
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
-        task->lease_lost = task->parent->lease_lost;
-        task->began_in_deferred = task_is_in_deferred(task->parent);
         if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
@@ -234,7 +257,9 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     int slots = arguments + 8;
     const bool is_hook_call = (task_roles[spec->role].traits & TRAIT_HOOK_CALL) != 0;
     struct task *task = is_hook_call ? push_spare_task(L, app, slots) : NULL;
-    task = task != NULL ? task : push_new_task(L, app, slots);
+    if (task == NULL) {
+        task = push_new_task(L, app, slots);
+    }
     /* Nothing below can raise. */
     lua_insert(L, -(arguments + 2));
     lua_pushcfunction(task->L, ending_run_task);
@@ -245,7 +270,8 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     if (task_has(task, TRAIT_SPAWNED)) {
         task_info_set_origin(L, task);
     }
-    link_task(task, spec);
+    init_task(task, spec);
+    link_task(task);
     if (task_has(task, TRAIT_SPAWNED)) {
         dead_tasks_on_spawn(task);
     }
@@ -281,6 +307,16 @@ static uint32_t hash_call_stack(lua_State *L)
     return hash;
 }
 
+static bool has_caught_at(const struct task *task, uint32_t hash)
+{
+    for (unsigned i = 0; i < task->catches_count; i++) {
+        if (task->catches[i] == hash) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void task_check_catch(lua_State *L)
 {
     /* The error itself proves nothing, because a message handler can replace it. */
@@ -288,12 +324,8 @@ void task_check_catch(lua_State *L)
     if (task == NULL || task->notice != NOTICE_RAISED) {
         return;
     }
-    uint32_t hash = hash_call_stack(L);
-    bool may_catch = task->catches_count < TASK_CATCHES_MAX;
-    for (unsigned i = 0; i < task->catches_count; i++) {
-        may_catch &= task->catches[i] != hash;
-    }
-    if (may_catch) {
+    const uint32_t hash = hash_call_stack(L);
+    if (task->catches_count < TASK_CATCHES_MAX && !has_caught_at(task, hash)) {
         task->catches[task->catches_count++] = hash;
         task->notice = NOTICE_CAUGHT;
     } else {
@@ -399,6 +431,7 @@ bool task_is_waiting_for(const struct task *waiter, struct task *task)
 
 void task_enqueue_waiter(struct task *self, struct task_list *list)
 {
+    ASSERT(self->wait_queue == NULL);
     self->wait_queue = list;
     TAILQ_INSERT_TAIL(list, self, join_link);
 }
@@ -438,11 +471,24 @@ void task_wake(struct task *task, enum task_wake wake)
 
 struct task *task_find(const struct app *app, uint64_t id)
 {
-    struct task *task = id != 0 ? TAILQ_FIRST(&app->tasks) : NULL;
-    while (task != NULL && task->id != id) {
-        task = TAILQ_NEXT(task, app_link);
+    if (id == 0) {
+        return NULL;
     }
-    return task != NULL && task->state < TASK_RELEASING ? task : NULL;
+    struct task *task;
+    TAILQ_FOREACH (task, &app->tasks, app_link) {
+        if (task->id == id) {
+            return task->state < TASK_RELEASING ? task : NULL;
+        }
+    }
+    return NULL;
+}
+
+bool task_is_within(const struct task *task, const struct task *ancestor)
+{
+    while (task != NULL && task != ancestor) {
+        task = task->parent;
+    }
+    return task != NULL;
 }
 
 struct task *task_find_enclosing(struct task *task, enum task_trait trait)

@@ -11,7 +11,9 @@
  *
  * To block, a binding calls `return task_wait(L, until, k, ctx)`, which yields the whole coroutine
  * chain to the scheduler. After task_wake(), execution continues in k. The continuation first calls
- * task_wake_reason(), which raises an error if the task was canceled. */
+ * task_wake_reason(), which raises an error if the task was canceled.
+ *
+ * invariants.c states which combinations of the fields of a task exist. */
 #ifndef MK_SCRIPT_TASKS_TASK_H
 #define MK_SCRIPT_TASKS_TASK_H
 
@@ -40,7 +42,7 @@ enum task_state {
 enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELED, TASK_WAS_KILLED };
 /* How a cancellation has reached a task. */
 enum task_notice {
-    NOTICE_PENDING,
+    NOTICE_PENDING, /* not yet, or the task is not canceled */
     NOTICE_RAISED,
     NOTICE_CAUGHT, /* raised, and caught since */
     NOTICE_LATE,   /* not at all, because its deferred functions were already running */
@@ -86,7 +88,7 @@ struct task {
     uint64_t id;
     enum task_role role;
     enum task_state state;
-    enum task_outcome outcome;
+    enum task_outcome outcome; /* valid from TASK_RELEASING on */
     struct task_ending ending;
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TRAIT_SPAWNED: the script line that created the task */
@@ -95,12 +97,12 @@ struct task {
     struct callback_problem *callback_problem; /* may be NULL; see failure.h */
 
     uint64_t call_id;  /* see failure_begin_call(); inherited from the creator, or 0 */
-    uint64_t call_key; /* hash of what that call is for; also inherited, or 0 */
+    uint64_t call_key; /* hash of the subject of that call; also inherited, or 0 */
     bool call_failed;  /* a task with the same call_id has had an uncaught error */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     /* In a hook call for a promotion (hooks/states.h) and its descendants, the term of that event;
-     * else 0. */
+     * otherwise 0. */
     uint64_t promotion_term;
     uint64_t work_id; /* see exclusive.h; 0 for none */
     struct lead_cleaner cleaner;
@@ -125,8 +127,8 @@ struct task {
     bool exit_watched;      /* registered for exit notification */
     bool exit_queued;       /* on app->exited_tasks */
     TAILQ_ENTRY(task) exit_link;
-    TAILQ_ENTRY(task) sibling;
-    TAILQ_ENTRY(task) app_link;
+    TAILQ_ENTRY(task) sibling;  /* in parent->children */
+    TAILQ_ENTRY(task) app_link; /* in app->tasks or app->spare_tasks */
     TAILQ_ENTRY(task) run_link;
     struct task_list *queue; /* the list that contains run_link, or NULL */
     bool is_urgent;          /* maintains a lease; inherited from the creator (run_queue.h) */
@@ -182,8 +184,8 @@ struct task {
     bool is_slow;       /* the burst has exceeded limits.warning_us */
     bool has_overrun;   /* one of its slices was far too long, because it could not be preempted */
     uint32_t blocked;   /* number of enclosing non-yieldable frames */
-    bool closing;
-    lua_State **nest; /* active nested coroutines, outermost first */
+    bool closing;       /* it has been killed, and its <close> handlers are running */
+    lua_State **nest;   /* active nested coroutines, outermost first */
     uint32_t nest_count;
     uint32_t nest_capacity;
 
@@ -197,7 +199,7 @@ struct task {
     /* Optional completion callback, called once before the children are reparented. See also
      * TRAIT_REPLIES_EARLY. */
     void (*on_finish)(struct task *task);
-    void *owner;
+    void *owner; /* context of on_finish */
     /* Optional callback that removes what an owner has registered in its scope. Precedes on_finish. */
     void (*on_scope_end)(const struct task *task);
     /* Optional callback of a hook call, for each write that it or a descendant makes for the app. */
@@ -320,6 +322,8 @@ bool task_is_deferred_block(const struct task *task);
 
 /* Returns the app's task with this ID unless its code has finished, or NULL. */
 struct task *task_find(const struct app *app, uint64_t id);
+/* Returns true if the task, which may be NULL, is `ancestor` or one of its descendants. */
+bool task_is_within(const struct task *task, const struct task *ancestor);
 /* Returns the task itself or its nearest ancestor with the trait, or NULL. task may be NULL. */
 struct task *task_find_enclosing(struct task *task, enum task_trait trait);
 
@@ -332,8 +336,8 @@ void task_make_ready(struct task *task);
 /* Clears the task's timer, wait queue entry and pending request. */
 void task_clear_wait(struct task *task);
 
-/* Called when a process or child task exits. Finishes a TASK_RELEASING task once all its processes
- * have exited. A killed task must also have no remaining children. */
+/* Finishes a TASK_RELEASING task if its processes have exited and its sockets have drained. A killed
+ * task must also have no remaining children. Ignores other tasks. May free the task. */
 void task_try_finish(struct task *task);
 /* Finishes a TASK_RELEASING task without waiting for its processes or children. */
 void task_force_finish(struct task *task);

@@ -25,6 +25,7 @@ enum { POOL_MAX = 64, SPARE_TASKS_MAX = 8 };
 
 /* ---- completion ------------------------------------------------------------------------------ */
 
+/* Continues store_result(), which has pushed the task at index 2, for a task that has not returned. */
 static int store_error(lua_State *L, struct task *task)
 {
     if (task->outcome == TASK_WAS_KILLED) {
@@ -59,7 +60,7 @@ static int store_descendant_error(lua_State *L)
     lua_getiuservalue(L, 2, TASK_UV_CHILD_ERROR);
     lua_pushvalue(L, 3);
     lua_setiuservalue(L, 2, TASK_UV_RESULT);
-    /* An error that has reached an owner was reported. One that has reached a scope is still on its way. */
+    /* The error has been reported if it has reached an owner. A scope must still pass it on. */
     if (task_has(task, TRAIT_SCOPE) && !was_killed) {
         failure_on_finish(L, task, 3);
     }
@@ -91,7 +92,7 @@ static int store_result(lua_State *L)
 }
 
 /* Unanchors the task and returns its thread to the pool. Runs under app_protect(). */
-static int release(lua_State *L)
+static int release_task(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
     struct app *app = task->app;
@@ -127,17 +128,23 @@ static void retire(struct task *task)
         TAILQ_INSERT_HEAD(&app->spare_tasks, task, app_link);
         app->spare_tasks_count++;
     } else {
-        app_protect(app, release, task);
+        app_protect(app, release_task, task);
     }
 }
 
-/* Returns the former parent, or NULL. */
-static struct task *unlink_from_parent(struct task *task)
+static void unlink_task(struct task *task)
 {
+    struct app *app = task->app;
     if (task->parent != NULL) {
         TAILQ_REMOVE(&task->parent->children, task, sibling);
+    } else if (!task->is_daemon) {
+        app->regular_roots_count--;
     }
-    return task->parent;
+    TAILQ_REMOVE(&app->tasks, task, app_link);
+    app->tasks_count--;
+    if (task->lead != NULL || task->cleaner.is_awaited) {
+        app->host->leadership.on_task_end(task);
+    }
 }
 
 static void cancel_children(struct task *task)
@@ -197,33 +204,27 @@ static void end_main_chunk(const struct task *task, bool is_result_stored)
     manager_notify(app->host);
 }
 
-/* Finalizes the task and wakes all waiters. */
-static void finalize_task(struct task *task)
+static void record_kill(struct task *task)
 {
-    struct app *app = task->app;
-    enum task_outcome outcome = task->outcome;
-    task->state = TASK_ENDED;
-    drop_resources(task);
-    if (task->on_scope_end != NULL) {
-        task->on_scope_end(task);
+    task->app->tasks_killed++;
+    task->app->host->stats.tasks_killed++;
+    if (task->kill_reason[0] == 0) { /* Every other kill comes with a reason. */
+        snprintf(task->kill_reason, sizeof task->kill_reason,
+                 "killed: exceeded the CPU time limit of %" PRIu64 " ms",
+                 preempt_budget_us(task) / 1000);
+        overuse_on_kill(task);
     }
-    task_notify_exit(task);
-    if (app->exit_waiter == task) {
-        app->exit_waiter = NULL;
+}
+
+/* Makes the outcome final, stores the results or the error, and passes the error on. */
+static void settle_outcome(struct task *task)
+{
+    if (task->outcome == TASK_WAS_KILLED) {
+        record_kill(task);
     }
-    if (outcome == TASK_WAS_KILLED) {
-        app->tasks_killed++;
-        app->host->stats.tasks_killed++;
-        if (task->kill_reason[0] == 0) {
-            snprintf(task->kill_reason, sizeof task->kill_reason,
-                     "killed: exceeded the CPU time limit of %" PRIu64 " ms",
-                     preempt_budget_us(task) / 1000);
-            overuse_on_kill(task);
-        }
-    }
-    const bool is_stored = is_returned_hook(task) || app_protect(app, store_result, task);
+    const bool is_stored = is_returned_hook(task) || app_protect(task->app, store_result, task);
     if (task->ending.fault == FAULT_DESCENDANT) {
-        app_protect(app, store_descendant_error, task);
+        app_protect(task->app, store_descendant_error, task);
         task->outcome = TASK_FAILED; /* also if there was no memory for that call */
     }
     /* A cancellation does not interrupt deferred functions, so only their outcome shows a loss. */
@@ -233,6 +234,22 @@ static void finalize_task(struct task *task)
     if (task_has(task, TRAIT_STARTS_APP)) {
         end_main_chunk(task, is_stored);
     }
+}
+
+/* Ends the task and wakes all waiters. May free the task, and ancestors that were waiting for it. */
+static void finalize_task(struct task *task)
+{
+    struct app *app = task->app;
+    task->state = TASK_ENDED;
+    drop_resources(task);
+    if (task->on_scope_end != NULL) {
+        task->on_scope_end(task);
+    }
+    task_notify_exit(task);
+    if (app->exit_waiter == task) {
+        app->exit_waiter = NULL;
+    }
+    settle_outcome(task);
     if (task->on_finish != NULL) {
         task->on_finish(task);
     }
@@ -245,30 +262,26 @@ static void finalize_task(struct task *task)
     reparent_children(task);
     dead_tasks_on_finish(task);
     process_detach_task(task);
-    struct task *parent = unlink_from_parent(task);
-    TAILQ_REMOVE(&app->tasks, task, app_link);
-    app->tasks_count--;
-    app->regular_roots_count -= parent == NULL && !task->is_daemon;
-    if (task->lead != NULL || task->cleaner.is_awaited) {
-        app->host->leadership.on_task_end(task);
-    }
+    struct task *parent = task->parent;
+    unlink_task(task);
     retire(task);
-    if (parent != NULL && parent->ending.awaited != AWAITS_NOTHING && !ending_is_waiting(parent)) {
-        task_wake(parent, WAKE_CALL);
-    }
-    if (parent != NULL && TAILQ_EMPTY(&parent->children)) {
-        task_try_finish(parent);
+    if (parent != NULL) {
+        ending_wake_if_done(parent);
+        if (TAILQ_EMPTY(&parent->children)) {
+            task_try_finish(parent);
+        }
     }
 }
 
-/* Kills the task's remaining processes, closes its sockets, and returns true if nothing is left to wait for. A killed
- * task also waits for its children, so that a join does not return until all descendants have
- * finished. */
+/* Kills the task's remaining processes and closes its sockets. Returns true if nothing is left to
+ * wait for. A killed task also waits for its children, so that a join does not return until all
+ * descendants have finished. */
 static bool release_dependents(struct task *task)
 {
-    bool waits = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);
-    waits |= !script_socket_close_by_task(task);
-    return process_release_by_task(task) && !waits;
+    const bool awaits_children = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);
+    const bool are_sockets_closed = script_socket_close_by_task(task);
+    const bool have_processes_exited = process_release_by_task(task);
+    return !awaits_children && are_sockets_closed && have_processes_exited;
 }
 
 static void finish(struct task *task, enum task_outcome outcome)
@@ -417,6 +430,28 @@ static enum task_outcome find_outcome(const struct task *task)
     return TASK_RETURNED;
 }
 
+/* Runs the task's code under its memory limit, and returns the status of lua_resume(). */
+static int resume(struct task *task)
+{
+    struct app *app = task->app;
+    const int arguments = (int)task->arguments;
+    task->arguments = 0;
+    const uint64_t allocated_bytes = app->memory.allocated_bytes;
+    const size_t limit_bytes = app->memory.limit_bytes;
+    if (task->client == CLIENT_CONSOLE) {
+        app->memory.limit_bytes = app->console_limit_bytes;
+    }
+    int results = 0;
+    preempt_begin(task);
+    const int status = lua_resume(task->L, app->main, arguments, &results);
+    preempt_end(task);
+    if (task->client == CLIENT_CONSOLE) { /* Any other task may have raised the limit. */
+        app->memory.limit_bytes = limit_bytes;
+    }
+    heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
+    return status;
+}
+
 void task_run(struct task *task, uint64_t now_us)
 {
     struct app *app = task->app;
@@ -433,24 +468,11 @@ void task_run(struct task *task, uint64_t now_us)
         return;
     }
     task->state = TASK_RUNNING;
-    int arguments = (int)task->arguments;
-    task->arguments = 0;
-    int results = 0;
     if (task->lead != NULL) {
         lead_observe_slice(task);
     }
     stalls_note_activity(task, now_us);
-    uint64_t allocated_bytes = app->memory.allocated_bytes;
-    const size_t limit_bytes = app->memory.limit_bytes;
-    app->memory.limit_bytes =
-        task->client == CLIENT_CONSOLE ? app->console_limit_bytes : limit_bytes;
-    preempt_begin(task);
-    int status = lua_resume(task->L, app->main, arguments, &results);
-    preempt_end(task);
-    if (task->client == CLIENT_CONSOLE) { /* Another task may have raised the limit. */
-        app->memory.limit_bytes = limit_bytes;
-    }
-    heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
+    const int status = resume(task);
     memory_pressure_on_slice(task);
     overuse_on_slice(task);
     warn_if_slow(task);
