@@ -61,10 +61,12 @@ static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
     enum { BATCH_BYTES_MAX = 256 << 10 }; /* A larger entry forms its own batch. */
     /* Batches start again at one entry after a failure, so a hook that cannot handle some entry
      * ends up failing on that entry alone. */
-    hook->commits.batch_limit =
-        hook->failures.count > 0 || item.first <= hook->commits.single_until
-            ? 1
-            : (uint32_t)min_u64(2 * (uint64_t)hook->commits.batch_limit, hook->commits.batch_max);
+    if (hook->failures.count > 0 || item.first <= hook->commits.single_until) {
+        hook->commits.batch_limit = 1;
+    } else {
+        hook->commits.batch_limit =
+            (uint32_t)min_u64(2 * (uint64_t)hook->commits.batch_limit, hook->commits.batch_max);
+    }
     struct feed_cursor ahead = hook->commits.cursor;
     uint32_t count = 0;
     size_t bytes = 0;
@@ -235,10 +237,7 @@ void commit_hook_advance(struct hook *hook)
 uint64_t commit_hook_lag(const struct hook *hook)
 {
     const struct script_host *host = hook->app->host;
-    uint64_t applied = host->view.last_applied;
-    if (applied < host->feed.last_index) {
-        applied = host->feed.last_index;
-    }
+    const uint64_t applied = max_u64(host->view.last_applied, host->feed.last_index);
     uint64_t next = hook->commits.cursor.next_index;
     const bool has_started = !hook->commits.cursor.awaits_start && next != 0;
     if (hook->state == HOOK_OFF || !has_started || applied < next) {

@@ -71,8 +71,12 @@ enum event_state event_state_of(const char *name)
 
 enum event_group event_group_of(const char *name)
 {
-    const enum event_state state = event_state_of(name);
-    return state == STATE_NONE     ? GROUP_NONE
-           : state == STATE_ONLINE ? GROUP_PRESENCE
-                                   : GROUP_ELECTION;
+    switch (event_state_of(name)) {
+    case STATE_NONE:
+        return GROUP_NONE;
+    case STATE_ONLINE:
+        return GROUP_PRESENCE;
+    default:
+        return GROUP_ELECTION;
+    }
 }

@@ -19,7 +19,9 @@ static uint64_t hash_lines(const struct app *app, const char *path, int first, i
     }
     size_t lo = 0, hi = 0;
     for (int line = 1; line <= last && hi < text.size; line++) {
-        lo = line <= first ? hi : lo;
+        if (line <= first) {
+            lo = hi;
+        }
         const uint8_t *end = memchr(text.data + hi, '\n', text.size - hi);
         hi = end != NULL ? (size_t)(end - text.data) + 1 : text.size;
     }
@@ -34,9 +36,9 @@ static uint64_t hash_text(lua_State *L, const struct hook *hook)
     lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
     lua_getinfo(L, ">S", &function);
     const struct task_location *origin = &hook->origin;
-    return hash_lines(hook->app, function.source + (function.source[0] == '@'),
-                      function.linedefined, function.lastlinedefined,
-                      hash_lines(hook->app, origin->file, origin->line, origin->line, 0));
+    const uint64_t hash = hash_lines(hook->app, origin->file, origin->line, origin->line, 0);
+    const char *path = function.source[0] == '@' ? function.source + 1 : function.source;
+    return hash_lines(hook->app, path, function.linedefined, function.lastlinedefined, hash);
 }
 
 void event_hook_init(lua_State *L, struct hook *hook, const struct hook_spec *spec)
@@ -93,7 +95,10 @@ void hooks_retain_recent(struct script_host *host, struct queued_event *queued)
 void event_hook_catch_up(struct hook *hook, uint64_t after_seq)
 {
     const struct script_host *host = hook->app->host;
-    for (uint32_t i = 0; i < host->recent.count && !hook->events.replay; i++) {
+    if (hook->events.replay) {
+        return; /* states_catch_up() gives it the current events instead. */
+    }
+    for (uint32_t i = 0; i < host->recent.count; i++) {
         struct queued_event *queued = event_queue_at(&host->recent, i);
         if (queued->event->seq > after_seq && hook_wants_event(hook, queued->event) &&
             (hook->events.group == GROUP_NONE || queued->is_current) &&

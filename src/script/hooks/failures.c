@@ -24,10 +24,19 @@ enum {
     SHOWN_US = 120000000, /* for a problem that no later call can resolve */
 };
 
+/* Returns the hook that the task works for, or NULL. task may be NULL. */
+static struct hook *find_hook_of(const struct task *task)
+{
+    if (task == NULL) {
+        return NULL;
+    }
+    const struct task *call = hook_enclosing_call(task);
+    return call != NULL ? call->owner : task->lead;
+}
+
 bool hook_note_error(const struct task *task, const char *message)
 {
-    const struct task *call = hook_enclosing_call(task);
-    struct hook *hook = call != NULL ? call->owner : task != NULL ? task->lead : NULL;
+    struct hook *hook = find_hook_of(task);
     if (hook == NULL) {
         return false;
     }
@@ -41,7 +50,10 @@ void hook_count_failure(struct hook *hook)
     struct hook_failures *f = &hook->failures;
     hook->errors++;
     hook->app->host->stats.hook_errors++;
-    f->since_us = f->count++ == 0 ? hook->call_start_us : f->since_us;
+    if (f->count == 0) {
+        f->since_us = hook->call_start_us;
+    }
+    f->count++;
     f->last_us = host_now_us(hook->app->host);
     f->index = hook->commits.called.first;
     f->is_batch = commit_hook_is_batch(hook);
@@ -233,7 +245,9 @@ void hook_note_item(struct hook *hook, const struct feed_item *item)
         hook->commits.writing_since_us = 0;
     }
     hook->commits.is_behind = true;
-    if (!item->is_gap || (hook->commits.is_gap_called && hook->commits.called.last == item->last)) {
+    const bool is_repeated_gap =
+        hook->commits.is_gap_called && hook->commits.called.last == item->last;
+    if (!item->is_gap || is_repeated_gap) {
         return;
     }
     announce_gap(hook, item);
@@ -315,8 +329,7 @@ static void report_failing(const struct hook *hook, struct problems *out)
                      "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message),
         "Fix the cause or deploy a corrected version; the call is repeated. To see the entry, "
         "run moonkeeper log DATA_DIR -o json --args --from %" PRIu64 " --to %" PRIu64
-        ". To give up on "
-        "it, run moonkeeper apps hooks skip %s %" PRIu64,
+        ". To give up on it, run moonkeeper apps hooks skip %s %" PRIu64,
         f->index, f->index, hook->app->name, f->index);
 }
 
@@ -485,7 +498,7 @@ static bool skip_call(struct hook *hook, uint64_t index)
 
 uint32_t hooks_skip(struct script_host *host, const char *app, uint64_t index, const char *name)
 {
-    /* The gaps come first, because skipping a call of on_gap adds one that must stay. */
+    /* The gaps come first, because skipping a call of on_gap adds a gap that must stay. */
     uint32_t count = gaps_remove(&host->positions.gaps, app, index, name);
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {

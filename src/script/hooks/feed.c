@@ -208,6 +208,7 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
     }
     feed->failing_since_us = 0;
     struct feed_batch batch = {.rest = reader_of(slice_bytes(result))};
+    /* After the first index, each entry has three elements; see struct script_request. */
     const uint32_t count = read_array(&batch.rest) / 3;
     batch.index = read_u64(&batch.rest);
     batch.end = batch.index + count;
@@ -333,11 +334,14 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
     const uint64_t floor = update_filters(host);
     hook->commits.cursor = (struct feed_cursor){
         .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
+    if (from_index != 0) {
+        return;
+    }
     const uint64_t deployed_index = app_newest_version(hook->app)->index;
-    if (from_index == 0 && hook->commits.is_durable && deployed_index != 0) {
+    if (hook->commits.is_durable && deployed_index != 0) {
         hook->commits.cursor.next_index = deployed_index + 1;
         hook->commits.cursor.awaits_start = false;
-    } else if (from_index == 0) {
+    } else {
         /* The node applies entries while its local apps are loading. */
         const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
         hook->commits.cursor.next_index =

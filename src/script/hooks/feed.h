@@ -60,7 +60,7 @@ struct feed {
     uint64_t failing_since_us; /* 0 if the last read succeeded */
     struct errmsg failure;
 
-    atomic_bool wanted;
+    atomic_bool wanted;            /* see script_host_wants_commits() */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 

@@ -14,7 +14,9 @@
  *   staged    Its app is loading beside an earlier generation, and it receives nothing yet.
  *   active    It is on host->hooks. The hooks of an app that is not staged begin here.
  *   removed   It receives nothing more, but its last call may still be running.
- *   released  That call has ended, and the hook can be garbage collected. */
+ *   released  That call has ended, and the hook can be garbage collected.
+ *
+ * invariants.c states which combinations of the fields of a hook exist. */
 #ifndef MK_SCRIPT_HOOKS_HOOK_H
 #define MK_SCRIPT_HOOKS_HOOK_H
 
@@ -57,16 +59,16 @@ struct hook {
     char where[TASK_WHERE_MAX];  /* task label, e.g. "hook commit/audit" */
     struct task_location origin; /* the line that registered the hook */
     enum hook_kind kind;
-    enum hook_state state;
+    enum hook_state state; /* HOOK_OFF after its removal or LEAD_STOP */
     bool removed;
     bool once;
     bool unnamed;     /* name was generated */
     bool is_declared; /* part of a version; see is_declaring in struct task */
     lua_Integer priority;
-    uint64_t order;
-    uint64_t timeout_us;
-    struct task *owner;
-    uint64_t work_id; /* of its calls; see tasks/exclusive.h */
+    uint64_t order;      /* number of its registration in this host */
+    uint64_t timeout_us; /* 0 for no limit */
+    struct task *owner;  /* see struct hook_spec */
+    uint64_t work_id;    /* exclusive work of its calls; see tasks/exclusive.h */
     TAILQ_ENTRY(hook) link;
     TAILQ_ENTRY(hook) due_link;
     bool due; /* on host->due_hooks */

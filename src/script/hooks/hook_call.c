@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "script/core/app.h"
 #include "script/hooks/hook.h"
@@ -22,6 +23,7 @@ bool hook_is_repeated(const struct hook *hook)
 
 void hook_spawn_call(lua_State *L, struct hook *hook)
 {
+    ASSERT(hook->call == NULL);
     /* The calls of a hook that some work owns pass their errors on to that work. */
     const bool is_owner = hook_is_repeated(hook) && hook->owner == NULL;
     struct task_spec spec = {.role = is_owner ? TASK_REPEATED_HOOK : TASK_HOOK,
@@ -155,8 +157,7 @@ void hook_on_call_finished(struct task *task)
     struct script_host *host = hook->app->host;
     ASSERT(hook->call == task);
     uint64_t took_us = host_now_us(host) - hook->call_start_us;
-    hook->durations_us[(hook->calls - 1) % HOOK_DURATIONS] =
-        took_us < UINT32_MAX ? (uint32_t)took_us : UINT32_MAX;
+    hook->durations_us[(hook->calls - 1) % HOOK_DURATIONS] = (uint32_t)min_u64(took_us, UINT32_MAX);
     histogram_add(&hook->durations, took_us);
     if (hook->kind == HOOK_COMMIT) {
         span_add_commit_call(task, &hook->origin, took_us, &hook->commits.traced);

@@ -178,7 +178,9 @@ uint64_t lead_cleanup_group(const struct app *app)
 void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit_us)
 {
     struct app *app = task->app;
-    app->host->leadership.cleaners += task->cleaner.is_awaited ? 0 : 1;
+    if (!task->cleaner.is_awaited) {
+        app->host->leadership.cleaners++;
+    }
     task->cleaner = (struct lead_cleaner){
         .scope = hook->lead.scope, .work = hash_name(hook->name), .is_awaited = true};
     app->grace_us = max_u64(app->grace_us, hook->lead.grace_us + limit_us);
@@ -242,7 +244,6 @@ void lead_schedule(struct hook *hook)
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     lead->start.fire = on_start;
-    lead->has_stopped &= hook->state != HOOK_ON;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
         hook->state != HOOK_ON || hook->app->phase > APP_PAUSED) {
         return;
@@ -370,13 +371,22 @@ static bool wait_for_cleanup(struct hook *hook)
     return true;
 }
 
+static bool is_due(const struct hook *hook)
+{
+    const struct script_host *host = hook->app->host;
+    return host->leadership.active && hook->lead.done_token != host->leadership.token &&
+           !deadline_is_set(&hook->lead.start) && !has_running_predecessor(hook) &&
+           !is_witness(host);
+}
+
 void lead_dispatch(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
-    if (!host->leadership.active || lead->done_token == host->leadership.token ||
-        deadline_is_set(&lead->start) || has_running_predecessor(hook) || is_witness(host) ||
-        !settle_ended_tenures(host)) {
+    if (!is_due(hook)) {
+        return;
+    }
+    if (!settle_ended_tenures(host)) {
         return;
     }
     if (lead->token != host->leadership.token) {
@@ -455,7 +465,7 @@ void lead_release(struct hook *hook)
     hook->lead.has_released = true;
     hook->lead.done_token = 0; /* The function may have returned. */
     lead_stop(hook, "the leadership was released");
-    /* The manager would take a tenure that is still cleaning up for one that has recovered. */
+    /* The manager would conclude that a tenure that is still cleaning up has recovered. */
     if (hook->call == NULL) {
         handle_failure(hook, LEAD_STEP_DOWN, (struct task_stalls){0});
     }
@@ -494,18 +504,20 @@ const char *lead_state_name(enum lead_state state)
     return names[state];
 }
 
-/* Returns the kill deadline for a task canceled now. */
+/* Returns the kill deadline for a task canceled now. After an unplanned loss of the leadership, the
+ * lease limits the grace period. */
 static uint64_t kill_deadline_us(const struct script_host *host, const struct hook *hook,
                                  bool planned)
 {
     uint64_t now_us = host_now_us(host);
-    uint64_t grace_us = now_us + hook->lead.grace_us;
-    uint64_t lease_us = host->view.lease_until_us;
+    const uint64_t grace_end_us = now_us + hook->lead.grace_us;
     if (planned) {
-        return grace_us;
+        return grace_end_us;
     }
-    uint64_t end_us = lease_us > now_us + margin_us(host) ? lease_us - margin_us(host) : now_us;
-    return end_us < grace_us ? end_us : grace_us;
+    if (!is_lease_valid_at(&host->view, now_us + margin_us(host))) {
+        return now_us;
+    }
+    return min_u64(host->view.lease_until_us - margin_us(host), grace_end_us);
 }
 
 void lead_stop(struct hook *hook, const char *reason)
@@ -612,7 +624,7 @@ static bool has_uninterruptible_work(const struct script_host *host)
     return false;
 }
 
-/* Has the event history record that the lease has run out, and why. */
+/* Logs that the lease has run out, and emits the event that the event history records. */
 static void report_lapse(struct script_host *host)
 {
     log_info(host->options.log, "stopping leader-only tasks: lease was not renewed in time",
@@ -644,7 +656,7 @@ void lead_update(struct script_host *host)
     bool leased = is_lease_valid_at(view, needed_us);
     bool may_work = is_leader && leased && view->token != l->ended_token;
     if (l->active && (!may_work || view->token != l->token)) {
-        /* After a long pause, the view may already be that of a follower, which has no lease. */
+        /* After a long pause, the node may already be a follower, whose view has no lease. */
         if (l->lease_until_us <= needed_us && l->tasks > 0) {
             report_lapse(host);
         }

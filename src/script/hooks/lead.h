@@ -32,7 +32,7 @@ struct task;
 
 /* The script host's view of this node's leadership. */
 struct leadership {
-    bool active;
+    bool active; /* leader-only work may run, with this term and token */
     uint64_t term;
     uint64_t token;
     uint64_t view_token;     /* token in the last view, even if the work is not active */
@@ -73,11 +73,11 @@ struct lead {
     uint64_t tenure;     /* number of that tenure */
     uint64_t scope;      /* process scope of that tenure */
     uint64_t term;
-    uint64_t blocked_us; /* start of the wait for cleanup without a known limit, or 0 */
-    uint64_t retry_us;
-    uint64_t failed_us;               /* end of the last tenure that failed, or 0 after a stop */
-    uint64_t failed_after_us;         /* length of that tenure */
-    struct task_stalls failed_stalls; /* those of its task */
+    uint64_t blocked_us;      /* start of the wait for cleanup without a known limit, or 0 */
+    uint64_t retry_us;        /* delay after the next failure */
+    uint64_t failed_us;       /* end of the last tenure that failed, or 0 after a stop */
+    uint64_t failed_after_us; /* length of that tenure */
+    struct task_stalls failed_stalls; /* stalls of that tenure */
     bool has_stopped;                 /* LEAD_STOP has disabled the hook */
     bool has_released;                /* the last tenure has ended with holder:release */
     enum err returned_code;           /* see lead_returned_code() */

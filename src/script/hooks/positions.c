@@ -127,8 +127,8 @@ void positions_declare(struct hook *hook)
     }
 }
 
-/* The next start numbers the remaining unnamed hooks from 1, and must find their positions and not
- * that of the removed hook. The removed hook therefore exchanges its ordinal with the last one. */
+/* The next start numbers the remaining unnamed hooks from 1, and none of them may find the
+ * position of the removed hook. That hook therefore exchanges its ordinal with the last one. */
 static void move_to_last_ordinal(const struct hook *removed)
 {
     const uint32_t last = find_last_ordinal(removed);
@@ -177,9 +177,9 @@ static bool is_handover_pending(const struct app *app)
     return false;
 }
 
-/* Returns the oldest position that is not retired and that no hook of the app takes by name, or
- * UINT64_MAX. Marks the positions taken by name, and reactivates every position with a hook. */
-static uint64_t find_oldest_unclaimed(const struct app *app)
+/* Marks the positions that the app's hooks take by name, and reactivates every position with a hook.
+ * Returns the oldest index of the other positions that are not retired, or UINT64_MAX. */
+static uint64_t claim_positions(const struct app *app)
 {
     uint64_t index = UINT64_MAX;
     struct position *p;
@@ -191,7 +191,8 @@ static uint64_t find_oldest_unclaimed(const struct app *app)
         p = find_position(hook);
         if (p != NULL) {
             p->is_retired = false;
-            p->app_serial = !hook->unnamed || hook->commits.from_index != 0 ? app->serial : 0;
+            const bool is_claimed = !hook->unnamed || hook->commits.from_index != 0;
+            p->app_serial = is_claimed ? app->serial : 0;
         } else if (hook->unnamed && app_newest_version(app)->index != 0) {
             /* Any of the unnamed hooks may be the new one. */
             index = app_newest_version(app)->index + 1;
@@ -215,7 +216,8 @@ static void warn_of_repetitions(const struct app *app)
             continue;
         }
         const struct position *p = find_position(hook);
-        if (app->resumption.index < (p != NULL ? p->next_index : hook->commits.cursor.next_index)) {
+        const uint64_t own_index = p != NULL ? p->next_index : hook->commits.cursor.next_index;
+        if (app->resumption.index < own_index) {
             has_warned = true;
             hook->commits.unmatched_us = host_now_us(app->host);
             log_warn(app->host->options.log,
@@ -234,7 +236,7 @@ static void warn_of_repetitions(const struct app *app)
  * only lower the result. */
 static void plan_resumption(struct app *app)
 {
-    app->resumption.index = min_u64(app->resumption.index, find_oldest_unclaimed(app));
+    app->resumption.index = min_u64(app->resumption.index, claim_positions(app));
     app->resumption.is_planned = true;
     if (app->generation > 1 || app->resumption.versions_count > 1) {
         warn_of_repetitions(app);
@@ -442,7 +444,9 @@ void positions_export(struct script_host *host, bool is_exact, struct buffer *ou
     }
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
-        p->exported_index = is_exact ? p->next_index : p->exported_index;
+        if (is_exact) {
+            p->exported_index = p->next_index;
+        }
         write_position(p, (struct commit_range){0}, out);
     }
     for (uint32_t i = 0; i < gaps->count; i++) {

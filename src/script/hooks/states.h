@@ -50,7 +50,7 @@ uint64_t states_timeout_start_us(const struct hook *hook);
 void states_limit_repetition(const struct hook *hook);
 /* Releases the events of the running calls of an app that is being freed. */
 void states_drop_calls(struct app *app);
-/* Wakes the hook in the group of this one whose turn it is. */
+/* Wakes the hook whose turn it is in this hook's group. */
 void states_wake_group(const struct hook *hook);
 
 /* Returns the first event for which a call of the hook is to be repeated, or NULL. */

@@ -90,10 +90,9 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     map_end(map);
 }
 
-/* The name of a removed hook may have been reused. */
 static bool is_listed(const struct hook *hook)
 {
-    return !hook->removed && hook->app->kind != SCRIPT_APP_MANAGER;
+    return hook->app->kind != SCRIPT_APP_MANAGER;
 }
 
 /* Returns true if any row has changed since the previous call. */
@@ -165,28 +164,21 @@ static void write_app(struct buffer *out, const struct app *app)
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
     write_text_field(out, "hash", version.hash);
-    write_text(out, "path");
-    write_text(out, app->path);
-    write_text(out, "state");
-    write_text(out, app_state_name(app->state));
+    write_text_field(out, "path", app->path);
+    write_text_field(out, "state", app_state_name(app->state));
     write_text(out, "error");
     write_text_or_nil(out, app->failure);
-    write_text(out, "generation");
-    write_u64(out, app->generation);
+    write_u64_field(out, "generation", app->generation);
     write_text(out, "reload_error");
     write_text_or_nil(out, app->reload_error);
-    write_text(out, "tasks");
-    write_u64(out, app->tasks_count);
-    write_text(out, "tasks_killed");
-    write_u64(out, app->tasks_killed);
-    write_text(out, "errors");
-    write_u64(out, app->errors);
+    write_u64_field(out, "tasks", app->tasks_count);
+    write_u64_field(out, "tasks_killed", app->tasks_killed);
+    write_u64_field(out, "errors", app->errors);
     write_u64_field(out, "anonymous_errors", app->anonymous_errors);
     /* The heap size depends on addresses and on Lua's hash seed, so it varies between runs. */
     write_u64_field(out, "memory_bytes", app->host->options.simulated ? 0 : app->memory.used_bytes);
     if (is_stopping) {
-        write_text(out, "is_stopping");
-        write_bool(out, true);
+        write_bool_field(out, "is_stopping", true);
     }
     write_status_fields(out, app);
     map_end(map);

@@ -29,8 +29,8 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
                          .message = message,
                          .traceback = traceback != NULL ? traceback : "",
                          .count = count};
-    if (task != NULL &&
-        task->client == CLIENT_CONSOLE) { /* An operator's mistake is not the app's failure. */
+    /* An operator's mistake is not the app's failure. */
+    if (task != NULL && task->client == CLIENT_CONSOLE) {
         report_log_uncaught_limited(app, task, e);
         return;
     }
@@ -39,8 +39,9 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
     char text[FAILURE_TEXT_BYTES];
     if (app->withheld_error != NULL) {
         public.message = app_public_error(app, message);
-        public.message =
-            task != NULL ? failure_describe(task, public.message, text) : public.message;
+        if (task != NULL) {
+            public.message = failure_describe(task, public.message, text);
+        }
         public.traceback = "";
     }
     uint64_t now_us = host_now_us(app->host);
@@ -58,10 +59,11 @@ void uncaught_handle(struct app *app, const struct task *task, const char *where
         }
         return;
     }
-    /* Otherwise, no version could pass its trial while the destination of a hook is down, or
-     * replace leader-only work that hangs. */
+    const bool was_failing = hook_note_error(task, public.message);
+    /* These two cases do not fail a trial. Otherwise, no version could pass it while the
+     * destination of a hook is down, or replace leader-only work that hangs. */
     const bool is_removed_work = task != NULL && task->lead != NULL && task->lead->removed;
-    if (!hook_note_error(task, public.message) && !is_removed_work) {
+    if (!was_failing && !is_removed_work) {
         if (app->uncaught.message == NULL) {
             manager_notify(app->host);
         }

@@ -11,10 +11,6 @@
 #define HASH_BLOOM 16
 #include "base/hash_table.h"
 
-#include "base/alloc.h"
-#include "base/assert.h"
-#include "script/core/host.h"
-
 struct watched_prefix {
     UT_hash_handle hh;
     uint32_t references;
@@ -80,15 +76,22 @@ void watched_prefixes_remove(struct watched_prefixes *set, struct watched_prefix
     free(prefix);
 }
 
+static bool has_prefix_of(struct watched_prefixes *set, struct bytes key)
+{
+    for (uint64_t sizes = set->sizes; sizes != 0; sizes &= sizes - 1) {
+        const uint32_t size = (uint32_t)__builtin_ctzll(sizes);
+        if (size <= key.size && find(set, key.data, size) != NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
 bool script_host_wants_change(struct script_host *host, uint64_t index, struct bytes key)
 {
     struct watched_prefixes *set = &host->watched;
-    bool matches = false;
     pthread_mutex_lock(&set->lock);
-    for (uint64_t sizes = set->sizes; sizes != 0 && !matches; sizes &= sizes - 1) {
-        uint32_t size = (uint32_t)__builtin_ctzll(sizes);
-        matches = size <= key.size && find(set, key.data, size) != NULL;
-    }
+    const bool matches = has_prefix_of(set, key);
     if (!matches && index > set->skipped_index) {
         set->skipped_index = index;
     }
