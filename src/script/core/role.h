@@ -78,7 +78,7 @@ enum task_trait {
     TRAIT_JOINED_BY_HOST = 1 << 21,
     /* Its field `owner` is the hook that has started it. Lua never receives its results. */
     TRAIT_HAS_HOOK = 1 << 22,
-    /* The hooks that it owns keep it running, as its work does. */
+    /* The hooks that it owns, and their calls, keep it running, as its work does. */
     TRAIT_AWAITS_HOOKS = 1 << 23,
     /* It holds a lease, which makes it exclusive work (exclusive.h). */
     TRAIT_HOLDS_LEASE = 1 << 24,

@@ -107,14 +107,15 @@ bool ending_awaits(const struct task *task, const struct task *child)
 
 static bool has_work(const struct task *task)
 {
+    const bool awaits_hooks = task_has(task, TRAIT_AWAITS_HOOKS) && has_succeeded_so_far(task);
     const struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        if (ending_awaits(task, child)) {
+        /* The last call of a hook can outlast its removal. */
+        if (ending_awaits(task, child) || (awaits_hooks && task_has(child, TRAIT_HOOK_CALL))) {
             return true;
         }
     }
-    return task_has(task, TRAIT_AWAITS_HOOKS) && has_succeeded_so_far(task) &&
-           task_owns_hooks(task);
+    return awaits_hooks && task_owns_hooks(task);
 }
 
 bool ending_is_waiting(const struct task *task)

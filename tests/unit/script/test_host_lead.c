@@ -76,6 +76,46 @@ static void completed_run_is_not_repeated_in_same_term(void **state)
     fixture_close(&f);
 }
 
+static void tenure_ends_when_another_task_removes_its_last_hook(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "mk.while_leader('w', function()\n"
+                "  task.defer(function() log('deferred') end)\n"
+                "  hook = mk.on('my.event', print)\n"
+                "end)\n"
+                "mk.timer.after(50, function() hook:remove() end)");
+    lead(&f, 3, 17, 0);
+    run_for(&f, 40);
+    assert_not_logged(&f, "deferred");
+    run_for(&f, 20);
+    assert_logged(&f, "deferred");
+    assert_false(script_host_has_leader_work(f.host));
+    fixture_close(&f);
+}
+
+static void tenure_awaits_the_last_call_of_a_removed_hook(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f,
+         MK "mk.while_leader('w', function()\n"
+            "  task.defer(function() log('deferred') end)\n"
+            "  hook = mk.on('my.event', function() hook:remove() task.sleep(50) log('done') end)\n"
+            "  task.spawn(task.sleep, 20)\n"
+            "  mk.emit('my.event')\n"
+            "end)");
+    lead(&f, 3, 17, 0);
+    run_for(&f, 40);
+    assert_not_logged(&f, "deferred");
+    run_for(&f, 20);
+    assert_logged(&f, "done");
+    assert_logged(&f, "deferred");
+    fixture_close(&f);
+}
+
 static void timers_and_hooks_outlive_run_function(void **state)
 {
     (void)state;
@@ -870,6 +910,8 @@ int main(void)
         cmocka_unit_test(work_starts_and_stops_with_leadership),
         cmocka_unit_test(new_term_starts_new_run),
         cmocka_unit_test(completed_run_is_not_repeated_in_same_term),
+        cmocka_unit_test(tenure_ends_when_another_task_removes_its_last_hook),
+        cmocka_unit_test(tenure_awaits_the_last_call_of_a_removed_hook),
         cmocka_unit_test(timers_and_hooks_outlive_run_function),
         cmocka_unit_test(work_is_canceled_before_lease_expires),
         cmocka_unit_test(unresponsive_work_is_killed_before_lease_expires),
