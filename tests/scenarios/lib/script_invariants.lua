@@ -121,9 +121,8 @@ local errors = {
   "killed: did not exit in time", -- 5 s after cancellation, or at lease expiry
   "killed: deferred functions timed out",
   "killed: exceeded the CPU time limit", -- spin
-  "^hook exceeded timeout_ms$",
-  "^child tasks exceeded the hook.s timeout_ms$",
-  "timeout_ms; use mk.while_leader for long%-running work of the leader$",
+  "^hook exceeded timeout_ms", -- A location or a hint can follow.
+  "^child tasks exceeded the hook.s timeout_ms",
   "^the node is shutting down; generation %d+ is still running$", -- an interrupted reload
 }
 
