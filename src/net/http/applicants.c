@@ -35,6 +35,7 @@ static void on_wakeup(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
+/* Arranges one call of on_wakeup() for when the socket is ready, replacing any earlier request. */
 static void set_wakeup(struct connection *c, short what)
 {
     if (c->wakeup != NULL) {
@@ -55,8 +56,9 @@ void http_applicant_start_handshake(struct connection *c)
 void http_applicant_abort(struct connection *c)
 {
     if (applicant_has_entered(&c->applicant) && c->call == NULL) {
-        /* evhttp may not be reading, and must not process the remaining input if it is. The
-         * priority frees the memory before more steps run. */
+        /* The shutdown of the socket is not enough: evhttp would miss it while it is not reading,
+         * and would otherwise process the remaining input first. on_wakeup() frees the connection
+         * instead, at a high priority so that the memory is released before more steps run. */
         set_wakeup(c, EV_READ);
         event_priority_set(c->wakeup, LOOP_PRIORITY_PEERS);
         event_active(c->wakeup, EV_READ, 0);
@@ -83,12 +85,12 @@ static void continue_handshake(struct connection *c)
 void http_applicant_on_step(void *connection)
 {
     struct connection *c = connection;
-    struct evhttp_request *request = c->deferred;
     if (c->in_handshake) {
         continue_handshake(c);
     } else if (c->grpc != NULL) {
         grpc_socket_step(c->grpc);
     } else {
+        struct evhttp_request *request = c->deferred;
         c->deferred = NULL;
         c->set->options.on_request(request, c->set->options.ctx);
     }

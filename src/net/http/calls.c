@@ -21,7 +21,7 @@ enum {
 struct command {
     uint64_t call;
     bool cancels;
-    struct http_spec spec; /* points into the fields below */
+    struct http_spec spec; /* owns its paths, and points into the fields below */
     struct url url;
     struct http_field *fields;
     struct slice body;
@@ -31,7 +31,7 @@ struct command {
 struct call {
     struct http_calls *all;
     uint64_t number;
-    size_t bytes_max; /* request body size plus response limit */
+    size_t reserved_bytes; /* request body size plus response limit */
     struct http_exchange *exchange;
     LIST_ENTRY(call) link;
 };
@@ -47,9 +47,11 @@ struct http_calls {
     pthread_t thread;
     pthread_mutex_t lock; /* protects started and stopped */
     bool started, stopped;
-    LIST_HEAD(, call) calls; /* this and later fields belong to the HTTP thread */
+
+    /* Used only by the HTTP thread while it runs. */
+    LIST_HEAD(, call) calls;
     uint32_t count;
-    size_t bytes_max; /* sum over all calls */
+    size_t reserved_bytes; /* sum over all calls */
 };
 
 /* ---- commands -------------------------------------------------------------------------------- */
@@ -69,6 +71,7 @@ static void command_free(struct command *command)
     free(command);
 }
 
+/* Returns a request with copies of the URL, the headers, the paths, the PEM data and the body. */
 static struct command *command_new(uint64_t call, const struct http_spec *spec)
 {
     struct command *command = NEW(struct command);
@@ -76,6 +79,7 @@ static struct command *command_new(uint64_t call, const struct http_spec *spec)
     command->spec = *spec;
     command->url = *spec->url;
     command->spec.url = &command->url;
+    /* The extra element avoids an allocation of size zero, which may return NULL. */
     command->fields = alloc_zeroed(spec->fields_count + 1, sizeof *command->fields);
     for (size_t i = 0; i < spec->fields_count; i++) {
         command->fields[i].name = alloc_string(spec->fields[i].name);
@@ -98,7 +102,7 @@ static void call_free(struct call *c)
 {
     LIST_REMOVE(c, link);
     c->all->count--;
-    c->all->bytes_max -= c->bytes_max;
+    c->all->reserved_bytes -= c->reserved_bytes;
     free(c);
 }
 
@@ -118,8 +122,8 @@ static void reject(struct http_calls *all, uint64_t call)
 
 static void start_call(struct http_calls *all, const struct command *command)
 {
-    size_t bytes_max = command->body.size + command->spec.reply_bytes_max;
-    if (all->count == CALLS_MAX || bytes_max > CALLS_BYTES_MAX - all->bytes_max) {
+    size_t reserved_bytes = command->body.size + command->spec.reply_bytes_max;
+    if (all->count == CALLS_MAX || reserved_bytes > CALLS_BYTES_MAX - all->reserved_bytes) {
         reject(all, command->call);
         return;
     }
@@ -128,8 +132,8 @@ static void start_call(struct http_calls *all, const struct command *command)
     c->number = command->call;
     LIST_INSERT_HEAD(&all->calls, c, link);
     all->count++;
-    c->bytes_max = bytes_max;
-    all->bytes_max += bytes_max;
+    c->reserved_bytes = reserved_bytes;
+    all->reserved_bytes += reserved_bytes;
     c->exchange = http_client_send(all->client, &command->spec, on_done, c);
 }
 
@@ -175,13 +179,13 @@ static void wake_loop(void *ctx)
     loop_wake(all->loop);
 }
 
-static bool start_thread(struct http_calls *all)
+/* Sets all->started on success. The caller holds the lock. */
+static void start_thread(struct http_calls *all)
 {
     all->started = thread_start(thread_main, all, &all->thread) == 0;
     if (all->started) {
         pthread_setname_np(all->thread, "http");
     }
-    return all->started;
 }
 
 /* Queues a command, or frees it. Returns false if the client is overloaded. After a stop, a command
@@ -190,8 +194,10 @@ static bool submit_command_take(struct http_calls *all, struct command *command)
 {
     pthread_mutex_lock(&all->lock);
     const bool is_stopped = all->stopped;
-    const bool is_queued =
-        !is_stopped && (all->started || start_thread(all)) && queue_push(&all->commands, command);
+    if (!is_stopped && !all->started) {
+        start_thread(all);
+    }
+    const bool is_queued = !is_stopped && all->started && queue_push(&all->commands, command);
     pthread_mutex_unlock(&all->lock);
     if (!is_queued) {
         command_free(command);
@@ -227,7 +233,7 @@ struct http_calls *http_calls_new(const struct http_calls_options *options)
     if (options->override != NULL) {
         all->override = *options->override;
         all->options.override = &all->override;
-        all->options.proxies.no_proxy = "*";
+        all->options.proxies.no_proxy = "*"; /* The override must be reached directly. */
     }
     all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
     /* The loop needs descriptors, which may be exhausted by the time of the first request. */

@@ -18,9 +18,14 @@
 #include "os/blocked_calls.h"
 #include "wire/http_reply.h"
 
-enum { HEADER_BYTES_MAX = 64 << 10, CA_CACHE_SECONDS = 270 };
-/* Since libcurl 8.20, all DNS lookups share a pool of threads, which start on demand. A name takes two
- * of them. The pool must be far larger than what the hung lookups of one owner can occupy. */
+enum {
+    HEADER_BYTES_MAX = 64 << 10,
+    CA_CACHE_SECONDS = 270, /* How long libcurl may keep the parsed system trust store. */
+    /* Canceled exchanges of one owner that may wait for their lookups; see check_lookups(). */
+    ABANDONED_MAX = 64,
+};
+/* Since libcurl 8.20, all DNS lookups share a pool of threads, which start on demand. A name takes
+ * two of them. The pool must be far larger than what the hung lookups of one owner can occupy. */
 enum { LOOKUP_THREADS_MAX = 4096 };
 
 enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
@@ -79,7 +84,8 @@ static struct bytes trim(const char *start, const char *end)
     return bytes_of(start, (size_t)(end - start));
 }
 
-/* Receives one line. Trailers and the headers of proxies and interim responses are discarded. */
+/* Receives one line. A status line starts over, which discards the headers of proxies and interim
+ * responses. Trailers are ignored. Returns 0 to abort the transfer. */
 /* NOLINTNEXTLINE(readability-non-const-parameter): libcurl defines the signature. */
 static size_t on_header(char *data, size_t size, size_t count, void *ctx)
 {
@@ -89,7 +95,9 @@ static size_t on_header(char *data, size_t size, size_t count, void *ctx)
     if (exchange->header_bytes > HEADER_BYTES_MAX || length == 0) {
         return 0;
     }
-    if (exchange->body.size == 0 && length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
+    bool is_status_line =
+        exchange->body.size == 0 && length >= 5 && strncasecmp(data, "HTTP/", 5) == 0;
+    if (is_status_line) {
         buffer_clear(&exchange->header_lines);
         exchange->headers_ended = false;
     } else if (data[0] == '\r' || data[0] == '\n') {
@@ -102,6 +110,7 @@ static size_t on_header(char *data, size_t size, size_t count, void *ctx)
     return length;
 }
 
+/* Returns 0 at the size limit, which aborts the transfer with CURLE_WRITE_ERROR. */
 static size_t on_body(char *data, size_t size, size_t count, void *ctx)
 {
     struct http_exchange *exchange = ctx;
@@ -137,6 +146,8 @@ static void encode_response(struct http_exchange *exchange, struct buffer *out)
     buffer_close(&fields);
 }
 
+/* Converts the result of a transfer and sets exchange->errmsg, except for a timeout, which
+ * finish_exchange() describes. */
 static enum err translate_result(struct http_exchange *exchange, CURLcode code)
 {
     const char *detail =
@@ -205,8 +216,8 @@ static void free_exchange(struct http_exchange *exchange)
     free(exchange);
 }
 
-/* Reports the result. The callback may start or cancel other requests, so this function must not be
- * called from inside libcurl. */
+/* Reports the result and ends the exchange. The callback may start or cancel other requests, so
+ * this function must not be called from inside libcurl. */
 static void finish_exchange(void *ctx)
 {
     struct http_exchange *exchange = ctx;
@@ -224,12 +235,14 @@ static void finish_exchange(void *ctx)
     exchange->done(exchange->ctx, exchange->err,
                    exchange->err != ERR_OK ? exchange->errmsg.text : NULL, buffer_bytes(&response));
     buffer_close(&response);
-    /* After a timeout, the exchange may have to wait for its lookup. */
+    /* This frees the exchange, unless it has timed out during a lookup and must wait for that. */
     http_client_cancel(exchange);
 }
 
 /* ---- Event loop integration ------------------------------------------------------------------ */
 
+/* Lets libcurl handle a ready socket or its timeouts, and finishes the exchanges that are
+ * complete. */
 static void run_transfers(struct http_client *c, curl_socket_t fd, int ready)
 {
     int remaining;
@@ -304,7 +317,7 @@ static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
     libcurl.multi_setopt(c->multi, CURLMOPT_TIMERDATA, c);
     libcurl.multi_setopt(c->multi, CURLMOPT_MAXCONNECTS, (long)HTTP_POOL_IDLE_MAX);
     libcurl.multi_setopt(c->multi, CURLMOPT_RESOLVE_THREADS_MAX, (long)LOOKUP_THREADS_MAX);
-    libcurl.multi_setopt(c->multi, CURLMOPT_QUICK_EXIT, 1L); /* See CURLOPT_QUICK_EXIT. */
+    libcurl.multi_setopt(c->multi, CURLMOPT_QUICK_EXIT, 1L); /* See set_connection_options(). */
     return ERR_OK;
 }
 
@@ -340,6 +353,7 @@ static void set_headers(struct http_exchange *exchange, const struct http_spec *
     if (exchange->pool == NULL) {
         append_line(&exchange->headers, "Connection: close");
     }
+    /* Suppress the headers that libcurl would add to a request with a body. */
     append_line(&exchange->headers, "Content-Type:");
     append_line(&exchange->headers, "Expect:");
     libcurl.easy_setopt(exchange->easy, CURLOPT_HTTPHEADER, exchange->headers);
@@ -354,8 +368,10 @@ static void set_method_and_body(CURL *easy, const struct http_spec *spec)
     }
     libcurl.easy_setopt(easy, CURLOPT_CUSTOMREQUEST, spec->method);
     libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->reply_bytes_max);
-    if (spec->body.size > 0 || strcmp(spec->method, "POST") == 0 ||
-        strcmp(spec->method, "PUT") == 0 || strcmp(spec->method, "PATCH") == 0) {
+    /* These methods send "Content-Length: 0" if the body is empty. */
+    bool expects_body = strcmp(spec->method, "POST") == 0 || strcmp(spec->method, "PUT") == 0 ||
+                        strcmp(spec->method, "PATCH") == 0;
+    if (spec->body.size > 0 || expects_body) {
         libcurl.easy_setopt(easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)spec->body.size);
         CURLcode code = libcurl.easy_setopt(
             easy, CURLOPT_COPYPOSTFIELDS, spec->body.size > 0 ? (const char *)spec->body.data : "");
@@ -373,6 +389,7 @@ static void set_destination(struct http_exchange *exchange, const struct http_sp
     libcurl.easy_setopt(exchange->easy, CURLOPT_PATH_AS_IS, 1L);
     libcurl.easy_setopt(exchange->easy, CURLOPT_PROXY,
                         socket_path != NULL ? "" : http_proxy_select(&c->proxies, url));
+    /* The proxy is already selected, so libcurl must not apply no_proxy from the environment. */
     libcurl.easy_setopt(exchange->easy, CURLOPT_NOPROXY, "");
     if (c->connect_to.size > 0) {
         append_line(&exchange->connect_to, buffer_text(&c->connect_to));
@@ -394,6 +411,8 @@ static int on_lookup_start(void *resolver, void *reserved, void *ctx)
     return 0;
 }
 
+/* Creates a socket for libcurl. This call is also the only sign that the lookup has succeeded, and
+ * the first opportunity to fail a transfer that was canceled during the lookup. */
 static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
 {
     (void)purpose;
@@ -432,8 +451,8 @@ static void set_pem(CURL *easy, CURLoption option, struct bytes pem)
     libcurl.easy_setopt(easy, option, pem.size > 0 ? &blob : NULL);
 }
 
-/* The contents take precedence over the paths, so libcurl opens no file on the event loop. A library
- * that does not support the contents uses the path, and never the system's authorities. */
+/* The contents take precedence over the paths, so libcurl opens no file on the event loop. A
+ * library that does not support the contents uses the path, and never the system's authorities. */
 static void set_tls_files(CURL *easy, const struct http_spec *spec)
 {
     if (spec->paths[HTTP_CA_FILE] != NULL) {
@@ -489,6 +508,8 @@ static int open_full_listener(void)
     if (fd < 0) {
         return -1;
     }
+    /* Binding to the address family alone selects an unused abstract address; see unix(7). With a
+     * backlog of 0, a single connection fills the listener. */
     const bool is_listening = bind(fd, name, sizeof(sa_family_t)) == 0 && listen(fd, 0) == 0 &&
                               getsockname(fd, name, &own.size) == 0;
     const int filler = is_listening ? socket_connect(&own) : -1;
@@ -500,9 +521,11 @@ static int open_full_listener(void)
     return fd;
 }
 
-/* libcurl 7.88 calls connect() in spite of CURL_SOCKOPT_ALREADY_CONNECTED. With the address of a full
- * listener, that call touches no file system, changes nothing, and fails with EAGAIN. libcurl then
- * waits until the socket is writable, and continues. */
+/* Gives libcurl the socket that connect_to_path() has connected.
+ *
+ * libcurl 7.88 calls connect() in spite of CURL_SOCKOPT_ALREADY_CONNECTED. With the address of a
+ * full listener, that call touches no file system, changes nothing, and fails with EAGAIN. libcurl
+ * then waits until the socket is writable, and continues. */
 static curl_socket_t take_unix_socket(void *ctx, curlsocktype purpose,
                                       struct curl_sockaddr *address)
 {
@@ -547,7 +570,8 @@ static void on_path_connected(void *ctx, int fd_take, int errnum)
     }
 }
 
-/* libcurl would connect on the event loop, where a hung mount would block all requests. */
+/* Connects to a Unix socket on another thread, and then starts the transfer. libcurl itself would
+ * connect on the event loop, where a hung mount would block all requests. */
 static void connect_to_path(struct http_exchange *exchange, const struct address *path)
 {
     exchange->lookup = LOOKUP_RUNNING;
@@ -560,7 +584,6 @@ static void connect_to_path(struct http_exchange *exchange, const struct address
  * completed. Without a limit, retries during a DNS outage would use up the node's descriptors. */
 static enum err check_lookups(struct http_exchange *exchange)
 {
-    enum { ABANDONED_MAX = 64 };
     uint32_t count = 0;
     const struct http_exchange *other;
     LIST_FOREACH (other, &exchange->client->exchanges, link) {
@@ -573,6 +596,34 @@ static enum err check_lookups(struct http_exchange *exchange)
             &exchange->errmsg, ERR_BUSY,
             "cannot connect to %s: %u earlier requests still wait for DNS or a Unix socket",
             exchange->host, count);
+    }
+    return ERR_OK;
+}
+
+/* Starts the transfer or the connection to its Unix socket. Sets exchange->errmsg on failure. */
+static enum err start_exchange(struct http_exchange *exchange, const struct http_spec *spec)
+{
+    struct http_client *c = exchange->client;
+    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &exchange->errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = check_lookups(exchange);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct address path;
+    const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
+    const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
+    if (uses_path && address_from_path(socket_path, &path, &exchange->errmsg) != ERR_OK) {
+        return ERR_UNREACHABLE;
+    }
+    loop_timer_set(exchange->timer, spec->timeout_us);
+    prepare_transfer(exchange, spec);
+    if (uses_path) {
+        connect_to_path(exchange, &path);
+    } else {
+        start_transfer(exchange);
     }
     return ERR_OK;
 }
@@ -595,32 +646,11 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     exchange->ctx = ctx;
     exchange->timer = loop_timer_new(c->loop, finish_exchange, exchange);
     LIST_INSERT_HEAD(&c->exchanges, exchange, link);
-    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &exchange->errmsg);
-    if (e != ERR_OK) {
-        goto fail;
+    enum err e = start_exchange(exchange, spec);
+    if (e != ERR_OK) { /* The timer reports it, because the callback must not run in this call. */
+        exchange->err = e;
+        loop_timer_set(exchange->timer, 0);
     }
-    e = check_lookups(exchange);
-    if (e != ERR_OK) {
-        goto fail;
-    }
-    struct address path;
-    const bool uses_path = socket_path != NULL && c->connect_to.size == 0;
-    if (uses_path && address_from_path(socket_path, &path, &exchange->errmsg) != ERR_OK) {
-        e = ERR_UNREACHABLE;
-        goto fail;
-    }
-    loop_timer_set(exchange->timer, spec->timeout_us);
-    prepare_transfer(exchange, spec);
-    if (uses_path) {
-        connect_to_path(exchange, &path);
-    } else {
-        start_transfer(exchange);
-    }
-    return exchange;
-
-fail:
-    exchange->err = e;
-    loop_timer_set(exchange->timer, 0);
     return exchange;
 }
 
@@ -644,6 +674,8 @@ void http_client_cancel(struct http_exchange *exchange)
     libcurl.easy_setopt(exchange->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
 }
 
+/* ---- Lifecycle ------------------------------------------------------------------------------- */
+
 struct http_client *http_client_new(const struct http_client_options *options)
 {
     struct http_client *c = NEW(struct http_client);
@@ -655,6 +687,7 @@ struct http_client *http_client_new(const struct http_client_options *options)
     c->timer = loop_timer_new(c->loop, on_multi_timer, c);
     if (options->connect_to != NULL) {
         char text[ADDRESS_TEXT_MAX];
+        /* The rule is HOST:PORT:TO_HOST:TO_PORT, where an empty host and port match every URL. */
         buffer_add_format(&c->connect_to, "::%s", address_text(options->connect_to, text));
     }
     http_pools_init(&c->pools, c->loop);

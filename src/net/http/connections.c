@@ -53,7 +53,8 @@ void http_connection_update_charge(struct connection *c)
 {
     size_t output_bytes = c->grpc != NULL ? c->unsent_bytes : c->unsent_peak_bytes;
     budget_charge_set(&c->buffers, c->account, c->evicted ? 0 : c->received_bytes + output_bytes);
-    /* Responses and large bodies belong to public routes, and count only against the account. */
+    /* An applicant is charged only for the start of its input. If it has a response or a large
+     * body, it is using a public route, and that memory counts only against the account. */
     size_t session_bytes = c->grpc != NULL ? GRPC_SESSION_BYTES : 0;
     applicant_report(&c->applicant, session_bytes + min_u64(c->received_bytes, READ_AHEAD_BYTES),
                      c->call != NULL);
@@ -61,6 +62,7 @@ void http_connection_update_charge(struct connection *c)
 
 /* ---- eviction -------------------------------------------------------------------------------- */
 
+/* Evicts a connection without logging it. The connection remains valid until on_closed(). */
 static void shut_down(struct connection *c)
 {
     c->received_bytes = c->unsent_bytes = 0;
@@ -87,7 +89,8 @@ static void on_evict(void *connection)
     evict(connection, "too many connections");
 }
 
-/* Returns the connection with the earliest since(), ignoring those for which it is 0.
+/* Returns the connection that has been in some condition for the longest time, or NULL. since()
+ * returns the time at which a connection entered the condition, or 0 if it is not in it.
  * Administrators are chosen last. */
 static struct connection *find_oldest(struct http_connections *set,
                                       uint64_t (*since)(const struct connection *c))
@@ -95,7 +98,10 @@ static struct connection *find_oldest(struct http_connections *set,
     struct connection *ordinary = NULL, *exempt = NULL;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
         struct connection **best = c->user == SHARE_EXEMPT ? &exempt : &ordinary;
-        uint64_t at = c->evicted || !c->attached ? 0 : since(c);
+        if (c->evicted || !c->attached) {
+            continue;
+        }
+        uint64_t at = since(c);
         if (at != 0 && (*best == NULL || at < since(*best))) {
             *best = c;
         }
@@ -103,19 +109,25 @@ static struct connection *find_oldest(struct http_connections *set,
     return ordinary != NULL ? ordinary : exempt;
 }
 
-/* Selects connections that may be closed to make room for a new one. */
+/* Selects connections that may be closed to make room for a new one. Calls do not protect an
+ * unauthenticated HTTP/2 client, which can always have one open. */
 static uint64_t unserved_since(const struct connection *c)
 {
     bool is_anonymous_grpc = c->grpc != NULL && c->user == SHARE_UNAUTHENTICATED;
-    return http_connection_has_calls(c) && !is_anonymous_grpc ? 0 : c->since_us;
+    bool is_protected = http_connection_has_calls(c) && !is_anonymous_grpc;
+    return is_protected ? 0 : c->since_us;
 }
 
-/* A gRPC stream may wait indefinitely for its first message. evhttp's idle timeout does not run
- * during the TLS handshake. */
+/* Selects connections that are subject to the request timeout. That includes the TLS handshake,
+ * during which evhttp's idle timeout does not run. It excludes gRPC, because a stream may wait
+ * indefinitely for its first message. */
 static uint64_t incomplete_since(const struct connection *c)
 {
+    if (c->call != NULL || c->grpc != NULL) {
+        return 0;
+    }
     bool has_begun = c->in_handshake || c->received_bytes > 0;
-    return c->call != NULL || c->grpc != NULL || !has_begun ? 0 : c->since_us;
+    return has_begun ? c->since_us : 0;
 }
 
 /* Selects connections that have buffered a large incomplete request, or that have sent more input
@@ -150,13 +162,14 @@ static void enforce_budget(struct http_connections *set)
     }
 }
 
-/* May evict any connection, including this one. */
+/* Updates the charge, and enforces the budget if this connection has grown beyond it. May evict any
+ * connection, including this one. */
 static void charge_and_enforce(struct connection *c)
 {
     size_t before = c->buffers.bytes;
     http_connection_update_charge(c);
-    if (c->buffers.bytes > before && c->buffers.bytes > BUDGET_SMALL_BYTES &&
-        budget_is_exceeded(c->account)) {
+    bool has_grown = c->buffers.bytes > before;
+    if (has_grown && c->buffers.bytes > BUDGET_SMALL_BYTES && budget_is_exceeded(c->account)) {
         enforce_budget(c->set);
     }
 }
@@ -195,8 +208,10 @@ static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
     if (usage->ended_calls != c->usage.ended_calls) {
         c->since_us = now;
     }
-    if (usage->sent_bytes != c->usage.sent_bytes ||
-        (c->unsent_bytes == 0 && c->user != SHARE_UNAUTHENTICATED)) {
+    /* A client that had nothing to read has not stalled. An unauthenticated one gets no such
+     * credit, because progress also postpones its deadline. */
+    bool is_caught_up = c->unsent_bytes == 0 && c->user != SHARE_UNAUTHENTICATED;
+    if (usage->sent_bytes != c->usage.sent_bytes || is_caught_up) {
         c->progress_us = now;
     }
     if (c->received_bytes <= BUDGET_SMALL_BYTES) {
@@ -218,7 +233,8 @@ static void on_grpc_end(void *ctx, const char *reason)
     evhttp_connection_free(c->http); /* This calls on_closed(). */
 }
 
-/* Takes over the I/O of an HTTP/2 connection before evhttp has consumed any input. */
+/* Sets c->protocol if the input suffices to tell. For HTTP/2, takes over the I/O of the connection
+ * before evhttp has consumed any input. */
 static void detect_protocol(struct connection *c, struct evbuffer *in)
 {
     uint8_t first[HTTP2_PREFACE_BYTES_MAX];
@@ -255,14 +271,15 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
     });
 }
 
-/* ---- forwarding ------------------------------------------------------------------------------ */
+/* ---- HTTP/1 input and output ----------------------------------------------------------------- */
 
-/* Sends a wrong-port hint if the first bytes are not HTTP. */
+/* Sends a wrong-port hint if the first byte cannot begin the name of an HTTP method. */
 static void send_wrong_port_hint(const struct connection *c, struct evbuffer *in)
 {
     uint8_t first[4];
     ev_ssize_t size = evbuffer_copyout(in, first, sizeof first);
-    if (size > 0 && (first[0] < 'A' || first[0] > 'Z') && !c->set->options.encrypted) {
+    bool is_other_protocol = size > 0 && (first[0] < 'A' || first[0] > 'Z');
+    if (is_other_protocol && !c->set->options.encrypted) {
         wrong_port_reply(
             &(struct stream){.fd = bufferevent_getfd(c->bev)}, bytes_of(first, (size_t)size),
             "this is the HTTP port of a moonkeeper node; RPC clients must use the client port");
@@ -273,6 +290,7 @@ static void send_wrong_port_hint(const struct connection *c, struct evbuffer *in
  * responds with 400 and closes. */
 static void inject_bad_request(struct connection *c, struct evbuffer *in, size_t bytes)
 {
+    /* An evbuffer can be drained only from the front, so the good part is set aside meanwhile. */
     struct evbuffer *good = evbuffer_new();
     ASSERT(good != NULL);
     evbuffer_remove_buffer(in, good, evbuffer_get_length(in) - bytes);
@@ -289,6 +307,7 @@ static void reject_body(struct connection *c)
 {
     static const char reply[] =
         "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+    /* A direct write must neither overtake an earlier response nor bypass TLS. */
     if (c->unsent_bytes == 0 && !c->set->options.encrypted) {
         int fd = bufferevent_getfd(c->bev);
         (void)send(fd, reply, sizeof reply - 1, MSG_NOSIGNAL);
@@ -317,7 +336,7 @@ void http_connections_reject(struct http_connections *set, struct bufferevent *b
     }
 }
 
-/* Validates the last new_bytes of the input. */
+/* Validates the last new_bytes of the input, and rejects the connection if they are malformed. */
 static void check_framing(struct connection *c, struct evbuffer *in, size_t new_bytes)
 {
     struct evbuffer_iovec part;
@@ -338,11 +357,20 @@ static void check_framing(struct connection *c, struct evbuffer *in, size_t new_
     c->rejected = true;
     send_wrong_port_hint(c, in);
     log_rejection(c->set, reason);
-    bool is_whole = request_bytes + new_bytes <= evbuffer_get_length(in);
-    if (!is_whole && c->framing.state > FRAMING_HEADER) {
+    /* The parser reports positions relative to the end of the part that it was given last, and
+     * new_bytes more follow that part. */
+    request_bytes += new_bytes;
+    line_bytes += new_bytes;
+    if (request_bytes <= evbuffer_get_length(in)) {
+        inject_bad_request(c, in, request_bytes);
+        return;
+    }
+    /* evhttp has consumed the start of the request, so only the rest can be replaced. */
+    bool is_in_body = c->framing.state > FRAMING_HEADER;
+    if (is_in_body) {
         reject_body(c);
     }
-    inject_bad_request(c, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
+    inject_bad_request(c, in, line_bytes);
 }
 
 static void discard_input(struct connection *c, struct evbuffer *in)
@@ -354,6 +382,7 @@ static void discard_input(struct connection *c, struct evbuffer *in)
     }
 }
 
+/* Runs whenever the input buffer changes, before evhttp sees the new bytes. */
 static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
 {
     struct connection *c = ctx;
@@ -367,7 +396,7 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     }
     size_t unchecked_bytes = info->n_added;
     if (c->protocol == HTTP_PROTOCOL_UNKNOWN) {
-        unchecked_bytes = evbuffer_get_length(in);
+        unchecked_bytes = evbuffer_get_length(in); /* Nothing has been validated so far. */
         detect_protocol(c, in);
     }
     if (c->protocol == HTTP_PROTOCOL_2) {
@@ -381,7 +410,7 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     }
     c->received_bytes += info->n_added;
     http_user_authenticate_early(c);
-    if (c->is_refused) {
+    if (c->is_refused) { /* The authentication has just refused the request. */
         c->received_bytes = 0;
         discard_input(c, in);
     }
@@ -434,7 +463,7 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     evbuffer_remove_cb(bufferevent_get_output(c->bev), on_output, c);
     grpc_socket_free(c->grpc);
     remove_connection(c);
-    loop_timer_set(set->timer, 0);
+    loop_timer_set(set->timer, 0); /* sweep() resumes accepting if there is room now. */
     if (call != NULL) {
         set->options.on_disconnect(set->options.ctx, call);
     }
@@ -477,7 +506,7 @@ void http_connections_update_accepting(struct http_connections *set)
     bool can_accept = set->arrivals < ARRIVALS_MAX &&
                       (http_connections_count(set) < set->options.connections_max ||
                        find_oldest(set, unserved_since) != NULL);
-    set->options.accept(set->options.ctx, can_accept);
+    set->options.set_accepting(set->options.ctx, can_accept);
 }
 
 static bool has_expired_certificate(const struct connection *c)
@@ -505,7 +534,7 @@ static void check_connection(struct connection *c, uint64_t now)
         shut_down(c); /* not logged: idle health check connections end this way */
     } else if (has_unnoticed_eof(c)) {
         c->closing = true;
-        o->closing(o->ctx);
+        o->on_closing(o->ctx);
     }
 }
 
@@ -528,6 +557,18 @@ static void sweep(void *ctx)
     }
 }
 
+/* Evicts one connection if possible, preferably an applicant. */
+static void make_room(struct http_connections *set)
+{
+    if (admission_queue_evict(set->applicants)) {
+        return;
+    }
+    struct connection *old = find_oldest(set, unserved_since);
+    if (old != NULL) {
+        evict(old, "too many connections");
+    }
+}
+
 void http_connections_add(struct http_connections *set, struct bufferevent *bev)
 {
     if (http_connections_count(set) == 0) {
@@ -540,12 +581,8 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
     c->since_us = now_us(set);
     evbuffer_add_cb(bufferevent_get_input(bev), on_input, c);
     evbuffer_add_cb(bufferevent_get_output(bev), on_output, c);
-    if (http_connections_count(set) >= set->options.connections_max &&
-        !admission_queue_evict(set->applicants)) {
-        struct connection *old = find_oldest(set, unserved_since);
-        if (old != NULL) {
-            evict(old, "too many connections");
-        }
+    if (http_connections_count(set) >= set->options.connections_max) {
+        make_room(set);
     }
     HASH_ADD_PTR(set->by_bev, bev, c);
     event_active(set->attach_event, EV_TIMEOUT, 0);
@@ -553,20 +590,22 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
     http_connections_update_accepting(set);
 }
 
+/* ---- requests -------------------------------------------------------------------------------- */
+
 void http_connections_on_request(struct evhttp_request *request, void *ctx)
 {
     struct http_connections *set = ctx;
     struct connection *c =
         find(set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
     ASSERT(c != NULL);
-    if (c->user != SHARE_UNAUTHENTICATED ||
-        (!c->evicted && http_user_identify(c) != SHARE_UNAUTHENTICATED)) {
-        set->options.on_request(request, set->options.ctx);
-    } else if (c->evicted) {
+    const bool has_no_user = c->user == SHARE_UNAUTHENTICATED;
+    if (has_no_user && c->evicted) {
         evhttp_send_error(request, HTTP_SERVUNAVAIL, NULL);
-    } else {
+    } else if (has_no_user && http_user_identify(c) == SHARE_UNAUTHENTICATED) {
         c->deferred = request;
         applicant_request_step(&c->applicant);
+    } else {
+        set->options.on_request(request, set->options.ctx);
     }
 }
 
@@ -646,7 +685,7 @@ void http_connections_end_call(struct http_connections *set, struct bufferevent 
     c->call = NULL;
     c->revoked = c->closing = false;
     if (c->user == SHARE_UNAUTHENTICATED) {
-        share_release(&c->slot);
+        share_release(&c->slot); /* Without a user, a slot is held for only one request. */
     }
     c->since_us = now_us(set);
     if (!c->evicted) { /* Any buffered input belongs to the next request. */
@@ -674,7 +713,8 @@ struct http_connections *http_connections_new(struct loop *loop,
     set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);
-    event_priority_set(set->attach_event, 0); /* It must run before the first read. */
+    /* The higher priority makes it run before the first read. */
+    event_priority_set(set->attach_event, LOOP_PRIORITY_PEERS);
     return set;
 }
 

@@ -47,9 +47,9 @@ struct http_connections_options {
     /* Serves a complete HTTP/1 request. */
     void (*on_request)(struct evhttp_request *request, void *ctx);
     /* Reports that a client with a pending request has closed its connection. */
-    void (*closing)(void *ctx);
+    void (*on_closing)(void *ctx);
     /* Enables or disables accepting. Must be idempotent. */
-    void (*accept)(void *ctx, bool wanted);
+    void (*set_accepting)(void *ctx, bool wanted);
     /* Called when a connection closes before its response is complete. */
     void (*on_disconnect)(void *ctx, void *call);
     /* See http_server_callbacks. */

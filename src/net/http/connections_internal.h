@@ -12,14 +12,19 @@
 #include "wire/http2_preface.h"
 #include "wire/http_framing.h"
 
+/* Time that an HTTP/2 connection may remain unauthenticated, however active it is. */
 enum { GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US };
 
+/* A connection can be turned away in three ways. An evicted one has had its socket shut down, and
+ * only waits to be freed. A rejected one has sent invalid input, and is closed after the error
+ * response. A refused one has been told to retry later, and stays open while its input is
+ * discarded. */
 struct connection {
     struct http_connections *set;
     struct bufferevent *bev; /* owned by the evhttp connection */
     UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
     bool attached;           /* close callback installed */
-    void *call;              /* current request, or NULL */
+    void *call;              /* HTTP/1 request that awaits its response, or NULL */
     bool evicted;            /* shut down and excluded from the totals */
     bool rejected;           /* further input is ignored */
     struct http_framing framing;
@@ -35,8 +40,8 @@ struct connection {
     bool closing;                 /* the client has sent EOF while a request was pending */
     bool owner_checked, is_owner; /* cached result of peer_is_owner() */
     uint64_t since_us;            /* start of the idle period or partial request */
-    uint64_t progress_us;         /* time of the last write progress */
-    size_t received_bytes;        /* current request */
+    uint64_t progress_us;         /* time of the last write progress, or of an excused delay */
+    size_t received_bytes;        /* input of the current request, or of all gRPC streams */
     size_t unsent_bytes;
     /* Peak of unsent_bytes since it was zero. A response is freed only when all of it is sent. */
     size_t unsent_peak_bytes;
@@ -54,7 +59,7 @@ struct connection {
     struct grpc_socket *grpc;
     uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
     struct grpc_usage usage;    /* latest report */
-    uint64_t buffering_us;      /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
+    uint64_t buffering_us; /* time since which received_bytes has exceeded BUDGET_SMALL_BYTES */
 };
 
 struct http_connections {
@@ -77,13 +82,15 @@ struct http_connections {
 
 /* ---- connections.c ---- */
 
+/* Returns true if an HTTP/1 request or a gRPC call is being served. */
 bool http_connection_has_calls(const struct connection *c);
 /* Charges the connection's buffers to its account. Evicts no connection. */
 void http_connection_update_charge(struct connection *c);
 
 /* ---- users.c ---- */
 
-/* Returns the user of the latest credentials, or SHARE_UNAUTHENTICATED. Requires an authenticator. */
+/* Returns the user of the latest credentials, or SHARE_UNAUTHENTICATED. Requires an
+ * authenticator. */
 share_id http_user_identify(struct connection *c);
 /* Releases the connection's slot, and applies the user's budget and body size limit. */
 void http_user_set(struct connection *c, share_id user);
@@ -95,7 +102,8 @@ bool http_user_admit(struct connection *c, share_id user);
 void http_user_authenticate_early(struct connection *c);
 /* Authenticates the connection ctx, and returns the message size limit for the new stream. */
 struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc_stream *stream);
-/* Returns true if the connection must be closed because it has not authenticated in time. */
+/* Returns true if the connection must be closed because it has not authenticated in time.
+ * Extends the deadline if the node is responsible for the delay. */
 bool http_user_has_missed_deadline(struct connection *c, uint64_t now);
 /* Treats the connections of removed users as unauthenticated. */
 void http_users_revalidate(struct http_connections *set);
@@ -106,9 +114,12 @@ void http_users_revalidate(struct http_connections *set);
 void http_applicant_update(struct connection *c);
 /* Suspends evhttp's I/O until the TLS handshake is complete. */
 void http_applicant_start_handshake(struct connection *c);
+/* Implements admission_callbacks.on_step. */
 void http_applicant_on_step(void *connection);
-/* Frees an evicted applicant's connection later, from the loop, unless it has a call. */
+/* Withdraws an evicted applicant. Unless it has a call, its connection is freed later, from the
+ * loop. */
 void http_applicant_abort(struct connection *c);
+/* Releases the admission state of a connection that is being freed. */
 void http_applicant_close(struct connection *c);
 
 #endif

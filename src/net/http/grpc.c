@@ -31,7 +31,8 @@ enum {
     QUEUED_FRAMES_MAX = 4 * GRPC_STREAMS_MAX,
     STATUS_MESSAGE_BYTES_MAX = 2048,
     /* Beyond GRPC_LONG_LIVED_MAX, each method may still have a few long-lived calls, so that
-     * watches cannot keep a client from renewing its leases. The last streams are for short calls. */
+     * watches cannot keep a client from renewing its leases. The last streams are for short
+     * calls. */
     METHOD_LONG_LIVED_MIN = 16,
     SHORT_STREAMS_MIN = 128,
 };
@@ -56,7 +57,11 @@ struct grpc_stream {
     struct grpc_session *session;
     struct method *method; /* NULL until the headers are complete and valid */
     int32_t id;
-    enum { STREAM_OPENING, STREAM_CALL, STREAM_FINISHED } state;
+    enum {
+        STREAM_OPENING,  /* not yet accepted by the owner */
+        STREAM_CALL,     /* accepted; callbacks and call are set */
+        STREAM_FINISHED, /* ended; freed when nghttp2 closes the stream */
+    } state;
     const struct grpc_call_callbacks *callbacks;
     void *call;
     bool is_queued;     /* the first message has arrived and the stream is in method->queue */
@@ -75,7 +80,8 @@ struct grpc_stream {
     size_t unconsumed_bytes;   /* input for which the window has not been reopened */
     size_t large_bytes;        /* share of the large message budget */
     size_t wanted_large_bytes; /* share that the stream is waiting for */
-    bool wants_message, input_ended;
+    bool wants_message; /* awaiting the first message, or a result for grpc_stream_receive() */
+    bool input_ended;
 
     struct fifo out;
     bool responded;               /* the response headers have been submitted */
@@ -103,6 +109,8 @@ static struct bytes fifo_bytes(const struct fifo *f)
     return bytes_of(size > 0 ? f->buffer.data + f->start : NULL, size);
 }
 
+/* Removes bytes from the front. The rest is copied only once it is the smaller part of the
+ * buffer. */
 static void fifo_remove(struct fifo *f, size_t size)
 {
     f->start += size;
@@ -122,6 +130,7 @@ static void request_output(const struct grpc_session *s)
     s->options.on_output(s->options.ctx);
 }
 
+/* Brings the stream's contribution to usage.received_bytes up to date. */
 static void count_received(struct grpc_stream *st)
 {
     size_t bytes = fifo_bytes(&st->in).size +
@@ -154,6 +163,8 @@ static void try_grant_large(struct grpc_stream *st)
     }
 }
 
+/* Gives up the stream's share of LARGE_BYTES_MAX, or its wait for one, and lets others use the
+ * room. */
 static void release_large(struct grpc_stream *st)
 {
     struct grpc_stream *other;
@@ -222,6 +233,7 @@ static bool can_start_call(const struct grpc_stream *st)
     return st->method->unanswered < GRPC_UNANSWERED_MAX && (first == NULL || first == st);
 }
 
+/* Stops counting a call toward GRPC_UNANSWERED_MAX. Idempotent. */
 static void mark_answered(struct grpc_stream *st)
 {
     if (!st->is_unanswered) {
@@ -275,6 +287,8 @@ static size_t make_trailers(struct grpc_stream *st, nghttp2_nv out[2])
     return 2;
 }
 
+/* Supplies nghttp2 with the data of a response. When the queued output runs out, ends the response
+ * with the trailers, suspends it until submit_response(), or asks the owner for more. */
 static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, size_t size_max,
                            uint32_t *flags, nghttp2_data_source *source, void *ctx)
 {
@@ -308,6 +322,7 @@ static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, siz
 static void submit_response(struct grpc_stream *st, const char *http_status)
 {
     nghttp2_session *http2 = st->session->http2;
+    /* There are two headers, and room for the two trailers of a response without data. */
     nghttp2_nv headers[4] = {make_header(":status", http_status),
                              make_header("content-type", "application/grpc")};
     const nghttp2_data_provider data = {.source.ptr = st, .read_callback = read_output};
@@ -330,6 +345,8 @@ void grpc_stream_write(struct grpc_stream *st, struct bytes data)
     submit_response(st, "200");
 }
 
+/* Moves a stream in any state to STREAM_FINISHED, and releases its claims on the limits. Sends
+ * nothing and does not notify the owner. */
 static void end_call(struct grpc_stream *st)
 {
     if (st->state == STREAM_CALL) {
@@ -372,6 +389,7 @@ void grpc_stream_finish(struct grpc_stream *st, unsigned status, const char *mes
     submit_response(st, "200");
 }
 
+/* Ends a stream on behalf of this module, and tells the owner if it has accepted the call. */
 static void fail_stream(struct grpc_stream *st, enum grpc_status status, const char *message)
 {
     bool is_call = st->state == STREAM_CALL;
@@ -418,11 +436,17 @@ static void start_call(struct grpc_stream *st, struct bytes in)
     fifo_remove(&st->in, GRPC_PREFIX_BYTES + message.size);
 }
 
+/* The first byte of a message's prefix is its compression flag. */
+static bool is_compressed(struct bytes in)
+{
+    return in.size > 0 && in.data[0] != 0;
+}
+
 /* Returns true if the input starts with a complete, uncompressed message of an allowed size. */
 static bool starts_with_message(const struct grpc_stream *st, struct bytes in)
 {
-    return in.size > 0 && in.data[0] == 0 && in.size >= GRPC_PREFIX_BYTES + grpc_message_size(in) &&
-           grpc_message_size(in) <= st->limit.bytes_max;
+    const size_t size = grpc_message_size(in);
+    return in.size >= GRPC_PREFIX_BYTES + size && !is_compressed(in) && size <= st->limit.bytes_max;
 }
 
 /* Delivers all leading messages that are complete and valid. Delivered separately, each would cost
@@ -452,7 +476,8 @@ static void end_input(struct grpc_stream *st)
     }
 }
 
-/* Delivers the next message if it is wanted and complete. */
+/* If a message is wanted, delivers it, fails the stream because of it, reports the end of the
+ * input, or lets the client send the rest. */
 static void process_input(struct grpc_stream *st)
 {
     if (!st->wants_message) {
@@ -460,7 +485,8 @@ static void process_input(struct grpc_stream *st)
     }
     struct bytes in = fifo_bytes(&st->in);
     const size_t size = grpc_message_size(in);
-    if (in.size > 0 && in.data[0] != 0) {
+    const bool is_complete = in.size >= GRPC_PREFIX_BYTES + size;
+    if (is_compressed(in)) {
         fail_stream(st, GRPC_UNIMPLEMENTED,
                     "cannot read the request: compression is not supported");
     } else if (size > st->limit.bytes_max && st->limit.is_provisional) {
@@ -471,9 +497,9 @@ static void process_input(struct grpc_stream *st)
                  "request is too large: the message has %zu bytes, and this client's limit is %zu",
                  size, st->limit.bytes_max);
         fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
-    } else if (in.size >= GRPC_PREFIX_BYTES + size && st->state == STREAM_OPENING) {
+    } else if (is_complete && st->state == STREAM_OPENING) {
         start_call(st, in);
-    } else if (in.size >= GRPC_PREFIX_BYTES + size) {
+    } else if (is_complete) {
         deliver_messages(st, in);
     } else if (st->input_ended) {
         end_input(st);
@@ -512,6 +538,7 @@ static void add_header(struct grpc_stream *st, const char *name, struct bytes va
     st->headers_count++;
 }
 
+/* Returns the name or value that follows this one in grpc_stream.headers. */
 static const char *next_text(const char *text)
 {
     return text + strlen(text) + 1;
@@ -627,6 +654,7 @@ static int on_header(nghttp2_session *http2, const nghttp2_frame *frame, const u
         !nghttp2_check_header_value(value_data, value_size)) {
         return fail_session(s, "a request header contains an invalid character");
     }
+    /* Two fields are renamed to their HTTP/1.1 equivalents; see grpc_stream_header(). */
     if (name[0] != ':') {
         add_header(st, strcmp(name, "token") == 0 ? "authorization" : name, value);
     } else if (strcmp(name, ":authority") == 0) {
@@ -770,6 +798,7 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
     s->http2 = new_http2(s);
     nghttp2_submit_settings(s->http2, NGHTTP2_FLAG_NONE, settings,
                             sizeof settings / sizeof settings[0]);
+    /* Stream 0 stands for the connection. */
     nghttp2_session_set_local_window_size(s->http2, NGHTTP2_FLAG_NONE, 0, CONNECTION_WINDOW_BYTES);
     return s;
 }
@@ -799,7 +828,7 @@ static void start_queued_calls(struct grpc_session *s)
     const struct method *m;
     TAILQ_FOREACH (m, &s->methods, link) {
         while (!TAILQ_EMPTY(&m->queue) && can_start_call(TAILQ_FIRST(&m->queue))) {
-            process_input(TAILQ_FIRST(&m->queue));
+            process_input(TAILQ_FIRST(&m->queue)); /* This starts the call and dequeues it. */
         }
     }
 }

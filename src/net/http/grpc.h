@@ -2,8 +2,8 @@
  * module performs no I/O and does not interpret messages.
  *
  * A stream becomes a call when its first message is complete and fewer than GRPC_UNANSWERED_MAX
- * calls of its method are waiting for their first output to be sent. The owner must end every call with
- * grpc_stream_finish() unless on_cancel is invoked for it. The stream is invalid after either.
+ * calls of its method are waiting for their first output to be sent. The owner must end every call
+ * with grpc_stream_finish() unless on_cancel is invoked for it. The stream is invalid after either.
  *
  * Input is bounded by flow control: a stream buffers at most one message and one window. Messages
  * that exceed a window also wait for a budget that all streams of the connection share. */

@@ -82,6 +82,7 @@ static void write_frames(struct grpc_socket *s, struct bytes frames)
     if (sent < frames.size) {
         bufferevent_write(s->options.bev, frames.data + sent, frames.size - sent);
     } else if (sent >= OUTPUT_BYTES_MAX) {
+        /* The session may have more output, and no write callback follows a direct write. */
         grpc_socket_schedule(s);
     }
 }
@@ -91,7 +92,7 @@ static bool process_output(struct grpc_socket *s)
 {
     struct buffer frames = {0};
     if (queued_bytes(s) > 0) {
-        return true;
+        return true; /* on_ready() schedules a step when those bytes have been written. */
     }
     bool is_open = grpc_session_send(s->session, OUTPUT_BYTES_MAX, &frames);
     if (frames.size > 0) {
@@ -126,7 +127,8 @@ static void move_to_back(struct socket_list *queue, share_id user)
     TAILQ_CONCAT(queue, &moved, link);
 }
 
-/* If the time runs out, all sockets of the user who had the last step move to the back. */
+/* Runs the scheduled steps for up to STEPS_US. If the time runs out, all sockets of the user who
+ * had the last step move to the back, so that a user with many sockets cannot delay the others. */
 static void run_steps(void *ctx)
 {
     struct grpc_steps *steps = ctx;
@@ -137,7 +139,7 @@ static void run_steps(void *ctx)
     const uint64_t end_us = clock_now_us(&clock) + STEPS_US;
     struct grpc_socket *s;
     while ((s = TAILQ_FIRST(&steps->scheduled)) != NULL) {
-        share_id user = *s->options.user;
+        share_id user = *s->options.user; /* The step may free the socket. */
         unschedule(s);
         grpc_socket_step(s);
         if (clock_now_us(&clock) >= end_us) {

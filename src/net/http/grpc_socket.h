@@ -12,8 +12,8 @@
 
 struct grpc_socket;
 
-/* The sockets of a listener that have work to do. Their users take turns in an intake hook. In the
- * loop's queue of events, each step would wait behind every other ready socket. */
+/* The sockets of a listener that have work to do. Their users take turns in the LOOP_INTAKE phase.
+ * If steps were events of the loop instead, each would wait behind every other ready socket. */
 struct grpc_steps;
 struct grpc_steps *grpc_steps_new(struct loop *loop);
 /* All sockets must have been freed. */
@@ -23,7 +23,8 @@ struct grpc_socket_options {
     struct grpc_steps *steps;
     struct bufferevent *bev; /* borrowed; its callbacks and timeouts are replaced */
     const share_id *user;    /* borrowed; changes when the client authenticates */
-    /* Borrowed; may be NULL. While it has entered, its steps must call grpc_socket_step(). */
+    /* Borrowed; may be NULL. While the connection is an applicant, admission control schedules
+     * its steps instead, and the owner must call grpc_socket_step() from on_step. */
     struct applicant *applicant;
     bool encrypted;
     /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */

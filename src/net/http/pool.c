@@ -32,7 +32,8 @@ static const char *find_field(const struct http_spec *spec, const char *name)
     return "";
 }
 
-/* PUT and DELETE are idempotent by their specification, but not in every service. */
+/* Returns true if the request may share a connection. PUT and DELETE need an idempotency key: they
+ * are idempotent by their specification, but not in every service. */
 static bool may_reuse(const struct http_spec *spec)
 {
     if (spec->paths[HTTP_UNIX_SOCKET] != NULL) {
@@ -43,8 +44,8 @@ static bool may_reuse(const struct http_spec *spec)
     return is_safe && strcasecmp(find_field(spec, "connection"), "close") != 0;
 }
 
-/* Encodes what the requests of one pool have in common. libcurl itself distinguishes the destinations
- * and the names of files, but does not notice that a file has been replaced. */
+/* Encodes what the requests of one pool have in common. libcurl itself distinguishes the
+ * destinations and the names of files, but does not notice that a file has been replaced. */
 static void write_identity(const struct http_spec *spec, struct buffer *out)
 {
     write_u64(out, spec->owner);
@@ -89,7 +90,8 @@ static struct http_pool *add_pool(struct http_pools *all, struct bytes identity)
     return pool;
 }
 
-/* Returns NULL if there is no room for another pool. */
+/* Returns the pool for an identity, and marks it as the most recently used. At the limit, a new
+ * pool replaces the least recently used one that has no requests. Returns NULL if there is none. */
 static struct http_pool *find_or_add_pool(struct http_pools *all, struct bytes identity)
 {
     struct http_pool *pool, *unused = NULL;
@@ -130,7 +132,11 @@ struct http_pool *http_pool_join(struct http_pools *all, const struct http_spec 
 
 void http_pool_leave(struct http_pool *pool)
 {
-    if (pool != NULL && --pool->requests_count == 0 && pool->has_expired) {
+    if (pool == NULL) {
+        return;
+    }
+    pool->requests_count--;
+    if (pool->requests_count == 0 && pool->has_expired) {
         free_pool(pool);
     }
 }

@@ -1,9 +1,9 @@
 /* Reusable connections of the HTTP client. Private to client.c.
  *
- * libcurl silently sends a request again if a reused connection dies, so only requests that are safe
- * to repeat (RFC 9110 §9.2.2) reuse one. They share a pool if they have the same app and credentials.
- * A pool accepts requests for 30 s, and closes its connections after the last of them. That bounds
- * both the idle time of a connection and the use of an outdated DNS record. */
+ * libcurl silently sends a request again if a reused connection dies, so only requests that are
+ * safe to repeat (RFC 9110 §9.2.2) reuse one. They share a pool if they have the same app and
+ * credentials. A pool accepts requests for 30 s, and closes its connections after the last of them.
+ * That bounds both the idle time of a connection and the use of an outdated DNS record. */
 #ifndef MK_NET_HTTP_POOL_H
 #define MK_NET_HTTP_POOL_H
 
@@ -13,7 +13,8 @@
 #include "os/loop.h"
 #include "port/http.h"
 
-/* Pools per client, and idle connections per pool. The client sets the latter on its multi handle. */
+/* Pools per client, and idle connections per pool. The client sets the latter on its multi
+ * handle. */
 enum { HTTP_POOLS_MAX = 16, HTTP_POOL_IDLE_MAX = 16 };
 
 struct http_pools {

@@ -9,11 +9,14 @@
 #include "base/alloc.h"
 #include "net/address.h"
 
+/* Returns true if the first bits of two addresses are equal. */
 static bool have_same_prefix(const uint8_t *a, const uint8_t *b, unsigned bits)
 {
-    unsigned rest = bits % 8;
-    return memcmp(a, b, bits / 8) == 0 &&
-           (rest == 0 || (a[bits / 8] ^ b[bits / 8]) >> (8 - rest) == 0);
+    unsigned whole_bytes = bits / 8, rest_bits = bits % 8;
+    if (memcmp(a, b, whole_bytes) != 0) {
+        return false;
+    }
+    return rest_bits == 0 || (a[whole_bytes] ^ b[whole_bytes]) >> (8 - rest_bits) == 0;
 }
 
 /* The network is a single address or a CIDR block such as "10.0.0.0/8". */
@@ -36,6 +39,7 @@ static bool is_in_network(const char *host, const char *network)
            have_same_prefix(a, b, (unsigned)bits);
 }
 
+/* Returns true if the host is the named domain or one of its subdomains. */
 static bool is_in_domain(const char *host, const char *name)
 {
     size_t host_size = strlen(host), size = strlen(name);
@@ -43,6 +47,8 @@ static bool is_in_domain(const char *host, const char *name)
            (size == host_size || host[host_size - size - 1] == '.');
 }
 
+/* Tests one entry of no_proxy. An entry without a port is given the URL's, and so matches any
+ * port. */
 static bool entry_matches(const char *entry, const struct url *url)
 {
     struct address a;

@@ -22,7 +22,8 @@
 #include "net/socket.h"
 #include "wire/writer.h"
 
-enum { GRPC_STREAMS_PER_CONNECTION = 4 }; /* The average that limits long-lived calls. */
+/* The server has room for this many long-lived gRPC calls for each connection that it allows. */
+enum { GRPC_STREAMS_PER_CONNECTION = 4 };
 
 /* Several gRPC calls share a connection, so each call has its own user and claims. */
 struct grpc_call {
@@ -30,21 +31,21 @@ struct grpc_call {
     struct bufferevent *connection;
     share_id user;
     struct share_claim slot; /* slot held by a long-lived call */
-    unsigned status;
-    char *message; /* may be NULL */
+    unsigned status;         /* sent when the call is completed */
+    char *message;           /* likewise; may be NULL */
     void (*on_messages)(void *ctx, const struct bytes *messages);
 };
 
 /* A call outlives its connection and stays allocated until its owner completes it. */
 struct http_call {
     LIST_ENTRY(http_call) entry;
-    struct http_server *server;     /* NULL: closed */
+    struct http_server *server;     /* NULL once the server is closed */
     struct evhttp_request *request; /* NULL after disconnect, and for gRPC */
     size_t body_bytes;
     bool is_grpc;
     struct grpc_call grpc;
-    bool streaming;
-    bool is_untimed; /* streaming or deferred; counts toward streaming_count */
+    bool streaming;  /* after http_stream() */
+    bool is_untimed; /* after http_stream() or http_defer(); exempt from the idle timeout */
     bool aborted;    /* by http_abort(); freed with the connection */
     void (*on_disconnect)(void *ctx, struct http_call *call);
     void (*on_sent)(void *ctx);
@@ -61,10 +62,10 @@ struct http_server {
     struct tls_plaintext_handler plaintext_handler;
     struct address address;
     LIST_HEAD(, http_call) calls;
-    uint32_t streaming_count[2]; /* indexed by is_grpc */
-    struct share_pool grpc_streams;
-    bool closing;
-    struct loop_timer *pause; /* resumes accepting */
+    uint32_t untimed_count[2];      /* of HTTP/1 and of gRPC calls; indexed by is_grpc */
+    struct share_pool grpc_streams; /* slots of long-lived gRPC calls */
+    bool is_shutting_down;          /* inside http_server_close() */
+    struct loop_timer *pause;       /* resumes accepting */
     LIST_ENTRY(http_server) entry;
 };
 
@@ -123,12 +124,13 @@ static void unlink_call(struct http_call *call)
 {
     LIST_REMOVE(call, entry);
     if (call->is_untimed) {
-        call->server->streaming_count[call->is_grpc]--;
+        call->server->untimed_count[call->is_grpc]--;
     }
     share_release(&call->grpc.slot);
     call->server = NULL;
 }
 
+/* Frees a call, after finishing its gRPC stream if it still has one. */
 static void end_call(struct http_call *call)
 {
     struct grpc_call *grpc = &call->grpc;
@@ -151,7 +153,7 @@ static bool can_serve_grpc(void *ctx)
 static void on_closing(void *ctx)
 {
     const struct http_server *s = ctx;
-    if (!s->closing && s->callbacks.on_closing != NULL) {
+    if (!s->is_shutting_down && s->callbacks.on_closing != NULL) {
         s->callbacks.on_closing(s->callbacks.ctx);
     }
 }
@@ -160,7 +162,7 @@ static void on_connection_lost(void *ctx, void *lost_call)
 {
     struct http_server *s = ctx;
     struct http_call *call = lost_call;
-    if (!s->closing) {
+    if (!s->is_shutting_down) {
         /* On disconnect, evhttp leaves an unanswered request for the application to free, except
          * during evhttp_free(). */
         evhttp_request_free(call->request);
@@ -199,11 +201,12 @@ static void on_request(struct evhttp_request *request, void *ctx)
 {
     const struct evhttp_uri *uri = evhttp_request_get_evhttp_uri(request);
     const char *encoded = uri == NULL ? NULL : evhttp_uri_get_path(uri);
+    const bool is_empty = encoded == NULL || *encoded == 0;
     size_t size = 0;
-    char *path =
-        encoded == NULL || *encoded == 0 ? alloc_string("/") : evhttp_uridecode(encoded, 0, &size);
+    char *path = is_empty ? alloc_string("/") : evhttp_uridecode(encoded, 0, &size);
     /* An embedded NUL could make the checked path differ from the path that is used. */
-    if (path == NULL || path[0] != '/' || (size > 0 && strlen(path) != size)) {
+    const bool has_nul = path != NULL && strlen(path) < size;
+    if (path == NULL || path[0] != '/' || has_nul) {
         evhttp_send_error(request, HTTP_BADREQUEST, NULL);
     } else {
         dispatch_request(ctx, request, path, evhttp_uri_get_query(uri));
@@ -320,6 +323,7 @@ bool http_is_open(const struct http_call *call)
     if (call->request == NULL) {
         return call->grpc.stream != NULL;
     }
+    /* The result is 0 only at EOF. */
     return recv(bufferevent_getfd(request_connection(call->request)), &next, 1,
                 MSG_PEEK | MSG_DONTWAIT) != 0;
 }
@@ -342,10 +346,12 @@ void *http_context(const struct http_call *call)
     return call->server->callbacks.ctx;
 }
 
+/* Sets the user of a call. Returns false if the call has a user but its connection, which was
+ * admitted when the headers arrived, has none. That happens if the user has too many
+ * connections. */
 static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id user)
 {
     grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
-    /* The connection remains unauthenticated if the user has too many connections. */
     return grpc->user == SHARE_UNAUTHENTICATED ||
            http_connections_user(s->connections, grpc->connection) != SHARE_UNAUTHENTICATED;
 }
@@ -356,9 +362,13 @@ bool http_admit(struct http_call *call, share_id user)
     bool has_slot = call->is_grpc ? admit_grpc(s, &call->grpc, user)
                                   : http_connections_admit(s->connections,
                                                            request_connection(call->request), user);
-    /* Closing its connection would not free an admitted request, so the limit applies here. */
-    return has_slot && (call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
-                        !budget_is_spent(http_account(call)));
+    if (!has_slot) {
+        return false;
+    }
+    /* Evicting a connection does not free the body of an admitted request, so a large body must be
+     * refused here if the user has no memory left. */
+    return call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
+           !budget_is_spent(http_account(call));
 }
 
 struct budget_account *http_account(const struct http_call *call)
@@ -379,13 +389,14 @@ share_id http_user(const struct http_call *call)
 
 /* ---- responses ------------------------------------------------------------------------------- */
 
-/* Detaches the call from its connection, which may then serve another request. */
+/* Detaches the call from its connection, which may then serve another request. Returns the request,
+ * or NULL for gRPC and after a disconnect. */
 static struct evhttp_request *detach_request(struct http_call *call)
 {
     struct evhttp_request *request = call->request;
     if (request != NULL) {
         http_connections_end_call(call->server->connections, request_connection(request));
-        if (call->is_untimed && !call->streaming) {
+        if (call->is_untimed && !call->streaming) { /* Undo http_defer(). */
             evhttp_connection_set_timeout(evhttp_request_get_connection(request),
                                           (int)call->server->options.timeout_s);
         }
@@ -425,10 +436,12 @@ static void set_length(struct http_call *call, size_t size)
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body)
 {
     ASSERT(!call->streaming);
-    if (call->grpc.stream != NULL && status != HTTP_OK) {
-        call->grpc.status = grpc_status_from_http(status);
-    } else if (call->grpc.stream != NULL && body.size > 0) {
-        grpc_stream_write(call->grpc.stream, body);
+    if (call->grpc.stream != NULL) {
+        if (status != HTTP_OK) {
+            call->grpc.status = grpc_status_from_http(status);
+        } else if (body.size > 0) {
+            grpc_stream_write(call->grpc.stream, body);
+        }
     } else if (status != HTTP_NOTMODIFIED) {
         /* On a 304, these headers would describe the cached body. */
         http_set_header(call, "Content-Type", content_type);
@@ -476,7 +489,7 @@ void http_abort(struct http_call *call)
         return;
     }
     call->aborted = true;
-    /* evhttp then frees the connection. */
+    /* evhttp then frees the connection, and on_connection_lost() ends the call. */
     shutdown(bufferevent_getfd(request_connection(call->request)), SHUT_RDWR);
 }
 
@@ -492,7 +505,8 @@ bool http_can_stream(const struct http_call *call)
         return true;
     }
     uint64_t capacity = call->is_grpc ? s->grpc_streams.capacity : s->options.connections_max;
-    return s->streaming_count[call->is_grpc] < capacity / 4 * 3;
+    /* The last quarter is kept for short requests and administrators. */
+    return s->untimed_count[call->is_grpc] < capacity / 4 * 3;
 }
 
 /* A gRPC call also counts against its user's share. */
@@ -537,14 +551,14 @@ static void make_untimed(struct http_call *call)
     if (call->server == NULL) {
         return;
     }
-    call->server->streaming_count[call->is_grpc]++;
+    call->server->untimed_count[call->is_grpc]++;
     if (call->request != NULL) {
-        struct bufferevent *stream = request_connection(call->request);
+        struct bufferevent *bev = request_connection(call->request);
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
-        socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
+        socket_set_keepalive(bufferevent_getfd(bev), KEEPALIVE_S);
         struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
         evbuffer_drain(body, evbuffer_get_length(body));
-        http_connections_release(call->server->connections, stream);
+        http_connections_release(call->server->connections, bev);
     }
 }
 
@@ -564,7 +578,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     call->streaming = true;
     http_on_disconnect(call, on_disconnect, ctx);
     if (call->grpc.stream != NULL) {
-        grpc_stream_write(call->grpc.stream, (struct bytes){0});
+        grpc_stream_write(call->grpc.stream, (struct bytes){0}); /* This sends the headers. */
     }
     http_set_header(call, "Content-Type", content_type);
     if (call->request != NULL) {
@@ -604,9 +618,8 @@ bool http_stream_write(struct http_call *call, struct bytes chunk)
         return false;
     }
     struct evhttp_connection *connection = evhttp_request_get_connection(call->request);
-    struct bufferevent *stream = evhttp_connection_get_bufferevent(connection);
-    if (evbuffer_get_length(bufferevent_get_output(stream)) >
-        call->server->options.body_bytes_max) {
+    struct bufferevent *bev = evhttp_connection_get_bufferevent(connection);
+    if (evbuffer_get_length(bufferevent_get_output(bev)) > call->server->options.body_bytes_max) {
         return false;
     }
     struct evbuffer *out = evbuffer_new();
@@ -636,24 +649,24 @@ static void set_default(uint32_t *option, uint32_t value)
     }
 }
 
-static struct bufferevent *new_stream(struct event_base *base, void *ctx)
+static struct bufferevent *new_bufferevent(struct event_base *base, void *ctx)
 {
     struct http_server *s = ctx;
-    struct bufferevent *stream =
-        s->options.tls != NULL ? tls_server_stream(s->options.tls, base, &s->plaintext_handler)
-                               : bufferevent_socket_new(base, -1, 0);
-    ASSERT(stream != NULL);
+    struct bufferevent *bev = s->options.tls != NULL
+                                  ? tls_server_stream(s->options.tls, base, &s->plaintext_handler)
+                                  : bufferevent_socket_new(base, -1, 0);
+    ASSERT(bev != NULL);
     /* evhttp keeps reading during a response, so limit buffering to one full request. */
-    bufferevent_setwatermark(stream, EV_READ, 0,
+    bufferevent_setwatermark(bev, EV_READ, 0,
                              (size_t)s->options.header_bytes_max + s->options.body_bytes_max);
-    http_connections_add(s->connections, stream);
-    return stream;
+    http_connections_add(s->connections, bev);
+    return bev;
 }
 
-static void on_plaintext(void *ctx, struct bufferevent *stream, struct bytes first)
+static void on_plaintext(void *ctx, struct bufferevent *bev, struct bytes first)
 {
     struct http_server *s = ctx;
-    http_connections_reject(s->connections, stream, first);
+    http_connections_reject(s->connections, bev, first);
 }
 
 static void set_accepting(void *ctx, bool wanted)
@@ -699,8 +712,8 @@ static struct http_connections *new_connections(struct loop *loop, struct http_s
         .body_bytes_max = s->options.body_bytes_max,
         .public_bytes_max = s->options.public_bytes_max,
         .on_request = on_request,
-        .closing = on_closing,
-        .accept = set_accepting,
+        .on_closing = on_closing,
+        .set_accepting = set_accepting,
         .on_disconnect = on_connection_lost,
         .can_serve_grpc = can_serve_grpc,
         .on_grpc_call = on_grpc_call,
@@ -723,7 +736,7 @@ static struct evhttp *new_http(struct loop *loop, struct http_server *s)
     evhttp_set_timeout(http, (int)s->options.timeout_s);
     evhttp_set_default_content_type(http, NULL);
     evhttp_set_gencb(http, http_connections_on_request, s->connections);
-    evhttp_set_bevcb(http, new_stream, s);
+    evhttp_set_bevcb(http, new_bufferevent, s);
     return http;
 }
 
@@ -777,7 +790,7 @@ void http_server_close(struct http_server *s)
     if (s == NULL) {
         return;
     }
-    s->closing = true;
+    s->is_shutting_down = true;
     LIST_REMOVE(s, entry);
     loop_timer_free(s->pause);
     evhttp_free(s->http); /* This notifies open calls. */

@@ -1,8 +1,8 @@
 /* HTTP/1.1 server based on libevent's evhttp, which also accepts gRPC calls (grpc.h).
  *
  * A gRPC call has the method HTTP_GRPC, and its body is its first message. Its status is determined
- * by the HTTP status or by the response headers grpc-status and grpc-message, which may be set until
- * the call is completed. No other response headers are sent.
+ * by the HTTP status or by the response headers grpc-status and grpc-message, which may be set
+ * until the call is completed. No other response headers are sent.
  *
  * A call may be completed asynchronously and stays valid even if its connection closes. Complete
  * each call exactly once, with http_reply(), http_abort(), or http_stream() followed by
@@ -111,7 +111,8 @@ bool http_is_open(const struct http_call *call);
  * second. */
 bool http_is_closing(const struct http_call *call);
 /* Sets a function that is called if the client is lost or cancels the call before its completion.
- * An HTTP/1 server often learns of that only when it responds. http_stream() replaces the function. */
+ * An HTTP/1 server often learns of that only when it responds. http_stream() replaces the
+ * function. */
 void http_on_disconnect(struct http_call *call,
                         void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx);
 /* Returns the ctx of the server's callbacks. The server must be open. */

@@ -23,6 +23,7 @@ void http_user_set(struct connection *c, share_id user)
 
 bool http_user_admit(struct connection *c, share_id user)
 {
+    /* A user keeps its slot between requests, whereas an unauthenticated client needs a new one. */
     if (c->user == user && user != SHARE_UNAUTHENTICATED) {
         return true;
     }
@@ -54,9 +55,9 @@ static void audit_credentials(struct connection *c, const char *authorization)
     }
 }
 
-/* Responds with 503 in place of evhttp, which sees no further input. The connection stays open until
- * the client closes it or misses the authentication deadline, because a reset could destroy the
- * response while the client is still sending. */
+/* Responds with 503 in place of evhttp, which sees no further input. The connection stays open
+ * until the client closes it or misses the authentication deadline, because a reset could destroy
+ * the response while the client is still sending. */
 static void refuse_for_now(struct connection *c, const char *message)
 {
     struct buffer body = {0};
@@ -76,13 +77,21 @@ static void refuse_for_now(struct connection *c, const char *message)
     buffer_close(&body);
 }
 
+/* Returns true if an unauthenticated connection is receiving a request that exceeds the public
+ * limit, counting the part of the body that has been announced but has not arrived. */
+static bool is_receiving_oversized_request(const struct connection *c)
+{
+    bool is_receiving = c->call == NULL && c->deferred == NULL && !c->evicted;
+    return c->user == SHARE_UNAUTHENTICATED && is_receiving &&
+           c->received_bytes + c->framing.left > c->set->options.public_bytes_max;
+}
+
 /* evhttp would reject a large body with 413. Clients do not retry after that status, so it is
  * reserved for requests that a retry would not help. */
 void http_user_authenticate_early(struct connection *c)
 {
     const struct authenticator *a = c->set->options.authenticator;
-    if (c->user != SHARE_UNAUTHENTICATED || c->call != NULL || c->deferred != NULL || c->evicted ||
-        c->received_bytes + c->framing.left <= c->set->options.public_bytes_max) {
+    if (!is_receiving_oversized_request(c)) {
         return;
     }
     share_id user = http_user_identify(c);
@@ -119,22 +128,31 @@ void http_users_revalidate(struct http_connections *set)
     }
 }
 
-/* Unread input means that the node is slow, not the client. In that case the deadline is extended,
- * up to the normal request timeout. */
-bool http_user_has_missed_deadline(struct connection *c, uint64_t now)
+/* Returns true if the client has sent input that the node is slow to read. That excuses a delay,
+ * but only up to the normal request timeout. */
+static bool is_waiting_for_node(const struct connection *c, uint64_t now)
 {
     char byte;
-    /* An HTTP/2 client can always have a call open, so no activity extends this deadline. */
-    if (c->user == SHARE_UNAUTHENTICATED && c->grpc != NULL && now > c->token_deadline_us) {
-        return true;
-    }
-    if (c->user != SHARE_UNAUTHENTICATED || (http_connection_has_calls(c) && !c->revoked) ||
-        c->deferred != NULL) {
+    return c->call == NULL && c->unsent_bytes == 0 &&
+           now - c->since_us < (uint64_t)c->set->options.request_ms * 1000 &&
+           recv(bufferevent_getfd(c->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0;
+}
+
+bool http_user_has_missed_deadline(struct connection *c, uint64_t now)
+{
+    if (c->user != SHARE_UNAUTHENTICATED) {
         return false;
     }
-    if (c->call == NULL && c->unsent_bytes == 0 &&
-        now - c->since_us < (uint64_t)c->set->options.request_ms * 1000 &&
-        recv(bufferevent_getfd(c->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
+    /* An HTTP/2 client can always have a call open, so no activity extends this deadline. */
+    if (c->grpc != NULL && now > c->token_deadline_us) {
+        return true;
+    }
+    /* A public request may take its time, but not one whose user has been removed. */
+    bool has_public_call = http_connection_has_calls(c) && !c->revoked;
+    if (has_public_call || c->deferred != NULL) {
+        return false;
+    }
+    if (is_waiting_for_node(c, now)) {
         c->progress_us = now;
     }
     uint64_t active_us = max_u64(c->progress_us, c->since_us);
@@ -153,13 +171,15 @@ struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc
         buffer_clear(&c->authorization);
         buffer_add_bytes(&c->authorization, bytes_of_string(token != NULL ? token : ""));
         share_id user = http_user_identify(c);
-        if (user != SHARE_UNAUTHENTICATED && http_user_admit(c, user)) {
-            c->revoked = false;
-        } else {
-            lacks_slot = user != SHARE_UNAUTHENTICATED;
+        if (user != SHARE_UNAUTHENTICATED) {
+            lacks_slot = !http_user_admit(c, user);
+            if (!lacks_slot) {
+                c->revoked = false;
+            }
         }
     }
     const struct authenticator *a = o->authenticator;
+    /* A stream without credentials gets the public limit even on an authenticated connection. */
     bool is_public = a != NULL && (!has_credentials || c->user == SHARE_UNAUTHENTICATED);
     return (struct grpc_message_limit){
         .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
