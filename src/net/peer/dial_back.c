@@ -10,7 +10,8 @@
 
 #include <string.h>
 
-/* A rejected process retries about once per second. */
+/* How long a duplicate is reported after its rejection. It retries about once per second, so the
+ * report lasts for as long as it runs. */
 enum { REPORT_US = 5000000 };
 
 static bool same_incarnation(const struct raft_incarnation *a, const struct raft_incarnation *b)
@@ -27,17 +28,21 @@ bool dial_back_is_required(const struct link_in *i)
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg)
 {
     struct link_out *o = links_find(i->links, i->peer.node_id);
-    if (verdict != ERR_OK && verdict != ERR_CORRUPT) {
+    /* The node reports CORRUPT for a peer whose log lacks entries that the member has
+     * acknowledged. */
+    const bool has_outdated_log = verdict == ERR_CORRUPT;
+    if (verdict != ERR_OK && !has_outdated_log) {
         return verdict;
     }
-    const bool is_member_running = o != NULL && o->state == LINK_UP && o->redial_us == 0;
+    const bool is_member_running = o != NULL && o->state == LINK_UP && !link_out_is_moving(o);
     if (!is_member_running || !dial_back_is_required(i)) {
         return verdict;
     }
     struct dial_back *d = &o->dial_back;
     if (!same_incarnation(&d->duplicate, &i->peer.incarnation)) {
-        /* A clone's log is usually outdated too. If the peer turns out to be the real member, the
-         * outbound handshake will reject an outdated log. */
+        /* The peer is held for verification. A clone's log is usually outdated, and rejecting it
+         * for that reason would hide the duplicate. If the peer turns out to be the real member,
+         * the outbound handshake checks its log again. */
         return ERR_OK;
     }
     char source[ADDRESS_TEXT_MAX];
@@ -61,7 +66,7 @@ void dial_back_connected(struct link_out *o, const struct raft_incarnation *inca
         }
         bool matches = same_incarnation(incarnation, &i->peer.incarnation);
         if (i->state == LINK_IN_UP && !matches) {
-            link_in_close(i);
+            link_in_close(i); /* That process is no longer the member. */
         } else if (i->state == LINK_IN_VERIFYING && matches) {
             newest = i;
         }
@@ -76,8 +81,9 @@ void dial_back_ping_replied(struct link_out *o, uint64_t sent_us)
     struct link_in *i, *next;
     for (i = TAILQ_FIRST(&o->links->inbound); i != NULL; i = next) {
         next = TAILQ_NEXT(i, entry);
-        if (i->state == LINK_IN_VERIFYING && i->peer.node_id == o->peer &&
-            i->received_us <= sent_us) {
+        bool is_held = i->state == LINK_IN_VERIFYING && i->peer.node_id == o->peer;
+        /* Only a ping that was sent after the hello shows that the verified process outlived it. */
+        if (is_held && i->received_us <= sent_us) {
             /* Report the duplicate only if it connects again, because this may be a delayed hello
              * from a process that has exited. */
             o->dial_back.duplicate = i->peer.incarnation;

@@ -2,7 +2,10 @@
 
 #include <string.h>
 
-static enum err add(struct dial_map *m, const char *text, size_t size, struct errmsg *errmsg)
+/* Adds one entry of the form "name=address". The map is zeroed, which terminates the copied
+ * strings. */
+static enum err add_override(struct dial_map *m, const char *text, size_t size,
+                             struct errmsg *errmsg)
 {
     const char *equals = memchr(text, '=', size);
     size_t name_size = equals != NULL ? (size_t)(equals - text) : 0;
@@ -28,7 +31,7 @@ enum err dial_map_parse(const char *text, struct dial_map *out, struct errmsg *e
     *out = (struct dial_map){0};
     while (*text != 0) {
         size_t size = strcspn(text, ",");
-        enum err e = add(out, text, size, errmsg);
+        enum err e = add_override(out, text, size, errmsg);
         if (e != ERR_OK) {
             return e;
         }

@@ -43,8 +43,8 @@ struct exit_notices {
     struct recipient recipients[RAFT_MEMBERS_MAX];
     uint32_t count;
     uint8_t notices[NOTICES_MAX][NOTICE_BYTES]; /* ring buffer */
-    uint32_t notices_count;
-    uint64_t until_us; /* retry deadline; 0 before the first notice */
+    uint32_t notices_count; /* total so far, including those that have been overwritten */
+    uint64_t until_us;      /* retry deadline; 0 before the first notice */
 };
 
 struct exit_notices *exit_notices_new(const struct exit_notices_options *options,
@@ -155,7 +155,7 @@ static void start_lookup(struct exit_notices *all, struct recipient *r, uint64_t
         r->lookup_us = UINT64_MAX;
     } else {
         r->lookup_fd = lookup_start(&address, all->options.lookup);
-        r->lookup_us = now_us + LOOKUP_TIMEOUT_US;
+        r->lookup_us = now_us + LOOKUP_TIMEOUT_US; /* If no result arrives, start again. */
     }
 }
 
@@ -172,7 +172,8 @@ static void finish_lookup(struct recipient *r, uint64_t now_us)
 
 /* ---- sending --------------------------------------------------------------------------------- */
 
-/* Writes one notice and closes the socket. The kernel completes delivery; there is no reply. */
+/* Writes the oldest undelivered notice and closes the socket, because a connection carries only
+ * one. The kernel completes delivery; there is no reply. */
 static void send_notice(struct exit_notices *all, struct recipient *r, uint64_t now_us)
 {
     const uint8_t *notice = all->notices[(all->notices_count - r->unsent) % NOTICES_MAX];
@@ -185,10 +186,12 @@ static void send_notice(struct exit_notices *all, struct recipient *r, uint64_t 
     if (written == NOTICE_BYTES) {
         r->unsent--;
         r->to.tried = 0;
-        r->due_us = 0;
+        r->due_us = 0; /* The next notice follows at once. */
     }
 }
 
+/* Abandons any connection in progress, and tries the peer's next address. The first follows the
+ * last. */
 static void dial(struct exit_notices *all, struct recipient *r, uint64_t now_us)
 {
     close_fd(&r->fd);
@@ -201,11 +204,6 @@ static void dial(struct exit_notices *all, struct recipient *r, uint64_t now_us)
         r->due_us = now_us + CONNECT_TIMEOUT_US;
         send_notice(all, r, now_us); /* A local connection may already be established. */
     }
-}
-
-static bool needs_notice(const struct exit_notices *all, const struct recipient *r, uint64_t now_us)
-{
-    return r->unsent > 0 && now_us < all->until_us;
 }
 
 void exit_notices_send(struct exit_notices *all, const struct exit_proof *proof, uint64_t now_us,
@@ -244,7 +242,8 @@ uint32_t exit_notices_connecting(const struct exit_notices *all)
     uint32_t count = 0;
     for (uint32_t i = 0; i < all->count; i++) {
         const struct recipient *r = &all->recipients[i];
-        if (r->fd >= 0 || (r->unsent > 0 && r->due_us == 0)) {
+        bool is_between_notices = r->unsent > 0 && r->due_us == 0;
+        if (r->fd >= 0 || is_between_notices) {
             count++;
         }
     }
@@ -295,6 +294,7 @@ static bool is_fd_ready(int fd, const struct pollfd *fds, uint32_t fds_count)
     return false;
 }
 
+/* ready tells whether poll(2) has reported an event for poll_fd(r). */
 static void step_recipient(struct exit_notices *all, struct recipient *r, bool ready,
                            uint64_t now_us)
 {
@@ -306,11 +306,14 @@ static void step_recipient(struct exit_notices *all, struct recipient *r, bool r
     if (now_us >= r->lookup_us) {
         start_lookup(all, r, now_us);
     }
-    if (needs_notice(all, r, now_us) && now_us >= r->due_us) {
-        dial(all, r, now_us);
-    } else if (r->unsent > 0 && now_us >= all->until_us) {
+    if (r->unsent == 0) {
+        return;
+    }
+    if (now_us >= all->until_us) {
         r->unsent = 0; /* The peer's election timeout has expired by now. */
         close_fd(&r->fd);
+    } else if (now_us >= r->due_us) {
+        dial(all, r, now_us);
     }
 }
 

@@ -41,13 +41,13 @@ uint64_t exit_notices_deadline_us(const struct exit_notices *all);
 void exit_notices_step(struct exit_notices *all, const struct pollfd *fds, uint32_t fds_count,
                        uint64_t now_us);
 
-/* Sends the proof to all peers, after any earlier proofs. Unreachable peers are retried for keep_us in case they are
- * restarting. */
+/* Sends the proof to all peers, after any earlier proofs. Unreachable peers are retried for keep_us
+ * in case they are restarting. */
 void exit_notices_send(struct exit_notices *all, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us);
-/* These functions return the number of peers not yet notified and the number of connections in
- * progress, respectively. */
+/* Returns the number of peers that have undelivered notices. */
 uint32_t exit_notices_pending(const struct exit_notices *all);
+/* Returns the number of peers with a delivery in progress, excluding those that await a retry. */
 uint32_t exit_notices_connecting(const struct exit_notices *all);
 
 #endif

@@ -32,6 +32,7 @@ static struct partial_frame *current_frame(struct frame_reader *r)
     return r->whole.blob != NULL ? &r->whole : &r->fragmented;
 }
 
+/* Passes a complete frame to the callback and resets *p. Returns the result of the callback. */
 static bool deliver(struct partial_frame *p, frame_callback *on_frame, void *ctx)
 {
     struct slice frame = slice_of_take(p->blob);
@@ -41,6 +42,8 @@ static bool deliver(struct partial_frame *p, frame_callback *on_frame, void *ctx
     return keep_reading;
 }
 
+/* Starts a fragment whose prefix announces the remaining size of its frame. The first fragment thus
+ * gives the size of the whole frame, which must need more than one fragment. */
 static enum err begin_fragment(struct frame_reader *r, uint32_t remaining)
 {
     struct partial_frame *p = &r->fragmented;
@@ -91,6 +94,8 @@ static void fill_frame(struct frame_reader *r, struct bytes *in)
     in->size -= size;
 }
 
+/* Consumes input, alternating between payloads and prefixes, and delivers each frame that becomes
+ * complete. Empty input still delivers a frame that read_into() has completed. */
 static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes_max,
                      frame_callback *on_frame, void *ctx)
 {
@@ -119,7 +124,8 @@ static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes
     }
 }
 
-/* Reads the rest of a partial frame directly into its blob, and any further bytes into scratch. */
+/* Reads the rest of a partial frame directly into its blob, and any further bytes into scratch.
+ * Returns the result of the read, and sets *direct to the room that it offered in the blob. */
 static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scratch, size_t *direct)
 {
     struct partial_frame *p = current_frame(r);
@@ -153,7 +159,8 @@ enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t 
         size_t placed = min_u64(size, direct);
         count_payload(r, placed);
         enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, on_frame, ctx);
-        if (e != ERR_OK || size < direct + FRAME_SCRATCH_BYTES) {
+        bool is_short_read = size < direct + FRAME_SCRATCH_BYTES; /* No more input is ready. */
+        if (e != ERR_OK || is_short_read) {
             return e;
         }
     }
@@ -210,6 +217,13 @@ void frame_queue_push(struct frame_queue *q, struct slice frame)
     push_item(q, frame, (uint32_t)frame.size);
 }
 
+void frame_queue_push_copy(struct frame_queue *q, struct bytes frame)
+{
+    struct slice copy = slice_copy(frame);
+    frame_queue_push(q, copy);
+    slice_close(&copy);
+}
+
 void frame_queue_push_fragments(struct frame_queue *q, struct slice frame)
 {
     ASSERT(frame.size < FRAGMENT_FLAG);
@@ -264,7 +278,7 @@ static int build_iov(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WR
     return count;
 }
 
-/* Releases fully written frames. */
+/* Removes bytes from the front of the queue, and releases the frames that they complete. */
 static void advance(struct frame_queue *q, size_t written)
 {
     q->bytes -= written;
@@ -291,6 +305,7 @@ size_t frame_queue_move(struct frame_queue *from, struct frame_queue *to)
     if (item->frame.size > FRAME_FRAGMENT_BYTES) {
         frame_queue_push_fragments(to, item->frame);
     } else {
+        /* The prefix is kept, because the item may be a fragment. */
         push_item(to, item->frame, decode_length(item->head));
     }
     advance(from, size);

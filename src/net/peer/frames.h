@@ -28,6 +28,7 @@ struct partial_frame {
 struct frame_reader {
     uint8_t head[FRAME_HEAD_BYTES];
     uint32_t head_size;
+    /* An unfragmented frame may arrive between two fragments, so both can be in progress. */
     struct partial_frame whole, fragmented;
     size_t wanted; /* payload bytes before the next prefix */
 };
@@ -39,7 +40,8 @@ typedef bool frame_callback(void *ctx, struct slice frame);
 /* Reads a bounded amount of data and delivers each complete frame in its own blob. scratch holds
  * FRAME_SCRATCH_BYTES and may be shared within a thread. Check stream_has_more() afterward for
  * buffered data. Errors: UNREACHABLE on EOF or failure; TOO_LARGE above frame_bytes_max (checked
- * before allocating); INVALID for an inconsistent fragment; CANCELED if the callback returned false. */
+ * before allocating); INVALID for an inconsistent fragment; CANCELED if the callback returned
+ * false. */
 enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
                               size_t frame_bytes_max, frame_callback *on_frame, void *ctx);
 /* Like frame_reader_receive(), for a descriptor without TLS. */
@@ -67,6 +69,8 @@ struct frame_queue {
 
 /* Takes its own reference. An empty slice is a ping. */
 void frame_queue_push(struct frame_queue *q, struct slice frame);
+/* Like frame_queue_push(), but copies the frame. */
+void frame_queue_push_copy(struct frame_queue *q, struct bytes frame);
 /* Like frame_queue_push(), but splits a large frame so that urgent frames can interrupt it. */
 void frame_queue_push_fragments(struct frame_queue *q, struct slice frame);
 /* Returns the number of frames that have not been sent completely. */

@@ -30,7 +30,8 @@ bool link_auth_has_secret(const struct links *l)
     return l->options.secret != NULL && (until_ms == 0 || clock_wall_ms(&l->clock) < until_ms);
 }
 
-/* The proof covers the TLS session and the sender's side, so it cannot be relayed or reflected. */
+/* Returns false if there is no valid secret or the computation fails. The proof covers the TLS
+ * session and the sender's side, so it cannot be relayed or reflected. */
 static bool compute_proof(const struct links *l, const struct stream *s, enum link_side sender,
                           uint8_t out[HANDSHAKE_PROOF_BYTES])
 {
@@ -46,9 +47,7 @@ void link_auth_queue_proof(const struct links *l, const struct stream *s, enum l
     struct buffer encoded = {0};
     (void)compute_proof(l, s, sender, proof);
     handshake_proof_encode(proof, &encoded);
-    struct slice frame = slice_copy(buffer_bytes(&encoded));
-    frame_queue_push(queue, frame);
-    slice_close(&frame);
+    frame_queue_push_copy(queue, buffer_bytes(&encoded));
     buffer_close(&encoded);
 }
 

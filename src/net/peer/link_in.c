@@ -69,6 +69,8 @@ void link_in_free(struct link_in *i)
     free(i);
 }
 
+/* ---- diagnostics ----------------------------------------------------------------------------- */
+
 /* Logs a warning under a shared rate limit, since any host can connect. */
 static void log_warning(struct link_in *i, const char *message, enum err e, const char *reason)
 {
@@ -98,9 +100,12 @@ static bool has_unknown_key(const struct link_in *i)
 {
     uint8_t key[HANDSHAKE_KEY_BYTES];
     return tls_stream_key(i->stream.tls, key) &&
-           link_auth_check_key(i->links, &i->stream, 0) == ERR_DENIED;
+           link_auth_check_key(i->links, &i->stream, ANY_MEMBER) == ERR_DENIED;
 }
 
+/* ---- handshake ------------------------------------------------------------------------------- */
+
+/* Writes the queued frames. Closes the connection if that fails. */
 static void write_queue(struct link_in *i)
 {
     enum err e = frame_queue_send(&i->queue, &i->stream);
@@ -115,10 +120,8 @@ static void send_reply(struct link_in *i, const struct handshake_reply *reply)
 {
     struct buffer encoded = {0};
     handshake_reply_encode(reply, &encoded);
-    struct slice frame = slice_copy(buffer_bytes(&encoded));
+    frame_queue_push_copy(&i->queue, buffer_bytes(&encoded));
     buffer_close(&encoded);
-    frame_queue_push(&i->queue, frame);
-    slice_close(&frame);
     write_queue(i);
 }
 
@@ -164,7 +167,8 @@ void link_in_admit(struct link_in *i)
     loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
 }
 
-/* Completes the handshake. The peer may send frames from now on. */
+/* Completes the handshake. The peer may send frames from now on, but they are not read while it is
+ * being verified (dial_back.c). */
 static void accept_peer(struct link_in *i)
 {
     struct link_out *outbound = links_find(i->links, i->peer.node_id);
@@ -179,6 +183,7 @@ static void accept_peer(struct link_in *i)
             link_out_retry_now(outbound);
         }
     }
+    /* This comes last, because a failed write closes the connection and frees its events. */
     send_handshake_reply(i, ERR_OK, &(struct errmsg){""});
 }
 
@@ -207,6 +212,7 @@ static void handle_hello(struct link_in *i, struct bytes frame)
         accept_peer(i);
     } else if (e == ERR_NO_CLUSTER) {
         send_handshake_reply(i, e, &errmsg);
+        /* This node has no cluster. A peer that has one may now send the bootstrap data. */
         i->state = i->peer.cluster_id != 0 ? LINK_IN_JOINING : LINK_IN_HANDSHAKE;
     } else {
         reject_peer(i, e, &errmsg);
@@ -240,6 +246,8 @@ static void handle_exit_proof(struct link_in *i, const struct exit_proof *proof)
     }
 }
 
+/* ---- authentication -------------------------------------------------------------------------- */
+
 static void audit_denial(struct link_in *i, enum err verdict, const char *reason)
 {
     struct links *l = i->links;
@@ -269,16 +277,23 @@ static void deny(struct link_in *i, enum err verdict, const char *reason)
 }
 
 /* The bootstrap secret authenticates a peer only while this node has no cluster. */
+static bool accepts_proof(struct links *l, enum link_proof proof)
+{
+    return proof == LINK_PROOF_VALID && links_self(l)->cluster_id == 0;
+}
+
+/* Authenticates a TLS peer by its key or by the bootstrap secret. Its first frame is either its
+ * hello or a proof of the secret. In the latter case, the hello follows this node's own proof. */
 static void authenticate(struct link_in *i, struct bytes frame)
 {
     struct links *l = i->links;
-    enum err e = link_auth_check_key(l, &i->stream, 0);
+    enum err e = link_auth_check_key(l, &i->stream, ANY_MEMBER);
     enum link_proof proof = link_auth_check_proof(l, &i->stream, LINK_DIALER, frame);
     if (e == ERR_NOT_FOUND) {
         deny(i, e, "the connecting node was removed from the cluster");
         return;
     }
-    if (e != ERR_OK && (proof != LINK_PROOF_VALID || links_self(l)->cluster_id != 0)) {
+    if (e != ERR_OK && !accepts_proof(l, proof)) {
         if (has_unknown_key(i)) {
             record_foreign_host(i);
         }
@@ -329,6 +344,8 @@ static void handle_first_frame(struct link_in *i, struct bytes frame)
         handle_hello(i, frame);
     }
 }
+
+/* ---- receiving ------------------------------------------------------------------------------- */
 
 static void reply_ping(struct link_in *i)
 {
@@ -381,9 +398,9 @@ static bool on_frame(void *ctx, struct slice frame)
     return !i->closed;
 }
 
-/* Detects TLS from the first byte, because exit proofs arrive unencrypted. Returns false if no data
- * has arrived. */
-static bool detect_tls(struct link_in *i)
+/* Moves on to LINK_IN_AUTHENTICATING, and starts TLS if the first byte calls for it. That must be
+ * detected, because exit proofs arrive unencrypted. Returns false if no data has arrived. */
+static bool start_authentication(struct link_in *i)
 {
     uint8_t first[STREAM_PEEK_BYTES];
     size_t size;
@@ -453,7 +470,7 @@ static void receive_frames(struct link_in *i)
 static void on_step(void *connection)
 {
     struct link_in *i = connection;
-    event_add(i->readable, NULL);
+    event_add(i->readable, NULL); /* on_readable() removed it when it requested the step. */
     receive_frames(i);
 }
 
@@ -468,7 +485,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct link_in *i = ctx;
-    if (i->state == LINK_IN_ACCEPTED && !detect_tls(i)) {
+    if (i->state == LINK_IN_ACCEPTED && !start_authentication(i)) {
         return;
     }
     /* Plaintext is a single small frame, and an exit notice must not wait behind a flood. */
@@ -493,6 +510,7 @@ static void on_timer(void *ctx)
     struct link_in *i = ctx;
     uint64_t dead_us = (uint64_t)i->links->options.dead_after_ms * 1000;
     uint64_t silent_us = links_now_us(i->links) - i->received_us;
+    /* The timer is not reset for each read, so it can expire on a link that is still in use. */
     if (i->state == LINK_IN_UP && silent_us < dead_us) {
         loop_timer_set(i->timer, dead_us - silent_us);
         return;

@@ -32,6 +32,11 @@ static void on_timer(void *ctx);
 static void on_readable(evutil_socket_t fd, short what, void *ctx);
 static void on_writable(evutil_socket_t fd, short what, void *ctx);
 
+static bool expects_new_node(const struct link_out *o)
+{
+    return o->peer == 0;
+}
+
 struct link_out *link_out_new(struct links *l, const struct transport_peer *peer)
 {
     struct link_out *o = NEW(struct link_out);
@@ -95,6 +100,7 @@ void link_out_free(struct link_out *o)
     free(o);
 }
 
+/* Calls on_down() if the owner believes that the link is up. The callback may drop the link. */
 static void report_down(struct link_out *o)
 {
     if (o->reported) {
@@ -113,14 +119,15 @@ static uint32_t next_backoff_us(struct link_out *o)
     return (uint32_t)rng_range(&o->links->rng, wait_us / 2, wait_us + 1);
 }
 
+/* Closes the connection. Dials the next resolved address at once, or backs off if none is left. */
 static void retry_later(struct link_out *o)
 {
     disconnect(o);
     loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : next_backoff_us(o));
 }
 
-/* Records a failed attempt. Logs once per outage, after a grace period for peers that are still
- * starting. */
+/* Records a failure that is normal while a peer is down. Logs once per outage, after a grace period
+ * for peers that are still starting. */
 static void record_failure(struct link_out *o, const char *reason)
 {
     uint64_t now_us = links_now_us(o->links);
@@ -199,7 +206,8 @@ void link_out_retry_now(struct link_out *o)
 
 /* ---- dialing --------------------------------------------------------------------------------- */
 
-/* Stores the link's latest error, and logs it under a rate limit. */
+/* Records a failed attempt. Unlike record_failure(), logs from the first occurrence on, under a
+ * rate limit. */
 static void report_error(struct link_out *o, const char *message, enum err e, const char *reason)
 {
     o->err = err_format(&o->error, e, "%s", reason);
@@ -280,8 +288,9 @@ static void dial(struct link_out *o)
     }
 }
 
-/* ---- handshake ------------------------------------------------------------------------------- */
+/* ---- writing --------------------------------------------------------------------------------- */
 
+/* Schedules a write for the end of the round. A blocked link writes when its socket is ready. */
 static void mark_dirty(struct link_out *o)
 {
     if (!o->dirty && !o->blocked) {
@@ -322,9 +331,11 @@ static void promote_low_priority(struct link_out *o)
     do {
         frame_queue_move(&o->low_priority, &o->backlog);
     } while (o->low_priority.count > 0 && o->backlog.bytes < LOW_PRIORITY_BATCH_BYTES);
+    /* The event defers the batch until the kernel's unsent data is below the low-water mark. */
     event_add(o->writable, NULL);
 }
 
+/* Writes as much as the window and the socket allow. Closes the connection if that fails. */
 static void write_queue(struct link_out *o)
 {
     admit_backlog(o);
@@ -343,14 +354,14 @@ static void write_queue(struct link_out *o)
     }
 }
 
+/* ---- handshake ------------------------------------------------------------------------------- */
+
 static void send_hello(struct link_out *o)
 {
     struct buffer hello = {0};
     handshake_encode(links_self(o->links), &hello);
-    struct slice frame = slice_copy(buffer_bytes(&hello));
+    frame_queue_push_copy(&o->queue, buffer_bytes(&hello));
     buffer_close(&hello);
-    frame_queue_push(&o->queue, frame);
-    slice_close(&frame);
     o->state = LINK_HANDSHAKE;
     write_queue(o);
 }
@@ -377,14 +388,14 @@ static void finish_authentication(struct link_out *o)
 static void authenticate(struct link_out *o)
 {
     enum err e = link_auth_check_key(o->links, &o->stream, o->peer);
-    bool may_be_new = e == ERR_DENIED && o->peer == 0;
+    bool may_be_new = e == ERR_DENIED && expects_new_node(o);
     if (link_auth_has_secret(o->links) && (e == ERR_OK || may_be_new)) {
         o->state = LINK_AUTHENTICATING;
         link_auth_queue_proof(o->links, &o->stream, LINK_DIALER, &o->queue);
         write_queue(o);
     } else if (e == ERR_OK) {
         finish_authentication(o);
-    } else if (o->peer == 0) {
+    } else if (expects_new_node(o)) {
         reject(o, ERR_DENIED,
                "cannot authenticate the new node. It must join with an empty data directory and a "
                "token (moonkeeper invite)");
@@ -429,31 +440,31 @@ static void start_handshake(struct link_out *o)
 
 /* Queues bootstrap data for an uninitialized node that belongs to this cluster. Returns true if
  * queued; the node then replies again. */
-static bool send_bootstrap(struct link_out *o, const struct handshake *joiner)
+static bool queue_bootstrap(struct link_out *o, const struct handshake *joiner)
 {
     const struct links_callbacks *callbacks = &o->links->callbacks;
     struct buffer bootstrap = {0};
-    bool sent = callbacks->on_joiner != NULL &&
-                strcmp(joiner->cluster, o->links->options.self.cluster) == 0 &&
-                callbacks->on_joiner(callbacks->ctx, joiner, &bootstrap);
-    if (sent) {
-        struct slice frame = slice_copy(buffer_bytes(&bootstrap));
-        frame_queue_push(&o->queue, frame);
-        slice_close(&frame);
+    bool is_queued = callbacks->on_joiner != NULL &&
+                     strcmp(joiner->cluster, o->links->options.self.cluster) == 0 &&
+                     callbacks->on_joiner(callbacks->ctx, joiner, &bootstrap);
+    if (is_queued) {
+        frame_queue_push_copy(&o->queue, buffer_bytes(&bootstrap));
     }
     buffer_close(&bootstrap);
-    return sent;
+    return is_queued;
 }
 
 static bool is_from_dialed_member(const struct link_out *o, const struct handshake_reply *reply)
 {
-    if (o->peer == 0) {
+    if (expects_new_node(o)) {
         return false;
     }
     return o->stream.tls != NULL ? link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK
                                  : reply->self.node_id == o->peer;
 }
 
+/* Returns ERR_OK if both sides accept each other. If the dialed member has rejected this node, also
+ * calls on_rejected(). */
 static enum err check_handshake_reply(struct link_out *o, const struct handshake_reply *reply,
                                       struct errmsg *errmsg)
 {
@@ -465,10 +476,11 @@ static enum err check_handshake_reply(struct link_out *o, const struct handshake
         return err_format(errmsg, reply->verdict, "%s", reply->message);
     }
     if (reply->self.node_id != o->peer) {
-        return err_format(
-            errmsg, ERR_WRONG_NODE, "found %s at %s, %s", reply->self.node, o->address,
-            o->peer == 0 ? "but its data directory is not new"
-                         : "but its data directory does not match the member at that address");
+        return err_format(errmsg, ERR_WRONG_NODE, "found %s at %s, %s", reply->self.node,
+                          o->address,
+                          expects_new_node(o)
+                              ? "but its data directory is not new"
+                              : "but its data directory does not match the member at that address");
     }
     return links_check_peer(o->links, &reply->self, errmsg);
 }
@@ -490,7 +502,55 @@ static void mark_up(struct link_out *o)
     o->links->callbacks.on_up(o->links->callbacks.ctx, o->peer);
 }
 
-/* ---- up ---- */
+/* Handles the reply of an authenticated peer. Returns false if the connection was closed. */
+static bool handle_reply(struct link_out *o, struct bytes frame)
+{
+    struct errmsg errmsg = {0};
+    struct handshake_reply reply;
+    enum err e = handshake_reply_decode(frame, &reply);
+    link_auth_copy_key(&o->stream, &reply.self);
+    if (e != ERR_OK) {
+        reject(o, e, "malformed handshake reply");
+        return false;
+    }
+    if (reply.verdict == ERR_NO_CLUSTER && queue_bootstrap(o, &reply.self)) {
+        write_queue(o);
+        return o->state == LINK_HANDSHAKE;
+    }
+    if (reply.verdict == ERR_NO_CLUSTER && expects_new_node(o)) {
+        retry_later(o); /* This is expected while bootstrapping. */
+        return false;
+    }
+    e = check_handshake_reply(o, &reply, &errmsg);
+    if (e != ERR_OK) {
+        reject(o, e, errmsg.text);
+        return false;
+    }
+    dial_back_connected(o, &reply.self.incarnation);
+    mark_up(o);
+    return o->state == LINK_UP; /* on_up() may have dropped the link. */
+}
+
+/* Handles the reply to this node's proof. Returns false if the connection was closed. */
+static bool handle_proof(struct link_out *o, struct bytes frame)
+{
+    bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
+    enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
+    if (is_member && proof == LINK_PROOF_ABSENT) {
+        return handle_reply(o, frame); /* The member rejected this node. */
+    }
+    if (is_member || (expects_new_node(o) && proof == LINK_PROOF_VALID)) {
+        finish_authentication(o);
+    } else {
+        reject(o, ERR_DENIED,
+               "the peer did not prove that it knows the bootstrap secret. Configure the same "
+               "secret on both nodes. If the cluster already exists, use moonkeeper invite or "
+               "moonkeeper members replace");
+    }
+    return o->state == LINK_HANDSHAKE;
+}
+
+/* ---- events ---------------------------------------------------------------------------------- */
 
 static void handle_pong(struct link_out *o)
 {
@@ -507,54 +567,8 @@ static void handle_pong(struct link_out *o)
                     ? took_us
                     : (*smoothed * (ROUND_TRIP_WEIGHT - 1) + took_us) / ROUND_TRIP_WEIGHT;
     if (o->backlog.count > 0) {
-        mark_dirty(o);
+        mark_dirty(o); /* The pong may have opened the window. */
     }
-}
-
-/* Handles the reply of an authenticated peer. Returns false if the connection was closed. */
-static bool handle_reply(struct link_out *o, struct bytes frame)
-{
-    struct errmsg errmsg = {0};
-    struct handshake_reply reply;
-    enum err e = handshake_reply_decode(frame, &reply);
-    link_auth_copy_key(&o->stream, &reply.self);
-    if (e != ERR_OK) {
-        err_format(&errmsg, e, "malformed handshake reply");
-    } else if (reply.verdict == ERR_NO_CLUSTER && send_bootstrap(o, &reply.self)) {
-        write_queue(o);
-        return o->state == LINK_HANDSHAKE;
-    } else if (reply.verdict == ERR_NO_CLUSTER && o->peer == 0) {
-        retry_later(o); /* This is expected while bootstrapping. */
-        return false;
-    } else {
-        e = check_handshake_reply(o, &reply, &errmsg);
-    }
-    if (e != ERR_OK) {
-        reject(o, e, errmsg.text);
-        return false;
-    }
-    dial_back_connected(o, &reply.self.incarnation);
-    mark_up(o);
-    return o->state == LINK_UP;
-}
-
-/* Handles the reply to this node's proof. Returns false if the connection was closed. */
-static bool handle_proof(struct link_out *o, struct bytes frame)
-{
-    bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
-    enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
-    if (is_member && proof == LINK_PROOF_ABSENT) {
-        return handle_reply(o, frame); /* The member rejected this node. */
-    }
-    if (is_member || (o->peer == 0 && proof == LINK_PROOF_VALID)) {
-        finish_authentication(o);
-    } else {
-        reject(o, ERR_DENIED,
-               "the peer did not prove that it knows the bootstrap secret. Configure the same "
-               "secret on both nodes. If the cluster already exists, use moonkeeper invite or "
-               "moonkeeper members replace");
-    }
-    return o->state == LINK_HANDSHAKE;
 }
 
 static bool on_frame(void *ctx, struct slice frame)
@@ -589,7 +603,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
         continue_tls(o);
         return;
     }
-    errno = 0;
+    errno = 0; /* An EOF does not set it, and must not be mistaken for a timeout below. */
     enum err e = frame_reader_receive(&o->reader, &o->stream, o->links->scratch,
                                       HANDSHAKE_BYTES_MAX, on_frame, o);
     if (e == ERR_OK) {
@@ -600,7 +614,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
         fail_link(o, "oversized frame");
     } else if (e == ERR_INVALID) {
         fail_link(o, "malformed frame");
-    }
+    } /* After ERR_CANCELED, on_frame() has already closed the connection. */
 }
 
 static void on_writable(evutil_socket_t fd, short what, void *ctx)
@@ -616,11 +630,14 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
+/* Runs every ping_after_ms while the link is up. Sends a ping, or else deals with an unanswered
+ * one: starts a rescue, and fails the link after dead_after_ms. Also ends the grace period of a
+ * move. */
 static void check_liveness(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
     uint64_t now_us = links_now_us(o->links);
-    if (o->redial_us != 0 && now_us >= o->redial_us) {
+    if (link_out_is_moving(o) && now_us >= o->redial_us) {
         redial(o);
         return;
     }
@@ -632,7 +649,7 @@ static void check_liveness(struct link_out *o)
     if (o->window.pings_count == 0) {
         queue_ping(o);
         mark_dirty(o);
-    } else if (o->redial_us == 0) { /* A rescue would keep the link at its former address. */
+    } else if (!link_out_is_moving(o)) { /* A rescue would keep the link at its former address. */
         link_rescue_start(o);
     }
     loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
@@ -640,10 +657,10 @@ static void check_liveness(struct link_out *o)
 
 void link_out_probe(struct link_out *o)
 {
-    if (o->redial_us != 0) {
+    if (link_out_is_moving(o)) {
         redial(o);
     } else if (o->state == LINK_UP) {
-        loop_timer_set(o->timer, 0);
+        loop_timer_set(o->timer, 0); /* check_liveness() sends the ping. */
     } else {
         link_out_retry_now(o);
     }
@@ -655,7 +672,7 @@ static void on_timer(void *ctx)
     switch (o->state) {
     case LINK_WAITING:
         report_down(o);
-        if (!o->removed) {
+        if (!o->removed) { /* The callback may have dropped the link. */
             dial(o);
         }
         break;
@@ -676,6 +693,7 @@ static void on_timer(void *ctx)
 
 /* ---- sending ---- */
 
+/* An empty queue accepts a frame of any size, because a frame may be larger than the limit. */
 static bool has_capacity(const struct link_out *o, size_t size_bytes)
 {
     size_t limit = o->links->options.queue_bytes_max;

@@ -22,7 +22,8 @@ enum {
     INTERVAL_US_MAX = 500000,
 };
 
-/* The kernel of a paused or busy peer still acknowledges data, so its connection is kept. */
+/* Returns true if the link is down, or if the peer's host has stopped acknowledging data. The
+ * kernel of a paused or busy peer still does so, and its connection is therefore kept. */
 static bool needs_new_connection(const struct link_out *o)
 {
     if (o->state != LINK_UP) {

@@ -52,12 +52,13 @@ enum err links_check_peer(struct links *l, const struct handshake *peer, struct 
                           "directory was copied",
                           self->node);
     }
-    if (l->callbacks.check_peer == NULL) {
-        return peer->cluster_id == self->cluster_id
-                   ? ERR_OK
-                   : err_format(errmsg, ERR_WRONG_CLUSTER, "peer is in another cluster");
+    if (l->callbacks.check_peer != NULL) {
+        return l->callbacks.check_peer(l->callbacks.ctx, peer, errmsg);
     }
-    return l->callbacks.check_peer(l->callbacks.ctx, peer, errmsg);
+    if (peer->cluster_id != self->cluster_id) {
+        return err_format(errmsg, ERR_WRONG_CLUSTER, "peer is in another cluster");
+    }
+    return ERR_OK;
 }
 
 /* ---- the transport port ---- */
@@ -91,11 +92,17 @@ static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
     return o != NULL && link_out_send_low_priority(o, frame);
 }
 
+/* Several peers may have the ID 0, which means that it is unknown. Their names tell them apart. */
+static bool is_link_to(const struct link_out *o, const struct transport_peer *peer)
+{
+    return peer->id == o->peer && (o->peer != 0 || strcmp(peer->name, o->name) == 0);
+}
+
 static const struct transport_peer *find_peer(const struct transport_peer *peers, uint32_t count,
                                               const struct link_out *o)
 {
     for (uint32_t i = 0; i < count; i++) {
-        if (peers[i].id == o->peer && (o->peer != 0 || strcmp(peers[i].name, o->name) == 0)) {
+        if (is_link_to(o, &peers[i])) {
             return &peers[i];
         }
     }
@@ -106,7 +113,7 @@ static bool is_dialed(const struct links *l, const struct transport_peer *peer)
 {
     const struct link_out *o;
     TAILQ_FOREACH (o, &l->outbound, entry) {
-        if (find_peer(peer, 1, o) != NULL) {
+        if (is_link_to(o, peer)) {
             return true;
         }
     }

@@ -54,7 +54,8 @@ struct links_options {
 
 struct links_callbacks {
     void *ctx;
-    /* Delivers a borrowed frame. sender is the hash of the sending process's incarnation. */
+    /* Delivers a borrowed frame. sender is the hash of the sending process's incarnation.
+     * Returns false to close the connection. */
     bool (*on_frame)(void *ctx, uint64_t peer, const struct raft_incarnation *sender,
                      struct slice frame);
     /* Link state changes. Frames sent while a link is down are dropped. */
@@ -76,7 +77,8 @@ struct links_callbacks {
     bool (*on_joiner)(void *ctx, const struct handshake *joiner, struct buffer *bootstrap);
     /* Delivers bootstrap data to this uninitialized node. May be NULL. */
     enum err (*on_join)(void *ctx, struct bytes bootstrap, struct errmsg *errmsg);
-    /* Delivers an exit proof from a peer's guardian. May be NULL. */
+    /* Delivers an exit proof from a guardian: the ID of the node that has exited, and the secret of
+     * its incarnation. May be NULL. */
     void (*on_exit_proof)(void *ctx, uint64_t dead, const uint8_t revealed[16]);
 };
 

@@ -17,6 +17,7 @@
 
 /* ---- authentication (link_auth.c) ---- */
 
+enum { ANY_MEMBER = 0 }; /* for link_auth_check_key() */
 enum link_side { LINK_DIALER, LINK_ACCEPTOR };
 enum link_proof { LINK_PROOF_ABSENT, LINK_PROOF_INVALID, LINK_PROOF_VALID };
 
@@ -51,7 +52,7 @@ struct dial_back {
     struct raft_incarnation verified; /* Process that last answered at the registered address. */
     /* Another process that connected while the verified process was running. */
     struct raft_incarnation duplicate;
-    struct errmsg report;
+    struct errmsg report; /* Describes the latest rejection of the duplicate. */
     uint64_t report_until_us;
 };
 
@@ -68,12 +69,12 @@ struct link_out {
     TAILQ_ENTRY(link_out) entry;
     TAILQ_ENTRY(link_out) dirty_entry;
     struct links *links;
-    uint64_t peer; /* 0 if not yet known */
+    uint64_t peer; /* 0 if a new node, whose ID is not yet known, is expected at the address */
     char *name;
     char *address;
 
     enum link_out_state state;
-    bool removed;  /* removed; freed at the end of the round */
+    bool removed;  /* dropped; freed at the end of the round */
     bool dirty;    /* on links->dirty: has frames to write in this round */
     bool reported; /* the last callback was on_up(), not on_down() */
     bool blocked;  /* waiting for the socket to become writable */
@@ -88,12 +89,12 @@ struct link_out {
     struct frame_queue backlog;      /* waiting for the window */
     struct frame_queue low_priority; /* sent only when the backlog is empty */
     struct link_window window;
-    uint32_t backoff_us;
+    uint32_t backoff_us;    /* upper bound of the next delay; 0 selects backoff_min_ms */
     uint64_t down_since_us; /* start of the current outage, or 0 */
     struct errmsg error;    /* latest failure */
     enum err err;           /* its code */
     bool outage_logged;
-    uint64_t up_us;
+    uint64_t up_us; /* time at which the link last came up */
     struct log_limit warnings;
     uint64_t redial_us; /* When to reconnect to the new address; 0 if the address is unchanged. */
     struct dial_back dial_back;
@@ -101,15 +102,24 @@ struct link_out {
     struct links_peer_stats stats;
 };
 
+/* Returns true if the member's address has changed, and the link is still up at the former one. */
+static inline bool link_out_is_moving(const struct link_out *o)
+{
+    return o->redial_us != 0;
+}
+
 struct link_out *link_out_new(struct links *l, const struct transport_peer *peer);
 /* Closes the link. Safe in callbacks, because memory remains valid until link_out_free(). */
 void link_out_drop(struct link_out *o);
 void link_out_free(struct link_out *o);
-/* Both functions trigger a reconnect without backoff. */
+/* Reconnects to a new address: after a grace period if the link is up, and otherwise at once. */
 void link_out_set_address(struct link_out *o, const char *address);
+/* Ends the backoff of a waiting link, unless the peer would reject this node again. */
 void link_out_retry_now(struct link_out *o);
 /* Dials or pings the peer's address to find out which process is listening there. */
 void link_out_probe(struct link_out *o);
+/* Queues a frame, or drops it if the link is down or full. An urgent frame overtakes the
+ * backlog. */
 void link_out_send(struct link_out *o, struct slice frame, bool urgent);
 /* Returns false if the frame was dropped. */
 bool link_out_send_low_priority(struct link_out *o, struct slice frame);
@@ -152,10 +162,12 @@ struct link_in {
     struct loop_timer *timer; /* handshake timeout, then idle timeout */
     struct frame_reader reader;
     struct frame_queue queue;
-    uint64_t received_us;
+    uint64_t received_us; /* time of the latest read, or of the admission */
 };
 
+/* Takes ownership of an accepted socket. May evict an unauthenticated connection, even this one. */
 void link_in_new(struct links *l, int fd, const struct socket_address *source);
+/* Idempotent. Safe in callbacks, because memory remains valid until link_in_free(). */
 void link_in_close(struct link_in *i);
 void link_in_free(struct link_in *i);
 extern const struct admission_callbacks link_in_admission_callbacks;
@@ -164,9 +176,12 @@ void link_in_admit(struct link_in *i);
 
 /* ---- duplicate detection (dial_back.c) ---- */
 
+/* Returns true if this node dials the member that the peer claims to be, and the peer is not the
+ * process that last answered at that member's address. */
 bool dial_back_is_required(const struct link_in *i);
-/* Adjusts the result of links_check_peer() for a hello. Returns CONFLICT if the peer is a confirmed
- * duplicate. */
+/* Adjusts the result of links_check_peer() for a hello. While the member is running as another
+ * process, returns CONFLICT for a confirmed duplicate, and OK for an unconfirmed one even if its
+ * log is outdated. The caller must then hold the connection for verification. */
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg);
 /* Records the process that completed the outbound handshake, and admits its held connection. */
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);
@@ -209,8 +224,10 @@ struct links {
     uint8_t scratch[FRAME_SCRATCH_BYTES];
 };
 
+/* Returns the outbound link to a peer, or NULL. */
 struct link_out *links_find(const struct links *l, uint64_t peer);
 uint64_t links_now_us(const struct links *l);
+/* Creates an event that takes priority over those of clients. The caller adds and frees it. */
 struct event *links_event(struct links *l, int fd, short what, event_callback_fn cb, void *ctx);
 /* Validates a peer's handshake, for both directions. */
 enum err links_check_peer(struct links *l, const struct handshake *peer, struct errmsg *errmsg);
