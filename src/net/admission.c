@@ -14,6 +14,7 @@ enum {
     TIME_DIVISOR = 2, /* Steps get this fraction of the loop's time. */
     /* Period over which that fraction applies. It must exceed the resolution of the timer. */
     PERIOD_US = 20000,
+    /* A slice is the series of steps in one round of the loop. */
     SLICE_US_MIN = 250,
     SLICE_US_MAX = 5000,
     /* Enough for the longest login: TLS, the HTTP/2 settings, etcd's Authenticate and a call with
@@ -21,6 +22,9 @@ enum {
     LOGIN_STEPS = 16,
     ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that SECURITY.md states */
     COMPARISON_BYTES = 256 << 10, /* more than any single handshake holds */
+    /* The most that a handshake can allocate within the limits of tls/screen.c: 1,500 DER values of
+     * 200 bytes, and the buffers. */
+    SCREENED_HANDSHAKE_BYTES = 400 << 10,
 };
 
 /* The applicants of one listener that come from one IP address. */
@@ -29,9 +33,11 @@ struct admission_source {
     UT_hash_handle hh; /* iterated in order of creation */
     struct socket_address address;
     struct admission_queue *queue;
-    TAILQ_HEAD(, applicant) all, waiting;
+    TAILQ_HEAD(, applicant) all;           /* oldest first */
+    TAILQ_HEAD(, applicant) waiting;       /* those that have requested a step */
     TAILQ_ENTRY(admission_source) in_line; /* linked while an applicant is waiting */
-    size_t unserved_count, charged_bytes;
+    size_t unserved_count; /* applicants that are not being served; see applicant_report() */
+    size_t charged_bytes;
 };
 
 struct admission_queue {
@@ -39,7 +45,7 @@ struct admission_queue {
     bool owns_admission;
     struct admission_callbacks callbacks;
     struct admission_source *sources;
-    TAILQ_HEAD(, admission_source) waiting;
+    TAILQ_HEAD(, admission_source) waiting; /* least recently served first */
     TAILQ_ENTRY(admission_queue) in_line;
 };
 
@@ -90,6 +96,7 @@ void applicant_enter(struct applicant *p, struct admission_queue *q,
     s->unserved_count++;
 }
 
+/* Recomputes the charge of an applicant. If that exceeds the capacity, schedules the evictions. */
 static void update_charge(struct applicant *p)
 {
     struct admission *a = p->source->queue->admission;
@@ -198,9 +205,10 @@ bool admission_queue_evict(struct admission_queue *q)
     return true;
 }
 
-/* Sizes are compared coarsely, and a tie selects the oldest source of the listener that has the
- * most. Otherwise, many addresses that each hold slightly less than an honest handshake would
- * displace every such handshake. */
+/* Returns the source that is charged for the most memory. Sizes are compared in units of
+ * COMPARISON_BYTES, and a tie selects the oldest source of the listener that has the most sources.
+ * Otherwise, many addresses that each hold slightly less than an honest handshake would displace
+ * every such handshake. */
 static struct admission_source *find_largest_source(const struct admission *a)
 {
     struct admission_source *largest = NULL;
@@ -266,7 +274,7 @@ static void run_step(struct admission *a)
     p->source->queue->callbacks.on_step(p->connection);
     tls_memory_count(NULL);
     if (a->current != NULL) { /* Otherwise the applicant has left, and may have been freed. */
-        /* A step can also free what was allocated between steps. */
+        /* The count can be negative, because a step may free what was allocated between steps. */
         p->tls_bytes = max_u64(tls_bytes > 0 ? (size_t)tls_bytes : 0, a->assumed_tls_bytes);
         update_charge(p);
         a->current = NULL;
@@ -274,19 +282,27 @@ static void run_step(struct admission *a)
     enforce_capacity(a);
 }
 
-/* The slice grows with the loop's other work. A lightly loaded node thus keeps its latency, and a
- * saturated one still accepts clients. */
+/* Records the time that a slice has used. To stay within their fraction, steps owe the loop's other
+ * work TIME_DIVISOR - 1 times as much. That debt is capped, because a process that was suspended
+ * during a step must not refuse clients for as long again. */
+static void charge_time(struct admission *a, uint64_t start_us, uint64_t used_us)
+{
+    uint64_t owed_us = (TIME_DIVISOR - 1) * min_u64(used_us, PERIOD_US);
+    a->repaid_us = max_u64(a->repaid_us, start_us) + used_us + owed_us;
+}
+
+/* Runs steps for as long as the loop's other work has taken since the last slice. A lightly loaded
+ * node thus keeps its latency, and a saturated one still accepts clients. */
 static void run_slice(struct admission *a, uint64_t start_us)
 {
     uint64_t other_work_us = a->interrupted_us != 0 ? start_us - a->interrupted_us : 0;
-    uint64_t slice_us = min_u64(max_u64(other_work_us, SLICE_US_MIN), SLICE_US_MAX), used_us;
+    uint64_t slice_us = min_u64(max_u64(other_work_us, SLICE_US_MIN), SLICE_US_MAX);
+    uint64_t used_us;
     do {
         run_step(a);
         used_us = clock_now_us(&a->clock) - start_us;
     } while (a->waiting_count > 0 && used_us < slice_us);
-    /* A process that was suspended during a step must not refuse clients for as long again. */
-    a->repaid_us = max_u64(a->repaid_us, start_us) + used_us +
-                   (TIME_DIVISOR - 1) * min_u64(used_us, PERIOD_US);
+    charge_time(a, start_us, used_us);
     a->interrupted_us = 0;
     if (a->waiting_count > 0) {
         a->interrupted_us = start_us + used_us;
@@ -302,6 +318,7 @@ static void on_intake(void *ctx)
         return;
     }
     uint64_t now_us = clock_now_us(&a->clock);
+    /* Steps may run ahead of their fraction by one period. Beyond that, they pause. */
     if (a->repaid_us <= now_us + PERIOD_US) {
         run_slice(a, now_us);
     } else {
@@ -332,7 +349,7 @@ struct admission *admission_new(struct loop *loop, const struct admission_option
 
 void admission_assume_tls_memory(struct admission *a)
 {
-    a->assumed_tls_bytes = 400 << 10; /* 1,500 DER values of 200 bytes, and the buffers */
+    a->assumed_tls_bytes = SCREENED_HANDSHAKE_BYTES;
 }
 
 void admission_free(struct admission *a)

@@ -29,7 +29,7 @@ struct admission_options {
 };
 
 struct admission *admission_new(struct loop *loop, const struct admission_options *options);
-/* Charges each applicant the most that a screened handshake can allocate, because OpenSSL's memory
+/* Charges each applicant the most that a handshake can allocate. Use this if OpenSSL's memory
  * cannot be measured. */
 void admission_assume_tls_memory(struct admission *a);
 /* All queues must have been freed. Accepts NULL. */
@@ -50,7 +50,8 @@ struct admission_queue *admission_queue_new(struct loop *loop, struct admission 
 /* All applicants must have left. */
 void admission_queue_free(struct admission_queue *q);
 /* Makes room in a full listener by evicting the oldest applicant of the address that has the most.
- * Returns false if there is none that is not being served. */
+ * Applicants that are being served (see applicant_report()) are spared. Returns false if there are
+ * no others. */
 bool admission_queue_evict(struct admission_queue *q);
 
 /* Embedded in a connection, and initially zeroed. The fields are private. */
@@ -58,11 +59,14 @@ struct applicant {
     struct admission_source *source; /* NULL unless the applicant has entered */
     void *connection;
     TAILQ_ENTRY(applicant) by_age, in_line;
-    bool is_waiting, is_served;
-    uint64_t steps;
-    size_t tls_bytes, buffer_bytes, charged_bytes;
+    bool is_waiting;                /* has requested a step */
+    bool is_served;                 /* see applicant_report() */
+    uint64_t steps;                 /* number of steps so far */
+    size_t tls_bytes, buffer_bytes; /* memory held inside and outside OpenSSL */
+    size_t charged_bytes;           /* the part of that memory that counts toward the capacity */
 };
 
+/* Makes a connection an applicant of the listener that owns q, until applicant_leave(). */
 void applicant_enter(struct applicant *p, struct admission_queue *q,
                      const struct socket_address *from, void *connection);
 /* Releases the charge and cancels a requested step. Idempotent. */

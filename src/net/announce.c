@@ -21,8 +21,8 @@ union ip_address {
 
 struct interface {
     struct sockaddr_ll link;
-    bool has_address;
-    bool resolves_addresses;
+    bool has_address;        /* has the IP address that is to be announced */
+    bool resolves_addresses; /* uses ARP and neighbor discovery */
 };
 
 static bool parse_ip(const char *text, union ip_address *out)
@@ -49,8 +49,9 @@ static bool is_same_ip(const union ip_address *ip, const struct sockaddr *candid
     return memcmp(&other.v6.sin6_addr, &ip->v6.sin6_addr, sizeof other.v6.sin6_addr) == 0;
 }
 
-/* Returns false and sets errno if the interfaces cannot be listed. */
-static bool find_interface(const char *name, const union ip_address *ip, struct interface *out)
+/* Describes the named interface, or leaves *out zeroed if there is none. Returns false and sets
+ * errno if the interfaces cannot be listed. */
+static bool describe_interface(const char *name, const union ip_address *ip, struct interface *out)
 {
     struct ifaddrs *all;
     if (getifaddrs(&all) != 0) {
@@ -71,6 +72,7 @@ static bool find_interface(const char *name, const union ip_address *ip, struct 
     return true;
 }
 
+/* Broadcasts a gratuitous request, which is one that asks for the address of its own sender. */
 static bool send_arp(int fd, const struct sockaddr_ll *link, const struct sockaddr_in *ip)
 {
     struct ether_arp request = {.ea_hdr = {.ar_hrd = htons(ARPHRD_ETHER),
@@ -90,7 +92,8 @@ static bool send_arp(int fd, const struct sockaddr_ll *link, const struct sockad
                   sizeof broadcast) >= 0;
 }
 
-/* The kernel computes the checksum. */
+/* Sends a neighbor advertisement from ip to all nodes on the link. The kernel computes the
+ * checksum. The length of an option is given in units of 8 bytes. */
 static bool send_advertisement(int fd, const struct sockaddr_ll *link, struct sockaddr_in6 ip)
 {
     struct {
@@ -141,7 +144,7 @@ enum err announce_address(const struct announcement *what, struct errmsg *errmsg
                           "\"%s\" is not an IP address such as 10.0.0.100 or 2001:db8::100",
                           what->address);
     }
-    if (!find_interface(what->interface, &ip, &interface)) {
+    if (!describe_interface(what->interface, &ip, &interface)) {
         return err_format(errmsg, ERR_IO, "cannot list the interfaces: %s", strerror(errno));
     }
     if (!interface.has_address) {

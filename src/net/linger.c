@@ -11,7 +11,12 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-enum { COUNT_MAX = 32, BYTES_MAX = 1 << 20, TIMEOUT_US = 2000000 };
+enum {
+    COUNT_MAX = 32, /* Further sockets are closed at once. */
+    /* A socket is closed when it reaches either of these limits. */
+    BYTES_MAX = 1 << 20,
+    TIMEOUT_US = 2000000,
+};
 
 struct lingering_socket {
     struct lingering *all;
@@ -48,7 +53,8 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     if (size > 0) {
         s->bytes += (size_t)size;
     }
-    if (size == 0 || (size < 0 && errno != EAGAIN && errno != EINTR) || s->bytes > BYTES_MAX) {
+    bool has_failed = size < 0 && errno != EAGAIN && errno != EINTR;
+    if (size == 0 || has_failed || s->bytes > BYTES_MAX) {
         close_socket(s);
     }
 }

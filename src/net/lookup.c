@@ -15,16 +15,16 @@ struct result {
 };
 _Static_assert(sizeof(struct result) <= PIPE_BUF, "the result must fit in one atomic pipe write");
 
-/* Closes everything except the pipe, so that the child does not keep its parent's sockets or locks
- * open. */
 static _Noreturn void run_lookup_child(const struct address *a, lookup_fn *resolve, int pipe_fd,
                                        pid_t parent)
 {
     prctl(PR_SET_PDEATHSIG, SIGKILL);
-    if (getppid() != parent) {
+    if (getppid() != parent) { /* The parent exited before the signal was armed. */
         _exit(1);
     }
     alarm(LOOKUP_TIMEOUT_S);
+    /* The child must not keep its parent's sockets or locks open. With the pipe moved to the lowest
+     * descriptor, one call closes all the others. */
     dup2(pipe_fd, STDIN_FILENO);
     close_range(STDIN_FILENO + 1, ~0u, 0);
     struct result result = {0};

@@ -21,6 +21,7 @@ struct endpoint {
     uint16_t port;       /* network order */
 };
 
+/* Returns false if the address is not that of a TCP endpoint. */
 static bool endpoint_from_sockaddr(const struct sockaddr_storage *from, struct endpoint *out)
 {
     *out = (struct endpoint){.family = from->ss_family};
@@ -30,9 +31,12 @@ static bool endpoint_from_sockaddr(const struct sockaddr_storage *from, struct e
         out->port = in->sin_port;
     } else if (from->ss_family == AF_INET6) {
         const struct sockaddr_in6 *in6 = (const void *)from;
-        bool mapped = IN6_IS_ADDR_V4MAPPED(&in6->sin6_addr);
-        out->family = mapped ? AF_INET : AF_INET6;
-        memcpy(out->address, in6->sin6_addr.s6_addr + (mapped ? 12 : 0), mapped ? 4 : 16);
+        if (IN6_IS_ADDR_V4MAPPED(&in6->sin6_addr)) { /* The last four bytes are the IPv4 address. */
+            out->family = AF_INET;
+            memcpy(out->address, in6->sin6_addr.s6_addr + 12, 4);
+        } else {
+            memcpy(out->address, in6->sin6_addr.s6_addr, 16);
+        }
         out->port = in6->sin6_port;
     }
     return out->port != 0;
@@ -47,7 +51,8 @@ static bool identifies_client(unsigned state, uint32_t inode)
            (state == TCP_ESTABLISHED || state == TCP_FIN_WAIT1 || state == TCP_FIN_WAIT2);
 }
 
-/* Looks up the socket with sock_diag(7). Returns false if that interface is unavailable. */
+/* Looks up the client's socket, whose source is remote_end, with sock_diag(7). Returns false if
+ * that interface is unavailable. Otherwise sets *found, and *user if the socket was found. */
 static bool query_sock_diag(const struct endpoint *remote_end, const struct endpoint *local_end,
                             bool *found, uid_t *user)
 {
@@ -97,14 +102,16 @@ static bool query_sock_diag(const struct endpoint *remote_end, const struct endp
 static void format_endpoint(const struct endpoint *endpoint, bool in_tcp6, char out[ENDPOINT_BYTES])
 {
     static const char mapped[] = "0000000000000000FFFF0000";
-    int at =
-        snprintf(out, ENDPOINT_BYTES, "%s", in_tcp6 && endpoint->family == AF_INET ? mapped : "");
-    for (int i = 0; i < (endpoint->family == AF_INET ? 1 : 4); i++) {
+    const bool is_ipv4 = endpoint->family == AF_INET;
+    const int words_count = is_ipv4 ? 1 : 4;
+    int at = snprintf(out, ENDPOINT_BYTES, "%s", in_tcp6 && is_ipv4 ? mapped : "");
+    for (int i = 0; i < words_count; i++) {
         at += snprintf(out + at, (size_t)(ENDPOINT_BYTES - at), "%08X", endpoint->address[i]);
     }
     snprintf(out + at, (size_t)(ENDPOINT_BYTES - at), ":%04X", ntohs(endpoint->port));
 }
 
+/* Looks up the client's socket in /proc/net/tcp or tcp6. Returns true if it was found. */
 static bool search_proc_net(const char *path, bool is_tcp6, const struct endpoint *remote_end,
                             const struct endpoint *local_end, uid_t *user)
 {
@@ -121,9 +128,11 @@ static bool search_proc_net(const char *path, bool is_tcp6, const struct endpoin
     format_endpoint(remote_end, is_tcp6, from);
     format_endpoint(local_end, is_tcp6, to);
     while (!found && fgets(line, sizeof line, file) != NULL) {
-        found = sscanf(line, "%*s %47s %47s %x %*s %*s %*s %lu %*s %lu", line_from, line_to, &state,
-                       &uid, &inode) == 5 &&
-                strcmp(line_from, from) == 0 && strcmp(line_to, to) == 0 &&
+        /* The columns are the slot, the local and the remote address, the state, the queues, the
+         * timer, the retransmissions, the user, the probes and the inode. */
+        int fields_count = sscanf(line, "%*s %47s %47s %x %*s %*s %*s %lu %*s %lu", line_from,
+                                  line_to, &state, &uid, &inode);
+        found = fields_count == 5 && strcmp(line_from, from) == 0 && strcmp(line_to, to) == 0 &&
                 identifies_client(state, (uint32_t)inode);
     }
     fclose(file);
@@ -155,6 +164,7 @@ bool peer_user(int fd, uid_t *out)
     if (query_sock_diag(&remote_end, &local_end, &found, out)) {
         return found;
     }
+    /* An IPv4 client may use an IPv6 socket with a mapped address, which only tcp6 lists. */
     return (remote_end.family == AF_INET &&
             search_proc_net("/proc/net/tcp", false, &remote_end, &local_end, out)) ||
            search_proc_net("/proc/net/tcp6", true, &remote_end, &local_end, out);

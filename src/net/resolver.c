@@ -24,8 +24,8 @@ struct resolver {
     int fd, errnum; /* result of resolver_connect() */
 
     struct loop *loop;
-    resolver_done *done; /* Either this or the next is NULL. */
-    resolver_connected *connected;
+    resolver_done *done;           /* set only by resolver_start() */
+    resolver_connected *connected; /* set only by resolver_connect() */
     void *ctx;
 };
 
@@ -72,12 +72,12 @@ static void on_wake(void *ctx)
     bool finished = r->finished;
     pthread_mutex_unlock(&r->lock);
     if (!finished) {
-        return;
+        return; /* The loop was woken for another reason. */
     }
     loop_on_wake_remove(r->loop, on_wake, r);
     if (r->connected != NULL) {
         r->connected(r->ctx, r->fd, r->errnum);
-        r->fd = -1;
+        r->fd = -1; /* The callback has taken the socket. */
     } else {
         r->done(r->ctx, r->err == ERR_OK ? &r->found : NULL, &r->errmsg);
     }
@@ -141,7 +141,7 @@ void resolver_cancel(struct resolver *r)
     bool finished = r->finished;
     r->abandoned = true;
     pthread_mutex_unlock(&r->lock);
-    if (finished) {
+    if (finished) { /* Otherwise the thread frees the resolver when it finishes. */
         free_resolver(r);
     }
 }

@@ -24,8 +24,9 @@
 #include "os/thread.h"
 
 enum {
-    /* Each lookup occupies a thread, which cannot be interrupted. The limits for one name and one app
-     * keep a script that retries dead names from using up the lookups of the others. */
+    /* Each lookup occupies a thread, which cannot be interrupted. It is abandoned if its socket is
+     * closed first. The limits on those keep a script that retries dead names from using up the
+     * lookups of the others. */
     LOOKUPS_MAX = 512,
     ABANDONED_PER_APP_MAX = 64,
     ABANDONED_PER_NAME_MAX = 4,
@@ -36,8 +37,17 @@ enum {
 
 /* The script thread uses the stream only while it is open. In the other states, the stream belongs
  * to the socket thread, which therefore needs no lock during a handshake. */
-enum state { STATE_NEW, STATE_CONNECTING, STATE_OPEN, STATE_TLS_WANTED, STATE_HANDSHAKE };
+enum state {
+    STATE_NEW,        /* Waiting for the socket thread to start connecting. */
+    STATE_CONNECTING, /* Includes the lookup. A socket that fails to connect stays in this state. */
+    STATE_OPEN,
+    STATE_TLS_WANTED, /* Waiting for the socket thread to start the handshake. */
+    STATE_HANDSHAKE,  /* Returns to STATE_OPEN on success. */
+};
 
+/* The script thread creates a connection, and gives it up by queuing it in port_close(). The socket
+ * thread frees it once it is neither in the queue nor in a lookup, in process_queue() or in the
+ * lookup's callback. script_sockets_free() frees those that remain when the thread has stopped. */
 struct connection {
     struct script_sockets *all;
     struct address address;
@@ -48,9 +58,9 @@ struct connection {
     /* Protected by the lock. */
     enum state state;
     bool is_closed;
-    uint64_t call; /* The pending connect() or start_tls(), or 0. */
-    uint64_t waiters[SOCKET_DIRECTIONS];
-    bool is_ready[SOCKET_DIRECTIONS]; /* An event has arrived that no waiter has consumed. */
+    uint64_t call;                       /* The pending connect() or start_tls(), or 0. */
+    uint64_t waiters[SOCKET_DIRECTIONS]; /* The pending wait(), or 0. */
+    bool is_ready[SOCKET_DIRECTIONS];    /* An event has arrived that no waiter has consumed. */
     bool is_queued;
     TAILQ_ENTRY(connection) queue_link;
 
@@ -69,7 +79,9 @@ struct script_sockets {
     struct loop *loop;
     pthread_t thread;
 
-    pthread_mutex_t lock; /* Protects the next three lines. */
+    pthread_mutex_t lock; /* Also protects the shared fields of all connections. */
+
+    /* Protected by the lock. */
     bool is_started, is_stopped;
     uint32_t count;                 /* Sockets that the script thread has not closed. */
     TAILQ_HEAD(, connection) queue; /* Sockets that have work for the socket thread. */
@@ -82,6 +94,12 @@ struct script_sockets {
 
 /* ---- shared by both threads ------------------------------------------------------------------ */
 
+/* The address of a Unix socket has a path in place of the host, and no port. */
+static bool is_unix_socket(const struct connection *c)
+{
+    return c->address.port == 0;
+}
+
 /* Completes *call unless it is 0, and clears it. The caller holds the lock. */
 static void complete(struct connection *c, uint64_t *call, enum err err, const char *message)
 {
@@ -90,6 +108,14 @@ static void complete(struct connection *c, uint64_t *call, enum err err, const c
         o->reply(o->ctx, *call, err, message, (struct slice){0});
     }
     *call = 0;
+}
+
+/* Completes the pending wait(), if there is one, which consumes the readiness. The caller holds the
+ * lock. */
+static void wake_waiter(struct connection *c, enum socket_direction direction)
+{
+    c->is_ready[direction] = false;
+    complete(c, &c->waiters[direction], ERR_OK, NULL);
 }
 
 static enum err describe_error(const struct connection *c, const char *operation, int errnum,
@@ -179,17 +205,19 @@ static void continue_handshake(struct connection *c)
     finish_call(c, e, errmsg.text);
 }
 
-/* Creates the contexts that a socket needs, and selects one. */
+/* Selects the TLS context of a socket. Sockets with default options share system_tls. Any other
+ * socket gets its own context, which takes the authorities of system_tls if it needs them. */
 static enum err prepare_tls(struct connection *c, struct tls **out, struct errmsg *errmsg)
 {
     const struct socket_tls *o = &c->tls_options;
     struct tls **system = &c->all->system_tls;
     bool trusts_system = o->ca_pem.size == 0 && !o->skips_verification;
+    bool has_default_options = trusts_system && o->cert_pem.size == 0;
     enum err e = ERR_OK;
     if (trusts_system && *system == NULL) {
         e = tls_new_web_client(&(struct socket_tls){0}, NULL, system, errmsg);
     }
-    if (e == ERR_OK && (!trusts_system || o->cert_pem.size > 0)) {
+    if (e == ERR_OK && !has_default_options) {
         e = tls_new_web_client(o, trusts_system ? *system : NULL, &c->own_tls, errmsg);
     }
     *out = c->own_tls != NULL ? c->own_tls : *system;
@@ -266,8 +294,11 @@ static void on_connect_result(struct connection *c)
 /* Wakes the waiter, or else keeps the event for the next one. The caller holds the lock. */
 static void mark_ready(struct connection *c, enum socket_direction direction)
 {
-    c->is_ready[direction] = c->waiters[direction] == 0;
-    complete(c, &c->waiters[direction], ERR_OK, NULL);
+    if (c->waiters[direction] != 0) {
+        wake_waiter(c, direction);
+    } else {
+        c->is_ready[direction] = true;
+    }
 }
 
 static void on_event(evutil_socket_t fd, short what, void *ctx)
@@ -355,7 +386,7 @@ static void begin_connect(struct connection *c)
 {
     struct script_sockets *all = c->all;
     set_state(c, STATE_CONNECTING);
-    const bool is_path = c->address.port == 0;
+    const bool is_path = is_unix_socket(c);
     if (!is_path && address_resolve_numeric(&c->address, &c->candidates.at[0]) == ERR_OK) {
         c->candidates.count = 1;
         connect_next(c, 0);
@@ -398,7 +429,7 @@ static void process_queue(void *ctx)
     if (c == NULL) {
         return;
     }
-    loop_wake(all->loop);
+    loop_wake(all->loop); /* The next round continues with the rest of the queue. */
     if (is_closed) {
         /* A lookup keeps its socket until it ends, so that LOOKUPS_MAX counts its thread. */
         if (c->resolver == NULL) {
@@ -407,6 +438,7 @@ static void process_queue(void *ctx)
     } else if (get_state(c) == STATE_NEW) {
         begin_connect(c);
     } else {
+        /* Only port_start_tls() queues a socket that is neither new nor closed. */
         begin_handshake(c);
     }
 }
@@ -420,7 +452,8 @@ static void *thread_main(void *ctx)
 
 /* ---- on the script thread -------------------------------------------------------------------- */
 
-/* The caller holds the lock. */
+/* Starts the socket thread on first use. Returns false if it has never been started. The caller
+ * holds the lock. */
 static bool start_thread(struct script_sockets *all)
 {
     if (!all->is_started && !all->is_stopped) {
@@ -454,7 +487,7 @@ static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *sp
                              .call = call};
     text_copy(c->address.host, sizeof c->address.host, spec->host);
     struct errmsg errmsg = {""};
-    enum err e = spec->port == 0 ? address_from_path(spec->host, &c->address, &errmsg) : ERR_OK;
+    enum err e = is_unix_socket(c) ? address_from_path(spec->host, &c->address, &errmsg) : ERR_OK;
 
     pthread_mutex_lock(&all->lock);
     all->count++; /* A socket that fails to connect also counts until it is closed. */
@@ -515,6 +548,7 @@ static void begin_transfer(struct connection *c, enum socket_direction direction
     pthread_mutex_unlock(&c->all->lock);
 }
 
+/* Converts the result of a read or write, and its errno, to the result of the port function. */
 static enum err end_transfer(const struct connection *c, const char *operation, ssize_t result,
                              size_t *size, struct errmsg *errmsg)
 {
@@ -550,7 +584,8 @@ static ssize_t read_stream(struct connection *c, uint8_t out[SOCKET_CHUNK_BYTES]
         tls_stream_limit_input(tls, READ_BYTES_MAX);
     }
     ssize_t size = stream_read_some(&c->stream, out, SOCKET_CHUNK_BYTES);
-    /* Anyone on the path can end the TCP stream, so only close_notify proves that it is complete. */
+    /* Anyone on the path can end the TCP stream, so only close_notify proves that it is
+     * complete. */
     if (size == 0 && tls != NULL && tls_stream_has_failed(tls)) {
         errno = EPROTO;
         return -1;
@@ -573,7 +608,7 @@ static void port_wait(void *socket, uint64_t call, enum socket_direction directi
     pthread_mutex_lock(&c->all->lock);
     c->waiters[direction] = call;
     if (c->is_ready[direction]) {
-        mark_ready(c, direction);
+        wake_waiter(c, direction);
     }
     pthread_mutex_unlock(&c->all->lock);
 }
@@ -586,7 +621,7 @@ static void port_shutdown(void *socket)
 
 static bool is_open_tcp(struct connection *c)
 {
-    return get_state(c) == STATE_OPEN && !c->is_datagram && c->address.port != 0;
+    return get_state(c) == STATE_OPEN && !c->is_datagram && !is_unix_socket(c);
 }
 
 static bool port_is_drained(void *socket)
@@ -616,8 +651,9 @@ static void port_close(void *socket, bool resets)
     struct script_sockets *all = c->all;
     pthread_mutex_lock(&all->lock);
     if (c->state == STATE_OPEN && !c->is_datagram) {
-        /* The socket thread closes the descriptor, which is too late if a lease is about to be
-         * released. Buffered ciphertext is the remainder of a send that the caller has given up. */
+        /* The socket thread closes the descriptor later, when a lease may already have been
+         * released, so a reset must happen here. Buffered ciphertext also requires one, because it
+         * is the remainder of a send that the caller has given up. */
         if (resets || stream_wants_write(&c->stream)) {
             socket_reset(c->stream.fd);
         } else {
@@ -625,8 +661,8 @@ static void port_close(void *socket, bool resets)
         }
     }
     complete(c, &c->call, ERR_UNREACHABLE, "the socket was closed");
-    mark_ready(c, SOCKET_RECEIVE);
-    mark_ready(c, SOCKET_SEND);
+    wake_waiter(c, SOCKET_RECEIVE);
+    wake_waiter(c, SOCKET_SEND);
     c->is_closed = true;
     all->count--;
     enqueue(c);
@@ -684,6 +720,7 @@ void script_sockets_free(struct script_sockets *all)
     script_sockets_stop(all);
     ASSERT(all->count == 0);
     struct connection *c;
+    /* A socket in a lookup may be in the queue as well, so all are freed by way of the queue. */
     while ((c = LIST_FIRST(&all->lookups)) != NULL) {
         resolver_cancel(c->resolver);
         end_lookup(c, false);

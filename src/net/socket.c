@@ -20,6 +20,7 @@ void socket_set_user_timeout(int fd, uint32_t timeout_ms)
 
 void socket_set_keepalive(int fd, int timeout_s)
 {
+    /* The first half of the timeout passes in silence, and four probes share the second half. */
     int on = 1, idle_s = timeout_s / 2, every_s = timeout_s / 8, count = 4;
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &every_s, sizeof every_s);
@@ -40,7 +41,8 @@ void socket_set_reset_on_close(int fd, bool resets)
 
 void socket_reset(int fd)
 {
-    /* This disconnects a TCP socket; see connect(2). A Unix socket has no data in transit. */
+    /* Connecting to AF_UNSPEC resets a TCP connection; see connect(2). A Unix socket rejects that,
+     * but it has no data in transit, so a shutdown suffices. */
     const struct sockaddr none = {.sa_family = AF_UNSPEC};
     if (connect(fd, &none, sizeof none) != 0) {
         shutdown(fd, SHUT_RDWR);

@@ -32,10 +32,12 @@ static inline ssize_t stream_write_some(struct stream *s, const void *data, size
     return stream_write(s, &(struct iovec){.iov_base = (void *)(uintptr_t)data, .iov_len = size},
                         1);
 }
+/* Returns true if TLS has buffered input, which epoll does not report. */
 static inline bool stream_has_more(const struct stream *s)
 {
     return s->tls != NULL && tls_stream_has_more(s->tls);
 }
+/* Returns true if TLS has buffered output, which must be written when the socket is writable. */
 static inline bool stream_wants_write(const struct stream *s)
 {
     return s->tls != NULL && tls_stream_wants_write(s->tls);

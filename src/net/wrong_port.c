@@ -13,10 +13,10 @@ static enum protocol detect_protocol(struct bytes first)
         return PROTOCOL_UNKNOWN;
     }
     uint8_t a = first.data[0], b = first.data[1];
-    if (a == 0x16 && b == 0x03) {
+    if (a == 0x16 && b == 0x03) { /* A handshake record, and the major version of TLS. */
         return PROTOCOL_TLS;
     }
-    if (a >= 'A' && a <= 'Z' && b >= 'A' && b <= 'Z') {
+    if (a >= 'A' && a <= 'Z' && b >= 'A' && b <= 'Z') { /* The name of a method. */
         return PROTOCOL_HTTP;
     }
     /* In MessagePack, a request starts as [0, ...] of length 4, and a notification as [2, ...] of
@@ -45,6 +45,7 @@ const char *wrong_port_guess(struct bytes first, const char *fallback)
     return fallback;
 }
 
+/* The body is the message and a newline. */
 static void write_http(struct buffer *out, const char *message)
 {
     buffer_add_format(out,
@@ -73,7 +74,8 @@ void wrong_port_reply(struct stream *s, struct bytes first, const char *message)
     case PROTOCOL_RPC:
         write_rpc(&out, message);
         break;
-    default:
+    case PROTOCOL_PEER:
+    case PROTOCOL_UNKNOWN:
         return;
     }
     (void)stream_write_some(s, out.data, out.size);

@@ -7,7 +7,7 @@
 #include "net/stream.h"
 
 /* Returns a description of the detected protocol for the log, or fallback if the protocol is not
- * recognized. Only the first four bytes are needed. */
+ * recognized. Only the first two bytes are examined. */
 const char *wrong_port_guess(struct bytes first, const char *fallback);
 
 /* Sends message to an HTTP or RPC client without blocking. TLS clients get a plaintext HTTP error,
