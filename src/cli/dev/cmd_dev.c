@@ -19,7 +19,8 @@
 /* The restart delay is long enough to observe how the other nodes react. */
 enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
 
-/* The end of the error for a state machine that differs from the installed one of its version. */
+/* The end of the error that machine/install.c reports for a state machine that differs from the
+ * installed one of its version. The nodes' output is searched for it. */
 static const char machine_conflict[] = "source; increment the version";
 
 /* State of the suggestion to type "reset", which is printed once per conflict. */
@@ -32,11 +33,11 @@ struct dev {
     struct app_source sources[SCRIPTS_MAX];
     struct app_settings settings; /* The path is NULL unless --config belongs to the script. */
     enum reset_offer reset_offer;
-    bool should_reset;
-    bool raw; /* pass log lines through unchanged (--log-format json) */
-    bool stopping;
-    int exit_code;
-    uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time; 0 if running */
+    bool should_reset; /* The user has typed "reset". */
+    bool raw;          /* pass log lines through unchanged (--log-format json) */
+    bool stopping;     /* All nodes are being stopped, for a reset or for the exit. */
+    int exit_code;     /* Any value other than EXIT_OK ends the main loop. */
+    uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time, or 0 */
     bool is_down[LOCAL_NODES_MAX];           /* not restarted until the user types "start" */
 };
 
@@ -63,6 +64,8 @@ static void on_line(void *ctx, unsigned node, const char *text)
     log_line_free(line);
 }
 
+/* Schedules a restart of a node that was stopped or killed. A node that has failed by itself ends
+ * the session. */
 static void on_node_exit(void *ctx, unsigned node, int exit_status)
 {
     struct dev *d = ctx;
@@ -205,7 +208,7 @@ static void print_banner(const struct dev *d, const struct local_options *o)
         printf("%s configures the nodes, not an app.\n", o->config);
     }
     const char *client = local_cluster_client(c, 0);
-    char flag[ADDRESS_TEXT_MAX + 8] = "";
+    char flag[ADDRESS_TEXT_MAX + 8] = ""; /* The default endpoint needs no flag. */
     if (strcmp(client, "127.0.0.1:7117") != 0) {
         snprintf(flag, sizeof flag, " -e %s", client);
     }
@@ -266,6 +269,7 @@ static void reload_scripts(struct dev *d)
             exit_code = app_settings_check(d->cli, &d->settings);
         }
     }
+    /* This is needed even after an error, so that a correction in a new file is noticed. */
     script_watch_update(&d->watch);
     struct errmsg errmsg = {""};
     if (exit_code == EXIT_OK && local_cluster_reload(d->cluster, &errmsg) != ERR_OK) {
@@ -297,8 +301,9 @@ static void run(struct dev *d)
 /* Validates the configuration file, ignoring its data_dir. */
 static int check_node_config(const struct cli *cli, const char *path)
 {
+    const bool for_dev = true;
     struct buffer notes = {0};
-    int exit_code = check_config(cli, path, true, &notes);
+    int exit_code = check_config(cli, path, for_dev, &notes);
     buffer_close(&notes);
     return exit_code;
 }
@@ -324,7 +329,8 @@ static int check_files(const struct cli *cli, const struct local_options *o)
     return EXIT_OK;
 }
 
-/* Moves the --config file from o->config to o->settings, and checks it, if it is the script's. */
+/* Decides whether the --config file configures the nodes or the only script. In the latter case,
+ * moves it from o->config to o->settings and checks it. */
 static int adopt_settings(struct dev *d, struct local_options *o)
 {
     if (o->config == NULL || o->scripts_count != 1) {

@@ -58,6 +58,7 @@ static void write_result(struct buffer *results, const char *path, int exit_code
     write_text_field(results, "notes", notes);
 }
 
+/* Checks the state machines among the files of an app, and stops at the first error. */
 static int check_machines_of(const struct cli *cli, const struct app_source *source)
 {
     if (source->files.size == 0) {
@@ -76,6 +77,8 @@ static int check_machines_of(const struct cli *cli, const struct app_source *sou
     return EXIT_OK;
 }
 
+/* Checks a state machine, a script or the directory of an app. Reports any error, and returns the
+ * exit code. node_config and notes are those of check_script(). */
 static int check_path(struct cli *cli, const char *path, const char *node_config,
                       struct buffer *notes)
 {
@@ -97,6 +100,7 @@ done:
     return exit_code;
 }
 
+/* Like check_path(), but also prints a success and appends one element to results. */
 static int lint_file(struct cli *cli, const char *path, const char *node_config,
                      struct buffer *results)
 {
@@ -117,9 +121,7 @@ static int lint_config(const struct cli *cli, const char *path, struct buffer *r
     struct buffer notes = {0};
     int exit_code = check_config(cli, path, false, &notes);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("%s: ok\n"
-               "%s",
-               path, buffer_text(&notes));
+        printf("%s: ok\n%s", path, buffer_text(&notes));
     }
     write_result(results, path, exit_code, buffer_text(&notes));
     buffer_close(&notes);
@@ -141,7 +143,8 @@ static int lint_all(struct cli *cli, const char *node_config, char *const *paths
     return exit_code;
 }
 
-/* Checks an app and a --config file, which has either its settings or a node's. */
+/* Checks an app and a --config file, which has either its settings or a node's. Appends one element
+ * to results for each of the two. */
 static int lint_pair(struct cli *cli, char *path, const char *config, struct buffer *results)
 {
     struct app_source source;
@@ -152,16 +155,18 @@ static int lint_pair(struct cli *cli, char *path, const char *config, struct buf
     }
     if (exit_code == EXIT_OK && app_settings_are_for_nodes(&settings)) {
         exit_code = lint_all(cli, config, &path, 1, results);
-    } else {
-        if (exit_code == EXIT_OK) {
-            exit_code = app_settings_check(cli, &settings);
-        }
-        if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-            printf("%s: ok with the settings in %s\n", path, config);
-        }
-        write_result(results, config, exit_code, "");
-        write_result(results, path, exit_code, "");
+        goto done;
     }
+    if (exit_code == EXIT_OK) {
+        exit_code = app_settings_check(cli, &settings);
+    }
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
+        printf("%s: ok with the settings in %s\n", path, config);
+    }
+    /* The script and its settings are checked together, so they share one verdict. */
+    write_result(results, config, exit_code, "");
+    write_result(results, path, exit_code, "");
+done:
     app_settings_close(&settings);
     app_source_close(&source);
     return exit_code;
@@ -174,6 +179,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     const struct flag flags[] = {
         {"config", 'c', "FILE",
          "settings of the only script, or a node configuration with its apps", &config, NULL},
+        /* Internal, and therefore without help; see check_bundle(). */
         {"bundle", 0, NULL, NULL, NULL, &is_bundle},
     };
     const struct usage usage = {
@@ -204,6 +210,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     if (count == 0 && config == NULL) {
         return cli_usage_error(cli, "usage: lint FILE.lua|DIR ..., or lint -c FILE");
     }
+    /* For -o json, the output is {files = [...]}, with the --config file first. */
     struct buffer out = {0};
     struct open_map map = map_begin(&out);
     write_text(&out, "files");

@@ -45,6 +45,7 @@ static void add_filter(struct suite_filter *filter, const char *text)
     filter->texts[filter->count++] = text;
 }
 
+/* Collects the values of the flags that can be repeated. */
 static void on_flag(void *ctx, const char *name, const char *value)
 {
     struct suite_options *o = ctx;
@@ -55,7 +56,7 @@ static void on_flag(void *ctx, const char *name, const char *value)
     }
 }
 
-/* on_flag() receives only the values on the command line. */
+/* Adds the filters that come from environment variables, which on_flag() does not receive. */
 static void add_environment_filters(struct test *t)
 {
     if (t->filter != NULL && t->options.filter.count == 0) {
@@ -163,16 +164,16 @@ static void on_progress(void *ctx, const struct suite_case *c, const char *text)
     }
     struct clock_port clock = loop_clock();
     uint64_t now_us = clock_now_us(&clock);
-    if (t->progress_due_us != 0 && now_us < t->progress_due_us) {
-        return;
-    }
-    if (t->progress_due_us != 0) {
+    if (t->progress_due_us == 0) {
+        /* The first call only starts the interval, so that a short search prints nothing. */
+        t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
+    } else if (now_us >= t->progress_due_us) {
         fprintf(stderr, "  exploring %s: %s\n", suite_case_definition(c)->name, text);
+        t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
     }
-    t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
 }
 
-static void on_case(void *ctx, const struct suite *s, const struct suite_case *c)
+static void on_case_done(void *ctx, const struct suite *s, const struct suite_case *c)
 {
     struct test *t = ctx;
     struct buffer text = {0};
@@ -219,6 +220,8 @@ static bool any_explored(const struct suite *s)
     return false;
 }
 
+/* Returns true if every test was skipped because of the presence or absence of --real. The reasons
+ * are worded by scenario/suite.c and moonkeeper/test/cases.lua. */
 static bool all_need_other_mode(const struct suite *s)
 {
     for (uint32_t i = 0; i < s->cases_count; i++) {
@@ -272,6 +275,24 @@ static int write_report(const struct test *t, const struct suite *s)
     return err == ERR_OK ? EXIT_OK : cli_fail(t->cli, err, errmsg.text, NULL);
 }
 
+/* Returns the exit code of a finished suite. A run that has not tested what the user asked for is
+ * reported as a usage error, so that it cannot be mistaken for a success. */
+static int judge_results(const struct test *t, const struct suite *s)
+{
+    if (any_failed(s)) {
+        return EXIT_ERROR;
+    }
+    if (t->options.schedule != NULL && !any_explored(s) && !jobs_are_interrupted()) {
+        return cli_usage_error(t->cli,
+                               "--schedule had no effect: no selected test calls c:explore");
+    }
+    if (all_need_other_mode(s)) {
+        return cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
+                               t->options.real ? "a run without" : "a run with");
+    }
+    return EXIT_OK;
+}
+
 static int run(struct test *t, struct suite *s)
 {
     struct buffer text = {0};
@@ -285,7 +306,8 @@ static int run(struct test *t, struct suite *s)
         report_tap_plan(s, &text);
         flush_text(&text);
     }
-    const struct suite_observer observer = {.done = on_case, .progress = on_progress, .ctx = t};
+    const struct suite_observer observer = {
+        .done = on_case_done, .progress = on_progress, .ctx = t};
     enum err err = suite_run(s, &t->options, &observer, &errmsg);
     if (err != ERR_OK) {
         return cli_fail(t->cli, err, errmsg.text, NULL);
@@ -301,21 +323,11 @@ static int run(struct test *t, struct suite *s)
         (t->coverage_path != NULL && write_coverage(t, s) != EXIT_OK)) {
         return EXIT_USAGE;
     }
-    if (any_failed(s)) {
-        return EXIT_ERROR;
-    }
-    if (t->options.schedule != NULL && !any_explored(s) && !jobs_are_interrupted()) {
-        return cli_usage_error(t->cli,
-                               "--schedule had no effect: no selected test calls c:explore");
-    }
-    if (all_need_other_mode(s)) {
-        return cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
-                               t->options.real ? "a run without" : "a run with");
-    }
-    return EXIT_OK;
+    return judge_results(t, s);
 }
 
-/* Loads a file, or the scenarios below a directory. Reports any error. */
+/* Adds a file, or the test files below a directory, to the suite. Reports any error, and then
+ * returns false. */
 static bool load_path(struct cli *cli, struct suite *s, const char *path)
 {
     struct buffer argument = {0}, result = {0};

@@ -28,13 +28,13 @@ enum {
 };
 
 struct connection {
-    struct rpc_client *client; /* used only to establish the connection */
-    struct stream *stream;
+    struct rpc_client *client; /* used only to establish and to close the connection */
+    struct stream *stream;     /* owned by client */
     char address[ADDRESS_TEXT_MAX];
     struct buffer in;
     struct buffer out;
     struct rpc_scan scan;
-    uint64_t *sent_ns; /* by msgid % depth */
+    uint64_t *sent_ns; /* send time of each request in flight, at index msgid % depth */
     uint32_t next_msgid;
     uint32_t in_flight;
 };
@@ -45,7 +45,7 @@ struct run {
     uint64_t next_key;
     uint8_t *value;
     struct buffer params;
-    uint32_t *samples_us;
+    uint32_t *samples_us; /* latencies of the first SAMPLES_MAX successful requests */
     size_t samples_count;
     struct load_result *result;
     struct errmsg *errmsg;
@@ -64,7 +64,9 @@ static uint64_t choose_key(struct run *run)
     return run->options->requests > 0 ? run->next_key++ % keys : rng_range(&run->rng, 0, keys);
 }
 
-static void build_request(struct run *run)
+/* Encodes the parameters of the next request in run->params: [machine, name, arguments,
+ * options?]. */
+static void build_params(struct run *run)
 {
     char key[32];
     snprintf(key, sizeof key, "bench/%06u", (unsigned)choose_key(run));
@@ -95,7 +97,7 @@ static void fill_pipeline(struct run *run, struct connection *c)
 {
     const char *method = run->options->lease_reads ? "query" : "propose";
     while (c->in_flight < run->options->depth) {
-        build_request(run);
+        build_params(run);
         uint32_t msgid = c->next_msgid++;
         c->sent_ns[msgid % run->options->depth] = now_ns();
         rpc_write_request(&c->out, msgid, bytes_of_string(method), buffer_bytes(&run->params));
@@ -114,16 +116,13 @@ static enum err flush_out(struct run *run, struct connection *c)
 {
     size_t done = 0;
     enum err e = ERR_OK;
-    while (done < c->out.size && e == ERR_OK) {
+    while (done < c->out.size) {
         ssize_t n = stream_write_some(c->stream, c->out.data + done, c->out.size - done);
-        if (n < 0 && errno == EAGAIN) {
+        if (n < 0) {
+            e = errno == EAGAIN ? ERR_OK : connection_error(run, c, strerror(errno));
             break;
         }
-        if (n < 0) {
-            e = connection_error(run, c, strerror(errno));
-        } else {
-            done += (size_t)n;
-        }
+        done += (size_t)n;
     }
     buffer_consume(&c->out, done);
     return e;
@@ -138,7 +137,8 @@ static enum err handle_response(struct run *run, struct connection *c, struct by
     c->in_flight--;
     if (!rpc_is_nil(m.error)) {
         struct rpc_error error;
-        if (run->result->errors++ == 0 && rpc_error_decode(m.error, &error) == ERR_OK) {
+        run->result->errors++;
+        if (run->result->errors == 1 && rpc_error_decode(m.error, &error) == ERR_OK) {
             snprintf(run->result->first_error, sizeof run->result->first_error, "%.*s",
                      (int)error.message.size, (const char *)error.message.data);
         }
@@ -151,6 +151,7 @@ static enum err handle_response(struct run *run, struct connection *c, struct by
     return ERR_OK;
 }
 
+/* Handles and removes the complete responses at the start of c->in. */
 static enum err handle_responses(struct run *run, struct connection *c)
 {
     size_t at = 0, size;
@@ -164,6 +165,7 @@ static enum err handle_responses(struct run *run, struct connection *c)
     return e;
 }
 
+/* Reads and handles all available input, because the poller is edge-triggered. */
 static enum err receive(struct run *run, struct connection *c)
 {
     for (;;) {
@@ -177,8 +179,12 @@ static enum err receive(struct run *run, struct connection *c)
         }
         c->in.size += (size_t)n;
         enum err e = handle_responses(run, c);
-        if (e != ERR_OK || (n < READ_BYTES && !stream_has_more(c->stream))) {
+        if (e != ERR_OK) {
             return e;
+        }
+        const bool is_drained = n < READ_BYTES && !stream_has_more(c->stream);
+        if (is_drained) {
+            return ERR_OK;
         }
     }
 }
@@ -190,6 +196,7 @@ static int compare_samples(const void *a, const void *b)
     return x < y ? -1 : x > y;
 }
 
+/* Returns the latency at fraction p of the samples, which must be sorted. */
 static uint32_t percentile(const struct run *run, double p)
 {
     if (run->samples_count == 0) {
@@ -255,7 +262,8 @@ static enum err run_event_loop(struct run *run, struct connection *connections)
     return e;
 }
 
-/* Returns the next endpoint in the list, wrapping around. */
+/* Copies the endpoint at the cursor *at to out, and advances the cursor. After the last endpoint,
+ * the cursor returns to the start of the list `all`. */
 static void next_endpoint(const char *all, const char **at, char out[ADDRESS_TEXT_MAX])
 {
     client_next_endpoint(at, out);
@@ -284,7 +292,7 @@ enum err load_run(const struct load_options *options, struct load_result *out,
     const char *endpoint = options->endpoints;
     enum err e = ERR_OK;
     rng_seed(&run.rng, 1);
-    run.value = alloc_zeroed(options->value_bytes + 1, 1);
+    run.value = alloc_zeroed(options->value_bytes + 1, 1); /* The value may be empty. */
     memset(run.value, 'v', options->value_bytes);
     run.samples_us = alloc_zeroed(SAMPLES_MAX, sizeof *run.samples_us);
     for (uint32_t i = 0; i < options->connections; i++) {

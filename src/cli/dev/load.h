@@ -12,9 +12,10 @@ struct load_options {
     const char *endpoints; /* "host:port,...", assigned round-robin */
     const struct cli *cli; /* as for client_open() */
     uint32_t connections;
-    uint32_t depth; /* in-flight requests per connection */
-    uint64_t duration_us;
-    uint64_t requests; /* number of requests to send, using sequential keys; 0: unlimited */
+    uint32_t depth;       /* in-flight requests per connection */
+    uint64_t duration_us; /* also limits a run with a number of requests */
+    /* Number of replies that ends the run, with sequential keys. 0: no limit, and random keys. */
+    uint64_t requests;
     uint32_t value_bytes;
     uint32_t keys;    /* number of distinct keys */
     bool lease_reads; /* kv get with lease reads; otherwise kv set */
@@ -24,7 +25,8 @@ struct load_result {
     uint64_t done; /* successful requests */
     uint64_t errors;
     char first_error[256];
-    double seconds;
+    double seconds; /* actual duration of the run */
+    /* Latencies of the successful requests. */
     double mean_us;
     uint32_t p50_us, p90_us, p99_us, max_us;
 };

@@ -34,6 +34,9 @@ enum {
     REAP_TRIES = 2000, /* 1 ms polls while reaping killed processes */
 };
 
+/* The positions of a node's listeners among its LOCAL_PORTS_PER_NODE ports. */
+enum { CLIENT_PORT_OFFSET, PEER_PORT_OFFSET, HTTP_PORT_OFFSET };
+
 struct local_node {
     char id[16];
     char client[ADDRESS_TEXT_MAX], peer[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
@@ -42,7 +45,7 @@ struct local_node {
     struct local_cluster *cluster;
     struct child *guardian; /* NULL if not running */
     bool has_exited;        /* exit not yet reported */
-    int status;
+    int status;             /* wait(2) status of that exit */
 };
 
 /* A buffered output line. Each batch is sorted by timestamp because the nodes write to separate
@@ -55,19 +58,22 @@ struct output_line {
 struct local_cluster {
     struct local_options options;
     struct loop *loop;
-    char program[PATH_MAX];
+    char program[PATH_MAX]; /* path of this executable */
     struct output_line *lines;
     size_t lines_count, lines_capacity;
-    char data_dir[PATH_MAX - 64];
-    bool temporary;
+    char data_dir[PATH_MAX - 64]; /* leaves room to append the names of a node's files */
+    bool temporary;               /* data_dir is deleted on close */
     bool stopping;
     bool output_lost; /* stdout has no reader */
     char input[256];  /* partial stdin line */
     size_t input_size;
-    unsigned last; /* leader to stop last; the node count if none */
+    /* While stopping, the leader that has not been sent SIGTERM yet, or else the node count. */
+    unsigned last_to_stop;
     struct local_node nodes[LOCAL_NODES_MAX];
+    /* Progress in obtaining the token of a published cluster; see maybe_issue_token(). */
     struct {
-        bool is_needed, is_revoked;
+        bool is_needed;
+        enum token_step { TOKEN_REMOVE_USER, TOKEN_ADD_USER } step; /* running, or next to run */
         struct child *command; /* `users remove` or `users add`; NULL if neither is running */
         uint64_t retry_at_us;
     } token;
@@ -95,6 +101,7 @@ bool local_cluster_parse_port(const char *text, unsigned *out)
 
 /* ---- configurations ------------------------------------------------------------------------- */
 
+/* Appends text as a Lua string literal. */
 static void add_quoted(struct buffer *out, const char *text)
 {
     buffer_add_u8(out, '"');
@@ -121,6 +128,26 @@ static void add_addresses(const struct local_node *n, bool is_published, struct 
     }
 }
 
+static void add_apps(const struct local_options *o, struct buffer *out)
+{
+    for (unsigned i = 0; i < o->scripts_count; i++) {
+        buffer_add_format(out, "    { script = ");
+        add_quoted(out, o->scripts[i]);
+        if (o->names != NULL) {
+            buffer_add_format(out, ", name = ");
+            add_quoted(out, o->names[i]);
+        }
+        if (o->settings != NULL) {
+            struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
+            buffer_add_format(out, ", config = ");
+            lua_text_value(out, &settings);
+        }
+        buffer_add_format(out, " },\n");
+    }
+}
+
+/* Appends the Lua source of a node's configuration. If there is a base configuration, the node
+ * loads this one as an overlay, whose settings take precedence. */
 static void add_config(const struct local_cluster *c, const struct local_node *n,
                        struct buffer *out)
 {
@@ -143,21 +170,12 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
     if (o->log_level != NULL) {
         buffer_add_format(out, ", level = \"%s\"", o->log_level);
     }
-    buffer_add_format(out, " },\n%s  apps = {\n", o->config == NULL ? "  stop_ms = 2000,\n" : "");
-    for (unsigned i = 0; i < o->scripts_count; i++) {
-        buffer_add_format(out, "    { script = ");
-        add_quoted(out, o->scripts[i]);
-        if (o->names != NULL) {
-            buffer_add_format(out, ", name = ");
-            add_quoted(out, o->names[i]);
-        }
-        if (o->settings != NULL) {
-            struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
-            buffer_add_format(out, ", config = ");
-            lua_text_value(out, &settings);
-        }
-        buffer_add_format(out, " },\n");
+    buffer_add_format(out, " },\n");
+    if (o->config == NULL) { /* Otherwise, the user's stop_ms would be overridden. */
+        buffer_add_format(out, "  stop_ms = 2000,\n");
     }
+    buffer_add_format(out, "  apps = {\n");
+    add_apps(o, out);
     buffer_add_format(out, "  },\n}\n");
 }
 
@@ -167,7 +185,7 @@ static enum err write_config(const struct local_cluster *c, const struct local_n
     struct buffer text = {0};
     add_config(c, n, &text);
     FILE *file = fopen(n->config_path, "we");
-    /* The settings include the values of their references. */
+    /* The settings of an app can contain secrets, because their references have been resolved. */
     bool is_private = file != NULL && fchmod(fileno(file), S_IRUSR | S_IWUSR) == 0;
     bool written = is_private && fwrite(text.data, 1, text.size, file) == text.size;
     if (file != NULL && fclose(file) != 0) {
@@ -213,14 +231,18 @@ static bool port_is_free(unsigned port)
 bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes)
 {
     for (unsigned i = 0; i < nodes; i++) {
-        unsigned port = base_port + i * LOCAL_PORTS_PER_NODE; /* clients, peers, HTTP */
-        if (!port_is_free(port) || !port_is_free(port + 1) || !port_is_free(port + 2)) {
+        unsigned port = base_port + i * LOCAL_PORTS_PER_NODE;
+        if (!port_is_free(port + CLIENT_PORT_OFFSET) || !port_is_free(port + PEER_PORT_OFFSET) ||
+            !port_is_free(port + HTTP_PORT_OFFSET)) {
             return false;
         }
     }
     return true;
 }
 
+/* Chooses the address through which this process talks to the node. The client port of a published
+ * cluster requires a token, so the socket in the node's data directory is used instead. That
+ * directory is created here, because the socket's address is derived from its real path. */
 static enum err set_endpoint(const struct local_cluster *c, struct local_node *n,
                              struct errmsg *errmsg)
 {
@@ -252,15 +274,16 @@ static enum err set_up_node(struct local_cluster *c, unsigned node, struct errms
     return set_endpoint(c, &c->nodes[node], errmsg);
 }
 
-static void name_node(struct local_cluster *c, unsigned node)
+/* Assigns the ID, the addresses and the configuration path. */
+static void init_node(struct local_cluster *c, unsigned node)
 {
     struct local_node *n = &c->nodes[node];
     unsigned port = c->options.base_port + node * LOCAL_PORTS_PER_NODE;
     n->cluster = c;
     snprintf(n->id, sizeof n->id, "n%u", node + 1);
-    snprintf(n->client, sizeof n->client, "127.0.0.1:%u", port);
-    snprintf(n->peer, sizeof n->peer, "127.0.0.1:%u", port + 1);
-    snprintf(n->http, sizeof n->http, "127.0.0.1:%u", port + 2);
+    snprintf(n->client, sizeof n->client, "127.0.0.1:%u", port + CLIENT_PORT_OFFSET);
+    snprintf(n->peer, sizeof n->peer, "127.0.0.1:%u", port + PEER_PORT_OFFSET);
+    snprintf(n->http, sizeof n->http, "127.0.0.1:%u", port + HTTP_PORT_OFFSET);
     struct buffer path = {0};
     buffer_add_format(&path, "%s/%s.lua", c->data_dir, n->id);
     n->config_path = alloc_string(buffer_text(&path));
@@ -281,9 +304,9 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     enum err e = make_data_dir(c, errmsg);
     for (unsigned i = 0; i < options->nodes; i++) {
-        name_node(c, i);
+        init_node(c, i);
     }
-    /* Each configuration lists all members, so all nodes must have been named. */
+    /* Each configuration lists all members, so all nodes must have their addresses. */
     for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
         e = set_up_node(c, i, errmsg);
     }
@@ -361,27 +384,28 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
     return child_start(c->loop, &options, &n->guardian, errmsg);
 }
 
-void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
+void local_cluster_kill(struct local_cluster *c, unsigned node, bool with_guardian)
 {
     struct local_node *n = &c->nodes[node];
     if (n->guardian == NULL) {
         return;
     }
-    pid_t child = process_first_child(child_pid(n->guardian));
-    if (guardian) {
+    /* The node is found through its guardian, so the lookup must precede the kill. */
+    pid_t node_pid = process_first_child(child_pid(n->guardian));
+    if (with_guardian) {
         kill(child_pid(n->guardian), SIGKILL);
     }
-    if (child > 1) {
-        kill(child, SIGKILL);
+    if (node_pid > 1) {
+        kill(node_pid, SIGKILL);
     }
 }
 
 void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused)
 {
     const struct child *guardian = c->nodes[node].guardian;
-    pid_t child = guardian != NULL ? process_first_child(child_pid(guardian)) : 0;
-    if (child > 1) {
-        kill(child, is_paused ? SIGSTOP : SIGCONT);
+    pid_t node_pid = guardian != NULL ? process_first_child(child_pid(guardian)) : 0;
+    if (node_pid > 1) {
+        kill(node_pid, is_paused ? SIGSTOP : SIGCONT);
     }
 }
 
@@ -476,11 +500,12 @@ void local_cluster_stop(struct local_cluster *c)
     c->token.command = NULL;
     c->stopping = true;
     for (unsigned i = 0; i < c->options.nodes; i++) {
+        /* A paused node could neither report its role nor handle SIGTERM. */
         local_cluster_pause(c, i, false);
     }
-    c->last = local_cluster_leader(c, &followers);
+    c->last_to_stop = local_cluster_leader(c, &followers);
     for (unsigned i = 0; i < c->options.nodes; i++) {
-        if (i != c->last) {
+        if (i != c->last_to_stop) {
             send_sigterm(&c->nodes[i]);
         }
     }
@@ -489,21 +514,23 @@ void local_cluster_stop(struct local_cluster *c)
 /* Stops the leader once all other nodes have exited. */
 static void maybe_stop_leader(struct local_cluster *c)
 {
-    if (!c->stopping || c->last >= c->options.nodes) {
+    if (!c->stopping || c->last_to_stop >= c->options.nodes) {
         return;
     }
     unsigned others_running = local_cluster_running(c);
-    if (local_cluster_is_running(c, c->last)) {
+    if (local_cluster_is_running(c, c->last_to_stop)) {
         others_running--;
     }
     if (others_running == 0) {
-        send_sigterm(&c->nodes[c->last]);
-        c->last = c->options.nodes;
+        send_sigterm(&c->nodes[c->last_to_stop]);
+        c->last_to_stop = c->options.nodes;
     }
 }
 
 /* ---- token ---------------------------------------------------------------------------------- */
 
+/* Picks the token, which starts with "mk_", from the output of the command. Other lines are shown
+ * as output of the node. */
 static void on_token_line(void *ctx, const char *text)
 {
     struct local_node *n = ctx;
@@ -519,7 +546,8 @@ static void on_token_line(void *ctx, const char *text)
 static void on_token_exit(void *ctx, int status)
 {
     struct local_cluster *c = ((struct local_node *)ctx)->cluster;
-    c->token.is_revoked = !c->token.is_revoked && status == 0;
+    const bool has_removed_user = c->token.step == TOKEN_REMOVE_USER && status == 0;
+    c->token.step = has_removed_user ? TOKEN_ADD_USER : TOKEN_REMOVE_USER;
     child_free(c->token.command);
     c->token.command = NULL;
 }
@@ -538,8 +566,9 @@ static void maybe_issue_token(struct local_cluster *c)
         return;
     }
     struct local_node *n = &c->nodes[leader];
-    const char *action = c->token.is_revoked ? "add" : "remove";
-    const char *flag = c->token.is_revoked ? "--admin" : NULL;
+    const bool is_adding = c->token.step == TOKEN_ADD_USER;
+    const char *action = is_adding ? "add" : "remove";
+    const char *flag = is_adding ? "--admin" : NULL; /* NULL ends argv one element earlier. */
     const char *const argv[] = {c->program, "users", action,      "dev", "-o",
                                 "simple",   "-e",    n->endpoint, flag,  NULL};
     const struct child_options options = {
@@ -550,13 +579,14 @@ static void maybe_issue_token(struct local_cluster *c)
     }
 }
 
-/* ---- output --------------------------------------------------------------------------------- */
+/* ---- event loop ----------------------------------------------------------------------------- */
 
 /* Returns true if both lines have timestamps and a is later than b. */
 static bool is_later(const struct output_line *a, const struct output_line *b)
 {
     static const char start[] = "{\"ts\":\"";
-    enum { START = sizeof start - 1, STAMP = 24 };
+    /* The timestamps have a fixed width, so they can be compared as text. */
+    enum { START = sizeof start - 1, STAMP = sizeof "YYYY-MM-DDThh:mm:ss.mmmZ" - 1 };
     return strncmp(a->text, start, START) == 0 && strncmp(b->text, start, START) == 0 &&
            strncmp(a->text + START, b->text + START, STAMP) > 0;
 }
@@ -604,17 +634,23 @@ static bool is_watched_child(const struct local_cluster *c, pid_t pid)
     return c->token.command != NULL && child_pid(c->token.command) == pid;
 }
 
-/* Reaps nodes whose guardian was killed. */
+/* Reaps nodes whose guardian was killed. Each exit is first inspected with WNOWAIT, because the
+ * status of a watched child must be left for os/process/child.c to collect. */
 static void reap_orphans(const struct local_cluster *c)
 {
-    siginfo_t dead = {.si_pid = 0};
-    while (waitid(P_ALL, 0, &dead, WEXITED | WNOHANG | WNOWAIT) == 0 && dead.si_pid != 0 &&
-           !is_watched_child(c, dead.si_pid)) {
+    for (;;) {
+        siginfo_t dead = {.si_pid = 0};
+        if (waitid(P_ALL, 0, &dead, WEXITED | WNOHANG | WNOWAIT) != 0 || dead.si_pid == 0) {
+            return;
+        }
+        if (is_watched_child(c, dead.si_pid)) {
+            return;
+        }
         waitpid(dead.si_pid, NULL, 0);
-        dead.si_pid = 0;
     }
 }
 
+/* Returns true if one of the events, or an error, is pending on fd. */
 static bool is_ready(int fd, short events)
 {
     struct pollfd p = {.fd = fd, .events = events};
@@ -626,7 +662,7 @@ static void read_input(struct local_cluster *c)
 {
     ssize_t got = read(STDIN_FILENO, c->input + c->input_size, sizeof c->input - 1 - c->input_size);
     if (got <= 0) {
-        c->options.on_input = NULL; /* EOF or error */
+        c->options.on_input = NULL; /* After EOF or an error, stdin is no longer polled. */
         return;
     }
     c->input[c->input_size + (size_t)got] = 0;
@@ -659,7 +695,7 @@ void local_cluster_pump(struct local_cluster *c, int max_ms)
     flush_lines(c);
     report_exits(c);
     reap_orphans(c);
-    if (!c->output_lost && is_ready(STDOUT_FILENO, 0)) {
+    if (!c->output_lost && is_ready(STDOUT_FILENO, POLLERR)) {
         c->output_lost = true;
         raise(SIGPIPE); /* Do not wait for the next write to raise it. */
     }

@@ -51,10 +51,11 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
 /* Kills and reaps any remaining processes. Accepts NULL. */
 void local_cluster_close(struct local_cluster *c);
 
+/* Starts the guardian of a node that is not running. Nodes are numbered from 0. Errors: IO. */
 enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg);
-/* Sends SIGKILL to a node. If guardian is set, kills the guardian first to simulate a host
- * failure. */
-void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
+/* Sends SIGKILL to a node, which its guardian then restarts. If with_guardian is set, kills the
+ * guardian first to simulate a host failure. */
+void local_cluster_kill(struct local_cluster *c, unsigned node, bool with_guardian);
 /* Suspends a node's process, or lets it continue. Its guardian and its programs keep running. */
 void local_cluster_pause(struct local_cluster *c, unsigned node, bool is_paused);
 /* Makes all running nodes reload their scripts, with the current settings. Errors: IO. */
@@ -72,8 +73,9 @@ unsigned local_cluster_size(const struct local_cluster *c);
 /* Returns the number of running guardians. */
 unsigned local_cluster_running(const struct local_cluster *c);
 bool local_cluster_is_running(const struct local_cluster *c, unsigned node);
-/* Returns the leader with the highest term, or the cluster size if there is none. Stores the
- * follower count in *followers. */
+/* Asks each running node for its status, and blocks meanwhile. Returns the leader with the highest
+ * term, or the cluster size if there is none. Stores the number of followers that know a leader in
+ * *followers. */
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers);
 /* Sets a key through the given node, waiting for a leader if necessary. Returns false if the write
  * is not acknowledged in time. */

@@ -8,7 +8,8 @@
 #include "lua/json.h"
 
 struct field {
-    struct buffer key, json;
+    struct buffer key;
+    struct buffer json; /* The value, encoded as JSON. */
     struct buffer text; /* Empty unless the value is a string. */
     bool is_string;
 };
@@ -37,6 +38,8 @@ static enum err read_fields(struct bytes map, struct log_line *line)
     for (uint32_t i = 0; i < line->count; i++) {
         struct field *field = &line->fields[i];
         buffer_add_bytes(&field->key, read_str(&r, SIZE_MAX));
+        /* The value is read twice. The first read uses a copy of the reader, because it fails for
+         * anything but a string. */
         struct reader value = r;
         field->is_string = reader_peek(&value) == WIRE_STR;
         buffer_add_bytes(&field->text, read_str(&value, SIZE_MAX));
@@ -104,12 +107,14 @@ static bool is_plain(const char *text)
     return c > text && *c == 0;
 }
 
+/* Prints a plain string as it is, and any other value as JSON. */
 static void print_value(struct field *field, FILE *out)
 {
     bool plain = is_plain(buffer_text(&field->text));
     output_text(out, buffer_bytes(plain ? &field->text : &field->json));
 }
 
+/* Searches a NULL-terminated list, which may itself be NULL. */
 static bool is_one_of(const char *key, const char *const *names)
 {
     for (; names != NULL && *names != NULL; names++) {
@@ -120,7 +125,8 @@ static bool is_one_of(const char *key, const char *const *names)
     return false;
 }
 
-/* Prints one indented line per stack frame. */
+/* Prints one indented line per stack frame of a Lua traceback, in which frames start with a tab.
+ * Omits the heading and the frames of unnamed C functions. */
 static void print_traceback(const char *text, const char *dim, const char *off, FILE *out)
 {
     while (*text != 0) {
@@ -155,19 +161,22 @@ static void print_level(const char *level, bool color, FILE *out)
 void log_line_print(const struct log_line *line, const char *node, const char *name_color,
                     const char *const *omitted, FILE *out)
 {
-    static const char *const own[] = {"ts", "level", "msg", "node", "traceback", NULL};
+    /* These fields have their own places, and are not printed as key=value. */
+    static const char *const placed[] = {"ts", "level", "msg", "node", "traceback", NULL};
     bool color = name_color != NULL;
     const char *dim = color ? "\033[2m" : "", *off = color ? "\033[0m" : "";
     const char *time = log_line_text(line, "ts");
     if (strlen(time) > strlen("YYYY-MM-DDT")) {
         time += strlen("YYYY-MM-DDT");
     }
-    fprintf(out, "%s%.12s%s %s%s%s ", dim, time, off, color ? name_color : "", node, off);
+    const int time_width = (int)strlen("hh:mm:ss.mmm");
+    fprintf(out, "%s%.*s%s %s%s%s ", dim, time_width, time, off, color ? name_color : "", node,
+            off);
     print_level(log_line_text(line, "level"), color, out);
     output_text(out, buffer_bytes(&find_field(line, "msg")->text));
     for (uint32_t i = 0; i < line->count; i++) {
         const char *key = buffer_text(&line->fields[i].key);
-        if (!is_one_of(key, own) && !is_one_of(key, omitted)) {
+        if (!is_one_of(key, placed) && !is_one_of(key, omitted)) {
             fprintf(out, " %s", dim);
             output_text(out, bytes_of_string(key));
             fprintf(out, "=%s", off);

@@ -22,6 +22,7 @@ static void add_app(struct script_watch *watch, const struct script_app *app)
     script_check_result_close(&checked);
 }
 
+/* Adds a node configuration, and the files of its apps if it can be loaded. */
 static void add_config(struct script_watch *watch, const char *path)
 {
     struct config config;
@@ -39,6 +40,7 @@ static void add_config(struct script_watch *watch, const char *path)
     config_close(&config);
 }
 
+/* Adds a settings file and the files that it loads. */
 static void add_settings(struct script_watch *watch, const struct app_settings *settings)
 {
     buffer_add(&watch->paths, settings->path, strlen(settings->path) + 1);
@@ -49,6 +51,7 @@ static void add_settings(struct script_watch *watch, const struct app_settings *
     }
 }
 
+/* Returns a hash that changes when one of the files is written, replaced, created or deleted. */
 static uint64_t take_fingerprint(const struct buffer *paths)
 {
     uint64_t hash = 0;
@@ -82,7 +85,8 @@ void script_watch_update(struct script_watch *watch)
                 &(struct script_app){.name = "dev", .path = o->scripts[i], .config = config});
     }
     watch->fingerprint = take_fingerprint(&watch->paths);
-    /* The new fingerprint hides an edit since the last poll, which the caller may not have read. */
+    /* A file may have been edited since the last poll, after the caller has read it. The new
+     * fingerprint already includes that edit, so only the old one can reveal it. */
     watch->is_changing = take_fingerprint(&old_paths) != old_fingerprint;
     buffer_close(&old_paths);
 }

@@ -9,7 +9,7 @@ struct script_watch {
     const struct local_options *options; /* borrowed */
     struct buffer paths;                 /* a sequence of NUL-terminated paths */
     uint64_t fingerprint;                /* fingerprint of the files at the last poll */
-    bool is_changing;
+    bool is_changing;                    /* a change was seen, and has not been reported yet */
     uint64_t next_poll_us;
 };
 
@@ -18,7 +18,8 @@ void script_watch_close(struct script_watch *watch);
 /* Returns true once per change, after the files have remained unchanged for one polling interval,
  * so that a partially written file is not loaded. The caller must then call script_watch_update(). */
 bool script_watch_poll(struct script_watch *watch);
-/* Determines the files to watch again. */
+/* Rebuilds the list of files to watch, which depends on the contents of the scripts and
+ * settings. */
 void script_watch_update(struct script_watch *watch);
 
 #endif
