@@ -1,6 +1,7 @@
 /* moonkeeper lock: runs a command under a distributed lock, compatible with mk.lock. Each contender
  * creates a leased ticket key, lock/NAME/<index>. The contender with the lowest index holds the
- * lock, and that index serves as the fencing token. */
+ * lock, and that index serves as the fencing token. It is the index of the log entry that created
+ * the ticket. A waiter watches one earlier ticket, its predecessor, until none is left. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -18,10 +19,10 @@
 enum {
     RENEW_US = 1000000,     /* renewal interval of a default lease */
     RECONNECT_US = 1000000, /* time for this client to find a working node after a stall */
-    STOP_MS = 5000,
+    STOP_MS = 5000,         /* default of --stop */
     NAME_MAX_BYTES = 200,
     KEY_MAX_BYTES = NAME_MAX_BYTES + 32,
-    INDEX_DIGITS = 16,
+    INDEX_DIGITS = 16,       /* hexadecimal and zero-padded, so that tickets sort by index */
     REPLY_GRACE_US = 200000, /* transit time allowed for a reply */
     REPLY_US = 1000000,      /* minimum request timeout, regardless of --wait */
     WATCH_US = 5000000,      /* long-poll timeout */
@@ -29,10 +30,10 @@ enum {
      * holder. The rest use at least QUEUE_TTL_US. */
     FRONT_TICKETS = 20,
     QUEUE_TTL_US = 60000000,
-    WATCH_FAR_US = 60000000,
+    WATCH_FAR_US = 60000000, /* long-poll timeout of the other waiters */
     RETRY_DELAY_US = 100000,
-    RELEASE_US = 2000000,
-    CHECK_US = 2000000, /* longest interval at which the holder reads its ticket */
+    RELEASE_US = 2000000, /* timeout for revoking the lease */
+    CHECK_US = 2000000,   /* longest interval at which the holder reads its ticket */
 };
 
 #define TTL_US_MIN UINT64_C(1000000)
@@ -41,27 +42,28 @@ enum {
 struct lock {
     struct supervision hold; /* first, so that the callbacks can convert their argument */
     const char *name;
-    uint64_t ttl_us;       /* 0 until the default is known */
-    uint64_t renew_us;     /* renewal interval that goes with ttl_us */
-    uint64_t queue_ttl_us; /* TTL while the ticket is far from the front */
-    uint64_t wait_until_us;
-    uint64_t lease;                  /* 0: none */
-    uint64_t lease_us;               /* current TTL: ttl_us, or longer while queued */
+    uint64_t ttl_us;                 /* TTL at the front and as the holder; 0 until it is known */
+    uint64_t renew_interval_us;      /* renewal interval that goes with ttl_us */
+    uint64_t queue_ttl_us;           /* TTL while the ticket is far from the front */
+    uint64_t wait_until_us;          /* end of --wait, or UINT64_MAX */
+    uint64_t lease;                  /* lease ID; 0: none */
+    uint64_t current_ttl_us;         /* TTL in use: ttl_us or queue_ttl_us */
     char prefix[NAME_MAX_BYTES + 8]; /* "lock/NAME/" */
     char ticket[KEY_MAX_BYTES];      /* key of our ticket; empty until it is created */
     char predecessor[KEY_MAX_BYTES]; /* preceding ticket; "" if first in the queue */
     uint64_t predecessor_version;
-    uint64_t renewal_us; /* next renewal of the held lock */
-    bool has_ticket;     /* the last search for a predecessor has found our ticket */
-    bool is_far;         /* at least FRONT_TICKETS tickets are ahead */
-    char holder[64];     /* last known lock holder */
+    /* Next renewal of the held lock. hold.next_us can be earlier, for a check of the ticket. */
+    uint64_t renew_at_us;
+    bool has_ticket; /* the last search for a predecessor has found our ticket */
+    bool is_far;     /* at least FRONT_TICKETS tickets are ahead */
+    char holder[64]; /* last known lock holder */
 };
 
 /* ---- kv requests ----------------------------------------------------------------------------- */
 
 struct kv_request {
-    const char *method; /* "propose" or "query" */
-    const char *name;
+    const char *method;    /* "propose" or "query"; query_local() ignores it */
+    const char *name;      /* command or query of the kv state machine */
     struct buffer args;    /* an encoded map */
     const char *id;        /* request ID for deduplication, or NULL */
     bool batchable;        /* may be delayed for batching */
@@ -107,12 +109,15 @@ static void write_request(struct buffer *params, struct kv_request *request, uin
     buffer_close(&request->args);
 }
 
+/* Sends a request with retry_call(), and closes its arguments. */
 static enum err call_kv(struct lock *l, struct kv_request *request, uint64_t deadline_us,
                         struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg)
 {
     uint64_t now_us = retry_now_us();
     uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
     struct buffer params = {0};
+    /* The node gets a slightly shorter timeout than the attempt, so that its reply arrives in
+     * time. */
     uint64_t attempt_us = min_u64(left_us, RETRY_ATTEMPT_US);
     write_request(&params, request, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
     enum err e = retry_call(l->hold.retry, request->method, buffer_bytes(&params), deadline_us, out,
@@ -135,33 +140,50 @@ static uint64_t blocking_limit_us(const struct lock *l)
     return l->hold.stop_at_us != 0 ? l->hold.stop_at_us : l->hold.until_us;
 }
 
-/* Updates the expiry and renewal times. Uses 90% of the TTL to tolerate up to 10% clock drift. */
+/* ---- the lease ------------------------------------------------------------------------------- */
+
+/* Returns the part of the TTL on which this client relies, which tolerates 10% of clock drift. */
+static uint64_t usable_ttl_us(const struct lock *l)
+{
+    return l->current_ttl_us - l->current_ttl_us / 10;
+}
+
+static bool has_queue_ttl(const struct lock *l)
+{
+    return l->current_ttl_us > l->ttl_us;
+}
+
+/* Updates the expiry and renewal times after a grant or a renewal. They count from the time at
+ * which the request was sent, because the TTL cannot have started earlier. */
 static void update_deadlines(struct lock *l, uint64_t sent_us)
 {
-    l->hold.until_us = sent_us + l->lease_us - l->lease_us / 10;
-    l->hold.next_us = sent_us + l->renew_us;
-    if (l->lease_us > l->ttl_us) { /* Jitter spreads out the waiters' renewals. */
-        uint64_t third_us = l->lease_us / 3;
+    l->hold.until_us = sent_us + usable_ttl_us(l);
+    l->hold.next_us = sent_us + l->renew_interval_us;
+    if (has_queue_ttl(l)) { /* Jitter spreads out the waiters' renewals. */
+        uint64_t third_us = l->current_ttl_us / 3;
         l->hold.next_us = sent_us + third_us + entropy_u64(system_entropy()) % third_us;
     }
 }
 
-static void use_ttl(struct lock *l, uint64_t ttl_us)
+static void use_given_ttl(struct lock *l, uint64_t ttl_us)
 {
     l->ttl_us = ttl_us;
-    l->renew_us = ttl_us / 3;
+    l->renew_interval_us = ttl_us / 3;
     l->queue_ttl_us = max_u64(ttl_us, QUEUE_TTL_US);
 }
 
 /* Chooses the shortest TTL with which the command gets no signal during an outage of this length. */
 static void fit_ttl(struct lock *l, uint64_t outage_us)
 {
+    /* The longest time from one successful renewal to the next. */
     uint64_t window_us = RENEW_US + outage_us + RECONNECT_US;
-    /* supervise.c gives the command at most a third of the lease to stop. */
+    /* supervise.c gives the command at most a third of the lease to stop, which is half as long as
+     * the rest of the lease. */
     uint64_t grace_us = min_u64(l->hold.stop_us, window_us / 2);
-    l->ttl_us = (window_us + grace_us) * 10 / 9;
-    l->renew_us = RENEW_US;
-    /* At least a fifth of a waiter's TTL remains when its renewal is due. */
+    l->ttl_us = (window_us + grace_us) * 10 / 9; /* the inverse of usable_ttl_us() */
+    l->renew_interval_us = RENEW_US;
+    /* At least a fifth of a waiter's TTL remains when its renewal is due, and that must cover the
+     * window too. */
     l->queue_ttl_us = max_u64(5 * window_us, QUEUE_TTL_US);
 }
 
@@ -185,7 +207,7 @@ static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
     struct kv_request request = {.method = "propose", .name = "lease_grant"};
     struct buffer result = {0};
     uint64_t sent_us = 0;
-    l->lease_us = l->ttl_us;
+    l->current_ttl_us = l->ttl_us;
     write_map(&request.args, 1);
     write_text(&request.args, "ttl_ms");
     write_u64(&request.args, l->ttl_us / 1000);
@@ -198,11 +220,13 @@ static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
     return e;
 }
 
-static void renew(struct supervision *hold)
+/* Tries to renew the lease, and sets hold->next_us to the time of the next attempt. Only a success
+ * changes hold->until_us. Sets SUPERVISE_LOST if the lease has ended. */
+static void renew_lease(struct supervision *hold)
 {
     struct lock *l = (struct lock *)hold;
     struct kv_request request = {
-        .method = "propose", .name = "lease_keep", .batchable = l->lease_us > l->ttl_us};
+        .method = "propose", .name = "lease_keep", .batchable = has_queue_ttl(l)};
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     uint64_t sent_us = 0;
@@ -210,7 +234,7 @@ static void renew(struct supervision *hold)
     write_text(&request.args, "id");
     write_u64(&request.args, l->lease);
     write_text(&request.args, "ttl_ms");
-    write_u64(&request.args, l->lease_us / 1000);
+    write_u64(&request.args, l->current_ttl_us / 1000);
     uint64_t deadline_us = min_u64(blocking_limit_us(l), retry_now_us() + l->ttl_us / 3);
     enum err e = call_kv(l, &request, deadline_us, &result, &sent_us, &errmsg);
     if (e == ERR_OK && view_bool(buffer_bytes(&result), "ended")) {
@@ -218,25 +242,25 @@ static void renew(struct supervision *hold)
     } else if (e == ERR_OK) {
         update_deadlines(l, sent_us);
     } else if (e != ERR_CANCELED) {
-        hold->next_us = retry_now_us() + l->renew_us / 10; /* Retry soon. */
+        hold->next_us = retry_now_us() + l->renew_interval_us / 10; /* Retry soon. */
     }
     buffer_close(&result);
 }
 
 /* Changes the lease TTL. A shorter TTL applies locally right away, because the change may commit
  * even if the reply is lost. */
-static void set_lease_ttl(struct lock *l, uint64_t lease_us)
+static void set_lease_ttl(struct lock *l, uint64_t ttl_us)
 {
-    if (l->lease_us != lease_us) {
-        l->lease_us = lease_us;
-        l->hold.until_us =
-            min_u64(l->hold.until_us, retry_now_us() + l->lease_us - l->lease_us / 10);
-        renew(&l->hold);
+    if (l->current_ttl_us != ttl_us) {
+        l->current_ttl_us = ttl_us;
+        l->hold.until_us = min_u64(l->hold.until_us, retry_now_us() + usable_ttl_us(l));
+        renew_lease(&l->hold);
     }
 }
 
 /* ---- waiting in the queue -------------------------------------------------------------------- */
 
+/* Joins the queue. Sets l->ticket and the fencing token. */
 static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
 {
     char id[CLIENT_ID_BYTES], host[200] = "?", owner[256];
@@ -268,8 +292,9 @@ static bool is_ticket(const struct lock *l, const char *key)
     return strlen(key) == strlen(l->prefix) + INDEX_DIGITS;
 }
 
-/* Scans a page for the last ticket before ours. Sets after to the next cursor, or "" once our
- * ticket is reached. */
+/* Scans a page of keys, and records the last ticket before ours as the predecessor. If there was no
+ * predecessor yet, the first ticket is recorded as the holder. Sets after to the next cursor, or to
+ * "" once our ticket or the end of the list is reached. */
 static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTES])
 {
     struct bytes items = view_get(page, "items");
@@ -307,6 +332,7 @@ static enum err query_local(struct lock *l, struct kv_request *request, uint64_t
     return e;
 }
 
+/* Reads up to limit keys that follow the cursor `after`, and passes them to scan_page(). */
 static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
                              struct errmsg *errmsg)
 {
@@ -327,8 +353,9 @@ static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_
     return e;
 }
 
-/* Searches the indexes just below our ticket to avoid reading the whole queue. If that range is
- * empty, any earlier ticket is safe to wait on. */
+/* Replaces a predecessor at the front of the queue with one just before our ticket, so that the
+ * waiters do not all watch the same key. Searches only the indexes just below ours, to avoid
+ * reading the whole queue. If they have no ticket, any earlier one is safe to wait on. */
 static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
 {
     static const uint64_t distances[] = {64, 512};
@@ -338,15 +365,16 @@ static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
         const uint64_t from = token > distances[i] ? token - distances[i] : 0;
         snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, from);
         enum err e = list_tickets(l, distances[i], after, errmsg);
-        if (e != ERR_OK || l->predecessor_version != known_version) {
+        const bool has_found_nearer = l->predecessor_version != known_version;
+        if (e != ERR_OK || has_found_nearer) {
             return e;
         }
     }
     return ERR_OK;
 }
 
-/* Finds a preceding ticket. Concludes that none exists only after scanning from the head of the
- * queue to our ticket. */
+/* Finds a preceding ticket, and updates is_far and has_ticket. Concludes that none exists only
+ * after scanning from the head of the queue to our ticket. */
 static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
 {
     char after[KEY_MAX_BYTES] = "", known[KEY_MAX_BYTES];
@@ -358,18 +386,22 @@ static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
     do {
         e = list_tickets(l, FRONT_TICKETS, after, errmsg);
     } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
-    l->is_far = after[0] != 0;
-    if (l->is_far && known[0] != 0) { /* The ticket found earlier may still exist. */
+    l->is_far = after[0] != 0; /* The scan has stopped before our ticket. */
+    if (!l->is_far) {
+        return e;
+    }
+    if (known[0] != 0) { /* The earlier predecessor may still exist, which saves a search. */
         memcpy(l->predecessor, known, sizeof known);
         l->predecessor_version = known_version;
         return e;
     }
-    if (e != ERR_OK || !l->is_far) {
+    if (e != ERR_OK) {
         return e;
     }
     return find_nearer_predecessor(l, errmsg);
 }
 
+/* Returns the timeout of the next long poll, or 0 if a renewal is due or --wait has expired. */
 static uint64_t watch_timeout_us(const struct lock *l)
 {
     uint64_t now_us = retry_now_us();
@@ -406,7 +438,7 @@ static enum err keep_waiting(struct lock *l, struct errmsg *errmsg)
                           l->holder[0] != 0 ? l->holder : "another client");
     }
     if (retry_now_us() >= hold->next_us) {
-        renew(hold);
+        renew_lease(hold);
     }
     if (hold->state == SUPERVISE_LOST || retry_now_us() >= hold->until_us) {
         return err_format(errmsg, ERR_FENCED,
@@ -435,15 +467,16 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
                 return ERR_OK;
             }
             e = wait_for_predecessor(l, errmsg);
-            if (e != ERR_TIMEOUT) {
+            if (e != ERR_TIMEOUT) { /* It may be gone, so find_predecessor() must not reuse it. */
                 l->predecessor[0] = 0;
             }
         }
         if (e != ERR_OK && !retry_is_transient(e)) {
             return e;
         }
-        if (e != ERR_OK && e != ERR_TIMEOUT &&
-            !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
+        /* A timeout has already taken its time. After other errors, the loop could spin. */
+        const bool needs_delay = e != ERR_OK && e != ERR_TIMEOUT;
+        if (needs_delay && !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
             return err_format(errmsg, ERR_CANCELED, "canceled");
         }
         e = keep_waiting(l, errmsg);
@@ -465,10 +498,12 @@ static void check_ticket(struct lock *l)
     write_map(&request.args, 1);
     write_text(&request.args, "key");
     write_text(&request.args, l->ticket);
+    /* The read should end by the next renewal, but gets at least the time for a reply. */
     const uint64_t deadline_us =
-        min_u64(max_u64(l->renewal_us, retry_now_us() + REPLY_GRACE_US), blocking_limit_us(l));
+        min_u64(max_u64(l->renew_at_us, retry_now_us() + REPLY_GRACE_US), blocking_limit_us(l));
     enum err e = call_kv(l, &request, deadline_us, &result, NULL, &errmsg);
-    if (e == ERR_OK && view_u64(buffer_bytes(&result), "version") == 0) {
+    const bool is_deleted = e == ERR_OK && view_u64(buffer_bytes(&result), "version") == 0;
+    if (is_deleted) {
         l->hold.state = SUPERVISE_LOST;
     }
     buffer_close(&result);
@@ -476,20 +511,21 @@ static void check_ticket(struct lock *l)
 
 static void schedule_maintenance(struct lock *l)
 {
-    l->hold.next_us = min_u64(l->renewal_us, retry_now_us() + CHECK_US);
+    l->hold.next_us = min_u64(l->renew_at_us, retry_now_us() + CHECK_US);
 }
 
+/* Renews the lease of the held lock if that is due, and checks that the ticket still exists. */
 static void maintain(struct supervision *hold)
 {
     struct lock *l = (struct lock *)hold;
-    bool has_failed = false;
-    if (retry_now_us() >= l->renewal_us) {
+    bool has_renewal_failed = false;
+    if (retry_now_us() >= l->renew_at_us) {
         const uint64_t until_us = hold->until_us;
-        renew(hold);
-        l->renewal_us = hold->next_us;
-        has_failed = hold->until_us == until_us;
+        renew_lease(hold);
+        l->renew_at_us = hold->next_us;
+        has_renewal_failed = hold->until_us == until_us;
     }
-    if (!has_failed) { /* Otherwise, the read would delay the next attempt. */
+    if (!has_renewal_failed) { /* Otherwise, the read would delay the next attempt. */
         check_ticket(l);
     }
     schedule_maintenance(l);
@@ -514,7 +550,7 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    l->renewal_us = hold->next_us;
+    l->renew_at_us = hold->next_us;
     schedule_maintenance(l);
     supervise_setenv(hold, "MOONKEEPER_LOCK", l->name);
     supervise_setenv_u64(hold, "MOONKEEPER_FENCE", hold->token);
@@ -599,7 +635,7 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
         if (ttl_us < TTL_US_MIN || ttl_us > TTL_US_MAX) {
             return cli_usage_error(cli, "--ttl must be between 1s and 24h");
         }
-        use_ttl(&l, ttl_us);
+        use_given_ttl(&l, ttl_us);
     }
     uint64_t now_us = retry_now_us();
     l.wait_until_us = wait_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + wait_us;

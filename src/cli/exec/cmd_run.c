@@ -23,17 +23,20 @@
 #include "wire/writer.h"
 
 enum {
-    STOP_MS = 5000,
+    STOP_MS = 5000,              /* default of --stop */
     REFRESH_US = 1000000,        /* member list refresh interval */
     REFRESH_TIMEOUT_US = 500000, /* refresh timeout; the watchdog is not serviced meanwhile */
     TICK_US = 1000000,           /* maximum delay before a watchdog ping is read */
-    /* Poll interval while waiting for the watchdog to be disarmed by a "magic close". */
-    CLOSED_US = 20000,
-    RELEASE_US = 10000000,
-    COMMAND_BYTES_MAX = 4 << 20,
+    /* Poll interval after a "V", until the service closes the FIFO. */
+    CLOSE_POLL_US = 20000,
+    RELEASE_US = 10000000,       /* timeout for revoking the leases */
+    COMMAND_BYTES_MAX = 4 << 20, /* size of this process's command line */
     WATCHDOG_DEFAULT_US = 60000000,
     WATCHDOG_SECONDS_MAX = 65535,
 };
+
+/* The value of hold.until_us, the time at which the watchdog fires, while it is not armed. */
+#define DISARMED UINT64_MAX
 
 /* Emulates the kernel watchdog protocol on a FIFO. Any byte resets the timer, and closing after "V"
  * disarms it. FIFOs have no watchdog ioctls, so "Ctimeout=30\n" sets the timeout in seconds. */
@@ -55,10 +58,10 @@ struct run {
     struct member_check member_check;
     struct watchdog watchdog;
     uint64_t refresh_at_us;
-    bool no_target; /* the proxy has no member to forward requests to */
-    bool contacted; /* a node has replied, so leases may exist */
-    char name[24];
-    char http[ADDRESS_TEXT_MAX];
+    bool no_target;              /* the proxy has no member to forward requests to */
+    bool contacted;              /* a node has replied, so leases may exist */
+    char id[24];                 /* run ID, which names the group of leases */
+    char http[ADDRESS_TEXT_MAX]; /* address of the proxy */
 };
 
 /* ---- the watchdog --------------------------------------------------------------------------- */
@@ -118,7 +121,7 @@ static void handle_watchdog_command(struct watchdog *w)
     }
 }
 
-/* Processes one input byte. Returns true if the watchdog is armed. */
+/* Processes one input byte. Takes and returns whether the watchdog is armed. */
 static bool handle_watchdog_byte(struct watchdog *w, char byte, bool armed)
 {
     if (w->command_size > 0 || byte == 'C') {
@@ -129,18 +132,20 @@ static bool handle_watchdog_byte(struct watchdog *w, char byte, bool armed)
         }
         return true;
     }
+    /* A newline neither arms the watchdog nor cancels a "V", so that `echo V` works. */
     w->expect_close = byte == 'V' || (w->expect_close && byte == '\n');
     return byte != '\n' || armed;
 }
 
-/* Returns true if no other process has the FIFO open for writing. */
-static bool is_closed(struct watchdog *w)
+/* Returns true if no other process has the FIFO open for writing. A FIFO reports POLLHUP only when
+ * it has no writer at all, so w->writer is closed for the test and then reopened. */
+static bool probe_is_closed(struct watchdog *w)
 {
     char path[64];
     struct pollfd p = {.fd = w->fd, .events = POLLIN};
     close(w->writer);
     bool closed = poll(&p, 1, 0) > 0 && p.revents == POLLHUP;
-    /* The original path may have been replaced. */
+    /* The FIFO is reopened through its descriptor, because its path may have been replaced. */
     snprintf(path, sizeof path, "/proc/self/fd/%d", w->fd);
     w->writer = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
     return closed;
@@ -152,8 +157,8 @@ static void poll_watchdog(struct run *r)
 {
     struct watchdog *w = &r->watchdog;
     uint64_t now_us = retry_now_us();
-    bool armed = r->hold.until_us != UINT64_MAX, was_fed = false;
-    while (w->fd >= 0) {
+    bool armed = r->hold.until_us != DISARMED, was_fed = false;
+    while (w->fd >= 0) { /* There is nothing to read without --watchdog. */
         char text[256];
         const ssize_t got = read(w->fd, text, sizeof text);
         if (got <= 0) {
@@ -165,11 +170,11 @@ static void poll_watchdog(struct run *r)
         was_fed = true;
     }
     if (was_fed) {
-        r->hold.until_us = armed ? w->polled_us + w->timeout_us : UINT64_MAX;
+        r->hold.until_us = armed ? w->polled_us + w->timeout_us : DISARMED;
     }
-    if (w->expect_close && is_closed(w)) {
+    if (w->expect_close && probe_is_closed(w)) {
         w->expect_close = false;
-        r->hold.until_us = UINT64_MAX;
+        r->hold.until_us = DISARMED;
     }
     w->polled_us = now_us;
 }
@@ -190,12 +195,14 @@ static void warn_no_target(struct bytes confirmed)
     }
 }
 
-static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *errmsg)
+/* Fetches the member list, gives the confirmed members to the proxy, and schedules the next
+ * refresh. */
+static enum err refresh_members(struct run *r, struct errmsg *errmsg)
 {
     struct buffer members = {0};
     uint64_t now_us = retry_now_us();
-    enum err e = retry_call(r->hold.retry, "members", bytes_of(NULL, 0), now_us + time_us, &members,
-                            NULL, errmsg);
+    enum err e = retry_call(r->hold.retry, "members", bytes_of(NULL, 0),
+                            now_us + REFRESH_TIMEOUT_US, &members, NULL, errmsg);
     if (e == ERR_OK) {
         struct bytes confirmed = member_check_filter(
             &r->member_check, r->hold.cli, buffer_bytes(&members), retry_cancel_fd(r->hold.retry));
@@ -211,22 +218,24 @@ static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *
     return e;
 }
 
+/* Does the periodic work. The lease of struct supervision is the watchdog timer here; the service
+ * renews its leases in the cluster by itself. */
 static void renew(struct supervision *hold)
 {
     struct run *r = (struct run *)hold;
     struct errmsg errmsg = {""};
     poll_watchdog(r);
     if (retry_now_us() >= r->refresh_at_us) {
-        refresh_members(r, REFRESH_TIMEOUT_US, &errmsg);
+        refresh_members(r, &errmsg);
     }
-    hold->next_us = retry_now_us() + (r->watchdog.expect_close ? CLOSED_US : TICK_US);
+    hold->next_us = retry_now_us() + (r->watchdog.expect_close ? CLOSE_POLL_US : TICK_US);
 }
 
 /* Succeeds even if the cluster is unreachable; the service is expected to retry. */
 static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
 {
     struct run *r = (struct run *)hold;
-    enum err e = refresh_members(r, REFRESH_TIMEOUT_US, errmsg);
+    enum err e = refresh_members(r, errmsg);
     if (e != ERR_OK && !retry_is_transient(e)) {
         return e;
     }
@@ -234,7 +243,7 @@ static enum err acquire(struct supervision *hold, struct errmsg *errmsg)
         fprintf(stderr, "moonkeeper: no node is reachable yet (%s); starting the command anyway\n",
                 errmsg->text);
     }
-    hold->until_us = UINT64_MAX;
+    hold->until_us = DISARMED;
     r->watchdog.polled_us = retry_now_us();
     supervise_setenv(hold, "MOONKEEPER_HTTP", r->http);
     if (r->watchdog.path != NULL) {
@@ -254,7 +263,7 @@ static enum err revoke_lease_batch(struct run *r, uint64_t deadline_us, bool *en
     write_text(&params, "kv");
     write_text(&params, "lease_revoke");
     write_map(&params, 1);
-    write_text_field(&params, "group", r->name);
+    write_text_field(&params, "group", r->id);
     enum err e = retry_call(r->hold.retry, "propose", buffer_bytes(&params), deadline_us, &result,
                             NULL, errmsg);
     *ended = view_bool(buffer_bytes(&result), "ended");
@@ -282,6 +291,7 @@ static void revoke_leases(struct run *r)
 static void release(struct supervision *hold)
 {
     struct run *r = (struct run *)hold;
+    /* The proxy stops first, so that it forwards no grant after the revocation. */
     run_proxy_stop(r->proxy);
     r->proxy = NULL;
     if (r->contacted) {
@@ -305,6 +315,7 @@ static const char *const *read_cmdline(void)
         return NULL;
     }
     const char *end = (const char *)text.data + text.size;
+    /* Each argument takes at least one byte, and the list ends with NULL. */
     list = alloc_zeroed(text.size + 1, sizeof *list);
     for (const char *at = (const char *)text.data; at < end; at += strlen(at) + 1) {
         list[count++] = at;
@@ -312,9 +323,9 @@ static const char *const *read_cmdline(void)
     return list;
 }
 
-static int run_cleanup(struct run *r, const char *name)
+static int run_cleanup(struct run *r, const char *id)
 {
-    snprintf(r->name, sizeof r->name, "%s", name);
+    snprintf(r->id, sizeof r->id, "%s", id);
     r->hold.retry = retry_new(r->hold.cli, -1);
     revoke_leases(r);
     retry_free(r->hold.retry);
@@ -363,12 +374,14 @@ static int expand_arguments(const struct run *r, char **argv)
     return EXIT_OK;
 }
 
+/* Starts the proxy, arranges the cleanup, expands argv and opens the watchdog. Reports any error,
+ * and returns the exit code. The caller closes the proxy and the watchdog in either case. */
 static int prepare_run(struct run *r, const char *http, char **argv)
 {
     const struct cli *cli = r->hold.cli;
     struct errmsg errmsg = {""};
     struct address address;
-    snprintf(r->name, sizeof r->name, "%016" PRIx64, entropy_u64(system_entropy()));
+    snprintf(r->id, sizeof r->id, "%016" PRIx64, entropy_u64(system_entropy()));
     if (address_parse(http, 0, &address, &errmsg) != ERR_OK) {
         return cli_usage_error(cli, "--http: %s", errmsg.text);
     }
@@ -376,12 +389,12 @@ static int prepare_run(struct run *r, const char *http, char **argv)
         return cli_usage_error(
             cli, "invalid --http \"%s\": must be a loopback address such as 127.0.0.1:2379", http);
     }
-    enum err e = run_proxy_start(&address, r->name, &r->proxy, &errmsg);
+    enum err e = run_proxy_start(&address, r->id, &r->proxy, &errmsg);
     if (e != ERR_OK) {
         return cli_fail(cli, e, errmsg.text, NULL);
     }
     address_text(&address, r->http);
-    setenv(CLEANUP_ENV, r->name, true);
+    setenv(CLEANUP_ENV, r->id, true);
     r->hold.cleanup_argv = read_cmdline();
     int exit_code = expand_arguments(r, argv);
     if (exit_code != EXIT_OK) {

@@ -13,14 +13,16 @@
 
 enum { QUERY_TIMEOUT_US = 500000, ROUND_INTERVAL_US = 10000000 };
 
-/* Returns an empty key for an invitation. */
+/* Returns the key of a record in a member list. The list also has invitations, whose key is
+ * empty. */
 static struct bytes key_of(struct bytes member)
 {
     struct reader r = reader_of(view_get(member, "key"));
     return read_str(&r, SIZE_MAX);
 }
 
-/* Caps the count to limit the work that a malicious member list can cause. */
+/* Returns the length of a member list, or 0 if no cluster can have that many members. This limits
+ * the work that a malicious list can cause. */
 static uint32_t count_members(struct bytes members)
 {
     return view_count(members) <= RAFT_MEMBERS_MAX ? view_count(members) : 0;
@@ -29,7 +31,10 @@ static uint32_t count_members(struct bytes members)
 /* Returns the member with this key, or empty bytes. */
 static struct bytes find_member(const struct buffer *members, struct bytes key)
 {
-    for (uint32_t i = 0; i < view_count(buffer_bytes(members)) && key.size > 0; i++) {
+    if (key.size == 0) {
+        return (struct bytes){0};
+    }
+    for (uint32_t i = 0; i < view_count(buffer_bytes(members)); i++) {
         struct bytes member = view_at(buffer_bytes(members), i);
         if (bytes_equal(key_of(member), key)) {
             return member;
@@ -45,6 +50,8 @@ static bool has_confirmed(const struct member_check *check)
 
 /* ---- counting witnesses --------------------------------------------------------------------- */
 
+/* Applies the rule in member_check.h. required is the number of votes for an initial
+ * confirmation. */
 static bool is_confirmed(const struct member_check *check, struct bytes key, uint32_t required)
 {
     uint32_t votes = 0;
@@ -53,8 +60,9 @@ static bool is_confirmed(const struct member_check *check, struct bytes key, uin
             votes++;
         }
     }
-    return 2 * votes > check->witnesses_count &&
-           (votes >= required || find_member(&check->confirmed, key).size > 0);
+    const bool has_majority = 2 * votes > check->witnesses_count;
+    const bool was_confirmed = find_member(&check->confirmed, key).size > 0;
+    return has_majority && (votes >= required || was_confirmed);
 }
 
 /* Chooses which record to use for a member. The record that the member itself reported is
@@ -65,8 +73,12 @@ static struct bytes choose_record(const struct member_check *check, struct bytes
     for (uint32_t i = 0; i < check->witnesses_count; i++) {
         char http[ADDRESS_TEXT_MAX];
         struct bytes record = find_member(&check->witnesses[i].members, key);
-        if (record.size > 0 && (bytes_is(key, check->witnesses[i].key) ||
-                                *view_text(chosen, "http", http, sizeof http) == 0)) {
+        if (record.size == 0) {
+            continue;
+        }
+        const bool is_own_record = bytes_is(key, check->witnesses[i].key);
+        const bool lacks_address = *view_text(chosen, "http", http, sizeof http) == 0;
+        if (is_own_record || lacks_address) {
             chosen = record;
         }
     }
@@ -81,8 +93,9 @@ static void update_confirmed(struct member_check *check, uint32_t required)
         struct bytes members = buffer_bytes(&check->witnesses[w].members);
         for (uint32_t i = 0; i < view_count(members); i++) {
             struct bytes record = view_at(members, i), key = key_of(record);
-            if (choose_record(check, key).data == record.data &&
-                is_confirmed(check, key, required)) {
+            /* Several witnesses list the same member, which must be added only once. */
+            const bool is_chosen = choose_record(check, key).data == record.data;
+            if (is_chosen && is_confirmed(check, key, required)) {
                 write_raw(&records, record);
                 count++;
             }
@@ -117,6 +130,7 @@ static void add_witness(struct member_check *check, const struct tls_stream *ses
     check->witnesses_count++;
 }
 
+/* Removes the first pending endpoint, and adds its node as a witness if it replies. */
 static enum err query_next_endpoint(struct member_check *check, const struct cli *cli,
                                     int cancel_fd)
 {
@@ -140,7 +154,8 @@ static enum err query_next_endpoint(struct member_check *check, const struct cli
     return e;
 }
 
-/* Rejects socket paths, because a login without TLS reveals the token. */
+/* Adds an endpoint to the round unless it is already pending. Rejects socket paths, because a login
+ * without TLS reveals the token, and commas, which could smuggle one into the list. */
 static void add_endpoint(struct member_check *check, const char *endpoint)
 {
     char listed[ADDRESS_TEXT_MAX];
@@ -154,8 +169,8 @@ static void add_endpoint(struct member_check *check, const char *endpoint)
     }
 }
 
-/* Returns true if the list has changed. Invitations are ignored, because their remaining time
- * changes constantly. */
+/* Stores an unverified member list, and returns true if it differs from the previous one.
+ * Invitations are ignored, because their remaining time changes constantly. */
 static bool update_claimed(struct member_check *check, struct bytes members)
 {
     struct buffer claimed = {0};
@@ -183,8 +198,11 @@ static void start_round(struct member_check *check, const struct cli *cli, struc
     check->next_round_us = retry_now_us() + ROUND_INTERVAL_US;
 }
 
+/* Queries the pending endpoints. Once some member is confirmed, the proxy can work, so a slow round
+ * is left for the next call. */
 static void continue_round(struct member_check *check, const struct cli *cli, int cancel_fd)
 {
+    /* A witness may have a pinned key or the key of a confirmed member. */
     struct tls_hashes keys = {{0}};
     struct cli witness_cli = *cli;
     witness_cli.trusted = &keys;
@@ -200,7 +218,10 @@ static void continue_round(struct member_check *check, const struct cli *cli, in
     uint64_t yield_us = retry_now_us() + QUERY_TIMEOUT_US;
     while (check->pending.size > 0) {
         enum err e = query_next_endpoint(check, &witness_cli, cancel_fd);
-        if (check->witnesses_count > 0 && (check->pending.size == 0 || !has_confirmed(check))) {
+        /* An existing result is replaced only when all witnesses have been heard. The first result
+         * is wanted as early as possible. */
+        const bool is_update_due = check->pending.size == 0 || !has_confirmed(check);
+        if (check->witnesses_count > 0 && is_update_due) {
             update_confirmed(check, required);
         }
         if (e == ERR_CANCELED || (has_confirmed(check) && retry_now_us() >= yield_us)) {

@@ -16,8 +16,8 @@
 enum { MEMBER_CHECK_WITNESSES_MAX = 2 * RAFT_MEMBERS_MAX };
 
 struct member_witness {
-    char key[TLS_HASH_TEXT_MAX];
-    struct buffer members;
+    char key[TLS_HASH_TEXT_MAX]; /* Key that the node has presented in its TLS handshake. */
+    struct buffer members;       /* Its result of the `members` method. */
 };
 
 /* Zero-initialize before use. A round queries every endpoint once and can span several calls. */

@@ -45,9 +45,9 @@ struct target {
 
 /* A connection to a node. */
 struct upstream {
-    struct stream stream;
+    struct stream stream; /* The descriptor is -1 while there is no connection. */
     struct target to;
-    struct address_list addresses;
+    struct address_list addresses; /* resolved addresses of `to` */
     enum { CONNECTING, HANDSHAKE, OPEN } state;
     uint64_t deadline_us; /* connect deadline */
 };
@@ -58,17 +58,17 @@ struct pair {
     int client;
     uid_t user;         /* user ID of the client, or UNKNOWN_USER */
     uint64_t active_us; /* time of the client's last input, or 0 if it has sent nothing */
-    struct upstream node;
+    struct upstream upstream;
     unsigned attempts; /* position of the next node to try; see choose_node() */
     enum http_protocol protocol;
     struct buffer first; /* input received before the protocol is detected */
     struct http_framing framing;
-    struct buffer up, down; /* data to send to the node and to the client */
-    struct buffer request;  /* part of the latest request received so far */
-    bool replied;           /* the response has started */
-    unsigned repeats;       /* number of times that the latest request has failed over */
-    bool rejected;          /* the node returned 503 */
-    bool ended;             /* upstream EOF; close after flushing down */
+    struct buffer to_node, to_client; /* data that has not been sent yet */
+    struct buffer request;            /* copy of the latest request so far, for fail_over() */
+    bool replied;                     /* the response has started */
+    unsigned repeats;                 /* number of times that the latest request has failed over */
+    bool rejected;                    /* the node returned 503 */
+    bool ended;                       /* upstream EOF; close after flushing to_client */
 };
 
 /* Health check state. Each node is probed on a dedicated connection, because a hung process still
@@ -109,6 +109,8 @@ static void close_upstream(struct upstream *upstream)
     upstream->stream = (struct stream){.fd = -1};
 }
 
+/* Drops the connection, and starts one to the target's next address. Returns false if none is
+ * left. */
 static bool connect_next(struct upstream *upstream)
 {
     close_upstream(upstream);
@@ -118,6 +120,7 @@ static bool connect_next(struct upstream *upstream)
     return upstream->stream.fd >= 0;
 }
 
+/* Resolves the target and starts connecting. Returns false if no connection could be started. */
 static bool dial(struct upstream *upstream, const struct target *to)
 {
     struct address address;
@@ -137,6 +140,8 @@ static bool has_expected_key(const struct upstream *upstream)
            strcmp(tls_hash_text(hash, text), upstream->to.key) == 0;
 }
 
+/* Handles a poll event on a connection that is not open yet. Errors: BUSY while the TLS handshake
+ * is in progress, DENIED if the node has the wrong key, or the failure of the connection. */
 static enum err run_handshake(const struct run_proxy *proxy, struct upstream *upstream)
 {
     if (upstream->state == CONNECTING) {
@@ -159,11 +164,13 @@ static enum err run_handshake(const struct run_proxy *proxy, struct upstream *up
     return e;
 }
 
-/* Advances the connect and handshake. Returns ERR_BUSY while in progress. */
+/* Advances the connect and handshake, and moves on to the target's next address after a failure or
+ * a timeout. has_events says whether poll() has reported the socket. Returns ERR_BUSY while in
+ * progress. */
 static enum err continue_connect(const struct run_proxy *proxy, struct upstream *upstream,
-                                 bool ready)
+                                 bool has_events)
 {
-    enum err e = ready ? run_handshake(proxy, upstream) : ERR_BUSY;
+    enum err e = has_events ? run_handshake(proxy, upstream) : ERR_BUSY;
     if (e == ERR_OK) {
         upstream->state = OPEN;
         return ERR_OK;
@@ -223,6 +230,7 @@ static void update_nodes(struct run_proxy *proxy)
         nodes[i] = (struct node){.upstream = {.stream.fd = -1, .to = proxy->targets[i]}};
         if (known < proxy->nodes_count) {
             nodes[i] = proxy->nodes[known];
+            /* The stream has moved to the new entry, and must not be closed below. */
             proxy->nodes[known].upstream.stream = (struct stream){.fd = -1};
         }
     }
@@ -267,7 +275,10 @@ static void read_probe_reply(const struct run_proxy *proxy, struct node *n)
     }
 }
 
-static void probe_node(const struct run_proxy *proxy, struct node *n, bool ready)
+/* Advances the health check of a node: connects if necessary, reads a reply, and sends a probe if
+ * one is due. A probe counts as unanswered from the time at which it is due, so a node that cannot
+ * be reached becomes hung too. */
+static void probe_node(const struct run_proxy *proxy, struct node *n, bool has_events)
 {
     static const char request[] = "GET /readyz HTTP/1.1\r\nHost: node\r\n\r\n";
     struct upstream *upstream = &n->upstream;
@@ -285,15 +296,16 @@ static void probe_node(const struct run_proxy *proxy, struct node *n, bool ready
         }
     }
     if (upstream->state != OPEN) {
-        enum err e = continue_connect(proxy, upstream, ready);
+        enum err e = continue_connect(proxy, upstream, has_events);
         if (e != ERR_OK && e != ERR_BUSY) {
             close_upstream(upstream);
         }
-    } else if (ready) {
+    } else if (has_events) {
         read_probe_reply(proxy, n);
     }
-    if (upstream->stream.fd >= 0 && upstream->state == OPEN && !n->probe_sent &&
-        n->probed_us != 0) {
+    const bool is_open = upstream->stream.fd >= 0 && upstream->state == OPEN;
+    const bool has_unsent_probe = n->probed_us != 0 && !n->probe_sent;
+    if (is_open && has_unsent_probe) {
         n->probe_sent = stream_write_some(&upstream->stream, request, sizeof request - 1) > 0;
     }
 }
@@ -303,6 +315,7 @@ static bool is_hung(const struct run_proxy *proxy, const struct node *n)
     return n->probed_us != 0 && proxy->now_us > n->probed_us + PROBE_TIMEOUT_US;
 }
 
+/* In order of preference. */
 enum node_health { NODE_READY, NODE_UNREADY, NODE_HUNG };
 
 static enum node_health health_of(const struct run_proxy *proxy, const struct node *n)
@@ -338,10 +351,10 @@ static const struct node *choose_node(const struct run_proxy *proxy, unsigned at
 static void close_pair(struct run_proxy *proxy, struct pair *p)
 {
     close(p->client);
-    close_upstream(&p->node);
+    close_upstream(&p->upstream);
     buffer_close(&p->first);
-    buffer_close(&p->up);
-    buffer_close(&p->down);
+    buffer_close(&p->to_node);
+    buffer_close(&p->to_client);
     buffer_close(&p->request);
     LIST_REMOVE(p, link);
     proxy->pairs_count--;
@@ -354,17 +367,17 @@ static bool dial_next(struct run_proxy *proxy, struct pair *p)
     const struct node *n;
     do {
         n = choose_node(proxy, p->attempts++);
-    } while (n != NULL && !dial(&p->node, &n->upstream.to));
+    } while (n != NULL && !dial(&p->upstream, &n->upstream.to));
     return n != NULL;
 }
 
 /* Returns false if no node is reachable. */
-static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool ready)
+static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool has_events)
 {
-    enum err e = continue_connect(proxy, &p->node, ready);
+    enum err e = continue_connect(proxy, &p->upstream, has_events);
     if (e == ERR_OK) {
         /* Prefer this node for other connections too. */
-        proxy->preferred = find_node(proxy, &p->node.to);
+        proxy->preferred = find_node(proxy, &p->upstream.to);
         p->attempts = 0;
     }
     if (e == ERR_OK || e == ERR_BUSY) {
@@ -374,7 +387,8 @@ static bool continue_dial(struct run_proxy *proxy, struct pair *p, bool ready)
 }
 
 /* Returns true if the request is safe to resend, even if a hung node executes the original much
- * later. */
+ * later. The etcd API uses POST for reads too, so its calls are recognized by the end of the path
+ * in the request line. */
 static bool is_idempotent(struct bytes request)
 {
     static const char *const calls[] = {"/range ",        "/keepalive ", "/timetolive ",
@@ -394,22 +408,26 @@ static bool is_idempotent(struct bytes request)
  * client must retry. */
 static bool fail_over(struct run_proxy *proxy, struct pair *p)
 {
-    bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
-    if (p->protocol == HTTP_PROTOCOL_2 || p->replied || !may_repeat ||
-        p->request.size > RETRY_BYTES_MAX || p->repeats == proxy->nodes_count) {
+    if (p->protocol == HTTP_PROTOCOL_2 || p->replied) {
+        return false;
+    }
+    const bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
+    const bool is_copy_complete = p->request.size <= RETRY_BYTES_MAX; /* See queue_upstream(). */
+    if (!may_repeat || !is_copy_complete || p->repeats == proxy->nodes_count) {
         return false;
     }
     p->repeats++;
-    buffer_clear(&p->up);
-    buffer_add_bytes(&p->up, buffer_bytes(&p->request));
+    buffer_clear(&p->to_node);
+    buffer_add_bytes(&p->to_node, buffer_bytes(&p->request));
     p->ended = false;
     p->attempts = 0;
     return dial_next(proxy, p);
 }
 
+/* Returns true if the pair's node is failing and there is a better one. */
 static bool should_fail_over(const struct run_proxy *proxy, const struct pair *p)
 {
-    unsigned i = find_node(proxy, &p->node.to);
+    unsigned i = find_node(proxy, &p->upstream.to);
     const struct node *best = choose_node(proxy, 0);
     if (i == proxy->nodes_count || is_hung(proxy, best)) {
         return false;
@@ -423,9 +441,10 @@ static bool should_fail_over(const struct run_proxy *proxy, const struct pair *p
 
 /* ---- forwarding ------------------------------------------------------------------------------ */
 
+/* Queues HTTP/1 data for the node, and copies it for fail_over() until the request is too large. */
 static void queue_upstream(struct pair *p, struct bytes data)
 {
-    buffer_add_bytes(&p->up, data);
+    buffer_add_bytes(&p->to_node, data);
     if (p->request.size <= RETRY_BYTES_MAX) {
         buffer_add_bytes(&p->request, data);
     }
@@ -439,8 +458,8 @@ static bool begin_request(struct run_proxy *proxy, struct pair *p)
         p->rejected = false;
         const bool is_first_choice =
             proxy->nodes_count > 0 &&
-            targets_equal(&choose_node(proxy, 0)->upstream.to, &p->node.to);
-        p->attempts = is_first_choice ? 1 : 0;
+            targets_equal(&choose_node(proxy, 0)->upstream.to, &p->upstream.to);
+        p->attempts = is_first_choice ? 1 : 0; /* Skip the node that has rejected the request. */
         if (!dial_next(proxy, p)) {
             return false;
         }
@@ -455,14 +474,16 @@ static bool begin_request(struct run_proxy *proxy, struct pair *p)
  * HTTP or if no node is available. */
 static bool add_requests(struct run_proxy *proxy, struct pair *p, struct bytes in)
 {
+    /* The parser gets one byte at a time, so that its state reveals where each request and each
+     * request line ends. */
     for (size_t i = 0; i < in.size; i++) {
         const struct bytes byte = bytes_of(in.data + i, 1);
         bool in_first_line = p->framing.state == FRAMING_REQUEST_LINE;
         if (in_first_line && p->framing.request_bytes == 0 && !begin_request(proxy, p)) {
             return false;
         }
-        size_t line_bytes, request;
-        if (http_framing_feed(&p->framing, byte, &line_bytes, &request) != NULL) {
+        size_t line_bytes, request_bytes; /* position of an error, which is not reported */
+        if (http_framing_feed(&p->framing, byte, &line_bytes, &request_bytes) != NULL) {
             return false;
         }
         queue_upstream(p, byte);
@@ -481,11 +502,11 @@ static bool add_input(struct run_proxy *proxy, struct pair *p, struct bytes in)
         in = buffer_bytes(&p->first);
         p->protocol = http2_preface_detect(in).protocol;
         if (p->protocol == HTTP_PROTOCOL_2) {
-            buffer_add_bytes(&p->up, buffer_bytes(&proxy->header));
+            buffer_add_bytes(&p->to_node, buffer_bytes(&proxy->header));
         }
     }
     if (p->protocol == HTTP_PROTOCOL_2) {
-        buffer_add_bytes(&p->up, in);
+        buffer_add_bytes(&p->to_node, in);
     }
     if (p->protocol == HTTP_PROTOCOL_1) {
         return add_requests(proxy, p, in);
@@ -493,6 +514,7 @@ static bool add_input(struct run_proxy *proxy, struct pair *p, struct bytes in)
     return true;
 }
 
+/* Returns false if the client has closed the connection, or if its input cannot be forwarded. */
 static bool read_client(struct run_proxy *proxy, struct pair *p)
 {
     uint8_t data[READ_BYTES];
@@ -508,32 +530,33 @@ static void read_node(struct pair *p)
 {
     do {
         uint8_t data[READ_BYTES];
-        ssize_t got = stream_read_some(&p->node.stream, data, sizeof data);
+        ssize_t got = stream_read_some(&p->upstream.stream, data, sizeof data);
         if (got > 0) {
             p->replied = true;
             if (is_unavailable_response(bytes_of(data, (size_t)got))) {
                 p->rejected = true;
             }
-            buffer_add(&p->down, data, (size_t)got);
+            buffer_add(&p->to_client, data, (size_t)got);
         }
         p->ended = is_eof_or_error(got);
-    } while (!p->ended && stream_has_more(&p->node.stream));
+    } while (!p->ended && stream_has_more(&p->upstream.stream));
 }
 
+/* Returns false if the connection has failed, as does write_client(). */
 static bool write_node(struct pair *p)
 {
-    ssize_t sent = stream_write_some(&p->node.stream, p->up.data, p->up.size);
+    ssize_t sent = stream_write_some(&p->upstream.stream, p->to_node.data, p->to_node.size);
     if (sent > 0) {
-        buffer_consume(&p->up, (size_t)sent);
+        buffer_consume(&p->to_node, (size_t)sent);
     }
     return sent >= 0 || errno == EAGAIN || errno == EINTR;
 }
 
 static bool write_client(struct pair *p)
 {
-    ssize_t sent = send(p->client, p->down.data, p->down.size, MSG_NOSIGNAL);
+    ssize_t sent = send(p->client, p->to_client.data, p->to_client.size, MSG_NOSIGNAL);
     if (sent > 0) {
-        buffer_consume(&p->down, (size_t)sent);
+        buffer_consume(&p->to_client, (size_t)sent);
     }
     return sent >= 0 || errno == EAGAIN || errno == EINTR;
 }
@@ -546,34 +569,31 @@ enum { CLIENT_FD, NODE_FD, FDS_PER_PAIR };
 
 static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PAIR])
 {
-    bool is_open = p->node.state == OPEN && !p->ended;
-    int client =
-        (is_open && p->up.size < BUFFERED_MAX ? POLLIN : 0) | (p->down.size > 0 ? POLLOUT : 0);
-    int node = upstream_events(&p->node) | (is_open && p->up.size > 0 ? POLLOUT : 0);
-    if (is_open && p->down.size >= BUFFERED_MAX) {
+    bool is_open = p->upstream.state == OPEN && !p->ended;
+    int client = 0, node = upstream_events(&p->upstream);
+    if (p->to_client.size > 0) {
+        client |= POLLOUT;
+    }
+    if (is_open && p->to_node.size > 0) {
+        node |= POLLOUT;
+    }
+    /* Each side is read only while there is room to buffer its data for the other side. */
+    if (is_open && p->to_node.size < BUFFERED_MAX) {
+        client |= POLLIN;
+    }
+    if (is_open && p->to_client.size >= BUFFERED_MAX) {
         node &= ~POLLIN;
     }
     fds[CLIENT_FD] = (struct pollfd){.fd = p->client, .events = (short)client};
-    fds[NODE_FD] = (struct pollfd){.fd = p->ended ? -1 : p->node.stream.fd, .events = (short)node};
+    fds[NODE_FD] =
+        (struct pollfd){.fd = p->ended ? -1 : p->upstream.stream.fd, .events = (short)node};
 }
 
-/* Handles poll events for a pair. Returns false if the pair should be closed. */
-static bool handle_pair(struct run_proxy *proxy, struct pair *p,
-                        const struct pollfd fds[FDS_PER_PAIR])
+/* Moves data in both directions of a connected pair. Returns false if it should be closed. */
+static bool forward_data(struct run_proxy *proxy, struct pair *p,
+                         const struct pollfd fds[FDS_PER_PAIR])
 {
     const short readable = POLLIN | POLLHUP | POLLERR;
-    if (!p->ended && find_node(proxy, &p->node.to) == proxy->nodes_count) {
-        return fail_over(proxy, p); /* a removed member must not receive further bearer tokens */
-    }
-    if (!p->ended && p->down.size == 0 && should_fail_over(proxy, p)) {
-        return fail_over(proxy, p);
-    }
-    if (p->node.state != OPEN && !continue_dial(proxy, p, fds[NODE_FD].revents != 0)) {
-        return false;
-    }
-    if (p->node.state != OPEN) {
-        return (fds[CLIENT_FD].revents & (POLLHUP | POLLERR)) == 0;
-    }
     if ((fds[NODE_FD].revents & readable) != 0) {
         read_node(p);
     }
@@ -583,14 +603,36 @@ static bool handle_pair(struct run_proxy *proxy, struct pair *p,
     if ((fds[CLIENT_FD].revents & readable) != 0 && !p->ended && !read_client(proxy, p)) {
         return false;
     }
-    bool may_write = p->node.state == OPEN && !p->ended; /* read_client() may have reconnected. */
-    if (may_write && (p->up.size > 0 || stream_wants_write(&p->node.stream)) && !write_node(p)) {
+    /* The state is tested again, because read_client() may have started a new connection. */
+    bool may_write = p->upstream.state == OPEN && !p->ended;
+    bool must_write = may_write && (p->to_node.size > 0 || stream_wants_write(&p->upstream.stream));
+    if (must_write && !write_node(p)) {
         return false;
     }
-    if (p->down.size > 0 && !write_client(p)) {
+    if (p->to_client.size > 0 && !write_client(p)) {
         return false;
     }
-    return !p->ended || p->down.size > 0;
+    return !p->ended || p->to_client.size > 0;
+}
+
+/* Handles poll events for a pair. Returns false if the pair should be closed. */
+static bool handle_pair(struct run_proxy *proxy, struct pair *p,
+                        const struct pollfd fds[FDS_PER_PAIR])
+{
+    if (!p->ended && find_node(proxy, &p->upstream.to) == proxy->nodes_count) {
+        return fail_over(proxy, p); /* a removed member must not receive further bearer tokens */
+    }
+    if (!p->ended && p->to_client.size == 0 && should_fail_over(proxy, p)) {
+        return fail_over(proxy, p);
+    }
+    if (p->upstream.state != OPEN && !continue_dial(proxy, p, fds[NODE_FD].revents != 0)) {
+        return false;
+    }
+    if (p->upstream.state != OPEN) {
+        /* The client is not read while connecting, so only its departure matters. */
+        return (fds[CLIENT_FD].revents & (POLLHUP | POLLERR)) == 0;
+    }
+    return forward_data(proxy, p, fds);
 }
 
 static unsigned count_pairs_of(const struct run_proxy *proxy, uid_t user)
@@ -616,6 +658,7 @@ static struct pair *find_pair_to_evict(const struct run_proxy *proxy)
     unsigned count = 0, found_count = 0;
     uid_t counted_user = UNKNOWN_USER;
     LIST_FOREACH (p, &proxy->pairs, link) { /* newest first */
+        /* Counting scans the whole list, so consecutive pairs of one user share the result. */
         if (count == 0 || p->user != counted_user) {
             counted_user = p->user;
             count = count_pairs_of(proxy, p->user);
@@ -637,7 +680,7 @@ static void accept_one(struct run_proxy *proxy)
     }
     struct pair *p = NEW(struct pair);
     p->client = fd;
-    p->node.stream.fd = -1;
+    p->upstream.stream.fd = -1;
     if (!peer_user(fd, &p->user)) {
         p->user = UNKNOWN_USER;
     }
@@ -692,6 +735,7 @@ static void handle_events(struct run_proxy *proxy, const struct pollfd *fds)
             close_pair(proxy, p);
         }
     }
+    /* The nodes and the pairs must match the layout of fds above, so new ones are added last. */
     update_nodes(proxy);
     if (fds[LISTENER_FD].revents != 0) {
         accept_one(proxy);
@@ -767,7 +811,7 @@ static void join_thread(struct run_proxy *proxy)
     proxy->stopping = true;
     pthread_mutex_unlock(&proxy->lock);
     ssize_t written = write(proxy->wake_fd, &one, sizeof one);
-    (void)written;
+    (void)written; /* Without the wakeup, the thread stops after TICK_MS. */
     pthread_join(proxy->thread, NULL);
 }
 

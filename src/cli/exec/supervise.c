@@ -23,8 +23,8 @@ enum { SIGNALED = 128, CODE_NOT_FOUND = 127, CODE_NOT_EXECUTABLE = 126 }; /* she
 
 /* ---- signals -------------------------------------------------------------------------------- */
 
-/* The handler forwards signals directly, so blocking calls do not delay them. Terminal signals
- * already reach a child in the same process group. */
+/* Supervisor of the running command, or NULL. The handler forwards signals to it directly, so that
+ * blocking calls do not delay them. */
 static struct supervisor *supervised;
 static volatile sig_atomic_t is_detached; /* the child receives no terminal signals */
 static volatile sig_atomic_t exit_signal; /* signal that requested termination */
@@ -37,7 +37,9 @@ static void on_signal(int number, siginfo_t *info, void *context)
     (void)context;
     int saved = errno;
     if (supervised != NULL) {
-        if (info->si_code != SI_KERNEL || is_detached) {
+        /* The kernel sends a terminal's signals to the whole process group. */
+        const bool has_reached_child = info->si_code == SI_KERNEL && !is_detached;
+        if (!has_reached_child) {
             supervisor_signal(supervised, number);
         }
     } else if (number != SIGUSR1 && number != SIGUSR2) {
@@ -49,6 +51,7 @@ static void on_signal(int number, siginfo_t *info, void *context)
     errno = saved;
 }
 
+/* Leaves ignored signals ignored, as nohup and the background jobs of a shell expect. */
 static void install_signal_handlers(void)
 {
     struct sigaction action = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO | SA_RESTART};
@@ -75,7 +78,7 @@ bool supervise_can_log(void)
     return poll(&p, 1, 0) > 0 && p.revents == POLLOUT;
 }
 
-static void fail(const struct supervision *hold, enum err e, const char *errmsg)
+static void report_failure(const struct supervision *hold, enum err e, const char *errmsg)
 {
     if (supervise_can_log()) {
         cli_fail(hold->cli, e, errmsg, NULL);
@@ -116,15 +119,17 @@ void supervise_setenv_u64(struct supervision *hold, const char *name, uint64_t v
 
 /* ---- running a command ----------------------------------------------------------------------- */
 
+/* One attempt to run the command. */
 struct run {
     struct supervision *hold;
     struct supervisor *supervisor;
     struct supervisor_event end; /* latest event; the final one is FAILED or EXITED */
     uint64_t stop_by_us;         /* time at which SIGKILL is sent if the command is being stopped */
-    bool stopping;
+    bool stopping;               /* SIGTERM was sent because the lease is lost or about to end */
 };
 
-/* Reserves the last part of the lease for graceful shutdown. */
+/* Sets the time of SIGTERM, which reserves up to a third of the remaining lease for a graceful
+ * shutdown. A service, or a lease that is about to end, gets no such reserve. */
 static void schedule_stop(struct supervision *hold)
 {
     uint64_t now_us = retry_now_us();
@@ -175,7 +180,7 @@ static void log_event(const struct supervisor_event *event)
 
 /* Handles the supervisor's events. Returns true once the child and all its descendants have
  * exited. */
-static bool has_exited(struct run *r)
+static bool poll_exit(struct run *r)
 {
     while (supervisor_read(r->supervisor, &r->end)) {
         log_event(&r->end);
@@ -192,11 +197,13 @@ static bool is_wake_fd_ready(const struct supervision *hold)
     return poll(&p, 1, 0) > 0;
 }
 
+/* Renews the lease until the command has exited, and stops the command if the lease cannot be
+ * kept. */
 static void monitor_child(struct run *r)
 {
     struct supervision *hold = r->hold;
     schedule_stop(hold);
-    while (!has_exited(r)) {
+    while (!poll_exit(r)) {
         forward_early_signal(r);
         if (!r->stopping && (retry_now_us() >= hold->next_us || is_wake_fd_ready(hold))) {
             renew(r);
@@ -205,6 +212,7 @@ static void monitor_child(struct run *r)
             stop(r);
         }
         supervisor_set_deadline(r->supervisor, min_u64(hold->until_us, r->stop_by_us));
+        /* Any event of the supervisor ends the sleep; see supervise_run(). */
         retry_sleep(hold->retry,
                     r->stopping ? UINT64_MAX : min_u64(hold->next_us, hold->stop_at_us));
     }
@@ -215,6 +223,7 @@ static void monitor_child(struct run *r)
 static void wait_for_orphans(struct run *r, const struct supervisors *all, int epoll_fd)
 {
     struct supervision *hold = r->hold;
+    /* The descriptor of an exited supervisor must not cancel the renewals. */
     epoll_ctl(epoll_fd, EPOLL_CTL_DEL, supervisor_fd(r->supervisor), NULL);
     while (supervisor_kill_orphans(all)) {
         if (!r->stopping && retry_now_us() >= hold->next_us) {
@@ -224,20 +233,27 @@ static void wait_for_orphans(struct run *r, const struct supervisors *all, int e
     }
 }
 
-static int exit_code_of(const struct run *r, const char *program)
+/* Returns true if the command was not started because its deadline had already passed. */
+static bool has_missed_start(const struct run *r)
+{
+    return r->end.errnum == ETIME;
+}
+
+/* Returns the exit code for a finished attempt, and reports a lost lease or a failure to start. */
+static int report_outcome(const struct run *r, const char *program)
 {
     const struct supervision *hold = r->hold;
     const struct supervisor_event *end = &r->end;
-    if (r->stopping || end->expired || end->errnum == ETIME) {
+    if (r->stopping || end->expired || has_missed_start(r)) {
         char lost[400];
         snprintf(lost, sizeof lost, "%s; %s was terminated", hold->loss_message, program);
-        fail(hold, ERR_FENCED, lost);
+        report_failure(hold, ERR_FENCED, lost);
         return EXIT_LOST;
     }
     if (end->kind == SUPERVISOR_FAILED) {
         struct errmsg errmsg = {""};
         supervisor_failure(end, program, NULL, &errmsg);
-        fail(hold, ERR_NOT_FOUND, errmsg.text);
+        report_failure(hold, ERR_NOT_FOUND, errmsg.text);
         return end->errnum == ENOENT ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
     }
     return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
@@ -304,7 +320,8 @@ static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct 
     r->supervisor = supervised;
     watch_fd(epoll_fd, supervisor_fd(r->supervisor));
     monitor_child(r);
-    if (r->end.pid != 0) {
+    const bool has_orphans = r->end.pid != 0;
+    if (has_orphans) {
         wait_for_orphans(r, &all, epoll_fd);
     }
     supervised = NULL;
@@ -322,8 +339,8 @@ static int run_program(struct supervision *hold, char *const *argv, int epoll_fd
         if (e != ERR_OK) {
             return cli_fail(hold->cli, e, errmsg.text, NULL);
         }
-    } while (r.end.errnum == ETIME && !r.stopping && retry_now_us() < hold->until_us);
-    return exit_code_of(&r, argv[0]);
+    } while (has_missed_start(&r) && !r.stopping && retry_now_us() < hold->until_us);
+    return report_outcome(&r, argv[0]);
 }
 
 /* ---- holding without a command --------------------------------------------------------------- */
@@ -395,7 +412,7 @@ static int hold_without_command(struct supervision *hold, const struct lifetime 
             hold->renew(hold);
         }
         if (hold->state != SUPERVISE_HELD || retry_now_us() >= hold->until_us) {
-            fail(hold, ERR_FENCED, hold->loss_message);
+            report_failure(hold, ERR_FENCED, hold->loss_message);
             return EXIT_LOST;
         }
         retry_sleep(hold->retry, min_u64(hold->next_us, hold->until_us));
@@ -420,6 +437,7 @@ static int acquire_and_run(struct supervision *hold, char *const *argv, int epol
     } else {
         exit_code = hold_without_command(hold, &lifetime, epoll_fd);
     }
+    /* The signal that has ended the run must not cancel the release. */
     retry_disable_cancel(hold->retry);
     hold->release(hold);
     supervisor_free(hold->ended);
@@ -433,6 +451,8 @@ int supervise_run(struct supervision *hold, char *const *argv)
     if (epoll_fd < 0 || signal_fd < 0) {
         return cli_fail(hold->cli, ERR_IO, strerror(errno), NULL);
     }
+    /* The epoll descriptor cancels the waits of hold->retry. A request or a sleep therefore ends as
+     * soon as any descriptor that is added to it becomes readable. */
     watch_fd(epoll_fd, signal_fd);
     watch_fd(epoll_fd, hold->wake_fd);
     is_detached = hold->is_service;

@@ -43,15 +43,17 @@ struct supervision {
      * exited. */
     void (*release)(struct supervision *hold);
 
-    struct retry *retry;
-    /* Supervisor that has exited, kept until the lease is released; may be NULL. */
+    /* The caller sets the fields above, and zeroes those below. */
+    struct retry *retry; /* connection to the cluster, for the callbacks */
+    /* Supervisor whose command has exited, or NULL. It is freed only after the release, so that it
+     * still runs cleanup_argv if this process is killed before then. */
     struct supervisor *ended;
     /* Time at which the command must get SIGTERM, or 0 before it starts. A renewal must not block
      * beyond it. */
     uint64_t stop_at_us;
     /* Set by acquire and renew. */
     enum supervise_state state;
-    uint64_t token;
+    uint64_t token;    /* fencing token of a lock */
     uint64_t until_us; /* the lease is guaranteed to be valid until this time */
     uint64_t next_us;  /* next renewal time */
     char environment[SUPERVISE_VARIABLES_MAX][SUPERVISE_VARIABLE_BYTES];
