@@ -37,8 +37,9 @@ uint32_t config_changes(const struct config *a, const struct config *b,
 
 /* ---- overrides ------------------------------------------------------------------------------ */
 
-/* Returns the flag at position *i, or NULL. Subtracts the flags that it skips from *i. Writes the
- * full name, such as "log_level", to out. */
+/* Walks the settings depth first, and returns the one that is flag number *i among them, or NULL.
+ * Decrements *i for each flag that it passes, so that the count continues after a nested group.
+ * Writes the full name, such as "log_level", to out; group is its prefix, such as "log_". */
 static const struct setting *get_flag(const struct setting *settings, const char *group,
                                       unsigned *i, char out[CONFIG_FLAG_MAX])
 {
@@ -178,6 +179,7 @@ static const struct config_member *find_self(const struct config *c)
 /* Validates the host and strips the brackets from an IPv6 address. */
 static enum err normalize_host(struct config *c, struct errmsg *errmsg)
 {
+    /* The host must fit in a member's address together with brackets and a port. */
     enum { HOST_MAX = MEMBER_ADDRESS_MAX - (int)(sizeof "[]:65535" - 1) };
     if (c->host == NULL) {
         return ERR_OK;
@@ -188,7 +190,8 @@ static enum err normalize_host(struct config *c, struct errmsg *errmsg)
         c->host[size - 2] = 0;
     }
     const char *colon = strchr(c->host, ':');
-    if (colon != NULL && strchr(colon + 1, ':') == NULL) {
+    const bool has_port = colon != NULL && strchr(colon + 1, ':') == NULL; /* IPv6 has several. */
+    if (has_port) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: host is \"%s\"; it must be a name or an address without a port",
                           c->path, c->host);
@@ -205,6 +208,7 @@ bool config_is_wildcard_address(const char *address)
     return strncmp(address, "0.0.0.0:", 8) == 0 || strncmp(address, "[::]:", 5) == 0;
 }
 
+/* Returns true unless the host in HOST:PORT is an IPv4 or IPv6 address. */
 static bool has_dns_name(const char *address)
 {
     return address[0] != '[' && address[strspn(address, "0123456789.:")] != 0;
@@ -239,6 +243,26 @@ static enum err set_default_peer(struct config *c, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* Appends the address at which other nodes reach this one. port includes its colon. */
+static void add_advertised_peer(const struct config *c, const char *port, struct buffer *out)
+{
+    if (c->advertise.peer != NULL) {
+        buffer_add_format(out, "%s", c->advertise.peer);
+        return;
+    }
+    if (c->host != NULL) {
+        const bool is_ipv6 = strchr(c->host, ':') != NULL;
+        buffer_add_format(out, is_ipv6 ? "[%s]%s" : "%s%s", c->host, port);
+        return;
+    }
+    /* The entry in members is better than the listen address if the latter is a wildcard, which
+     * nobody can dial, or if the entry is a name, which stays valid when the address changes. */
+    const struct config_member *self = find_self(c);
+    const bool prefers_entry =
+        self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
+    buffer_add_format(out, "%s", prefers_entry ? self->peer : c->peer);
+}
+
 /* Derives the peer listen address and the advertised address. */
 static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
 {
@@ -256,17 +280,7 @@ static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
                           c->path, MEMBER_ADDRESS_MAX);
     }
     struct buffer address = {0};
-    if (c->advertise.peer != NULL) {
-        buffer_add_format(&address, "%s", c->advertise.peer);
-    } else if (c->host == NULL) {
-        const struct config_member *self = find_self(c);
-        bool is_listed =
-            self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
-        buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);
-    } else {
-        buffer_add_format(&address, strchr(c->host, ':') != NULL ? "[%s]%s" : "%s%s", c->host,
-                          port);
-    }
+    add_advertised_peer(c, port, &address);
     free(c->address);
     c->address = alloc_string(buffer_text(&address));
     buffer_close(&address);
@@ -352,7 +366,8 @@ static void set_default_app_name(struct config_app *app)
     }
 }
 
-static enum err check_apps(const struct config *c, struct errmsg *errmsg)
+/* Gives each unnamed app its default name, and validates the apps. */
+static enum err complete_apps(struct config *c, struct errmsg *errmsg)
 {
     for (uint32_t i = 0; i < c->apps_count; i++) {
         char setting[32];
@@ -413,6 +428,15 @@ static enum err check_tls(const struct config *c, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+static void set_default_client(struct config *c)
+{
+    if (c->client == NULL) {
+        const struct config_member *self = find_self(c);
+        bool is_listed = self != NULL && self->client != NULL;
+        c->client = alloc_string(is_listed ? self->client : default_client);
+    }
+}
+
 enum err config_check(struct config *c, struct errmsg *errmsg)
 {
     enum err e = check_identity(c, errmsg);
@@ -443,7 +467,7 @@ enum err config_check(struct config *c, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
-    e = check_apps(c, errmsg);
+    e = complete_apps(c, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -460,11 +484,7 @@ enum err config_check(struct config *c, struct errmsg *errmsg)
                           "%s: data_dir is missing; set it in the file or pass --data-dir",
                           c->path);
     }
-    if (c->client == NULL) {
-        const struct config_member *self = find_self(c);
-        bool configured = self != NULL && self->client != NULL;
-        c->client = alloc_string(configured ? self->client : default_client);
-    }
+    set_default_client(c);
     return ERR_OK;
 }
 
@@ -478,6 +498,8 @@ void config_membership(const struct config *c, struct membership *out)
         ASSERT(strlen(c->members[i].peer) <= MEMBER_ADDRESS_MAX);
         m->voter = true;
         snprintf(m->name, sizeof m->name, "%s", c->members[i].id);
+        /* All initial members must arrive at the same list, so only a node that is alone in it can
+         * substitute its advertised address. */
         bool is_sole_member = c->members_count == 1 && find_self(c) != NULL;
         snprintf(m->address, sizeof m->address, "%s",
                  is_sole_member ? c->address : c->members[i].peer);

@@ -41,6 +41,7 @@ struct config_app {
     struct buffer config; /* MessagePack map: the app's mk.config */
 };
 
+/* Each field is described by the help text of its setting in schema.c. */
 struct config_limits {
     uint64_t proposal_bytes;
     uint64_t pending; /* Maximum pending proposals and reads. */
@@ -72,7 +73,8 @@ struct config_snapshot {
     uint64_t hold_bytes;
 };
 
-/* Must be zeroed before config_load(). Owns its strings. */
+/* Must be zeroed before config_load(). Owns its strings. All fields except path and address are
+ * settings, which are described in schema.c. */
 struct config {
     char *path;    /* Configuration file path. */
     char *cluster; /* If NULL, set cluster and id from the data directory before config_check(). */
@@ -137,7 +139,8 @@ enum err config_overlay_text(const char *path, struct bytes text, struct config 
                              struct errmsg *errmsg);
 /* Frees a configuration, which may be zeroed or partially loaded. */
 void config_close(struct config *c);
-/* Finds a template in lua_path that lacks a "?" and would therefore match every module name. */
+/* Returns true, and sets *template, if a template in lua_path lacks a "?" and would therefore match
+ * every module name. lua_path may be NULL. */
 bool config_lua_path_is_invalid(const char *lua_path, struct bytes *template);
 
 /* Overrides a setting with a flag or environment value. Errors: NOT_FOUND, INVALID. */

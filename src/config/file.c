@@ -18,15 +18,16 @@ enum {
     MEMORY_MAX_BYTES = 8 << 20,
     FILE_MAX_BYTES = 1 << 20,
     INSTRUCTIONS_MAX = 10000000,
-    PATH_MAX_BYTES = 256,
-    SETTINGS_MAX = 64, /* Per table. */
+    PATH_MAX_BYTES = 256, /* Of a setting's path, such as "apps[1].script". */
+    SETTINGS_MAX = 64,    /* Per table. */
 };
 
-/* Parser state. The current value is at the top of the Lua stack. */
+/* Parser state. Each function that takes it reads the value at the top of the Lua stack, and leaves
+ * it there. Its argument `path` names that value in messages, and is "" for the outermost table. */
 struct config_parser {
     lua_State *L;
     const char *file;
-    bool overlay; /* Required top-level settings may be omitted. */
+    bool is_partial; /* Required top-level settings may be omitted. */
     struct errmsg *errmsg;
 };
 
@@ -38,7 +39,7 @@ static enum err wrong_type(const struct config_parser *p, const char *path, cons
                       expected, luaL_typename(p->L, -1));
 }
 
-static enum err parse_string(const struct config_parser *p, char **out, const char *path)
+static enum err read_string(const struct config_parser *p, char **out, const char *path)
 {
     size_t size;
     if (lua_type(p->L, -1) != LUA_TSTRING) {
@@ -54,8 +55,8 @@ static enum err parse_string(const struct config_parser *p, char **out, const ch
     return ERR_OK;
 }
 
-static enum err parse_integer(const struct config_parser *p, uint64_t *out, int64_t min,
-                              int64_t max, const char *path)
+static enum err read_integer(const struct config_parser *p, uint64_t *out, int64_t min, int64_t max,
+                             const char *path)
 {
     if (lua_type(p->L, -1) != LUA_TNUMBER) {
         return wrong_type(p, path, "an integer");
@@ -143,19 +144,21 @@ static enum err check_keys(const struct config_parser *p, const struct setting *
 static enum err read_setting(const struct config_parser *p, const struct setting *s, void *object,
                              const char *path);
 
+/* Reads a table into object, which is the struct that the offsets in settings refer to. */
 static enum err read_settings(const struct config_parser *p, const struct setting *settings,
                               void *object, const char *path)
 {
     if (lua_type(p->L, -1) != LUA_TTABLE) {
         return wrong_type(p, path, "a table");
     }
+    const bool may_omit_required = p->is_partial && *path == 0;
     enum err e = check_keys(p, settings, path);
     for (const struct setting *s = settings; s->key != NULL && e == ERR_OK; s++) {
         char full[PATH_MAX_BYTES];
         join_path(full, path, s->key);
         if (lua_getfield(p->L, -1, s->key) != LUA_TNIL) {
             e = read_setting(p, s, object, full);
-        } else if (s->required && (*path != 0 || !p->overlay)) {
+        } else if (s->required && !may_omit_required) {
             e = err_format(p->errmsg, ERR_INVALID, "%s: %s is missing", p->file, full);
         }
         lua_pop(p->L, 1);
@@ -195,12 +198,14 @@ static void push_element(const struct config_parser *p, uint32_t i, const char *
 {
     char index[16];
     snprintf(index, sizeof index, "[%u]", i + 1);
+    /* A long path is cut so that the index always fits. */
     size_t size = strnlen(path, PATH_MAX_BYTES - sizeof index);
     memcpy(full, path, size);
     memcpy(full + size, index, sizeof index);
     lua_rawgeti(p->L, -1, (lua_Integer)i + 1);
 }
 
+/* Reads a list of tables, which replaces or extends the array in object. */
 static enum err read_list(const struct config_parser *p, const struct setting *s, void *object,
                           const char *path)
 {
@@ -221,6 +226,8 @@ static enum err read_list(const struct config_parser *p, const struct setting *s
                           "at most %u",
                           p->file, path, before + count, (uint32_t)s->max);
     }
+    /* The new elements are counted and zeroed first, so that config_close() can free them after an
+     * error. */
     *total += count;
     *elements = alloc_resize(*elements, *total, s->size);
     memset(*elements + before * s->size, 0, count * s->size);
@@ -241,7 +248,7 @@ static enum err read_range(const struct config_parser *p, const struct setting *
     for (uint32_t i = 0; i < 2 && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
         push_element(p, i, path, full);
-        e = parse_integer(p, &out[i], s->min, s->max, full);
+        e = read_integer(p, &out[i], s->min, s->max, full);
         lua_pop(p->L, 1);
     }
     return e;
@@ -257,7 +264,7 @@ static enum err read_names(const struct config_parser *p, const struct setting *
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES], *name = NULL;
         push_element(p, i, path, full);
-        e = parse_string(p, &name, full);
+        e = read_string(p, &name, full);
         if (name != NULL && strpbrk(name, " :/") != NULL) {
             e = err_format(p->errmsg, ERR_INVALID,
                            "%s: %s is \"%s\"; expected a host name like moon.example.com", p->file,
@@ -290,8 +297,10 @@ static enum err read_data(const struct config_parser *p, struct buffer *out, con
 /* Returns true if the value is "off" or false. */
 static bool is_off(lua_State *L)
 {
-    return lua_type(L, -1) == LUA_TSTRING ? strcmp(lua_tostring(L, -1), "off") == 0
-                                          : lua_isboolean(L, -1) && !lua_toboolean(L, -1);
+    if (lua_type(L, -1) == LUA_TSTRING) {
+        return strcmp(lua_tostring(L, -1), "off") == 0;
+    }
+    return lua_isboolean(L, -1) && !lua_toboolean(L, -1);
 }
 
 static enum err read_setting(const struct config_parser *p, const struct setting *s, void *object,
@@ -300,13 +309,13 @@ static enum err read_setting(const struct config_parser *p, const struct setting
     void *member = setting_member(s, object);
     switch (s->kind) {
     case SETTING_TEXT:
-        return parse_string(p, member, path);
+        return read_string(p, member, path);
     case SETTING_ADDRESS:
         if (is_off(p->L)) {
             setting_close(s, object);
             return ERR_OK;
         }
-        return lua_type(p->L, -1) == LUA_TSTRING ? parse_string(p, member, path)
+        return lua_type(p->L, -1) == LUA_TSTRING ? read_string(p, member, path)
                                                  : wrong_type(p, path, "an address, or \"off\"");
     case SETTING_NAMES:
         return read_names(p, s, member, path);
@@ -317,7 +326,7 @@ static enum err read_setting(const struct config_parser *p, const struct setting
         *(bool *)member = lua_toboolean(p->L, -1) != 0;
         return ERR_OK;
     case SETTING_INTEGER:
-        return parse_integer(p, member, s->min, s->max, path);
+        return read_integer(p, member, s->min, s->max, path);
     case SETTING_RANGE:
         return read_range(p, s, member, path);
     case SETTING_GROUP:
@@ -332,10 +341,11 @@ static enum err read_setting(const struct config_parser *p, const struct setting
 
 /* ---- the sandbox ---------------------------------------------------------------------------- */
 
+/* A lua_Alloc that enforces MEMORY_MAX_BYTES. ud points to the number of bytes in use. */
 static void *capped_alloc(void *ud, void *old, size_t old_size, size_t new_size)
 {
     size_t *used = ud;
-    size_t before = old != NULL ? old_size : 0;
+    size_t before = old != NULL ? old_size : 0; /* For a new block, old_size is a type tag. */
     if (new_size == 0) {
         free(old);
         *used -= before;
@@ -346,7 +356,7 @@ static void *capped_alloc(void *ud, void *old, size_t old_size, size_t new_size)
     }
     void *memory = realloc(old, new_size);
     if (memory != NULL) {
-        *used += new_size - before;
+        *used = *used - before + new_size;
     }
     return memory;
 }
@@ -363,10 +373,10 @@ static void on_instruction_limit(lua_State *L, lua_Debug *ar)
 struct load_args {
     struct bytes text;
     const char *file;
-    bool overlay;
+    bool is_partial; /* See struct config_parser. */
     struct config *config;
     struct errmsg *errmsg;
-    enum err err;
+    enum err err; /* Result of the validation, unless Lua has raised an error. */
 };
 
 /* [-1, +0, e] Evaluates and parses the file. Must run in protected mode. */
@@ -385,7 +395,7 @@ static int load_protected(lua_State *L)
     lua_call(L, 0, 1);
     lua_sethook(L, NULL, 0, 0);
     const struct config_parser p = {
-        .L = L, .file = args->file, .overlay = args->overlay, .errmsg = args->errmsg};
+        .L = L, .file = args->file, .is_partial = args->is_partial, .errmsg = args->errmsg};
     if (lua_type(L, -1) != LUA_TTABLE) {
         args->err =
             err_format(args->errmsg, ERR_INVALID,
@@ -429,11 +439,13 @@ static enum err load_text(struct load_args *load_args)
     return e;
 }
 
+/* ---- entry points --------------------------------------------------------------------------- */
+
 enum err config_overlay_text(const char *path, struct bytes text, struct config *c,
                              struct errmsg *errmsg)
 {
     struct load_args load_args = {
-        .text = text, .file = path, .overlay = true, .config = c, .errmsg = errmsg};
+        .text = text, .file = path, .is_partial = true, .config = c, .errmsg = errmsg};
     return load_text(&load_args);
 }
 
@@ -466,12 +478,12 @@ void config_defaults(const char *path, struct config *out)
     out->path = alloc_string(path);
 }
 
-static enum err load_over_defaults(const char *path, struct bytes text, bool partial,
+static enum err load_over_defaults(const char *path, struct bytes text, bool is_partial,
                                    struct config *out, struct errmsg *errmsg)
 {
     config_defaults(path, out);
     struct load_args load_args = {
-        .text = text, .file = path, .overlay = partial, .config = out, .errmsg = errmsg};
+        .text = text, .file = path, .is_partial = is_partial, .config = out, .errmsg = errmsg};
     return load_text(&load_args);
 }
 
@@ -495,13 +507,14 @@ static enum err read_config(const char *path, struct buffer *text, struct errmsg
     return ERR_OK;
 }
 
-static enum err load_file(const char *path, bool partial, struct config *out, struct errmsg *errmsg)
+static enum err load_file(const char *path, bool is_partial, struct config *out,
+                          struct errmsg *errmsg)
 {
     *out = (struct config){0};
     struct buffer text = {0};
     enum err e = read_config(path, &text, errmsg);
     if (e == ERR_OK) {
-        e = load_over_defaults(path, buffer_bytes(&text), partial, out, errmsg);
+        e = load_over_defaults(path, buffer_bytes(&text), is_partial, out, errmsg);
     }
     buffer_close(&text);
     return e;

@@ -53,6 +53,7 @@ static const struct setting log_settings[] = {
     END,
 };
 
+/* The maximum of a setting that has no natural limit. */
 #define LARGE (INT64_C(1) << 48)
 
 static const struct setting snapshot_settings[] = {
@@ -139,6 +140,9 @@ static const struct setting advertise_settings[] = {
             .is_flag = true),
     END,
 };
+
+_Static_assert(offsetof(OF, election_max_ms) == offsetof(OF, election_min_ms) + sizeof(uint64_t),
+               "the range election_ms is stored in two adjacent fields");
 
 const struct setting config_schema[] = {
     SETTING("cluster", TEXT, cluster,

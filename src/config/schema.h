@@ -44,11 +44,13 @@ struct setting {
 /* Terminated by a row with a NULL key. */
 extern const struct setting config_schema[];
 
-/* Frees the setting's value in object. */
+/* Frees the setting's value in object, which is the struct that its offset refers to. */
 void setting_close(const struct setting *s, void *object);
 void settings_close(const struct setting *settings, void *object);
+/* Returns true if the setting has the same value in the objects a and b. */
 bool setting_equal(const struct setting *s, const void *a, const void *b);
 
+/* Returns the setting's field in object. setting_value() is the same for a constant object. */
 static inline void *setting_member(const struct setting *s, void *object)
 {
     return (char *)object + s->offset;

@@ -47,10 +47,11 @@ static int evaluate_protected(lua_State *L)
     if (luaL_loadbuffer(L, (const char *)sandbox.data, sandbox.size, "=" SANDBOX) != LUA_OK) {
         return lua_error(L);
     }
+    /* The chunk takes is_special_file, and returns the function that evaluates a file. */
     lua_pushcfunction(L, is_special_file);
     lua_call(L, 1, 1);
-    lua_insert(L, 1);
-    lua_call(L, 2, 2);
+    lua_insert(L, 1);  /* function, path, paths */
+    lua_call(L, 2, 2); /* settings, is_empty */
     struct errmsg errmsg = {""};
     struct buffer *values = value_buffer_push(L);
     if (value_encode(L, 1, VALUES_BYTES_MAX, values, &errmsg) != ERR_OK) {
@@ -61,13 +62,15 @@ static int evaluate_protected(lua_State *L)
     return 2;
 }
 
-/* Writes {values, is_empty, paths} or {error, paths}. The process then exits, and frees the state. */
+/* Writes {values, is_empty, paths} or {error, paths}. The Lua state is not closed, because the
+ * process exits afterward. */
 static void evaluate(const void *path, struct buffer *out)
 {
     struct memory memory;
     memory_init(&memory, MEMORY_BYTES_MAX);
     lua_State *L = lua_newstate(memory_resize, &memory);
     ASSERT(L != NULL);
+    /* The list is created outside the protected call, so that it survives an error. */
     lua_newtable(L);
     const int paths = lua_gettop(L);
     lua_pushcfunction(L, evaluate_protected);
@@ -99,6 +102,7 @@ static bool has_key(struct bytes map, const char *key)
     return !view_is_nil(view_get(map, key));
 }
 
+/* Returns true if a value looks like an element of a node's setting `apps`. */
 static bool names_lua_script(struct bytes app)
 {
     char script[PATH_MAX];
@@ -107,7 +111,8 @@ static bool names_lua_script(struct bytes app)
     return is_bundled_path(script) || (extension != NULL && strcmp(extension, ".lua") == 0);
 }
 
-/* An app may have a setting such as data_dir, members or apps, so no single key decides. */
+/* Recognizes the configuration of a node. An app may have a setting such as data_dir, members or
+ * apps too, so the presence of a single key does not decide. */
 static bool configures_node(struct bytes values)
 {
     bool has_peers = has_key(values, "peer") || has_key(values, "members");
@@ -125,12 +130,14 @@ enum err settings_file_load(const char *path, struct settings_file *out, struct 
     struct errmsg reason = {""};
     enum err e = bounded_call(evaluate, path, CPU_TIME_S, &out->memory, &reason);
     if (e != ERR_OK) {
+        /* A file that exceeds its CPU time is invalid, and a retry would not help. */
         return err_format(errmsg, e == ERR_TIMEOUT ? ERR_INVALID : e, "%s: %s", path, reason.text);
     }
     const struct bytes reply = buffer_bytes(&out->memory);
     out->paths = view_get(reply, "paths");
     if (!has_key(reply, "values")) {
         view_text(reply, "error", reason.text, sizeof reason.text);
+        /* Most Lua errors already start with the name of the file. */
         if (strncmp(reason.text, path, strlen(path)) == 0) {
             return err_format(errmsg, ERR_INVALID, "%s", reason.text);
         }
@@ -167,6 +174,7 @@ enum err settings_file_check_is_script(const char *path, struct errmsg *errmsg)
         return ERR_OK; /* A pipe can be read only once, and the caller needs its contents. */
     }
     struct settings_file file;
+    /* A script normally fails to load as settings, or returns nothing, so errors are ignored. */
     bool is_data = settings_file_load(path, &file, NULL) == ERR_OK && !file.is_empty;
     enum err e = settings_file_check_kind(path, &file, errmsg);
     if (e == ERR_OK && is_data) {

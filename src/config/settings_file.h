@@ -11,9 +11,9 @@
 #include "base/err.h"
 
 struct settings_file {
-    struct bytes values; /* the returned table, as MessagePack */
-    struct bytes paths;  /* MessagePack array of the files that were read or found missing */
-    bool is_empty;
+    struct bytes values;  /* the returned table, as MessagePack */
+    struct bytes paths;   /* MessagePack array of the files that were read or found missing */
+    bool is_empty;        /* The table has no entries. */
     bool configures_node; /* The table is unmistakably the configuration of a node. */
     struct buffer memory; /* backs values and paths */
 };
@@ -28,8 +28,9 @@ enum err settings_file_check_kind(const char *path, const struct settings_file *
                                   struct errmsg *errmsg);
 /* Checks that a file that was given as a script does more than return data. Errors: INVALID. */
 enum err settings_file_check_is_script(const char *path, struct errmsg *errmsg);
-/* Takes a file that was rejected as the configuration of a node. Returns the commands that accept it
- * if it has none of a node's settings, or else NULL. */
+/* Takes a file that was rejected as the configuration of a node. If it has none of a node's
+ * settings, returns a static hint that names the commands that accept it. Otherwise, returns
+ * NULL. */
 const char *settings_file_suggest_commands(const char *path);
 
 #endif
