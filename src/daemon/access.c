@@ -13,6 +13,8 @@
 _Static_assert((int)RPC_IDENTITY_BYTES == (int)TOKEN_HASH_BYTES,
                "a connection identity must have the size of a token hash");
 
+/* ---- RPC ------------------------------------------------------------------------------------- */
+
 static enum err check_signature(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                                 struct user *out, struct errmsg *errmsg)
 {
@@ -33,7 +35,7 @@ static enum err check_credentials(struct daemon_access *a, struct rpc_call *call
 {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct reader r = reader_of(params);
-    if (read_array(&r) == 2) {
+    if (read_array(&r) == 2) { /* [public key, signature] instead of [token] */
         return check_signature(a, call, params, out, errmsg);
     }
     struct bytes token = read_str_or_bin(&r, SIZE_MAX);
@@ -76,7 +78,8 @@ enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool 
     *out = default_user(a, is_local, rpc_call_is_from_owner(call));
     if (rpc_call_key(call, a->member_key) && node_has_member_key(a->node, a->member_key)) {
         *out = user_owner;
-        /* Record the key, because the member may be removed later. */
+        /* The key takes the place of a token, so that the node can tell later whether the member
+         * has been removed. */
         out->token = bytes_of(a->member_key, sizeof a->member_key);
     }
     return ERR_OK;
@@ -92,7 +95,7 @@ enum err daemon_access_job(struct daemon_access *a, struct rpc_call *call, struc
     uid_t uid;
     *out = user_unauthenticated;
     if (rpc_call_uid(call, &uid) && runner_status_has_uid(RUNNER_DIRECTORY, uid)) {
-        /* A user without a name could revoke every lease. */
+        /* The account gets a user name, because a user without one could revoke every lease. */
         snprintf(a->account_name, sizeof a->account_name, USER_ACCOUNT_PREFIX "%u", (unsigned)uid);
         bool is_valid = user_of_account(bytes_of_string(a->account_name), out);
         ASSERT(is_valid);
@@ -100,12 +103,7 @@ enum err daemon_access_job(struct daemon_access *a, struct rpc_call *call, struc
     return ERR_OK;
 }
 
-static share_id identify_job(void *ctx, struct rpc_call *call)
-{
-    struct user user;
-    return daemon_access_job(ctx, call, &user, NULL) == ERR_OK ? share_id_of(&user)
-                                                               : SHARE_UNAUTHENTICATED;
-}
+/* ---- HTTP ------------------------------------------------------------------------------------ */
 
 struct bytes daemon_http_header(const struct http_call *call, const char *name)
 {
@@ -122,6 +120,8 @@ bool daemon_access_is_cross_origin(const struct http_call *call)
     return http_is_cross_origin(&page);
 }
 
+/* Finds the user that a client certificate names, and records a certificate that is due for
+ * renewal. Errors: DENIED, BUSY, or any error from node_find_user(). */
 static enum err find_certified_user(struct daemon_access *a, const struct client_certificate *c,
                                     struct user *out, struct errmsg *errmsg)
 {
@@ -132,8 +132,9 @@ static enum err find_certified_user(struct daemon_access *a, const struct client
                      ? node_find_login_key(a->node, bytes_of(c->issuer_key, sizeof c->issuer_key),
                                            out, errmsg)
                      : node_find_user_by_name(a->node, bytes_of_string(c->name), out, errmsg);
-    /* The holder of a token can sign any name. */
-    if (e == ERR_DENIED || (e == ERR_OK && !bytes_is(out->name, c->name))) {
+    /* The holder of a token can issue a certificate for any name, but only its own is accepted. */
+    const bool names_other_user = e == ERR_OK && !bytes_is(out->name, c->name);
+    if (e == ERR_DENIED || names_other_user) {
         return err_format(errmsg, ERR_DENIED,
                           c->is_from_token ? "invalid client certificate: it was not issued with a "
                                              "current token of the user %s"
@@ -152,13 +153,18 @@ static enum err find_certified_user(struct daemon_access *a, const struct client
     return e;
 }
 
-bool daemon_access_uses_certificate(struct http_credentials credentials)
+static bool has_authorization(struct http_credentials credentials)
 {
-    return credentials.certificate != NULL &&
-           (credentials.authorization == NULL || credentials.authorization[0] == 0);
+    return credentials.authorization != NULL && credentials.authorization[0] != 0;
 }
 
-/* Sets *out only if the credentials identify a user. */
+bool daemon_access_uses_certificate(struct http_credentials credentials)
+{
+    return credentials.certificate != NULL && !has_authorization(credentials);
+}
+
+/* Sets *out only if the credentials identify a user. Absent credentials and a malformed
+ * Authorization header are not errors. */
 static enum err find_http_user(struct daemon_access *a, struct http_credentials credentials,
                                struct user *out, struct errmsg *errmsg)
 {
@@ -177,7 +183,9 @@ static enum err find_http_user(struct daemon_access *a, struct http_credentials 
     if (e == ERR_OK) {
         *out = user;
     }
-    return a->requires_tokens ? e : ERR_OK; /* The header may be intended for a script. */
+    /* If tokens are not required, unknown credentials are ignored, because they may be intended for
+     * the route of a script. */
+    return a->requires_tokens ? e : ERR_OK;
 }
 
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
@@ -197,8 +205,8 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
 void daemon_access_audit_http(struct daemon_access *a, struct http_credentials credentials,
                               const char *client)
 {
-    const bool has_header = credentials.authorization != NULL && credentials.authorization[0] != 0;
-    if (!a->requires_tokens || (!has_header && credentials.certificate == NULL)) {
+    const bool has_credentials = has_authorization(credentials) || credentials.certificate != NULL;
+    if (!a->requires_tokens || !has_credentials) {
         return;
     }
     struct user user = user_unauthenticated;
@@ -209,6 +217,15 @@ void daemon_access_audit_http(struct daemon_access *a, struct http_credentials c
     } else if (e == ERR_OK && user.name.size == 0) {
         node_record_refused_credential(a->node, client, "malformed token");
     }
+}
+
+/* ---- authenticators for the servers ---------------------------------------------------------- */
+
+static share_id identify_job(void *ctx, struct rpc_call *call)
+{
+    struct user user;
+    return daemon_access_job(ctx, call, &user, NULL) == ERR_OK ? share_id_of(&user)
+                                                               : SHARE_UNAUTHENTICATED;
 }
 
 static void audit_http(void *ctx, struct http_credentials credentials, const char *client)
@@ -260,14 +277,16 @@ const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
     return a->requires_tokens ? &a->authenticator : NULL;
 }
 
+/* ---- streaming responses --------------------------------------------------------------------- */
+
 struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
                                                     const struct user *user)
 {
-    uint64_t name = XXH3_64bits_withSeed(user->name.data, user->name.size, user->added_ms);
-    return (struct daemon_stream_auth){.changes = node_users_generation(a->node),
-                                       .hash = XXH3_64bits_withSeed(user->permissions.data,
-                                                                    user->permissions.size,
-                                                                    name + user->is_owner)};
+    /* Each hash seeds the next. added_ms tells apart successive users with the same name. */
+    uint64_t hash = XXH3_64bits_withSeed(user->name.data, user->name.size, user->added_ms);
+    hash =
+        XXH3_64bits_withSeed(user->permissions.data, user->permissions.size, hash + user->is_owner);
+    return (struct daemon_stream_auth){.changes = node_users_generation(a->node), .hash = hash};
 }
 
 bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,

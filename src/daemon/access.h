@@ -14,6 +14,8 @@
 #include "net/rpc/server.h"
 #include "node/node.h"
 
+/* The users that the functions below return can point into the last three fields, and are therefore
+ * valid only until the next call. */
 struct daemon_access {
     struct node *node;
     bool requires_tokens;
@@ -42,7 +44,8 @@ struct bytes daemon_http_header(const struct http_call *call, const char *name);
 /* Returns true for a cross-origin browser request. */
 bool daemon_access_is_cross_origin(const struct http_call *call);
 /* Authenticates an HTTP request. Cross-origin requests are anonymous, because browsers attach saved
- * passwords and certificates, and run as a local user. */
+ * passwords and certificates, and run as a local user. Even after a failure, *out is set, to the
+ * user of a request without credentials. */
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
                             struct errmsg *errmsg);
 /* Returns true if a certificate determines the user. Even a malformed Authorization header takes
@@ -50,9 +53,10 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
 bool daemon_access_uses_certificate(struct http_credentials credentials);
 /* Authorization of a streaming response, valid until the user's permissions change. */
 struct daemon_stream_auth {
-    uint64_t changes; /* user change counter at the last check */
+    uint64_t changes; /* node_users_generation() at the last check */
     uint64_t hash;    /* hash of the user's identity and permissions */
 };
+/* Captures the authorization of a stream that begins now. */
 struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
                                                     const struct user *user);
 /* Returns true if the stream's user and permissions are unchanged. Call before each write. */

@@ -5,17 +5,18 @@
 #include <stdlib.h>
 #include <string.h>
 
-static enum err parse(const struct config *c, const char *setting, const char *text, uint16_t port,
-                      struct address *out, struct errmsg *errmsg)
+/* Parses the value of a setting, and names the file and the setting in an error. */
+static enum err parse(const struct config *c, const char *setting, const char *text,
+                      uint16_t default_port, struct address *out, struct errmsg *errmsg)
 {
     struct errmsg reason = {""};
-    if (address_parse(text, port, out, &reason) != ERR_OK) {
+    if (address_parse(text, default_port, out, &reason) != ERR_OK) {
         return err_format(errmsg, ERR_INVALID, "%s: %s: %s", c->path, setting, reason.text);
     }
     return ERR_OK;
 }
 
-static enum err parse_members(const struct config *c, struct errmsg *errmsg)
+static enum err check_members(const struct config *c, struct errmsg *errmsg)
 {
     for (uint32_t i = 0; i < c->members_count; i++) {
         const struct config_member *m = &c->members[i];
@@ -38,6 +39,8 @@ static enum err parse_members(const struct config *c, struct errmsg *errmsg)
     return ERR_OK;
 }
 
+/* Rejects two listeners with the same address. Port 0 cannot conflict, because the system chooses a
+ * free one. */
 static enum err check_distinct(const struct config *c, const char *setting, const struct address *a,
                                const char *other, const struct address *b, struct errmsg *errmsg)
 {
@@ -59,17 +62,20 @@ static enum err parse_advertised(const struct config *c, const char *setting, co
                                  struct address *out, struct errmsg *errmsg)
 {
     enum err e = parse(c, setting, text, 0, out, errmsg);
-    if (e == ERR_OK &&
-        (out->port == 0 || config_is_wildcard_address(text) || strlen(text) > MEMBER_ADDRESS_MAX)) {
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (out->port == 0 || config_is_wildcard_address(text) || strlen(text) > MEMBER_ADDRESS_MAX) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: %s is \"%s\"; it must be a HOST:PORT of at most %d bytes to which "
                           "other hosts can connect",
                           c->path, setting, text, MEMBER_ADDRESS_MAX);
     }
-    return e;
+    return ERR_OK;
 }
 
-/* Returns the advertised form of a listen address that has no entry in `advertise`. */
+/* Returns the advertised form of a listen address that has no entry in `advertise`. Its host is the
+ * setting `host`. Without that, a wildcard borrows the host of the advertised peer address. */
 static struct address default_advertised_address(const struct config *c,
                                                  const struct address *listen)
 {
@@ -87,7 +93,7 @@ static struct address default_advertised_address(const struct config *c,
 static enum err set_advertised(const struct config *c, struct addresses *a, struct errmsg *errmsg)
 {
     const struct config_advertise *given = &c->advertise;
-    struct address peer;
+    struct address peer; /* only validated, because config_check() has put it in c->address */
     enum err e = ERR_OK;
     a->advertised_client = default_advertised_address(c, &a->client);
     a->advertised_http = default_advertised_address(c, &a->http);
@@ -133,7 +139,7 @@ static enum err parse_listeners(const struct config *c, struct addresses *out,
 enum err addresses_from_config(const struct config *c, struct addresses *out, struct errmsg *errmsg)
 {
     *out = (struct addresses){.has_http = c->http != NULL};
-    enum err e = parse_members(c, errmsg);
+    enum err e = check_members(c, errmsg);
     if (e == ERR_OK) {
         e = parse_listeners(c, out, errmsg);
     }

@@ -17,7 +17,8 @@ struct addresses {
     /* Addresses that are advertised to clients. The advertised peer address is config.address. */
     struct address advertised_client, advertised_http;
     bool has_http;
-    /* TLS is enabled on non-loopback addresses, or by configuration. */
+    /* A non-loopback address has TLS unless `insecure` is set, and a loopback address only with
+     * `tls.loopback`. */
     bool peer_has_tls, client_has_tls, http_has_tls;
 };
 

@@ -4,7 +4,9 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* In UTF-8, an escape is f4 8f, then be or bf, then a continuation byte. */
+/* Only bytes from 0x80 are ever escaped, so the escapes are U+10FF80 to U+10FFFF. In UTF-8, they
+ * are f4 8f, then be or bf with the top two bits of the byte, then a continuation byte with its low
+ * six bits. */
 enum { ESCAPE_BYTES = 4 };
 
 static bool starts_with_escape(struct bytes text)
@@ -18,6 +20,7 @@ typedef size_t convert_fn(struct bytes text, struct buffer *out);
 
 static size_t encode_first(struct bytes text, struct buffer *out)
 {
+    /* An escape in the input is treated as invalid UTF-8, so that decoding restores it. */
     size_t size = starts_with_escape(text) ? 0 : text_utf8_sequence_size(text);
     if (size > 0) {
         buffer_add(out, text.data, size);
@@ -39,7 +42,8 @@ static size_t decode_first(struct bytes text, struct buffer *out)
     return ESCAPE_BYTES;
 }
 
-/* The elements of a container follow its header, so the copy needs no recursion. */
+/* Copies a MessagePack value, and converts its strings. The elements of a container follow its
+ * header, so the copy needs no recursion. */
 static enum err convert_strings(struct bytes value, convert_fn *convert, struct buffer *out)
 {
     struct reader r = reader_of(value);

@@ -26,13 +26,15 @@ enum {
 
 struct stream {
     LIST_ENTRY(stream) link;
-    struct daemon_changes *owner; /* NULL once closed; the pending reply frees the stream */
+    /* NULL after daemon_changes_close(), which leaves a pending stream to be freed by the callback
+     * that receives the reply. */
+    struct daemon_changes *owner;
     struct http_call *call;
     char *prefix;
     raft_index from;   /* first index not yet sent */
     bool begun;        /* the response headers have been sent */
     bool pending;      /* a reply from the node or the converter is outstanding */
-    bool disconnected; /* client disconnected */
+    bool disconnected; /* the client has disconnected; on_reply() ends the stream */
 };
 
 struct daemon_changes {
@@ -64,7 +66,8 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
                       node_reply_fn reply)
 {
     struct user user;
-    /* On failure the user is anonymous. */
+    /* After a failure, the user has no credentials, and the node rejects what that user may not
+     * do. */
     (void)daemon_access_http(s->owner->access, s->call, &user, NULL);
     const struct node_caller caller = {.reply = reply,
                                        .ctx = s,
@@ -76,6 +79,7 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
     node_call_from(s->owner->node, bytes_of_string(method), params, &caller);
 }
 
+/* Polls with the parameters [prefix, from_index, timeout_ms]. */
 static void fetch_changes(struct stream *s)
 {
     struct buffer params = {0};
@@ -95,7 +99,8 @@ static void end_stream(struct stream *s)
     free_stream(s);
 }
 
-/* Defers closing the stream to the next reply callback. */
+/* This callback of the HTTP server cannot end the stream, so it provokes a reply from the node, for
+ * which on_reply() does so. */
 static void on_disconnect(void *ctx, struct http_call *call)
 {
     (void)call;
@@ -136,8 +141,8 @@ static void add_change(struct buffer *out, struct bytes change, bool is_last)
     buffer_close(&fields);
 }
 
-/* Attaches the ID only to an entry's last change, so that a partly received entry is replayed in
- * full. */
+/* Appends one event for each change. A log entry can make several changes, which share its index.
+ * Only the last of them gets the ID, so that a partly received entry is replayed in full. */
 static void add_changes(struct buffer *out, struct bytes changes)
 {
     struct reader r = reader_of(changes);
@@ -160,6 +165,7 @@ static enum err encode_events(struct bytes reply, struct buffer *out, struct err
     (void)errmsg;
     raft_index compacted = view_u64(reply, "compacted");
     if (compacted > 0) {
+        /* A client resumes after the ID, so the ID precedes the first available index. */
         buffer_add_format(out, "event: compacted\nid: %" PRIu64 "\n", compacted - 1);
         add_data(out, reply);
     } else {
@@ -168,6 +174,8 @@ static enum err encode_events(struct bytes reply, struct buffer *out, struct err
     return ERR_OK;
 }
 
+/* Writes the output of encode_events(). Without events, writes only an ID, which reports progress
+ * and keeps the connection alive. on_sent() then polls again. */
 static void send_events(void *ctx, const struct node_reply *encoded)
 {
     struct stream *s = ctx;
@@ -184,6 +192,8 @@ static void send_events(void *ctx, const struct node_reply *encoded)
     }
 }
 
+/* Advances the stream past a result of the method "changes", which is empty after a timeout, and
+ * starts its conversion to events. */
 static void send_reply(struct stream *s, struct bytes reply)
 {
     const struct daemon_http *h = http_context(s->call);
@@ -209,6 +219,7 @@ static void begin_stream(struct stream *s)
     http_stream_on_drain(s->call, on_sent);
 }
 
+/* Sends an error as the response of a stream that has not begun, and frees the stream. */
 static void reject_stream(struct stream *s, const struct node_reply *reply)
 {
     LIST_REMOVE(s, link);
@@ -216,7 +227,8 @@ static void reject_stream(struct stream *s, const struct node_reply *reply)
     free_stream(s);
 }
 
-/* Reports an error in a final event, or as the response if the stream has not begun. */
+/* Reports an error in a final event, or as the response if the stream has not begun. Frees the
+ * stream. */
 static void fail_stream(struct stream *s, const struct node_reply *reply)
 {
     if (!s->begun) {
@@ -242,26 +254,35 @@ static void on_reply(void *ctx, const struct node_reply *reply)
                                            .message = "too many streaming responses"};
     struct stream *s = ctx;
     s->pending = false;
-    /* The client may be ahead of this node's applied index. */
-    bool is_early = reply->err == ERR_TIMEOUT || reply->err == ERR_NOT_LEADER;
-    bool is_rejected = reply->err != ERR_OK && !is_early;
     if (s->owner == NULL) {
         free_stream(s);
-    } else if (s->begun && (s->disconnected || is_rejected)) {
-        end_stream(s);
-    } else if (!is_rejected && node_stale_reason(s->owner->node) != NULL) {
-        fail_stream(s, &(struct node_reply){.err = ERR_NOT_LEADER,
-                                            .message = node_stale_reason(s->owner->node)});
-    } else if (is_rejected) {
-        reject_stream(s, reply);
-    } else if (!s->begun && !http_can_stream(s->call)) {
-        reject_stream(s, &full);
-    } else {
-        if (!s->begun) {
-            begin_stream(s);
-        }
-        send_reply(s, reply->result);
+        return;
     }
+    /* A client that comes from another node may be ahead of this node's applied index. The poll
+     * then fails with one of these errors, and is treated as one without changes. */
+    const bool is_early = reply->err == ERR_TIMEOUT || reply->err == ERR_NOT_LEADER;
+    const bool is_rejected = reply->err != ERR_OK && !is_early;
+    if (s->begun && (s->disconnected || is_rejected)) {
+        end_stream(s);
+        return;
+    }
+    if (is_rejected) {
+        reject_stream(s, reply);
+        return;
+    }
+    const char *stale_reason = node_stale_reason(s->owner->node);
+    if (stale_reason != NULL) { /* On this node, the client would miss changes. */
+        fail_stream(s, &(struct node_reply){.err = ERR_NOT_LEADER, .message = stale_reason});
+        return;
+    }
+    if (!s->begun) {
+        if (!http_can_stream(s->call)) {
+            reject_stream(s, &full);
+            return;
+        }
+        begin_stream(s);
+    }
+    send_reply(s, reply->result);
 }
 
 static void on_barrier(void *ctx, const struct node_reply *reply)
@@ -292,8 +313,8 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
                            const struct http_request *request)
 {
     char prefix[HTTP_VALUE_BYTES_MAX] = "";
-    const char *last = http_header(call, "Last-Event-ID");
-    raft_index now = node_last_applied(d->node) + 1, from = NO_START;
+    const char *last_event_id = http_header(call, "Last-Event-ID");
+    raft_index next_index = node_last_applied(d->node) + 1, from = NO_START;
     if (!daemon_http_number(call, request, "from_index", &from)) {
         return;
     }
@@ -302,15 +323,17 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         http_fail(call, 400, ERR_INVALID, "prefix exceeds the maximum key length");
         return;
     }
-    if (last != NULL && *last != 0) { /* A client that has seen no event has an empty ID. */
-        if (!daemon_http_parse_number(call, "Last-Event-ID", last, &from)) {
+    /* A browser reconnects with the original from_index, so the ID takes precedence. A client that
+     * has seen no event has an empty ID. */
+    if (last_event_id != NULL && *last_event_id != 0) {
+        if (!daemon_http_parse_number(call, "Last-Event-ID", last_event_id, &from)) {
             return;
         }
         from++;
     }
     bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
     if (from == NO_START) {
-        from = now;
+        from = next_index;
     }
     struct stream *s = NEW(struct stream);
     *s = (struct stream){

@@ -15,6 +15,7 @@ const struct node_method daemon_methods[] = {
     {0},
 };
 
+/* The callbacks of struct node_caller follow. Their ctx is the struct rpc_call. */
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct rpc_call *call = ctx;
@@ -45,6 +46,7 @@ static void on_wait(void *ctx)
     rpc_call_set_waiting(ctx);
 }
 
+/* Makes the node cancel the waiting reads of the client. ctx is the node. */
 static void on_disconnect(void *ctx, struct rpc_call *call)
 {
     (void)call;
@@ -108,6 +110,8 @@ static enum err authenticate(struct daemon_clients *c, struct rpc_call *call, st
     if (e == ERR_DENIED) { /* The token has been revoked since the login. */
         node_record_refused_credential(c->access->node, rpc_call_client(call), errmsg->text);
     }
+    /* A client may send requests without awaiting the reply to its login. If that was BUSY, a
+     * request without permissions must be retried too, and not denied. */
     if (e == ERR_OK && user->permissions.size == 0 && rpc_call_is_login_postponed(call)) {
         e = err_format(errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
     }
@@ -131,6 +135,7 @@ static void call_node(struct daemon_clients *c, struct rpc_call *call, struct by
     node_call_from(c->access->node, method, params, &caller);
 }
 
+/* Verifies the invitation of a joining host, and calls the node with the verified parameters. */
 static void request_join(struct daemon_clients *c, struct rpc_call *call, struct bytes method,
                          struct bytes params, const struct user *user)
 {

@@ -26,8 +26,8 @@ struct daemon_control {
     struct daemon_control_options options;
     struct rpc_server *rpc;
     struct daemon_eval *eval;
-    struct rpc_call *events; /* event subscriber, or NULL */
-    struct buffer unsent;    /* encoded events that are waiting for a subscriber */
+    struct rpc_call *subscriber; /* the open call of "events", or NULL */
+    struct buffer unsent;        /* encoded events that are waiting for a subscriber */
     /* Applied test commands, sorted by index. */
     struct applied *applied;
     size_t applied_count, applied_capacity;
@@ -35,6 +35,8 @@ struct daemon_control {
 
 /* ---- request handlers ------------------------------------------------------------------------ */
 
+/* A call of a method. The parameters and the result of each method are listed in
+ * scenario/target.h. */
 struct control_request {
     struct daemon_control *control;
     struct node *node;
@@ -43,8 +45,9 @@ struct control_request {
     const char *message; /* error message; NULL: err_message() */
 };
 
-/* Writes a node's number as used by tests, e.g. 2 for "n2". */
-static void put_node(struct control_request *request, const char *key, raft_id id)
+/* Writes a field with a node's number as used by tests, e.g. 2 for "n2", or 0 if it is not a
+ * member. */
+static void write_node_number(struct control_request *request, const char *key, raft_id id)
 {
     const struct membership_member *m = membership_find(node_members(request->node), id);
     write_u64_field(&request->out, key, m != NULL ? strtoul(m->name + 1, NULL, 10) : 0);
@@ -61,9 +64,10 @@ static enum err handle_state(struct control_request *request)
     write_text(&request->out, raft_role_name(raft_role(core)));
     write_u64_field(&request->out, "term", term);
     if (leader != 0) {
-        put_node(request, "leader", leader);
+        write_node_number(request, "leader", leader);
     }
     write_text(&request->out, "ready");
+    /* A leader is ready once it has committed an entry of its own term. */
     write_bool(&request->out, leads && raft_term_at(core, raft_commit_index(core)) == term);
     write_u64_field(&request->out, "commit_index", raft_commit_index(core));
     write_u64_field(&request->out, "last_applied", node_last_applied(request->node));
@@ -79,7 +83,7 @@ static enum err handle_vote(struct control_request *request)
     struct open_map map = map_begin(&request->out);
     write_u64_field(&request->out, "term", status.term);
     if (status.vote != 0) {
-        put_node(request, "voted_for", status.vote);
+        write_node_number(request, "voted_for", status.vote);
     }
     map_end(map);
     return ERR_OK;
@@ -95,12 +99,12 @@ static enum err handle_log(struct control_request *request)
         write_nil(&request->out);
         return ERR_OK;
     }
-    bool known = node_log_entry(request->node, index, &cached_term, &body) &&
-                 entry_decode(body, &e) == ERR_OK;
-    struct bytes command = known ? node_test_entry_command(&e) : (struct bytes){0};
+    bool is_cached = node_log_entry(request->node, index, &cached_term, &body) &&
+                     entry_decode(body, &e) == ERR_OK;
+    struct bytes command = is_cached ? node_test_entry_command(&e) : (struct bytes){0};
     struct open_map map = map_begin(&request->out);
     write_u64_field(&request->out, "term", term);
-    if (known) {
+    if (is_cached) {
         write_text(&request->out, "kind");
         write_text(&request->out, node_entry_kind_name(&e));
     }
@@ -151,14 +155,6 @@ static size_t find_applied(const struct daemon_control *c, raft_index index)
     return lo;
 }
 
-static enum err handle_metrics(struct control_request *request)
-{
-    struct slice lines = script_host_metrics(request->control->options.host);
-    write_str(&request->out, slice_bytes(lines));
-    slice_close(&lines);
-    return ERR_OK;
-}
-
 static enum err handle_applied(struct control_request *request)
 {
     const struct daemon_control *c = request->control;
@@ -169,8 +165,16 @@ static enum err handle_applied(struct control_request *request)
     } else if (at < c->applied_count && c->applied[at].index == index) {
         write_bin(&request->out, slice_bytes(c->applied[at].command));
     } else {
-        write_bool(&request->out, true);
+        write_bool(&request->out, true); /* applied, but not a test command */
     }
+    return ERR_OK;
+}
+
+static enum err handle_metrics(struct control_request *request)
+{
+    struct slice lines = script_host_metrics(request->control->options.host);
+    write_str(&request->out, slice_bytes(lines));
+    slice_close(&lines);
     return ERR_OK;
 }
 
@@ -188,7 +192,7 @@ static void run_handler(struct daemon_control *c, struct rpc_call *call, struct 
 {
     struct control_request request = {
         .control = c, .node = c->options.node, .params = reader_of(params)};
-    read_array(&request.params);
+    read_array(&request.params); /* The handler reads the elements. */
     enum err e = handle(&request);
     if (e == ERR_OK) {
         e = request.params.err;
@@ -206,32 +210,32 @@ static void run_handler(struct daemon_control *c, struct rpc_call *call, struct 
 static void on_subscriber_disconnect(void *ctx, struct rpc_call *call)
 {
     struct daemon_control *c = ctx;
-    if (c->events == call) {
-        c->events = NULL;
+    if (c->subscriber == call) {
+        c->subscriber = NULL;
     }
     rpc_reply(call, (struct bytes){0});
 }
 
 static void send_events(struct daemon_control *c)
 {
-    if (c->events == NULL) {
+    if (c->subscriber == NULL) {
         return;
     }
     struct reader r = reader_of(buffer_bytes(&c->unsent));
-    while (c->events != NULL && r.err == ERR_OK && reader_left(&r) > 0) {
-        rpc_call_notify(c->events, bytes_of_string("event"), read_raw(&r));
+    while (c->subscriber != NULL && r.err == ERR_OK && reader_left(&r) > 0) {
+        rpc_call_notify(c->subscriber, bytes_of_string("event"), read_raw(&r));
     }
     buffer_clear(&c->unsent);
 }
 
 static void subscribe_events(struct daemon_control *c, struct rpc_call *call)
 {
-    if (c->events != NULL || rpc_call_is_notification(call)) {
+    if (c->subscriber != NULL || rpc_call_is_notification(call)) {
         rpc_fail(call, ERR_BUSY, "another client is already subscribed to events", NULL,
                  (struct bytes){0});
         return;
     }
-    c->events = call;
+    c->subscriber = call;
     rpc_call_on_disconnect(call, on_subscriber_disconnect, c);
     send_events(c);
 }

@@ -11,8 +11,8 @@
 
 enum {
     INLINE_BYTES_MAX = 8 << 10, /* input of this size is converted within a few milliseconds */
-    USER_BYTES_MAX = 1 << 20,
-    CHARGE_FACTOR = 3, /* The copy of the input, and an estimate of the output. */
+    USER_BYTES_MAX = 1 << 20,   /* queued input of one user; see converter_has_capacity() */
+    CHARGE_FACTOR = 3,          /* The copy of the input, and an estimate of the output. */
     NICE_INCREMENT = 5,
 };
 
@@ -21,7 +21,9 @@ struct job {
     LIST_ENTRY(job) link;
     struct converter *converter;
     struct conversion conversion;
-    struct slice input; /* owns conversion.input while the job is queued */
+    /* Owns conversion.input while the job is queued. It is empty in a job that finishes at once,
+     * which is not charged to the account. */
+    struct slice input;
     struct buffer output;
     enum err err;
     struct errmsg errmsg;
@@ -30,9 +32,9 @@ struct job {
 struct converter {
     struct loop *loop;
     struct node *node;
-    struct disk_thread *thread; /* separate from the thread that writes the log */
+    struct disk_thread *thread; /* not the one that writes the log; NULL until first needed */
     LIST_HEAD(, job) jobs;
-    atomic_bool closing;
+    atomic_bool closing; /* makes the thread skip the remaining jobs */
 };
 
 static void run(struct executor_job *base)
@@ -51,6 +53,7 @@ static void run_in_background(struct executor_job *base)
     run(base);
 }
 
+/* Delivers the outcome of a job on the loop, and frees the job. */
 static void finish(struct executor_job *base)
 {
     struct job *j = (struct job *)base;
@@ -73,6 +76,7 @@ static void wake(void *ctx)
     loop_wake(ctx);
 }
 
+/* Finishes the completed jobs. The thread may not exist while there are no jobs. */
 static void drain(void *ctx)
 {
     struct converter *c = ctx;
@@ -91,15 +95,17 @@ void converter_run(struct converter *c, const struct conversion *conversion)
     if (conversion->input.size <= INLINE_BYTES_MAX) {
         run(&j->base);
         finish(&j->base);
-    } else if (c->thread == NULL && disk_thread_start(wake, c->loop, &c->thread) != ERR_OK) {
+        return;
+    }
+    if (c->thread == NULL && disk_thread_start(wake, c->loop, &c->thread) != ERR_OK) {
         j->err = err_format(&j->errmsg, ERR_BUSY, "cannot convert JSON: no thread is available");
         finish(&j->base);
-    } else {
-        budget_add(conversion->account, CHARGE_FACTOR * conversion->input.size);
-        j->input = slice_copy(conversion->input);
-        j->conversion.input = slice_bytes(j->input);
-        executor_submit(disk_thread_port(c->thread), &j->base);
+        return;
     }
+    budget_add(conversion->account, CHARGE_FACTOR * conversion->input.size);
+    j->input = slice_copy(conversion->input);
+    j->conversion.input = slice_bytes(j->input);
+    executor_submit(disk_thread_port(c->thread), &j->base);
 }
 
 bool converter_has_capacity(const struct converter *c, const struct budget_account *account)

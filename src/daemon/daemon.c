@@ -44,12 +44,14 @@ struct daemon {
     const struct daemon_bootstrap *bootstrap;
     const struct daemon_test *test;
     struct log *log;
-    const struct guardian_host *host;
+    const struct guardian_host *host; /* the link to the guardian */
     struct addresses addresses;
     struct descriptors descriptors;
 
     struct clock_port clock;
-    struct transport_port transport; /* wraps links_transport and notifies the guardian */
+    /* The node is opened before the links, so it gets a transport that forwards to links_transport.
+     * The wrapper also notifies the guardian when the peers change. */
+    struct transport_port transport;
     struct transport_port links_transport;
     struct loop *loop;
     struct posix_fs *fs;
@@ -90,59 +92,73 @@ static void write_diagnostics(void *ctx, struct buffer *out)
     daemon_diagnostics_write(d->config, &sources, out);
 }
 
-static void transport_send(void *ctx, uint64_t peer, struct slice frame)
+static void forward_send(void *ctx, uint64_t peer, struct slice frame)
 {
     struct daemon *d = ctx;
     d->links_transport.send(d->links_transport.ctx, peer, frame);
 }
 
-static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
+static bool forward_send_low_priority(void *ctx, uint64_t peer, struct slice frame)
 {
     struct daemon *d = ctx;
     return d->links_transport.send_low_priority(d->links_transport.ctx, peer, frame);
 }
 
-static bool is_congested(void *ctx, uint64_t peer)
+static bool forward_is_congested(void *ctx, uint64_t peer)
 {
     struct daemon *d = ctx;
     return transport_is_congested(&d->links_transport, peer);
 }
 
-static void send_urgent(void *ctx, uint64_t peer, struct slice frame)
+static void forward_send_urgent(void *ctx, uint64_t peer, struct slice frame)
 {
     struct daemon *d = ctx;
     d->links_transport.send_urgent(d->links_transport.ctx, peer, frame);
 }
 
-static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t count)
+static void forward_set_peers(void *ctx, const struct transport_peer *peers, uint32_t count)
 {
     struct daemon *d = ctx;
     d->links_transport.set_peers(d->links_transport.ctx, peers, count);
     guardian_wake(d->host->wake_fd); /* The guardian connects to the same peers. */
 }
 
-static uint64_t transport_round_trip(void *ctx, uint64_t peer)
+static uint64_t forward_round_trip_us(void *ctx, uint64_t peer)
 {
     struct daemon *d = ctx;
     return transport_round_trip_us(&d->links_transport, peer);
 }
 
-static bool transport_error(void *ctx, uint64_t peer, struct transport_error *out)
+static bool forward_error(void *ctx, uint64_t peer, struct transport_error *out)
 {
     const struct daemon *d = ctx;
     return transport_find_error(&d->links_transport, peer, out);
 }
 
-static const char *transport_duplicate(void *ctx, uint64_t peer)
+static const char *forward_duplicate(void *ctx, uint64_t peer)
 {
     const struct daemon *d = ctx;
     return d->links_transport.duplicate(d->links_transport.ctx, peer);
 }
 
-static void list_foreign_hosts(void *ctx, struct buffer *out)
+static void forward_list_foreign_hosts(void *ctx, struct buffer *out)
 {
     const struct daemon *d = ctx;
     d->links_transport.list_foreign_hosts(d->links_transport.ctx, out);
+}
+
+static struct transport_port wrap_transport(struct daemon *d)
+{
+    return (struct transport_port){.ctx = d,
+                                   .send = forward_send,
+                                   .send_low_priority = forward_send_low_priority,
+                                   .is_congested = forward_is_congested,
+                                   .send_urgent = forward_send_urgent,
+                                   .set_peers = forward_set_peers,
+                                   .round_trip_us = forward_round_trip_us,
+                                   .duplicate = forward_duplicate,
+                                   .list_foreign_hosts = forward_list_foreign_hosts,
+                                   .error = forward_error};
 }
 
 static void request_round_end(void *ctx)
@@ -172,6 +188,7 @@ static void on_shutdown_done(void *ctx)
     loop_stop(d->loop);
 }
 
+/* Shuts down a node that was removed from the cluster, and tells the guardian not to restart it. */
 static void on_node_removed(void *ctx)
 {
     struct daemon *d = ctx;
@@ -196,7 +213,8 @@ static void log_votes(void *ctx, const struct raft_event *event, const struct ra
     }
 }
 
-/* See daemon_test.poison. */
+/* Crashes or hangs on a poisoned command, and lets all other entries be applied. See
+ * daemon_test.poison. */
 static bool check_poison(void *ctx, struct raft_pos pos, const struct entry *entry)
 {
     (void)pos;
@@ -214,7 +232,7 @@ static bool check_poison(void *ctx, struct raft_pos pos, const struct entry *ent
     if (!hangs) {
         abort();
     }
-    for (;;) {
+    for (;;) { /* Imitates a state machine that never returns. */
     }
 }
 
@@ -271,7 +289,8 @@ static void on_deadline(void *ctx)
 static void on_round_end(void *ctx)
 {
     struct daemon *d = ctx;
-    /* The timer of the pause detector causes rounds even on an idle node. */
+    /* The guardian's watchdog considers the node hung if this count stops. It advances even on an
+     * idle node, because the timer of the pause detector causes rounds. */
     atomic_fetch_add_explicit(&d->host->page->rounds, 1, memory_order_relaxed);
     node_round_end(d->node);
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
@@ -383,13 +402,7 @@ static void on_exit_proof(void *ctx, uint64_t dead, const uint8_t revealed[16])
     node_on_exit_proof(d->node, dead, revealed);
 }
 
-/* ---- startup and shutdown -------------------------------------------------------------------- */
-
-/* A loopback HTTP address is advertised only if the peer address is also on loopback. */
-static bool should_advertise_http(const struct addresses *a)
-{
-    return a->has_http && (!address_is_loopback(&a->http) || address_is_loopback(&a->peer));
-}
+/* ---- health ---------------------------------------------------------------------------------- */
 
 static void check_connections(size_t count, const char *setting, size_t limit, struct problems *out)
 {
@@ -404,7 +417,8 @@ static void check_connections(size_t count, const char *setting, size_t limit, s
     }
 }
 
-/* The listeners are opened after the node. */
+/* Adds the problems that the node cannot see by itself. The listeners are opened after the node, so
+ * they may not exist yet. */
 static void check_health(void *ctx, struct problems *out)
 {
     const struct daemon *d = ctx;
@@ -431,18 +445,13 @@ static void check_health(void *ctx, struct problems *out)
     }
 }
 
-static struct transport_port wrap_transport(struct daemon *d)
+/* ---- startup and shutdown -------------------------------------------------------------------- */
+
+/* Other hosts cannot reach a loopback HTTP address, so it is advertised only if the peer address is
+ * on loopback too, as in a cluster on one host. */
+static bool should_advertise_http(const struct addresses *a)
 {
-    return (struct transport_port){.ctx = d,
-                                   .send = transport_send,
-                                   .send_low_priority = send_low_priority,
-                                   .is_congested = is_congested,
-                                   .send_urgent = send_urgent,
-                                   .set_peers = transport_set_peers,
-                                   .round_trip_us = transport_round_trip,
-                                   .duplicate = transport_duplicate,
-                                   .list_foreign_hosts = list_foreign_hosts,
-                                   .error = transport_error};
+    return a->has_http && (!address_is_loopback(&a->http) || address_is_loopback(&a->peer));
 }
 
 static enum err open_node(struct daemon *d, struct errmsg *errmsg)
@@ -526,6 +535,8 @@ static enum err open_links(struct daemon *d, struct errmsg *errmsg)
     /* config_check() has validated the lengths. */
     snprintf(self->cluster, sizeof self->cluster, "%s", d->config->cluster);
     snprintf(self->node, sizeof self->node, "%s", d->config->id);
+    /* Peers learn only the hash of the incarnation's secret. The guardian reveals the secret itself
+     * as the proof that this process has exited. */
     SHA2_CTX sha;
     SHA256Init(&sha);
     SHA256Update(&sha, d->host->page->incarnation, sizeof d->host->page->incarnation);
@@ -577,6 +588,7 @@ static void create_budgets(struct daemon *d)
         max_u64(d->config->limits.client_bytes, (uint64_t)MESSAGES_MIN * message_bytes_max(d));
     d->budget = budget_new(bytes);
     budget_on_eviction(d->budget, on_eviction, d);
+    /* Connections that have not authenticated have a separate, smaller budget. */
     const struct admission_options admission = {
         .capacity_bytes = bytes / 4, .on_eviction = on_applicant_eviction, .ctx = d};
     d->admission = admission_new(d->loop, &admission);
@@ -698,6 +710,8 @@ static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
     return daemon_scripts_open(&options, &d->scripts, errmsg);
 }
 
+/* Opens the components in the order of their dependencies. close_all() must follow even after a
+ * failure. */
 static enum err open_all(struct daemon *d, struct errmsg *errmsg)
 {
     allocate_descriptors(d);
@@ -776,14 +790,15 @@ static void start_all(struct daemon *d)
     loop_skip_wait(d->loop); /* The first deadline is set at the end of a round. */
 }
 
+/* Tells the guardian that the listeners are open, and starts waiting for the scripts to load. */
 static void announce_ready(struct daemon *d)
 {
     char peer[ADDRESS_TEXT_MAX], client[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
-    enum { TIMEOUT_US = 5000000 };
+    enum { LOAD_TIMEOUT_US = 5000000 };
     atomic_store(&d->host->page->ready, true);
     pause_detector_init(&d->pauses, d->loop, d->log);
     d->load_timer = loop_timer_new(d->loop, on_load_timeout, d);
-    loop_timer_set(d->load_timer, TIMEOUT_US);
+    loop_timer_set(d->load_timer, LOAD_TIMEOUT_US);
     loop_wake(d->loop); /* there may be no script to wait for */
     guardian_wake(d->host->wake_fd);
     log_info(d->log, "ready", log_text("peer", address_text(links_address(d->links), peer)),
@@ -797,13 +812,14 @@ static void announce_ready(struct daemon *d)
  * servers to reply to pending requests. */
 static void close_all(struct daemon *d)
 {
-    /* The guardian must not restart a node that is slow to exit after a disk failure. */
+    /* A count of 0 disables the guardian's watchdog, which must not restart a node that is slow to
+     * exit after a disk failure. */
     atomic_store(&d->host->page->rounds, 0);
     daemon_scripts_stop(d->scripts);
     disk_thread_stop(d->disk);
     daemon_reload_free(d->reload);
     daemon_control_close(d->control);
-    d->control = NULL;
+    d->control = NULL;                         /* The node's observer still passes it on. */
     budget_on_eviction(d->budget, NULL, NULL); /* The listeners outlive the node. */
     node_free(d->node);
     daemon_http_close(d->http);
@@ -848,7 +864,8 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
     } else {
         announce_ready(&d);
         loop_run(d.loop);
-        if (d.exit_status == EXIT_OK) { /* A node that has failed must not run again. */
+        if (d.exit_status == EXIT_OK) {
+            /* This runs the loop again, which a node that has failed must not do. */
             daemon_http_end_waits(d.http);
         }
         log_info(log, "stopped");

@@ -29,6 +29,7 @@ static void set_security_headers(struct http_call *call)
     http_set_header(call, "Cache-Control", "no-store");
 }
 
+/* Takes the name of an embedded file, which always has an extension. */
 static const char *content_type_of(const char *name)
 {
     const char *extension = strrchr(name, '.');
@@ -70,7 +71,8 @@ void dashboard_send_file(struct http_call *call, const char *path)
 /* Queries are listed individually, so that a session of `moonkeeper ui` cannot read users, or the
  * source and configuration of apps. */
 static const struct permitted_read {
-    const char *method, *machine, *query;
+    const char *method;
+    const char *machine, *query; /* the first two parameters of "query"; NULL for other methods */
 } permitted_reads[] = {
     {.method = "status"},
     {.method = "events"},
@@ -95,13 +97,16 @@ static bool has_param(struct bytes params, uint32_t position, const char *text)
     return bytes_is(read_str(&r, SIZE_MAX), text);
 }
 
+/* Returns the name of the method as a static string, or NULL if the read is not permitted. */
 static const char *find_permitted_method(const char *method, struct bytes params)
 {
     for (size_t i = 0; i < sizeof permitted_reads / sizeof permitted_reads[0]; i++) {
         const struct permitted_read *read = &permitted_reads[i];
-        if (strcmp(method, read->method) == 0 &&
-            (read->machine == NULL ||
-             (has_param(params, 0, read->machine) && has_param(params, 1, read->query)))) {
+        if (strcmp(method, read->method) != 0) {
+            continue;
+        }
+        if (read->machine == NULL ||
+            (has_param(params, 0, read->machine) && has_param(params, 1, read->query))) {
             return read->method;
         }
     }
@@ -151,7 +156,7 @@ enum err dashboard_encode_result(struct bytes result, struct buffer *json, struc
     const struct json_style style = {.lenient = true};
     struct buffer escaped = {0};
     enum err e = byte_escapes_encode(result, &escaped);
-    if (escaped.size == 0) {
+    if (escaped.size == 0) { /* An empty result stands for nil. */
         write_nil(&escaped);
     }
     if (e == ERR_OK) {

@@ -40,7 +40,8 @@ static void write_setting(const struct setting *s, const void *object, struct bu
         break;
     case SETTING_LIST:
     case SETTING_DATA:
-        /* The status lists the current members and apps. Any setting of an app can be a secret. */
+        /* These are omitted. The status already lists the current members and apps, and any setting
+         * of an app can be a secret. */
         break;
     }
 }
