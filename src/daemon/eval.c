@@ -9,6 +9,7 @@
 
 enum { SOURCE_BYTES_MAX = 1 << 20 };
 
+/* One call. daemon/mailbox.h describes which thread owns it. */
 struct evaluation {
     struct mailbox_item item; /* must be first */
     struct rpc_call *call;

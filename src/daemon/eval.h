@@ -11,9 +11,9 @@ struct daemon_eval;
 struct daemon_eval *daemon_eval_new(struct loop *loop, struct script_host *host);
 /* Fails pending calls with SHUTDOWN. The script thread must have stopped, but the host may still
  * exist. Accepts NULL. */
-void daemon_eval_free(struct daemon_eval *e);
+void daemon_eval_free(struct daemon_eval *d);
 
 /* Evaluates params, [source, arguments...], and replies with an array of results. */
-void daemon_eval_submit(struct daemon_eval *e, struct rpc_call *call, struct bytes params);
+void daemon_eval_submit(struct daemon_eval *d, struct rpc_call *call, struct bytes params);
 
 #endif

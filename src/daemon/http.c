@@ -73,7 +73,7 @@ void daemon_http_text(struct http_call *call, int status, const char *text)
 static enum err encode_value(struct bytes value, struct buffer *text, struct errmsg *errmsg)
 {
     enum { INDENTED_BYTES_MAX = 64 << 10 };
-    static const uint8_t nil = 0xc0;
+    static const uint8_t nil = 0xc0; /* MessagePack nil, which stands for an empty value */
     const struct json_style style = {.indent = value.size <= INDENTED_BYTES_MAX ? 2 : 0,
                                      .lenient = true};
     enum err e =
@@ -91,6 +91,8 @@ static void send_value(void *ctx, const struct node_reply *encoded)
     }
 }
 
+/* Responds with the JSON that convert produces. A large value is converted on another thread, so
+ * the response can follow after this function has returned. */
 static void send_converted(struct http_call *call, struct bytes value,
                            enum err (*convert)(struct bytes, struct buffer *, struct errmsg *))
 {
@@ -119,18 +121,7 @@ static bool is_closing(void *ctx)
     return http_is_closing(ctx);
 }
 
-/* An app in the configuration has its routes before the node has reached the cluster. */
-static bool can_serve_grpc(void *ctx)
-{
-    const struct daemon_http *h = ctx;
-    if (h->scripts == NULL || !node_has_caught_up(h->node)) {
-        return false;
-    }
-    struct script_stats stats;
-    script_host_stats(h->scripts, &stats);
-    return stats.is_ready_for_grpc;
-}
-
+/* Lets the node cancel the pending reads of a client that has closed its connection. */
 static void on_closing(void *ctx)
 {
     const struct daemon_http *h = ctx;
@@ -273,7 +264,7 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
     buffer_close(&page.out);
 }
 
-/* ---- watching ------------------------------------------------------------------------------- */
+/* ---- dashboard and changes ------------------------------------------------------------------ */
 
 static void get_dashboard_file(struct daemon_http *h, struct http_call *call,
                                const struct http_request *request)
@@ -356,6 +347,7 @@ bool daemon_http_parse_number(struct http_call *call, const char *name, const ch
     struct errmsg errmsg;
     errno = 0;
     uint64_t number = strtoull(text, &end, 10);
+    /* The first character must be a digit, because strtoull() also accepts spaces and a sign. */
     if (text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0) {
         *value = number;
         return true;
@@ -375,6 +367,7 @@ bool daemon_http_number(struct http_call *call, const struct http_request *reque
 
 /* ---- routes --------------------------------------------------------------------------------- */
 
+/* Stands for every path under the prefix, except for the dashboard's API; see find_route(). */
 #define DASHBOARD_FILE_PATH DASHBOARD_PREFIX "FILE"
 
 static const struct daemon_http_path routes[] = {
@@ -436,7 +429,8 @@ static const struct daemon_http_path routes[] = {
      "{\"machine\", \"query\", \"args\", \"options\"}: query a state machine"},
 };
 
-/* Handled in http_kv.c. */
+/* These entries only describe the endpoints for daemon_http_list(). http_kv.c matches and handles
+ * the requests. */
 static const struct daemon_http_path kv_paths[] = {
     {.path = "/kv",
      .permission = "any",
@@ -470,6 +464,7 @@ void daemon_http_list(void (*callback)(void *ctx, const struct daemon_http_path 
     }
 }
 
+/* Returns the entry of routes[] for a path, or NULL. */
 static const struct daemon_http_path *find_route(const char *path)
 {
     if (strncmp(path, DASHBOARD_PREFIX, strlen(DASHBOARD_PREFIX)) == 0 &&
@@ -501,13 +496,18 @@ static void dispatch_route(struct daemon_http *h, struct http_call *call,
     }
 }
 
+static bool has_tls(const struct daemon_http *h)
+{
+    return strcmp(h->scheme, "https") == 0;
+}
+
 /* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was rejected.
  * With TLS and tokens, a rebound name fails certificate verification and has no credentials, so any
  * name is accepted, including the names that reverse proxies send. The exception is a client
  * certificate, which a browser offers to any name once its user has dismissed the warning. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
-    bool is_secured = strcmp(h->scheme, "https") == 0 && h->access->requires_tokens;
+    bool is_secured = has_tls(h) && h->access->requires_tokens;
     bool is_browser =
         http_header(call, "Sec-Fetch-Site") != NULL || http_header(call, "Origin") != NULL;
     bool may_be_rebound =
@@ -570,42 +570,84 @@ static bool is_open_route(const struct daemon_http *h, const struct daemon_http_
            (route->handle == get_metrics && h->access->has_open_metrics);
 }
 
+/* Authenticates a request and charges it to its user. Returns false if the request was rejected. */
+static bool admit_request(struct daemon_http *h, struct http_call *call, bool is_for_script)
+{
+    struct errmsg errmsg = {""};
+    enum err e = authenticate(h, call, is_for_script, &errmsg);
+    if (e != ERR_OK) {
+        reject(h, call, e, errmsg.text);
+        return false;
+    }
+    if (!http_admit(call, share_id_of(&h->user))) {
+        http_fail(call, 503, ERR_BUSY,
+                  SHARE_EXCEEDED(
+                      "HTTP connections (limits.http_clients) or memory (limits.client_bytes)"));
+        return false;
+    }
+    return true;
+}
+
+static void dispatch_to_scripts(struct daemon_http *h, struct http_call *call,
+                                const struct http_request *request)
+{
+    if (node_quarantine(h->node) != NULL) {
+        /* A quarantined node has unloaded its scripts, so their routes would yield 404. Clients
+         * fail over after 503, but not after 404. */
+        http_fail(call, 503, ERR_STUCK, "this node is unavailable; try another node");
+        return;
+    }
+    daemon_routes_submit(h->routes, call, request, &h->user, has_tls(h));
+}
+
+/* Passes a request to an entry of routes[], to http_kv.c, or else to the scripts. */
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
 {
     struct daemon_http *h = ctx;
     /* All gRPC calls are handled by scripts. Browsers cannot make gRPC calls, so DNS rebinding is
      * not a concern. */
-    bool is_grpc = request->method == HTTP_GRPC;
+    const bool is_grpc = request->method == HTTP_GRPC;
     const struct daemon_http_path *route = is_grpc ? NULL : find_route(request->path);
-    struct errmsg errmsg = {""};
+    const bool accepts_any_host = is_grpc || (route != NULL && route->any_host);
     h->user = user_unauthenticated;
-    bool is_open = is_open_route(h, route);
-    if (!is_grpc && (route == NULL || !route->any_host) && !check_host(h, call)) {
+    if (!accepts_any_host && !check_host(h, call)) {
         return;
     }
-    bool is_for_script = route == NULL && (is_grpc || !daemon_http_is_kv(request));
-    enum err e = is_open ? ERR_OK : authenticate(h, call, is_for_script, &errmsg);
-    if (e != ERR_OK) {
-        reject(h, call, e, errmsg.text);
-    } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {
-        http_fail(call, 503, ERR_BUSY,
-                  SHARE_EXCEEDED(
-                      "HTTP connections (limits.http_clients) or memory (limits.client_bytes)"));
-    } else if (route != NULL) {
-        if (is_open || daemon_http_authorize(h, call, route->permission)) {
-            dispatch_route(h, call, request, route);
-        }
-    } else if (!is_for_script) {
+    if (is_open_route(h, route)) {
+        dispatch_route(h, call, request, route);
+        return;
+    }
+    const bool is_for_script = route == NULL && (is_grpc || !daemon_http_is_kv(request));
+    if (!admit_request(h, call, is_for_script)) {
+        return;
+    }
+    if (is_for_script) {
+        dispatch_to_scripts(h, call, request);
+    } else if (route == NULL) {
         daemon_http_kv(h, call, request);
-    } else if (node_quarantine(h->node) != NULL) {
-        /* Scripts are unloaded. Clients fail over after 503, but not after 404. */
-        http_fail(call, 503, ERR_STUCK, "this node is unavailable; try another node");
-    } else {
-        daemon_routes_submit(h->routes, call, request, &h->user, strcmp(h->scheme, "https") == 0);
+    } else if (daemon_http_authorize(h, call, route->permission)) {
+        dispatch_route(h, call, request, route);
     }
 }
 
-/* Returns the accepted Host names: the host name, the node's addresses and http_names. */
+/* Accepts gRPC connections only once the scripts can answer them. The routes alone do not show
+ * that, because an app in the configuration has its routes before the node has reached the
+ * cluster. */
+static bool can_serve_grpc(void *ctx)
+{
+    const struct daemon_http *h = ctx;
+    if (h->scripts == NULL || !node_has_caught_up(h->node)) {
+        return false;
+    }
+    struct script_stats stats;
+    script_host_stats(h->scripts, &stats);
+    return stats.is_ready_for_grpc;
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------ */
+
+/* Returns the accepted Host names, separated by spaces: the host name with and without its domain,
+ * the node's addresses and http_names. The caller frees the result. */
 static char *collect_host_names(const struct daemon_http_options *o)
 {
     char host[256] = "";
@@ -670,7 +712,8 @@ void daemon_http_end_waits(struct daemon_http *h)
     if (h == NULL || h->routes == NULL) {
         return;
     }
-    /* A round may write as little as one response. The others are for the scripts' last replies. */
+    /* A round of the loop may write as little as one response, so one round is run for each failed
+     * call. The extra rounds send the last replies of the scripts. */
     enum { EXTRA_ROUNDS = 8 };
     for (size_t left = daemon_routes_end_waits(h->routes) + EXTRA_ROUNDS; left > 0; left--) {
         loop_round(h->loop, 0);

@@ -54,11 +54,12 @@ int daemon_http_status_for(enum err e);
 /* A built-in HTTP endpoint. */
 struct daemon_http_path {
     const char *path;
-    /* required permission, or NULL; with "any", the operation does its own checks */
+    /* Required permission, or NULL for a public endpoint. With "any", the operation does its own
+     * checks. */
     const char *permission;
     void (*handle)(struct daemon_http *h, struct http_call *call,
                    const struct http_request *request);
-    const char *parameters[3]; /* NULL-terminated */
+    const char *parameters[3]; /* accepted query parameters; NULL-terminated */
     enum http_method method;   /* GET also matches HEAD */
     bool any_host;             /* skip the Host check, for load balancers */
     const char *help;

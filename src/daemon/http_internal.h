@@ -24,7 +24,9 @@ struct daemon_http {
     const char *scheme; /* URL scheme, the same for all nodes */
     char *names;        /* accepted Host names */
     struct daemon_access *access;
-    struct user user;   /* user of the current request */
+    /* User of the request that is being dispatched. The next request overwrites it, so a callback
+     * that runs later must look the user up again. */
+    struct user user;
     int64_t started_ms; /* Unix time */
 };
 

@@ -15,7 +15,10 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { PARAMETERS_MAX = 9, ETAG_BYTES = 32 };
+enum {
+    PARAMETERS_MAX = 9, /* Capacity for the result of list_parameters(), including its NULL. */
+    ETAG_BYTES = 32,
+};
 
 /* The encoded pairs of a map whose header has not been written yet. */
 struct pairs {
@@ -32,7 +35,8 @@ static void set_etag(struct http_call *call, struct bytes result, char out[ETAG_
     http_set_header(call, "ETag", out);
 }
 
-/* Responds with 304 and returns true if the client already has this version. */
+/* Sets the ETag in any case. If the client already has this version, also responds with 304 and
+ * returns true. */
 static bool reply_if_not_modified(struct http_call *call, struct bytes result)
 {
     char tag[ETAG_BYTES];
@@ -45,33 +49,35 @@ static bool reply_if_not_modified(struct http_call *call, struct bytes result)
     return true;
 }
 
-static void reply_kv_get(void *ctx, const struct node_reply *reply);
+/* Maps a result without a version to 404. */
+static void reply_kv_get(void *ctx, const struct node_reply *reply)
+{
+    if (reply->err != ERR_OK) {
+        daemon_http_reply(ctx, reply);
+    } else if (view_u64(reply->result, "version") == 0) {
+        http_fail(ctx, 404, ERR_NOT_FOUND, "key not found");
+    } else if (!reply_if_not_modified(ctx, reply->result)) {
+        daemon_http_reply(ctx, reply);
+    }
+}
 
 /* Handles ?raw=1: sends text and binary values verbatim, and other values as JSON. */
 static void reply_kv_raw(void *ctx, const struct node_reply *reply)
 {
     struct bytes value =
         reply->err == ERR_OK ? view_get(reply->result, "value") : (struct bytes){0};
-    struct reader r = reader_of(value);
-    bool is_text = value.size > 0 && (reader_peek(&r) == WIRE_STR || reader_peek(&r) == WIRE_BIN);
-    if (value.size == 0) {
+    if (value.size == 0) { /* Errors and missing keys are reported as without ?raw=1. */
         reply_kv_get(ctx, reply);
-    } else if (reply_if_not_modified(ctx, reply->result)) {
         return;
-    } else if (is_text) {
+    }
+    if (reply_if_not_modified(ctx, reply->result)) {
+        return;
+    }
+    struct reader r = reader_of(value);
+    if (reader_peek(&r) == WIRE_STR || reader_peek(&r) == WIRE_BIN) {
         http_reply(ctx, 200, "application/octet-stream", read_str_or_bin(&r, SIZE_MAX));
     } else {
         daemon_http_value(ctx, value);
-    }
-}
-
-/* Maps a result without a version to 404. */
-static void reply_kv_get(void *ctx, const struct node_reply *reply)
-{
-    if (reply->err == ERR_OK && view_u64(reply->result, "version") == 0) {
-        http_fail(ctx, 404, ERR_NOT_FOUND, "key not found");
-    } else if (reply->err != ERR_OK || !reply_if_not_modified(ctx, reply->result)) {
-        daemon_http_reply(ctx, reply);
     }
 }
 
@@ -90,12 +96,14 @@ static void reply_kv_write(void *ctx, const struct node_reply *reply)
     daemon_http_reply(ctx, reply);
 }
 
-/* Maps an expired lease to 404. */
+/* Maps an expired lease to 404. The query "lease" has an id only if the lease exists. The command
+ * "lease_keep" has no id, and reports ended = false for a lease that it has renewed. */
 static void reply_lease(void *ctx, const struct node_reply *reply)
 {
-    struct bytes id = view_get(reply->result, "id"), ended = view_get(reply->result, "ended");
-    if (reply->err == ERR_OK && id.size == 0 &&
-        (ended.size == 0 || view_bool(reply->result, "ended"))) {
+    const bool is_found = view_get(reply->result, "id").size > 0;
+    const bool is_renewed =
+        view_get(reply->result, "ended").size > 0 && !view_bool(reply->result, "ended");
+    if (reply->err == ERR_OK && !is_found && !is_renewed) {
         http_fail(ctx, 404, ERR_NOT_FOUND, "lease expired or not found");
     } else {
         daemon_http_reply(ctx, reply);
@@ -109,7 +117,9 @@ static bool check_conditions(struct http_call *call, bool takes_version)
 {
     static const char *const conditions[] = {"If-Match", "If-None-Match", "If-Modified-Since",
                                              "If-Unmodified-Since", "Content-Range"};
-    for (size_t i = takes_version ? 2 : 0; i < sizeof conditions / sizeof *conditions; i++) {
+    enum { VERSION_CONDITIONS = 2 }; /* The leading ones, which add_condition() handles. */
+    const size_t first_unsupported = takes_version ? VERSION_CONDITIONS : 0;
+    for (size_t i = first_unsupported; i < sizeof conditions / sizeof *conditions; i++) {
         if (http_header(call, conditions[i]) != NULL) {
             struct buffer message = {0};
             buffer_add_format(&message, "%s is not supported for this request", conditions[i]);
@@ -133,7 +143,8 @@ static bool parse_etag(const char *tag, uint64_t *version)
     return errno == 0 && strcmp(end, "\"") == 0;
 }
 
-/* Translates If-Match or If-None-Match into an if_version argument. */
+/* Translates If-Match or If-None-Match into an if_version argument. "If-None-Match: *" becomes
+ * version 0, which requires that the key does not exist. */
 static bool add_condition(struct http_call *call, const struct http_request *request,
                           struct pairs *args)
 {
@@ -192,10 +203,12 @@ static bool add_fence(struct http_call *call, const struct http_request *request
     struct fence fence;
     struct errmsg errmsg = {""};
     bool present = http_query(request, "fence", text, sizeof text);
-    if (fence_parse(present ? text : NULL, &fence, &errmsg) != ERR_OK ||
-        (fence_is_lock(&fence) && !has_key)) {
-        http_fail(call, 400, ERR_INVALID,
-                  errmsg.text[0] != 0 ? errmsg.text : "lock fences apply only to keys");
+    if (fence_parse(present ? text : NULL, &fence, &errmsg) != ERR_OK) {
+        http_fail(call, 400, ERR_INVALID, errmsg.text);
+        return false;
+    }
+    if (fence_is_lock(&fence) && !has_key) {
+        http_fail(call, 400, ERR_INVALID, "lock fences apply only to keys");
         return false;
     }
     if (fence_is_lock(&fence)) {
@@ -249,7 +262,8 @@ static bool maybe_redirect(struct daemon_http *h, struct http_call *call,
     return true;
 }
 
-/* Validates a write request. takes_version allows the headers that add_condition() handles. */
+/* Returns true if this node should execute a write request. Otherwise it has sent an error or a
+ * redirect. takes_version allows the headers that add_condition() handles. */
 static bool check_write_request(struct daemon_http *h, struct http_call *call,
                                 const struct http_request *request, bool takes_version)
 {
@@ -273,6 +287,8 @@ static void add_group(struct http_call *call, const char *command, struct pairs 
     }
 }
 
+/* ---- /kv and /lease -------------------------------------------------------------------------- */
+
 /* Mapping from HTTP requests to kv operations. */
 static const struct kv_method {
     const char *path; /* if the path ends with '/', a key or lease ID follows it */
@@ -293,6 +309,12 @@ static const struct kv_method {
 static const char *const read_options[] = {"read", "timeout_ms", NULL};
 static const char *const write_options[] = {"idempotency_key", "timeout_ms", "fence_key", NULL};
 
+/* Returns true for the methods of /kv/KEY. */
+static bool names_key(const struct kv_method *m)
+{
+    return strcmp(m->path, "/kv/") == 0;
+}
+
 /* Lists the parameters that the method accepts. */
 static void list_parameters(const struct kv_method *m, const char *known[PARAMETERS_MAX])
 {
@@ -307,7 +329,7 @@ static void list_parameters(const struct kv_method *m, const char *known[PARAMET
     if (m->method != HTTP_GET) {
         known[count++] = "fence";
         known[count++] = "redirect";
-    } else if (m->reply == reply_kv_get) {
+    } else if (names_key(m)) {
         known[count++] = "raw";
     }
     known[count] = NULL;
@@ -320,7 +342,7 @@ static bool path_matches(const char *path, const char *known)
                                   : strcmp(path, known) == 0;
 }
 
-/* Returns the operation for a request, or NULL. */
+/* Returns the operation for a request, or NULL. HEAD counts as GET, and POST as PUT. */
 static const struct kv_method *find_kv_method(const struct http_request *request)
 {
     enum http_method method = request->method;
@@ -342,19 +364,20 @@ static bool add_name(struct http_call *call, const struct kv_method *m, const ch
                      struct pairs *args)
 {
     const char *name = path + strlen(m->path);
-    char *end;
-    errno = 0;
-    if (strcmp(m->path, "/kv/") == 0) {
+    if (names_key(m)) {
         write_text_field(&args->encoded, "key", name);
         args->count++;
-    } else if (*name != 0) {
-        write_text(&args->encoded, "id");
-        write_i64(&args->encoded, strtoll(name, &end, 10));
-        args->count++;
+    } else if (strcmp(m->path, "/lease/") == 0) {
+        char *end;
+        errno = 0;
+        const int64_t id = strtoll(name, &end, 10);
         if (*end != 0 || errno != 0) {
             http_fail(call, 400, ERR_INVALID, "lease ID must be an integer");
             return false;
         }
+        write_text(&args->encoded, "id");
+        write_i64(&args->encoded, id);
+        args->count++;
     }
     return true;
 }
@@ -371,7 +394,7 @@ static bool parse_write(struct daemon_http *h, struct http_call *call,
                         const struct http_request *request, const struct kv_method *m,
                         struct pairs *args, struct pairs *options)
 {
-    const bool has_key = m->reply == reply_kv_write;
+    const bool has_key = names_key(m);
     if (!check_write_request(h, call, request, has_key) ||
         !add_parameters(call, request, m->args, args) ||
         !add_parameters(call, request, write_options, options)) {
@@ -452,12 +475,15 @@ void daemon_http_kv(struct daemon_http *h, struct http_call *call,
     }
 }
 
-/* Converts the request body to [machine, name, args, options], with nil for missing fields. Errors:
- * INVALID for unknown fields. */
-static enum err write_call_params(struct bytes body, const char *name, struct buffer *out,
+/* ---- /propose and /query --------------------------------------------------------------------- */
+
+/* Converts the request body to [machine, name, args, options], with nil for missing fields.
+ * name_field is the field that holds the name: "command" or "query". Errors: INVALID for unknown
+ * fields. */
+static enum err write_call_params(struct bytes body, const char *name_field, struct buffer *out,
                                   struct errmsg *errmsg)
 {
-    const char *const members[] = {"machine", name, "args", "options"};
+    const char *const members[] = {"machine", name_field, "args", "options"};
     uint32_t found = 0;
     write_array(out, 4);
     for (size_t i = 0; i < 4; i++) {
@@ -473,7 +499,7 @@ static enum err write_call_params(struct bytes body, const char *name, struct bu
         return err_format(errmsg, ERR_INVALID,
                           "unknown field in the body; expected {\"machine\":..., \"%s\":..., "
                           "\"args\":..., \"options\":...}",
-                          name);
+                          name_field);
     }
     return ERR_OK;
 }
@@ -501,7 +527,7 @@ static enum err check_value_count(struct bytes params, struct errmsg *errmsg)
 }
 
 /* Converts a JSON request body to RPC parameters. Errors: INVALID, TOO_LARGE. */
-static enum err decode_body(struct bytes text, const char *name, struct buffer *params,
+static enum err decode_body(struct bytes text, const char *name_field, struct buffer *params,
                             struct errmsg *errmsg)
 {
     struct buffer body = {0};
@@ -509,7 +535,7 @@ static enum err decode_body(struct bytes text, const char *name, struct buffer *
     if (e != ERR_OK) {
         goto done;
     }
-    e = write_call_params(buffer_bytes(&body), name, params, errmsg);
+    e = write_call_params(buffer_bytes(&body), name_field, params, errmsg);
     if (e != ERR_OK) {
         goto done;
     }

@@ -27,13 +27,16 @@ enum err invitation_hash(struct bytes token, uint8_t out[TOKEN_HASH_BYTES], stru
     return e;
 }
 
+/* Computes the invitation ID from an encoded credential, which is either the token as a string or a
+ * proof for the call's TLS session. */
 static enum err id_of_credential(struct rpc_call *call, struct bytes encoded,
                                  char id[TLS_HASH_TEXT_MAX], struct errmsg *errmsg)
 {
     struct login_proof proof;
     struct reader r = reader_of(encoded);
     struct bytes token = read_str_or_bin(&r, SIZE_MAX);
-    if (reader_end(&r) == ERR_OK) {
+    const bool is_token = reader_end(&r) == ERR_OK;
+    if (is_token) {
         return id_of_token(token, id, errmsg);
     }
     if (!login_read_proof(encoded, &proof) || !rpc_call_verify_login(call, &proof)) {

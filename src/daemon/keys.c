@@ -12,6 +12,8 @@
 
 /* ---- certificate names ----------------------------------------------------------------------- */
 
+/* Appends the addresses of all network interfaces. Like all lists in this file, they are separated
+ * by spaces. */
 static void add_all_addresses(struct buffer *out)
 {
     struct ifaddrs *all;
@@ -68,6 +70,7 @@ static void warn_of_invalid_names(const struct daemon_keys_options *o)
         struct buffer name = {0};
         buffer_add(&name, rest, size);
         const char *list = buffer_text(&name);
+        /* tls_hosts_next() skips invalid entries, and this list has only one. */
         if (!tls_hosts_next(&list, &(struct tls_host){0})) {
             log_warn(o->log, "the certificate omits an invalid entry of http_names",
                      log_text("name", buffer_text(&name)));
@@ -77,7 +80,9 @@ static void warn_of_invalid_names(const struct daemon_keys_options *o)
     }
 }
 
-/* Appends the DNS names that the node had at its first start. If that is now, they are `current`. */
+/* Appends the DNS names that the node had at its first start, which are kept in the file "names".
+ * If that file is missing or unreadable, uses `current` instead, and a starting node saves them in
+ * the file. */
 static void add_first_names(const struct daemon_keys_options *o, const char *current,
                             struct buffer *out)
 {
@@ -102,7 +107,9 @@ static void add_first_names(const struct daemon_keys_options *o, const char *cur
     buffer_close(&text);
 }
 
-/* The default leaf gets the current addresses and the first DNS names; see net/tls/key.h. */
+/* Loads the key and creates its certificates. The DNS names of the default leaf must never change
+ * (net/tls/key.h), so it gets the current addresses but the first names. Later names get leaves of
+ * their own. */
 static enum err certify_key(const struct daemon_keys_options *o, struct bytes pem,
                             struct tls_key **out, struct errmsg *errmsg)
 {

@@ -13,9 +13,9 @@
 /* Zeroed if the node does not use TLS. */
 struct daemon_keys {
     struct tls_key *key;
-    struct tls *own;         /* for peers and clients that pin node keys */
-    struct tls_server *http; /* NULL without HTTPS */
-    struct tls_defects defects;
+    struct tls *own;            /* for peers and clients that pin node keys */
+    struct tls_server *http;    /* NULL without HTTPS */
+    struct tls_defects defects; /* result of tls_self_test() */
 };
 
 struct daemon_keys_options {
@@ -26,7 +26,8 @@ struct daemon_keys_options {
     bool is_starting; /* false for commands that only prepare the data directory */
 };
 
-/* Loads or generates the key if any listener uses TLS. Errors: LOCKED, IO, CORRUPT, INVALID. */
+/* Loads or generates the key if any listener uses TLS. out must be zeroed, and is zeroed again
+ * after an error. Errors: LOCKED, IO, CORRUPT, INVALID. */
 enum err daemon_keys_open(const struct daemon_keys_options *options, struct daemon_keys *out,
                           struct errmsg *errmsg);
 void daemon_keys_close(struct daemon_keys *k);

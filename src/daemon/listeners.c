@@ -21,9 +21,9 @@ static enum err open_listener(const struct daemon_listeners_options *o,
 static enum err open_local(const struct daemon_listeners_options *o, struct daemon_listener *l,
                            struct errmsg *errmsg)
 {
-    enum { LOCAL_MAX = 64 };
+    enum { LOCAL_CONNECTIONS_MAX = 64 };
     struct rpc_server_options server = {.frame_bytes_max = o->port.frame_bytes_max,
-                                        .connections_max = LOCAL_MAX,
+                                        .connections_max = LOCAL_CONNECTIONS_MAX,
                                         .budget = o->port.budget};
     struct errmsg reason = {""};
     enum err e = daemon_local_address(o->data_dir, &server.listen, &reason);
@@ -38,21 +38,27 @@ static enum err open_local(const struct daemon_listeners_options *o, struct daem
     return open_listener(o, &server, l, errmsg);
 }
 
+/* Returns true if systemd has created /run/moonkeeper for this node's account. */
+static bool owns_runtime_directory(void)
+{
+    struct stat directory;
+    return getenv("RUNTIME_DIRECTORY") != NULL && stat("/run/moonkeeper", &directory) == 0 &&
+           directory.st_uid == geteuid();
+}
+
 /* Opens the job socket, the endpoint of programs that run under other accounts
- * (moonkeeper.util.account). systemd creates its directory. */
+ * (moonkeeper.util.account). A node that does not run under systemd has none. */
 static enum err open_jobs(const struct daemon_listeners_options *o, struct daemon_listener *l,
                           struct errmsg *errmsg)
 {
-    enum { JOBS_MAX = 256 };
+    enum { JOB_CONNECTIONS_MAX = 256 };
     static const char path[] = "/run/moonkeeper/jobs.sock";
-    struct stat directory;
-    if (getenv("RUNTIME_DIRECTORY") == NULL || stat("/run/moonkeeper", &directory) != 0 ||
-        directory.st_uid != geteuid()) {
+    if (!owns_runtime_directory()) {
         return ERR_OK;
     }
     struct rpc_server_options server = {
         .frame_bytes_max = o->port.frame_bytes_max,
-        .connections_max = JOBS_MAX,
+        .connections_max = JOB_CONNECTIONS_MAX,
         .authenticator = daemon_access_job_authenticator(o->access),
         .budget = o->port.budget,
         .admission = o->port.admission,
@@ -66,6 +72,7 @@ static enum err open_jobs(const struct daemon_listeners_options *o, struct daemo
     if (e != ERR_OK) {
         return e;
     }
+    /* Any account may connect. The job authenticator decides what it may do. */
     if (chmod(path, 0666) != 0) {
         return err_format(errmsg, ERR_IO, "cannot change the mode of %s", path);
     }

@@ -23,7 +23,7 @@ static double number(struct bytes map, const char *key)
 
 /* ---- raft ----------------------------------------------------------------------------------- */
 
-static void peer_metrics(struct metrics *m, struct bytes peers)
+static void peer_rtt_metrics(struct metrics *m, struct bytes peers)
 {
     metrics_family(m, "peer_rtt_seconds", METRICS_GAUGE,
                    "Round-trip time to a peer; absent until measured.");
@@ -78,33 +78,33 @@ static void message_metrics(struct metrics *m, const struct node *node)
             (double)c->messages_dropped);
 }
 
-static void raft_metrics(struct metrics *m, struct bytes s, const struct node *node)
+static void raft_metrics(struct metrics *m, struct bytes status, const struct node *node)
 {
     gauge(m, "raft_is_leader", "1 on the leader.",
           raft_role(node_raft(node)) == RAFT_LEADER ? 1 : 0);
-    gauge(m, "raft_term", "Current term.", number(s, "term"));
-    gauge(m, "raft_commit_index", "Last committed entry.", number(s, "commit_index"));
-    gauge(m, "raft_applied_index", "Last applied entry.", number(s, "last_applied"));
+    gauge(m, "raft_term", "Current term.", number(status, "term"));
+    gauge(m, "raft_commit_index", "Last committed entry.", number(status, "commit_index"));
+    gauge(m, "raft_applied_index", "Last applied entry.", number(status, "last_applied"));
     gauge(m, "stuck_entry", "Index of the entry that this node cannot apply, or 0.",
-          number(view_get(s, "stuck"), "index"));
+          number(view_get(status, "stuck"), "index"));
     gauge(m, "quarantined", "1 if this node is quarantined; status reports the reason.",
           node_quarantine(node) != NULL);
-    struct bytes quota = view_get(view_get(s, "state"), "quota");
+    struct bytes quota = view_get(view_get(status, "state"), "quota");
     gauge(m, "quota_limit_bytes", "State quota.", number(quota, "limit_bytes"));
     gauge(m, "quota_used_bytes", "State size that counts against the quota.",
           number(quota, "used_bytes"));
     gauge(m, "state_diverged_index", "Index at which state divergence was detected, or 0.",
-          number(view_get(s, "diverged"), "index"));
+          number(view_get(status, "diverged"), "index"));
     counter(m, "raft_leader_changes_total", "Terms in which this node has known a leader.",
             (double)node_counters(node)->leader_changes);
     gauge(m, "raft_leader_silence_max_seconds",
           "Longest interval without a message from the leader in this term.",
-          number(s, "leader_silence_max_us") / 1e6);
+          number(status, "leader_silence_max_us") / 1e6);
     gauge(m, "lease_remaining_seconds", "Time remaining on the leader lease.",
-          number(s, "lease_remaining_ms") / 1e3);
+          number(status, "lease_remaining_ms") / 1e3);
     proposal_metrics(m, node);
-    peer_metrics(m, view_get(s, "peers"));
-    peer_up_metrics(m, view_get(s, "peers"));
+    peer_rtt_metrics(m, view_get(status, "peers"));
+    peer_up_metrics(m, view_get(status, "peers"));
     message_metrics(m, node);
 }
 
@@ -124,7 +124,7 @@ static void problem_metrics(struct metrics *m, struct node *node)
                                                {"severity", severity_name(p->severity)},
                                                {"subject", p->subject},
                                                {"impact", impact_name(p->impact)}};
-        metrics_sample(m, labels, 4, 1);
+        metrics_sample(m, labels, sizeof labels / sizeof *labels, 1);
     }
     problems_close(&problems);
 }
@@ -143,9 +143,9 @@ static void stall_metrics(struct metrics *m, struct bytes stalls)
 
 /* ---- disk ----------------------------------------------------------------------------------- */
 
-static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
+static void disk_metrics(struct metrics *m, struct bytes status, struct posix_fs *fs)
 {
-    struct bytes disk = view_get(s, "disk"), snapshot = view_get(s, "snapshot");
+    struct bytes disk = view_get(status, "disk"), snapshot = view_get(status, "snapshot");
     struct histogram syncs;
     posix_fs_syncs(fs, &syncs);
     metrics_family(m, "disk_fsync_seconds", METRICS_HISTOGRAM,
@@ -209,9 +209,12 @@ static void subscription_metrics(struct metrics *m, struct bytes list)
 
 /* ---- scripts -------------------------------------------------------------------------------- */
 
+enum { HOOK_LABELS = 3 };
+
+/* The labels of a hook, and the storage for their values. */
 struct hook_labels {
     char app[64], event[64], hook[64];
-    struct metrics_label labels[3];
+    struct metrics_label labels[HOOK_LABELS];
 };
 
 static void label_hook(struct bytes hook, struct hook_labels *out)
@@ -224,6 +227,7 @@ static void label_hook(struct bytes hook, struct hook_labels *out)
         (struct metrics_label){"hook", view_text(hook, "name", out->hook, sizeof out->hook)};
 }
 
+/* Writes a metric with one sample per hook: the field `key` of its status. */
 static void write_hook_metric(struct metrics *m, struct bytes hooks, const char *name,
                               enum metrics_kind kind, const char *help, const char *key)
 {
@@ -232,7 +236,7 @@ static void write_hook_metric(struct metrics *m, struct bytes hooks, const char 
         struct hook_labels l;
         struct bytes hook = view_at(hooks, i);
         label_hook(hook, &l);
-        metrics_sample(m, l.labels, 3, number(hook, key));
+        metrics_sample(m, l.labels, HOOK_LABELS, number(hook, key));
     }
 }
 
@@ -244,14 +248,16 @@ static void hook_durations(struct metrics *m, struct bytes hooks)
         struct hook_labels l;
         struct bytes hook = view_at(hooks, i), buckets = view_get(hook, "buckets");
         struct histogram h = {.sum_us = view_u64(hook, "sum_us")};
+        /* There is one bucket for each bound, and a last one for larger values. */
         for (uint32_t j = 0; j <= HISTOGRAM_BOUNDS; j++) {
             h.counts[j] = view_as_u64(view_at(buckets, j));
         }
         label_hook(hook, &l);
-        metrics_histogram(m, l.labels, 3, &h);
+        metrics_histogram(m, l.labels, HOOK_LABELS, &h);
     }
 }
 
+/* Writes a metric with one sample per app: the field `key` of its status. */
 static void write_app_metric(struct metrics *m, struct bytes apps, const char *name,
                              enum metrics_kind kind, const char *help, const char *key)
 {
@@ -325,7 +331,8 @@ static void process_metrics(struct metrics *m, const struct daemon_metrics_sourc
 /* These have no prefix, because generic dashboards and alert rules expect the standard names. */
 static void standard_metrics(struct metrics *m, const struct daemon_metrics_sources *sources)
 {
-    int64_t started_s = sources->started_ms / 1000; /* Only integers are written exactly. */
+    /* Whole seconds, because a value with a fraction would not be written with all its digits. */
+    int64_t started_s = sources->started_ms / 1000;
     const char *prefix = m->prefix;
     m->prefix = "";
     gauge(m, "process_start_time_seconds", "Unix time at which the node started.",

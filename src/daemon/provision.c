@@ -32,6 +32,8 @@ enum { REQUEST_TIMEOUT_US = 5000000, RETRY_DELAY_US = 1000000, LOG_INTERVAL_US =
 
 /* ---- standalone store access ----------------------------------------------------------------- */
 
+/* A data directory whose store is open without a node. Nothing is appended to its log, so the
+ * callbacks of the store have nothing to do. */
 struct directory {
     struct posix_fs *fs;
     struct disk_thread *disk;
@@ -99,6 +101,7 @@ fail:
     return e;
 }
 
+/* Returns true if the file exists, even if it is corrupt or unreadable. */
 static bool has_file(const struct fs_port *fs, const char *name)
 {
     struct buffer text = {0};
@@ -117,6 +120,7 @@ enum err provision_read_names(const char *data_dir, struct provision_names *out,
         return ERR_OK; /* The error is reported when the store is opened. */
     }
     enum err e = identity_read(posix_fs_port(fs), &identity, errmsg);
+    /* An identity has no cluster ID between the first attempt to join and its success. */
     if (e == ERR_OK && identity.cluster_id != 0) {
         memcpy(out->cluster, identity.cluster_name, sizeof out->cluster);
         memcpy(out->node, identity.node_name, sizeof out->node);
@@ -129,10 +133,12 @@ enum err provision_read_names(const char *data_dir, struct provision_names *out,
     return e;
 }
 
-static void on_wal_entry(void *found, const char *name)
+static void note_log_segment(void *has_log, const char *name)
 {
-    const char *end = strrchr(name, '.');
-    *(bool *)found |= end != NULL && strcmp(end, ".log") == 0;
+    const char *extension = strrchr(name, '.');
+    if (extension != NULL && strcmp(extension, ".log") == 0) {
+        *(bool *)has_log = true;
+    }
 }
 
 /* Returns ERR_EXISTS if the directory already holds node data. */
@@ -144,9 +150,12 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
     }
     struct store_identity identity;
     enum err e = identity_read(posix_fs_port(fs), &identity, NULL);
-    bool used = e != ERR_NOT_FOUND && (e != ERR_OK || identity.cluster_id != 0);
+    /* An unreadable identity may be that of a member. One without a cluster ID is only left over
+     * from an attempt to join, which may be repeated. */
+    const bool is_unreadable = e != ERR_OK && e != ERR_NOT_FOUND;
+    const bool is_member = e == ERR_OK && identity.cluster_id != 0;
     bool has_log = false;
-    (void)posix_fs_port(fs)->v->list(posix_fs_port(fs)->ctx, "wal", on_wal_entry, &has_log);
+    (void)posix_fs_port(fs)->v->list(posix_fs_port(fs)->ctx, "wal", note_log_segment, &has_log);
     identity_close(&identity);
     posix_fs_close(fs);
     if (e == ERR_NOT_FOUND && has_log) {
@@ -155,7 +164,7 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
                           "directory aside",
                           path);
     }
-    if (used) {
+    if (is_member || is_unreadable) {
         return err_format(errmsg, ERR_EXISTS,
                           "%s already contains a node's data, which does not match the arguments. "
                           "Run moonkeeper start to use it, and moonkeeper invite to create a join "
@@ -168,7 +177,9 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
 
 /* ---- repeated commands ---------------------------------------------------------------------- */
 
-/* Reads a node's own entry from the members that it has stored with its identity. */
+/* Reads a node's own entry from the members that it has stored with its identity, and returns false
+ * if there is none. The founder of a cluster is in the initial membership (bootstrap). A node that
+ * has joined later is only in the roster. */
 static bool read_own_member(const char *data_dir, struct membership_member *out, bool *is_founder)
 {
     struct posix_fs *fs;
@@ -204,6 +215,7 @@ bool provision_is_founder(const struct config *c)
            strcmp(names.node, c->id) == 0 && strcmp(names.cluster, c->cluster) == 0;
 }
 
+/* Returns true if a comma-separated list contains the item. */
 static bool has_item(struct bytes list, const char *item)
 {
     struct buffer all = {0}, wanted = {0};
@@ -229,12 +241,16 @@ bool provision_has_joined(const struct config *c, const char *token, const char 
         memcmp(hash, self.token, sizeof hash) == 0) {
         return true;
     }
+    /* A token lists the existing members by their keys or, without TLS, only by their addresses. */
     char key[TLS_HASH_TEXT_MAX];
     return keys.size > 0 ? has_item(keys, tls_hash_text(self.key, key))
                          : has_item(token_nodes(text), c->client);
 }
 
-/* The note names the ID because `moonkeeper recover` gives the directory a new one. */
+/* ---- removed members ------------------------------------------------------------------------ */
+
+/* Writes the contents of the removal file, which is the node's ID. `moonkeeper recover` gives the
+ * directory a new ID, so an earlier removal then no longer applies. */
 static enum err format_removal(const struct fs_port *fs, struct buffer *out)
 {
     struct store_identity identity = {0};
@@ -277,14 +293,19 @@ enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg
 
 /* ---- a new cluster -------------------------------------------------------------------------- */
 
+/* Returns a random node or cluster ID. It is never 0, which means that there is no ID. */
+static uint64_t generate_id(void)
+{
+    return entropy_u64(system_entropy()) | 1;
+}
+
 static void build_initial_identity(const struct config *c,
                                    const struct membership_invitation *invitation,
                                    const struct daemon_keys *keys, struct store_identity *out)
 {
     struct membership first = {.count = 1};
     struct membership_member *self = &first.at[0];
-    *out = (struct store_identity){.node_id = entropy_u64(system_entropy()) | 1,
-                                   .cluster_id = entropy_u64(system_entropy()) | 1};
+    *out = (struct store_identity){.node_id = generate_id(), .cluster_id = generate_id()};
     snprintf(out->cluster_name, sizeof out->cluster_name, "%s", c->cluster);
     snprintf(out->node_name, sizeof out->node_name, "%s", c->id);
     *self = (struct membership_member){.id = out->node_id, .voter = true};
@@ -358,12 +379,14 @@ static void format_join_file(const char *token, const char *name, struct buffer 
     buffer_add_format(out, "%s\n%s\n", token, name != NULL ? name : "");
 }
 
+/* Returns the second line of a join file, which is empty if the cluster is to choose the name. */
 static struct bytes find_requested_name(struct buffer *join_text)
 {
     const char *end = strchr(buffer_text(join_text), '\n');
     return end != NULL ? bytes_of(end + 1, strcspn(end + 1, "\n")) : bytes_of_string("");
 }
 
+/* Returns true if a process holds the lock on the data directory. */
 static bool is_in_use(const struct fs_port *fs)
 {
     struct fs_file *lock;
@@ -378,22 +401,23 @@ static bool is_in_use(const struct fs_port *fs)
 static enum err update_join_file(const struct fs_port *fs, const char *data_dir, const char *token,
                                  const char *name, bool *changed, struct errmsg *errmsg)
 {
-    struct buffer text = {0}, stored = {0}, former = {0};
+    struct buffer text = {0}, stored = {0}, stored_name = {0};
     bool exists = small_file_read(fs, join_file, &stored, NULL) == ERR_OK;
     if (exists) {
-        buffer_add_bytes(&former, find_requested_name(&stored));
+        buffer_add_bytes(&stored_name, find_requested_name(&stored));
     }
-    format_join_file(token, name != NULL ? name : buffer_text(&former), &text);
+    format_join_file(token, name != NULL ? name : buffer_text(&stored_name), &text);
     *changed = !exists || !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
     enum err e = ERR_OK;
-    bool is_renamed = name != NULL && former.size > 0 && strcmp(name, buffer_text(&former)) != 0;
-    /* The first attempt creates the identity. Afterward the name may change, because the cluster
-     * may have rejected it. */
+    bool is_renamed =
+        name != NULL && stored_name.size > 0 && strcmp(name, buffer_text(&stored_name)) != 0;
+    /* A stored name may be changed only after it has been tried, because the cluster may have
+     * rejected it. The first attempt to join creates the identity file. */
     if (is_renamed && !has_file(fs, "identity")) {
         e = err_format(
             errmsg, ERR_EXISTS,
             "cannot join as %s: this host is about to join as %s. To rename it, delete %s/%s first",
-            name, buffer_text(&former), data_dir, join_file);
+            name, buffer_text(&stored_name), data_dir, join_file);
     } else if (*changed && is_in_use(fs)) {
         e = err_format(
             errmsg, ERR_LOCKED,
@@ -405,7 +429,7 @@ static enum err update_join_file(const struct fs_port *fs, const char *data_dir,
     explicit_bzero(text.data, text.size);
     buffer_close(&text);
     buffer_close(&stored);
-    buffer_close(&former);
+    buffer_close(&stored_name);
     return e;
 }
 
@@ -428,14 +452,17 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
 
 struct join_request {
     const struct config *config;
-    struct tls_hashes trusted;
-    struct bytes token, name;
+    struct tls_hashes trusted; /* the members' keys that the token lists */
+    struct bytes token;
+    struct bytes name; /* empty: the cluster assigns one */
     uint64_t node_id;
-    const uint8_t *key; /* hash; NULL: none */
-    bool refresh;
+    const uint8_t *key; /* hash of this node's key; NULL without TLS */
+    bool refresh;       /* Only fetch the members. The request says so by omitting the address. */
 };
 
-/* session is NULL without TLS. See invitation.h. */
+/* Writes the parameters of members_join: [credential, ID, peer address, key hash, name,
+ * timeout_ms]. The credential is a proof for the TLS session (invitation.h), or the token itself if
+ * session is NULL. */
 static enum err write_params(const struct join_request *j, const struct tls_stream *session,
                              struct buffer *out, struct errmsg *errmsg)
 {
@@ -480,6 +507,7 @@ static enum err request_join(const struct join_request *j, const struct address 
     if (e != ERR_OK) {
         goto done;
     }
+    /* Wait longer than the timeout in the request, so that the node's own answer can arrive. */
     e = rpc_client_call(client, "members_join", buffer_bytes(&params), 2 * REQUEST_TIMEOUT_US,
                         &outcome, errmsg);
     if (e != ERR_OK) {
@@ -531,7 +559,7 @@ static enum err retry_join(const struct join_request *j, const struct log *log,
                            struct buffer *result, struct errmsg *errmsg)
 {
     struct clock_port clock = loop_clock();
-    uint64_t logged_us = 0;
+    uint64_t logged_us = 0; /* 0 until the first failure */
     for (;;) {
         enum err e = try_each_node(j, result, errmsg);
         if (e == ERR_OK || is_permanent_error(e)) {
@@ -581,7 +609,8 @@ static enum err report_corrupt_join_file(const struct config *c, struct errmsg *
                       c->data_dir, join_file);
 }
 
-/* key is this node's key, or NULL. */
+/* Joins the cluster, and stores the resulting identity in d. text has the format of the join file.
+ * key is this node's key, or NULL. */
 static enum err join(const struct config *c, struct directory *d, const struct tls_key *key,
                      const struct log *log, struct buffer *text, struct errmsg *errmsg)
 {
@@ -616,7 +645,7 @@ enum err provision_join(const struct config *c, const struct provision_token *to
     struct directory d;
     struct buffer text = {0};
     struct daemon_keys keys = {.key = NULL};
-    const struct store_identity unnamed = {.node_id = entropy_u64(system_entropy()) | 1};
+    const struct store_identity unnamed = {.node_id = generate_id()};
     enum err e = open_keys(c, log, &keys, errmsg);
     if (e == ERR_OK) {
         e = open_directory(c, &unnamed, &d, errmsg);

@@ -9,12 +9,12 @@
 
 struct reload_request {
     struct mailbox_item item; /* must be first */
-    struct rpc_call *call;    /* NULL for SIGHUP */
-    struct buffer restart;    /* MessagePack array */
+    struct rpc_call *call;    /* NULL for SIGHUP, and when suspending or resuming */
+    struct buffer restart;    /* MessagePack array of the settings that require a restart */
     bool force;               /* see struct script_reload */
     enum err err;
-    char *message; /* or NULL */
-    struct buffer apps;
+    char *message;      /* or NULL */
+    struct buffer apps; /* the script host's result, in MessagePack */
 };
 
 struct daemon_reload {
@@ -32,7 +32,8 @@ static void free_request(struct reload_request *request)
     free(request);
 }
 
-static void send_reply(struct daemon_reload *r, const struct reload_request *request)
+/* Logs a failure, and answers the call if there is one. */
+static void report_outcome(struct daemon_reload *r, const struct reload_request *request)
 {
     if (request->err != ERR_OK) {
         log_error(r->options.log, "reload rejected",
@@ -73,7 +74,7 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     struct daemon_reload *r = ctx;
     struct reload_request *request = (struct reload_request *)item_take;
     r->pending--;
-    send_reply(r, request);
+    report_outcome(r, request);
     free_request(request);
 }
 
@@ -104,8 +105,9 @@ void daemon_reload_free(struct daemon_reload *r)
     }
 }
 
-/* Writes an array of the changed settings that require a restart. */
-static void find_changes(struct daemon_reload *r, const struct config *fresh, struct buffer *out)
+/* Logs the changed settings that require a restart, and writes them to out as an array. */
+static void report_changed_settings(struct daemon_reload *r, const struct config *fresh,
+                                    struct buffer *out)
 {
     const char *names[CONFIG_CHANGES_MAX];
     uint32_t count = config_changes(r->options.config, fresh, names);
@@ -116,6 +118,7 @@ static void find_changes(struct daemon_reload *r, const struct config *fresh, st
     }
 }
 
+/* Passes a request to the script host. A NULL config unloads all apps. */
 static void submit(struct daemon_reload *r, const struct config *config,
                    struct reload_request *request_take)
 {
@@ -152,11 +155,11 @@ void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool fo
         request->err = r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
     }
     if (request->err == ERR_OK) {
-        find_changes(r, &fresh, &request->restart);
+        report_changed_settings(r, &fresh, &request->restart);
         submit(r, &fresh, request);
     } else {
         request->message = alloc_string(errmsg.text);
-        send_reply(r, request);
+        report_outcome(r, request);
         free_request(request);
     }
     config_close(&fresh);

@@ -12,17 +12,22 @@
 
 #define DEFAULT_CONTENT_TYPE "text/plain; charset=utf-8"
 
-/* Sent bytes are acknowledged to the script in batches of ACK_BYTES. */
-enum { NAME_BYTES_MAX = 256, ACK_BYTES = 8 << 10, REVALIDATE_US = 1000000 };
+enum {
+    NAME_BYTES_MAX = 256, /* Name of a response header. */
+    ACK_BYTES = 8 << 10,  /* Sent bytes are acknowledged to the script in batches of this size. */
+    REVALIDATE_US = 1000000, /* Interval at which the users of all streams are checked. */
+};
 
-/* An in-flight request, shared with the script thread. The loop frees it on completion. */
+/* An in-flight request, shared with the script thread. The script's callbacks store their output in
+ * it and post it to the mailbox, which can happen many times. on_reply() frees it once it is done.
+ * If daemon_routes_free() has canceled it before that, on_done() frees it instead. */
 struct route_request {
     struct mailbox_item item; /* must be first */
     struct daemon_routes *routes;
     uint64_t number;                /* ID assigned by the script host */
     struct budget_account *account; /* charged for reply and chunks */
 
-    pthread_mutex_t lock;
+    pthread_mutex_t lock; /* protects this group of fields */
     bool posted;          /* queued in the mailbox */
     bool canceled;        /* canceled by the loop */
     bool done;            /* completed by the script thread */
@@ -35,17 +40,21 @@ struct route_request {
     struct http_call *call; /* NULL once the response is finished or aborted */
     struct daemon_stream_auth auth;
     bool is_audit_deferred; /* The response decides whether a token counts as refused. */
-    enum { RESPONSE_PENDING, RESPONSE_DEFERRED, RESPONSE_STREAMING } response;
-    LIST_ENTRY(route_request) link; /* linked while deferred or streaming */
+    enum {
+        RESPONSE_UNLINKED,  /* an ordinary response, or one that has not begun or has ended */
+        RESPONSE_DEFERRED,  /* the script waits without a time limit, and nothing has been sent */
+        RESPONSE_STREAMING, /* the head has been sent */
+    } response;
+    LIST_ENTRY(route_request) link; /* in daemon_routes.streams */
     size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
 };
 
 struct daemon_routes {
     struct script_host *host;
-    struct mailbox *replies; /* from the script host */
-    struct daemon_access *access;
-    LIST_HEAD(, route_request) streams;
-    struct loop_timer *timer; /* while there are streams */
+    struct mailbox *replies;            /* from the script host */
+    struct daemon_access *access;       /* NULL during daemon_routes_free() */
+    LIST_HEAD(, route_request) streams; /* streaming and deferred responses */
+    struct loop_timer *timer;           /* runs revalidate_streams() while there are any */
 };
 
 static void free_request(struct route_request *request)
@@ -59,7 +68,9 @@ static void free_request(struct route_request *request)
 
 /* ---- script thread (or the loop, when the host is freed) ------------------------------------- */
 
-/* Releases the lock and queues the request for the loop. */
+/* Releases the lock, which the caller holds, and queues the request for the loop unless it is
+ * queued already. The mailbox still exists, because the caller has seen that the request is not
+ * canceled. */
 static void post_and_unlock(struct route_request *request)
 {
     bool is_new = !request->posted;
@@ -132,6 +143,8 @@ static bool is_reserved_header(const char *name)
            strcasecmp(name, "transfer-encoding") == 0;
 }
 
+/* Adds the script's headers to the response. The server takes the content type separately, so that
+ * header replaces the contents of `type` instead. */
 static void set_headers(struct http_call *call, const struct http_reply *reply, struct buffer *type)
 {
     struct reader r;
@@ -168,8 +181,10 @@ static void send_response(struct route_request *request)
         http_fail(request->call, 500, ERR_IO, "invalid response from app");
         return;
     }
-    if (request->is_audit_deferred && reply.status >= 400 && reply.status <= 403) {
-        audit_credentials(request); /* etcd refuses a token with 400. */
+    /* The range begins below 401 because the etcd API refuses a token with 400. */
+    const bool is_refusal = reply.status >= 400 && reply.status <= 403;
+    if (request->is_audit_deferred && is_refusal) {
+        audit_credentials(request);
     }
     buffer_add_format(&type, DEFAULT_CONTENT_TYPE);
     set_headers(request->call, &reply, &type);
@@ -203,9 +218,9 @@ static void on_disconnect(void *ctx, struct http_call *call)
 
 static void unlink_stream(struct route_request *request)
 {
-    if (request->response != RESPONSE_PENDING) {
+    if (request->response != RESPONSE_UNLINKED) {
         LIST_REMOVE(request, link);
-        request->response = RESPONSE_PENDING;
+        request->response = RESPONSE_UNLINKED;
     }
 }
 
@@ -218,7 +233,7 @@ static void abort_response(struct route_request *request)
 }
 
 /* A script marks a response that is streamed only because of its size by declaring that size. */
-static bool is_long_lived(const struct http_reply *reply)
+static bool has_unknown_size(const struct http_reply *reply)
 {
     struct reader r;
     for (uint32_t left = http_reply_fields(reply, &r); left > 0; left--) {
@@ -230,10 +245,11 @@ static bool is_long_lived(const struct http_reply *reply)
     return true;
 }
 
-/* Links a stream or a deferred response. Returns false if the call was rejected instead. */
-static bool admit_stream(struct route_request *request, bool is_unbounded)
+/* Links a stream or a deferred response, whose state the caller must then set. Returns false if the
+ * call was rejected instead. is_long_lived is false for a response that is merely large. */
+static bool admit_stream(struct route_request *request, bool is_long_lived)
 {
-    if (!http_admit_stream(request->call, is_unbounded)) {
+    if (!http_admit_stream(request->call, is_long_lived)) {
         request->call = NULL;
         script_host_http_disconnect(request->routes->host, request->number);
         return false;
@@ -242,7 +258,9 @@ static bool admit_stream(struct route_request *request, bool is_unbounded)
         loop_timer_set(request->routes->timer, REVALIDATE_US);
     }
     LIST_INSERT_HEAD(&request->routes->streams, request, link);
-    if (!http_is_open(request->call)) { /* The script host has ignored any earlier report. */
+    /* The script host ignores a disconnect while it runs the handler of an ordinary request, so an
+     * earlier report must be repeated. */
+    if (!http_is_open(request->call)) {
         on_disconnect(request, request->call);
     }
     return true;
@@ -254,7 +272,7 @@ static void begin_stream(struct route_request *request, struct bytes head)
     struct buffer type = {0};
     enum err e = read_http_reply(head, &reply);
     ASSERT(e == ERR_OK);
-    if (!admit_stream(request, is_long_lived(&reply))) {
+    if (!admit_stream(request, has_unknown_size(&reply))) {
         return;
     }
     request->response = RESPONSE_STREAMING;
@@ -275,6 +293,8 @@ static void revalidate_stream(struct route_request *request)
     }
 }
 
+/* Sends the chunks that the script has produced. The first chunk of a response holds its status and
+ * headers. */
 static void send_chunks(struct route_request *request, struct bytes chunks)
 {
     struct reader r = reader_of(chunks);
@@ -283,7 +303,7 @@ static void send_chunks(struct route_request *request, struct bytes chunks)
     }
     while (reader_left(&r) > 0 && request->call != NULL) {
         struct bytes chunk = read_bin(&r, UINT32_MAX);
-        if (request->response == RESPONSE_PENDING) {
+        if (request->response == RESPONSE_UNLINKED) {
             begin_stream(request, chunk);
         } else if (http_stream_write(request->call, chunk)) {
             request->sent_bytes += chunk.size;
@@ -318,6 +338,8 @@ static bool set_trailers(struct route_request *request)
     return true;
 }
 
+/* Ends a stream according to the script's final reply, which is empty after a normal end, holds the
+ * trailers of a gRPC call, or reports a failure. */
 static void end_stream(struct route_request *request)
 {
     if (request->reply.size == 0 || set_trailers(request)) {
@@ -330,6 +352,21 @@ static void end_stream(struct route_request *request)
 
 /* ---- mailbox callbacks ----------------------------------------------------------------------- */
 
+/* Passes the script's final reply to the client, unless the response has already ended. */
+static void finish_response(struct route_request *request)
+{
+    if (request->response == RESPONSE_DEFERRED) {
+        revalidate_stream(request); /* This clears request->call if it aborts the response. */
+        unlink_stream(request);
+    }
+    if (request->response == RESPONSE_STREAMING) {
+        end_stream(request);
+    } else if (request->call != NULL) {
+        send_response(request);
+    }
+}
+
+/* Acts on everything that the script has stored in the request since the previous call. */
 static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_routes *d = ctx;
@@ -340,7 +377,7 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     request->wants_message = request->wants_deferral = false;
     struct buffer chunks = request->chunks;
     request->chunks = (struct buffer){0};
-    if (!done) {
+    if (!done) { /* The mailbox has unregistered the request, but the script will post it again. */
         mailbox_register(d->replies, &request->item);
         request->posted = false;
     }
@@ -351,23 +388,13 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     if (wants_message && request->response == RESPONSE_STREAMING) {
         http_stream_receive(request->call, on_messages);
     }
-    if (!done) {
-        if (wants_deferral && admit_stream(request, true)) {
-            request->response = RESPONSE_DEFERRED;
-            http_defer(request->call);
-        }
-        return;
+    if (done) {
+        finish_response(request);
+        free_request(request);
+    } else if (wants_deferral && admit_stream(request, true)) {
+        request->response = RESPONSE_DEFERRED;
+        http_defer(request->call);
     }
-    if (request->response == RESPONSE_DEFERRED) {
-        revalidate_stream(request);
-        unlink_stream(request);
-    }
-    if (request->response == RESPONSE_STREAMING) {
-        end_stream(request);
-    } else if (request->call != NULL) {
-        send_response(request);
-    }
-    free_request(request);
 }
 
 static void on_cancel(void *ctx, struct mailbox_item *item)
@@ -384,6 +411,8 @@ static void on_cancel(void *ctx, struct mailbox_item *item)
     request->canceled = true;
     pthread_mutex_unlock(&request->lock);
 }
+
+/* ---- public functions ------------------------------------------------------------------------ */
 
 struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *host,
                                         struct daemon_access *access)
@@ -439,8 +468,10 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     request->call = call;
     request->account = http_account(call);
     request->auth = daemon_access_stream_auth(d->access, user);
-    if (user->name.size == 0 && http->method != HTTP_GRPC) { /* The listener audits gRPC. */
-        /* A public route may have its own tokens, but cannot examine a certificate. */
+    /* Credentials that match no user belong in the audit trail, and for gRPC the listener records
+     * them. A public route may accept tokens of its own, so a token is recorded only if the script
+     * refuses it too. A script cannot examine a certificate, so that is recorded at once. */
+    if (user->name.size == 0 && http->method != HTTP_GRPC) {
         request->is_audit_deferred = !daemon_access_uses_certificate(http_credentials(call));
         if (!request->is_audit_deferred) {
             audit_credentials(request);

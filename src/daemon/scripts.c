@@ -31,7 +31,7 @@ struct child_env {
     char running_binary[sizeof "/proc/-2147483648/exe"];
     char program[sizeof "MOONKEEPER_PROGRAM=" + PATH_MAX];
     char endpoints[sizeof "MOONKEEPER_ENDPOINTS=" + ADDRESS_TEXT_MAX];
-    const char *environment[3];
+    const char *environment[3]; /* program, endpoints and NULL */
 };
 
 struct daemon_scripts {
@@ -48,12 +48,12 @@ struct daemon_scripts {
     struct http_calls *http;
     struct script_sockets *sockets;
     struct script_files *files;
-    struct worker *_Atomic worker; /* NULL until started */
-    atomic_bool loaded;
-    struct queue requests; /* struct script_request, from the script thread to the loop */
-    struct queue events;   /* struct script_event, for on_event */
+    struct worker *_Atomic worker; /* the script thread; NULL while it is not running */
+    atomic_bool loaded;            /* see daemon_scripts_loaded() */
+    struct queue requests;         /* struct script_request, from the script thread to the loop */
+    struct queue events;           /* struct script_event, for on_event */
     void (*on_event)(void *ctx, const char *name, raft_term term, struct bytes fields);
-    void *ctx;
+    void *ctx; /* for on_event */
 };
 
 /* Runs on the script thread. */
@@ -184,11 +184,27 @@ static enum err open_processes(struct daemon_scripts *s, const struct daemon_scr
     return processes_open(&options, &s->processes, errmsg);
 }
 
-/* Finds the path at which this binary was installed, and where an upgrade may have replaced it.
- * Returns false if the node's account cannot execute that path. */
+static void open_network(struct daemon_scripts *s, const struct daemon_scripts_options *o)
+{
+    s->http = http_calls_new(&(struct http_calls_options){
+        .agent = "moonkeeper/" MK_VERSION,
+        .override = o->http_override,
+        .blocked_calls = s->blocked_calls,
+        .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
+        .reply = on_reply,
+        .ctx = s});
+    s->sockets =
+        script_sockets_new(&(struct script_sockets_options){.sockets_max = o->sockets_max,
+                                                            .blocked_calls = s->blocked_calls,
+                                                            .reply = on_reply,
+                                                            .ctx = s});
+}
+
+/* Finds the path from which this binary was started. After an upgrade, the file at that path is the
+ * new release. Returns false if the node's account cannot execute it. */
 static bool find_installed_binary(char out[PATH_MAX])
 {
-    static const char deleted[] = " (deleted)";
+    static const char deleted[] = " (deleted)"; /* The kernel appends this for a replaced file. */
     const ssize_t size = readlink("/proc/self/exe", out, PATH_MAX - 1);
     if (size <= 0) {
         return false;
@@ -252,43 +268,11 @@ static void add_builtin_path(void *ctx, const struct daemon_http_path *path)
                       path->path);
 }
 
-enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daemon_scripts **out,
-                             struct errmsg *errmsg)
+/* The services of s must be open, and its environment and messages must have been built. */
+static struct script_host *create_host(struct daemon_scripts *s,
+                                       const struct daemon_scripts_options *o)
 {
-    *out = NULL;
     const struct config *config = o->config;
-    struct daemon_scripts *s = NEW(struct daemon_scripts);
-    s->loop = o->loop;
-    s->clock = o->clock;
-    s->data_dir = config->data_dir;
-    queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
-    queue_init(&s->events, REQUESTS_QUEUED_MAX, wake_loop, s);
-    s->on_event = o->on_event;
-    s->ctx = o->ctx;
-    s->blocked_calls = blocked_calls_new(o->clock);
-    enum err e = script_timer_new(&s->timer, errmsg);
-    if (e == ERR_OK) {
-        e = open_processes(s, o, errmsg);
-    }
-    if (e != ERR_OK) {
-        daemon_scripts_close(s);
-        return e;
-    }
-    s->http = http_calls_new(&(struct http_calls_options){
-        .agent = "moonkeeper/" MK_VERSION,
-        .override = o->http_override,
-        .blocked_calls = s->blocked_calls,
-        .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
-        .reply = on_reply,
-        .ctx = s});
-    s->sockets =
-        script_sockets_new(&(struct script_sockets_options){.sockets_max = o->sockets_max,
-                                                            .blocked_calls = s->blocked_calls,
-                                                            .reply = on_reply,
-                                                            .ctx = s});
-    open_files(s);
-    build_child_env(&s->child_env, config);
-    daemon_http_list(add_builtin_path, &s->no_route_message);
     const struct script_options options = {
         .clock = o->clock,
         .entropy = system_entropy(),
@@ -316,7 +300,36 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .observer = {.ctx = s, .event = o->on_event != NULL ? queue_event : NULL},
         .ctx = s,
     };
-    s->host = script_host_new(&options);
+    return script_host_new(&options);
+}
+
+enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daemon_scripts **out,
+                             struct errmsg *errmsg)
+{
+    *out = NULL;
+    const struct config *config = o->config;
+    struct daemon_scripts *s = NEW(struct daemon_scripts);
+    s->loop = o->loop;
+    s->clock = o->clock;
+    s->data_dir = config->data_dir;
+    queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
+    queue_init(&s->events, REQUESTS_QUEUED_MAX, wake_loop, s);
+    s->on_event = o->on_event;
+    s->ctx = o->ctx;
+    s->blocked_calls = blocked_calls_new(o->clock);
+    enum err e = script_timer_new(&s->timer, errmsg);
+    if (e == ERR_OK) {
+        e = open_processes(s, o, errmsg);
+    }
+    if (e != ERR_OK) {
+        daemon_scripts_close(s);
+        return e;
+    }
+    open_network(s, o);
+    open_files(s);
+    build_child_env(&s->child_env, config);
+    daemon_http_list(add_builtin_path, &s->no_route_message);
+    s->host = create_host(s, o);
     load_apps(s, o);
     *out = s;
     return ERR_OK;
@@ -333,7 +346,8 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
     const struct worker_job job = {.ctx = s, .run = run_host};
     struct worker *worker = NULL;
     processes_track_cleanups(s->processes, node_id(node));
-    /* The directory must be locked first, or this could affect another node's processes. */
+    /* This must wait until the node holds the lock on the data directory. Otherwise it could affect
+     * the processes of another node that uses the directory. */
     enum err e = processes_lock_dir(s->processes, s->data_dir, errmsg);
     if (e != ERR_OK) {
         return e;
@@ -375,7 +389,8 @@ void daemon_scripts_check_health(struct daemon_scripts *s, struct problems *out)
 void daemon_scripts_stop(struct daemon_scripts *s)
 {
     if (s != NULL) {
-        processes_stop(s->processes); /* Stop these first, because their replies wake the worker. */
+        /* The services stop before the worker does, because their replies wake it. */
+        processes_stop(s->processes);
         http_calls_stop(s->http);
         script_sockets_stop(s->sockets);
         script_files_stop(s->files);

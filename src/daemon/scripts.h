@@ -24,8 +24,8 @@ struct daemon_scripts_options {
     void *ctx;
 };
 
-/* Compiles all configured apps. Sets *out to NULL on failure. Errors: same as
- * script_host_load() and processes_open(). */
+/* Compiles all configured apps. An app that cannot be loaded is marked as failed, which is not an
+ * error. Sets *out to NULL on failure. Errors: same as script_timer_new() and processes_open(). */
 enum err daemon_scripts_open(const struct daemon_scripts_options *options,
                              struct daemon_scripts **out, struct errmsg *errmsg);
 struct script_host *daemon_scripts_host(struct daemon_scripts *s);
@@ -40,11 +40,12 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
                            void (*done)(void *ctx, enum err err, const char *message,
                                         struct bytes results),
                            void *ctx);
-/* Passes queued script requests to the node. Call on the loop after a wakeup. */
+/* Passes queued script requests to the node, and queued events to on_event. Call on the loop after
+ * a wakeup. */
 void daemon_scripts_drain(struct daemon_scripts *s);
 /* Adds the problems of blocked calls. Accepts NULL. */
 void daemon_scripts_check_health(struct daemon_scripts *s, struct problems *out);
-/* Stops all scripts. Accepts NULL. */
+/* Stops the script thread and the services that it calls. Accepts NULL. */
 void daemon_scripts_stop(struct daemon_scripts *s);
 /* Call after freeing the node. Accepts NULL. */
 void daemon_scripts_close(struct daemon_scripts *s);
