@@ -61,6 +61,7 @@ static bool has_secret(const struct guardian_cleanup *c, const uint8_t secret[16
     return memcmp(c->secret, secret, sizeof c->secret) == 0;
 }
 
+/* Returns true if no command of the lease with this secret is still pending. */
 static bool is_finished(const struct cleanups *all, const uint8_t secret[16])
 {
     for (size_t i = 0; i < all->count; i++) {
@@ -85,7 +86,9 @@ bool cleanups_pop_finished(struct cleanups *all, uint8_t secret[16], bool *succe
     /* Iterate backward, because a removal moves the last item into the gap. */
     for (size_t i = all->count; i-- > first;) {
         if (has_secret(&all->items[i], secret)) {
-            *succeeded &= all->items[i].state == GUARDIAN_CLEANUP_SUCCEEDED;
+            if (all->items[i].state != GUARDIAN_CLEANUP_SUCCEEDED) {
+                *succeeded = false;
+            }
             all->items[i] = all->items[--all->count];
         }
     }

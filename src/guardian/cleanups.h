@@ -22,8 +22,8 @@ void cleanups_adopt(struct cleanups *all, struct guardian_page *page, uint64_t n
 bool cleanups_has_supervisor(const struct cleanups *all, pid_t pid);
 /* Records the wait(2) status of a reaped child. Children that are not supervisors are ignored. */
 void cleanups_on_exit(struct cleanups *all, pid_t pid, int status);
-/* Removes the commands of one lease if all of them have finished. Returns false if there is no such
- * lease. */
+/* Removes the commands of one lease if all of them have finished, and returns the lease's secret
+ * and whether all of them have succeeded. Returns false if there is no such lease. */
 bool cleanups_pop_finished(struct cleanups *all, uint8_t secret[16], bool *succeeded);
 
 #endif

@@ -39,12 +39,12 @@ uint64_t crashes_current_entry(const struct guardian_page *page)
     return guardian_work_is_entry(work) ? work : 0;
 }
 
-bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool killed)
+bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool was_hung)
 {
     if (atomic_load(&page->work) == GUARDIAN_WORK_NONE) {
         return false;
     }
-    if (killed || info->si_code == CLD_EXITED) {
+    if (was_hung || info->si_code == CLD_EXITED) {
         return true;
     }
     switch (info->si_status) {
@@ -71,7 +71,7 @@ static void describe_status(int status, bool was_hung, char *out, size_t size)
         snprintf(out, size, "hung and was killed by its guardian");
     } else if (WTERMSIG(status) == SIGKILL) {
         snprintf(out, size, "was killed by SIGKILL, from a user or the out-of-memory killer");
-    } else {
+    } else { /* Real-time signals have no name. */
         const char *name = sigabbrev_np(WTERMSIG(status));
         snprintf(out, size, "was killed by SIG%s", name != NULL ? name : "RT");
     }
@@ -113,11 +113,11 @@ static uint64_t compute_checksum(const struct guardian_crashes *crashes)
     return XXH3_64bits_withSeed(&crashes->entry, sizeof crashes->entry, crashes->times);
 }
 
-/* Replaces the file atomically. It is not synced, because it only needs to survive process
- * crashes. */
+/* Replaces the file atomically with one line: version, entry, number of crashes and checksum. It is
+ * not synced, because it only needs to survive process crashes. */
 static bool write_file(const struct guardian_crashes *crashes, const char *data_dir)
 {
-    char path[PATH_MAX], new_path[PATH_MAX + 4];
+    char path[PATH_MAX], new_path[PATH_MAX + sizeof ".new"];
     if (data_dir == NULL) {
         return true;
     }

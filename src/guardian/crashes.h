@@ -1,6 +1,7 @@
 /* Attributes crashes to log entries, so that an entry that crashes or hangs the node cannot cause
  * an endless restart loop. The node records its activity in the guardian page and stops applying an
- * entry after two crashes (stuck.h).
+ * entry after two crashes (stuck.h). An activity, which identifiers call work, is applying an
+ * entry, running a query or computing wake-up times; see enum guardian_work.
  *
  * The count is also saved in the data directory, because an OOM kill can end a whole container. It
  * resets when the moonkeeper version changes, because the new version may fix the crash. */
@@ -31,8 +32,8 @@ const char *crashes_work_name(uint64_t work);
 /* Returns the index of the entry being applied, or 0. */
 uint64_t crashes_current_entry(const struct guardian_page *page);
 /* Returns true if the current activity caused the exit. Must be called before the node is reaped.
- * killed indicates that the guardian killed the node because it was hung. */
-bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool killed);
+ * was_hung indicates that the guardian killed the node because it was hung. */
+bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool was_hung);
 /* Records a crash in the page and the file. */
 void crashes_record(struct guardian_page *page, const char *data_dir, const struct log *log);
 /* Loads the saved count at guardian startup. */

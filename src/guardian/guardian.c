@@ -35,17 +35,19 @@
 #include "os/script_files.h"
 
 enum {
-    POLL_US = 1000000,         /* Page polling interval, in case a wake-up is lost. */
-    POLL_STOPPED_US = 5000,    /* Orphan polling interval while the node is stopped. */
-    POLL_STOPPING_US = 100000, /* Page polling interval during a graceful shutdown. */
-    STOP_MARGIN_US = 10000000, /* Time for exiting after the deadline of a shutdown. */
-    REAP_TIMEOUT_US = 2000000, /* Killed children normally exit within microseconds. */
-    EXIT_PROOF_RETRY_US = 5000000,
-    FLUSH_TIMEOUT_US = 100000,
-    FDS_FIXED = 3, /* signals, wake, alarm */
-    /* A limit of 0 does not stop dumps to a core_pattern pipe, but 1 does. */
+    POLL_US = 1000000,             /* Page polling interval, in case a wake-up is lost. */
+    POLL_PAUSED_US = 5000,         /* Orphan polling interval while the node is paused. */
+    POLL_STOPPING_US = 100000,     /* Page polling interval during a graceful shutdown. */
+    STOP_MARGIN_US = 10000000,     /* Time for exiting after the deadline of a shutdown. */
+    REAP_TIMEOUT_US = 2000000,     /* Killed children normally exit within microseconds. */
+    EXIT_PROOF_RETRY_US = 5000000, /* Time for which the delivery of a proof is retried. */
+    FLUSH_TIMEOUT_US = 100000,     /* Time for delivering proofs before the guardian exits. */
+    /* An RLIMIT_CORE of 0 does not stop dumps to a core_pattern pipe, but 1 does. */
     NO_CORE = 1,
 };
+
+/* Positions in the poll set. The sockets of the exit notices follow the fixed descriptors. */
+enum { FD_SIGNALS, FD_WAKE, FD_ALARM, FDS_FIXED };
 
 struct guardian {
     const struct guardian_options *options;
@@ -56,26 +58,26 @@ struct guardian {
     struct watchdog watchdog;
     sigset_t saved_sigmask;
 
-    pid_t node;   /* 0 if not running. */
-    bool stopped; /* Stopped by a signal such as SIGSTOP. */
+    pid_t node;          /* 0 if not running. */
+    bool is_node_paused; /* Stopped by a signal such as SIGSTOP. */
     uint64_t started_us;
-    uint64_t start_due_us;                   /* Time of the next restart. */
-    uint64_t delay_us;                       /* Current backoff. */
+    uint64_t start_due_us; /* Time of the next restart; UINT64_MAX: after SIGHUP. */
+    uint64_t delay_us;     /* Current backoff. */
     uint8_t secret[EXIT_PROOF_SECRET_BYTES]; /* Secret of the running node's exit proof. */
 
     struct exit_notices *notices;
     struct cleanups cleanups;
-    bool has_orphans; /* A descendant of the last exited node may have survived it. */
-    uint32_t peers_seen;
-    bool ready_notified; /* READY=1 was sent for this node process. */
-    bool ever_ready;
-    unsigned stop_requests;
+    bool has_orphans;         /* A descendant of the last exited node may have survived it. */
+    uint32_t peers_seen;      /* Sequence number for page_read_peers(). */
+    bool ready_notified;      /* READY=1 was sent for this node process. */
+    bool ever_ready;          /* Some node process of this guardian has become ready. */
+    unsigned stop_requests;   /* Number of SIGTERM and SIGINT signals. */
     uint64_t stop_until_us;   /* Shutdown deadline that was last passed to systemd. */
     uint64_t zombie_since_us; /* See abandon_if_blocked(). */
     bool killed_for_hang;     /* See kill_if_hung(). */
     bool killed_by_watchdog;
 
-    bool done;
+    bool done; /* No further node process is started; see should_exit(). */
     int exit_status;
 };
 
@@ -104,6 +106,7 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
         _exit(EXIT_FAILURE);
     }
     const struct guardian_host host = {.page = g->page, .wake_fd = g->wake_fd};
+    /* Close all of the guardian's descriptors except for the standard streams and wake_fd. */
     if (g->wake_fd > STDERR_FILENO + 1) {
         close_range(STDERR_FILENO + 1, (unsigned)g->wake_fd - 1, 0);
     }
@@ -114,6 +117,8 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
     backtrace_install(g->page->frames, GUARDIAN_FRAMES_MAX);
     sigprocmask(SIG_SETMASK, &g->saved_sigmask, NULL);
     const int exit_status = g->options->node(g->options->ctx, &host);
+    /* The guardian needs this copy of the status if it cannot reap the process; see
+     * abandon_if_blocked(). */
     g->page->wait_status = W_EXITCODE(exit_status, 0);
     exit(exit_status);
 }
@@ -124,7 +129,8 @@ static void start_node(struct guardian *g)
         abort(); /* Cannot happen: getrandom() blocks until it is seeded. */
     }
     page_prepare(g->page, g->secret);
-    g->page->wait_status = W_EXITCODE(0, SIGKILL); /* Stands for any crash. */
+    /* A node that exits normally overwrites this status, so it stands for any crash. */
+    g->page->wait_status = W_EXITCODE(0, SIGKILL);
     g->zombie_since_us = 0;
     g->peers_seen = 0;
     g->ready_notified = false;
@@ -147,6 +153,7 @@ static void start_node(struct guardian *g)
 
 /* ---- the page ------------------------------------------------------------------------------- */
 
+/* Makes the other members in the page the recipients of future proofs. */
 static void sync_peers(struct guardian *g)
 {
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
@@ -165,6 +172,7 @@ static void sync_peers(struct guardian *g)
     exit_notices_set_peers(g->notices, targets, others);
 }
 
+/* Acts on what a ready node has published: notifies systemd and updates the peers. */
 static void poll_page(struct guardian *g)
 {
     if (g->node == 0 || !atomic_load(&g->page->ready)) {
@@ -196,7 +204,9 @@ static void kill_if_hung(struct guardian *g)
     }
 }
 
-/* Also covers a node that is deadlocked or stopped by a signal. */
+/* Notifies systemd's watchdog, and kills a node whose event loop has stalled. Unlike
+ * kill_if_hung(), this also detects a node that uses no CPU time because it is deadlocked or
+ * paused. */
 static void service_watchdog(struct guardian *g, uint64_t now)
 {
     if (watchdog_step(&g->watchdog, now, g->node != 0 ? atomic_load(&g->page->rounds) : 0)) {
@@ -206,15 +216,17 @@ static void service_watchdog(struct guardian *g, uint64_t now)
     }
 }
 
-/* ---- Node exit ------------------------------------------------------------------------------- */
+/* ---- node exit ------------------------------------------------------------------------------- */
 
+/* Kills a child and its descendants, unless the child still has work to do for the exited node.
+ * Proxies and monitors with such work get SIGCONT instead, in case they have been paused. */
 static void kill_unless_cleanup(void *ctx, pid_t pid)
 {
     struct guardian *g = ctx;
     if (cleanups_has_supervisor(&g->cleanups, pid)) {
         return;
     }
-    if (proxies_has(g->page, pid)) {
+    if (proxies_has(g->page, pid)) { /* It has to confirm that its program has exited. */
         kill(pid, SIGCONT);
         return;
     }
@@ -237,8 +249,8 @@ static bool can_outlive_node(void *ctx, pid_t pid)
     return pid == g->page->memory_holder || cleanups_has_supervisor(&g->cleanups, pid);
 }
 
-/* Kills and reaps the node's orphaned descendants, without waiting for the memory holder or cleanup commands. Returns
- * false on timeout, in which case the exit proof must not be sent. */
+/* Kills and reaps the node's orphaned descendants, without waiting for the memory holder or cleanup
+ * commands. Returns false on timeout, in which case the exit proof must not be sent. */
 static bool kill_orphans(struct guardian *g)
 {
     uint64_t deadline_us = now_us() + REAP_TIMEOUT_US;
@@ -255,7 +267,7 @@ static bool kill_orphans(struct guardian *g)
         if (reaped > 0 && reaped == g->page->memory_holder) {
             g->page->memory_holder = 0;
         }
-        if (reaped == 0) {
+        if (reaped == 0) { /* All remaining children are still running. */
             if (process_all_children_match(can_outlive_node, g)) {
                 return true;
             }
@@ -271,7 +283,7 @@ static bool kill_orphans(struct guardian *g)
 
 struct orphan_search {
     struct guardian *guardian;
-    pid_t found;
+    pid_t found; /* A survivor, GUARDIAN_PID_OF_RUNNER, or 0. */
 };
 
 /* Replaces a supervisor that has been found with one of its descendants. */
@@ -283,7 +295,9 @@ static void note_descendant(void *ctx, pid_t pid)
     }
 }
 
-/* Avoids naming a supervisor or proxy, because killing it would only hide the survivor. */
+/* Records a child as the survivor to report, unless it is expected to run. An operator will kill
+ * the reported process, so this avoids naming a supervisor or proxy, whose death would only hide
+ * the survivor. */
 static void note_orphan(void *ctx, pid_t pid)
 {
     struct orphan_search *search = ctx;
@@ -309,12 +323,15 @@ static void publish_orphan(struct guardian *g)
     g->page->orphan = search.found;
 }
 
+/* Sends a proof to the peers, and leaves it in the page for this host's own node. */
 static void reveal(struct guardian *g, const struct exit_proof *proof)
 {
     exit_notices_send(g->notices, proof, now_us(), EXIT_PROOF_RETRY_US);
     guardian_page_reveal(g->page, proof->secret);
 }
 
+/* Kills the descendants of the exited node, and sets has_orphans if any may have survived. The
+ * proof is sent only if none has. */
 static void send_exit_proof(struct guardian *g)
 {
     const bool are_reaped = kill_orphans(g);
@@ -368,6 +385,8 @@ static void schedule_restart(struct guardian *g, int status)
     }
 }
 
+/* Records that no node is running, and kills the memory holder so that the node's memory is
+ * freed. */
 static void forget_node(struct guardian *g)
 {
     poll_page(g); /* The node may have become ready just before exiting. */
@@ -384,6 +403,8 @@ static void restart_or_exit(struct guardian *g, int status)
     bool exited = WIFEXITED(status);
     int exit_status = exited ? WEXITSTATUS(status) : EXIT_FAILURE;
     uint32_t next = atomic_load(&g->page->next);
+    /* A node that has exited by itself is not restarted after a shutdown or a storage failure. The
+     * same applies if no node has ever become ready, because the startup error would recur. */
     bool is_final =
         exited && (exit_status == EXIT_SUCCESS || exit_status == EXIT_STORAGE || !g->ever_ready);
     if (is_final || next == GUARDIAN_EXIT || g->stop_requests > 0) {
@@ -402,9 +423,10 @@ static void on_node_exit(struct guardian *g, int status)
     restart_or_exit(g, status);
 }
 
-/* Reaping can take seconds on a busy host, so kill the descendants first, while the node is still a
- * zombie. */
-static void kill_before_reaping(struct guardian *g)
+/* Does the work that precedes the reaping of a node that has exited. Reaping can take seconds on a
+ * busy host, so the descendants are killed first. A crash is also attributed now, because that may
+ * need the CPU time of the zombie. */
+static void handle_unreaped_node(struct guardian *g)
 {
     siginfo_t info = {0};
     if (g->node != 0 && waitid(P_PID, (id_t)g->node, &info, WEXITED | WNOHANG | WNOWAIT) == 0 &&
@@ -428,21 +450,23 @@ static void on_memory_holder_exit(struct guardian *g)
 
 static void reap(struct guardian *g)
 {
-    kill_before_reaping(g);
+    handle_unreaped_node(g);
     int status;
     pid_t pid;
     while ((pid = waitpid(-1, &status, WNOHANG | WUNTRACED | WCONTINUED)) > 0) {
-        bool alive = WIFSTOPPED(status) || WIFCONTINUED(status);
         if (pid == g->node) {
-            g->stopped = WIFSTOPPED(status);
+            g->is_node_paused = WIFSTOPPED(status);
         }
-        if (pid == g->node && !alive) {
+        if (WIFSTOPPED(status) || WIFCONTINUED(status)) {
+            continue;
+        }
+        if (pid == g->node) {
             on_node_exit(g, status);
             return; /* on_node_exit() has reaped the other children. */
         }
-        if (pid == g->page->memory_holder && !alive) {
+        if (pid == g->page->memory_holder) {
             on_memory_holder_exit(g);
-        } else if (!alive) {
+        } else {
             cleanups_on_exit(&g->cleanups, pid, status);
             proxies_on_exit(g->page, pid, status);
         }
@@ -488,7 +512,8 @@ static void abandon_if_blocked(struct guardian *g, uint64_t now)
     if (g->node == 0 || !process_has_main_thread_exited(g->node)) {
         return;
     }
-    /* Any other thread still holds the node's descriptors, so a successor could not start. */
+    /* The threads for the scripts' files do not hold the node's descriptors. Any other thread does,
+     * so a successor could not start. That does not matter if the guardian is stopping. */
     if (g->stop_requests == 0 &&
         !process_all_threads_are_named(g->node, SCRIPT_FILES_THREAD_NAME)) {
         return;
@@ -546,7 +571,7 @@ static bool can_start(const struct guardian *g)
 
 static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
 {
-    uint64_t deadline = now + (g->stopped ? POLL_STOPPED_US : POLL_US);
+    uint64_t deadline = now + (g->is_node_paused ? POLL_PAUSED_US : POLL_US);
     if (g->stop_requests > 0) {
         deadline = min_u64(deadline, now + POLL_STOPPING_US);
     }
@@ -567,9 +592,9 @@ static void clear_wake(const struct guardian *g)
 static void run_once(struct guardian *g)
 {
     struct pollfd fds[FDS_FIXED + RAFT_MEMBERS_MAX] = {
-        {.fd = g->signal_fd, .events = POLLIN},
-        {.fd = g->wake_fd, .events = POLLIN},
-        {.fd = g->alarm.fd, .events = POLLIN},
+        [FD_SIGNALS] = {.fd = g->signal_fd, .events = POLLIN},
+        [FD_WAKE] = {.fd = g->wake_fd, .events = POLLIN},
+        [FD_ALARM] = {.fd = g->alarm.fd, .events = POLLIN},
     };
     uint32_t notices_count = exit_notices_prepare(g->notices, fds + FDS_FIXED, RAFT_MEMBERS_MAX);
     uint64_t now = now_us();
@@ -579,10 +604,10 @@ static void run_once(struct guardian *g)
     }
     alarm_clear(&g->alarm);
     handle_signals(g); /* Handle exits first to minimize failover time. */
-    if (fds[1].revents != 0) {
+    if (fds[FD_WAKE].revents != 0) {
         clear_wake(g);
     }
-    if (g->stopped) {
+    if (g->is_node_paused) { /* A paused node cannot kill the orphans that it inherits. */
         supervisor_kill_node_orphans(g->node);
     }
     now = now_us();

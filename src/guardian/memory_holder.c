@@ -25,6 +25,7 @@ static int sleep_until_killed(void *guardian)
     syscall(SYS_prctl, PR_SET_PDEATHSIG, SIGKILL);
     syscall(SYS_prctl, PR_SET_NAME, "mk-memory");
     syscall(SYS_setpriority, PRIO_PROCESS, 0, NICE);
+    /* The condition detects a guardian that exited before PDEATHSIG was set. */
     while (syscall(SYS_getppid) == (long)(intptr_t)guardian) {
         syscall(SYS_ppoll, NULL, 0, NULL, NULL, 0);
     }
@@ -38,6 +39,8 @@ void memory_holder_start(pid_t guardian, pid_t *holder)
     sigset_t all, saved;
     sigfillset(&all);
     sigprocmask(SIG_BLOCK, &all, &saved); /* The holder must ignore process group signals. */
+    /* CLONE_PARENT makes the holder a child of the guardian. With CLONE_PARENT_SETTID, the kernel
+     * stores its PID, so the guardian learns it even if the node dies during this call. */
     if (clone(sleep_until_killed, stack + sizeof stack,
               CLONE_VM | CLONE_PARENT | CLONE_PARENT_SETTID, (void *)(intptr_t)guardian,
               holder) < 0) {

@@ -8,7 +8,9 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-/* Sends a state with an optional control message, which is at most as large as struct ucred. */
+/* Sends a state with the given sendmsg() flags. Unless data is NULL, attaches it as a control
+ * message of the given type. It must not be larger than struct ucred. After a failed system call,
+ * errno is preserved for the caller. */
 static bool send_state(const char *state, int flags, int type, const void *data, size_t data_size)
 {
     const char *path = getenv("NOTIFY_SOCKET");
@@ -54,7 +56,7 @@ void notify_systemd(const char *state)
 
 bool notify_systemd_try(const char *state)
 {
-    errno = 0;
+    errno = 0; /* Without a socket, send_state() fails but does not set errno. */
     return send_state(state, MSG_DONTWAIT, 0, NULL, 0) || errno != EAGAIN;
 }
 

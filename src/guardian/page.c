@@ -82,6 +82,7 @@ bool page_read_peers(const struct guardian_page *page, uint32_t *seen, struct gu
     if (atomic_load_explicit(&page->peers_seq, memory_order_relaxed) != before) {
         return false;
     }
+    /* A faulty node can write anything to the page, so the strings may be unterminated. */
     for (uint32_t i = 0; i < count; i++) {
         out[i].name[GUARDIAN_NAME_MAX - 1] = 0;
         out[i].address[GUARDIAN_ADDRESS_MAX - 1] = 0;

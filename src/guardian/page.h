@@ -17,7 +17,8 @@ void page_unmap(struct guardian_page *page);
 void page_prepare(struct guardian_page *page, const uint8_t incarnation[16]);
 
 /* Copies the peer list if it has changed since sequence *seen (initially 0) and no write is in
- * progress. */
+ * progress. In that case, updates *seen and returns true. out must hold GUARDIAN_PEERS_MAX
+ * peers. */
 bool page_read_peers(const struct guardian_page *page, uint32_t *seen, struct guardian_peer *out,
                      uint32_t *out_count);
 

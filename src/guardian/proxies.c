@@ -2,7 +2,8 @@
 
 #include "os/process/proc.h"
 
-/* Values of guardian_page.proxies other than a process ID. */
+/* Values of guardian_page.proxies other than a process ID. An unconfirmed slot has no known proxy,
+ * but its program may still be running. */
 enum { SLOT_FREE = 0, SLOT_UNCONFIRMED = -1 };
 
 bool proxies_has(const struct guardian_page *page, pid_t pid)

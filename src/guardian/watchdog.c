@@ -25,9 +25,10 @@ bool watchdog_step(struct watchdog *w, uint64_t now_us, uint64_t rounds)
         return false;
     }
     w->due_us = now_us + w->interval_us;
-    (void)notify_systemd_try("WATCHDOG=1"); /* The next interval repeats it. */
+    (void)notify_systemd_try("WATCHDOG=1"); /* If this fails, the next interval repeats it. */
     /* Intervals are counted instead of time, so that a pause of the whole host counts only once. */
-    w->stall_count = rounds != 0 && rounds == w->rounds ? w->stall_count + 1 : 0;
+    const bool is_stalled = rounds != 0 && rounds == w->rounds;
+    w->stall_count = is_stalled ? w->stall_count + 1 : 0;
     w->rounds = rounds;
     return w->stall_count == INTERVALS_PER_TIMEOUT;
 }

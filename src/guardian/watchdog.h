@@ -17,8 +17,9 @@ struct watchdog {
 /* Reads the timeout from the environment, and removes the variables so that programs do not inherit
  * them. */
 void watchdog_init(struct watchdog *w);
-/* Notifies systemd if that is due. rounds is the field of the guardian's page, or 0 without a node.
- * Returns true, once, if that count has not changed for the whole timeout. */
+/* Notifies systemd if that is due. rounds is guardian_page.rounds, or 0 while no event loop is
+ * running, which never counts as a stall. Returns true, once, if that count has not changed for the
+ * whole timeout. */
 bool watchdog_step(struct watchdog *w, uint64_t now_us, uint64_t rounds);
 
 #endif
