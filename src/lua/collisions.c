@@ -25,17 +25,20 @@ static uint64_t hash_number(const struct value_key *key)
 }
 
 /* Returns an upper bound on the number of comparisons needed to fill a table that has `size` slots
- * with any subset of the keys. */
+ * with any subset of the keys. A new key is compared with each key that is already in its chain. */
 static uint64_t estimate_at_size(const uint64_t *hashes, uint32_t count, uint64_t size)
 {
     uint32_t *chain_lengths = alloc_zeroed(size, sizeof *chain_lengths);
     uint64_t for_all_keys = 0, longest = 0;
     for (uint32_t i = 0; i < count; i++) {
+        /* Lua reduces a numeric hash modulo size - 1, not modulo the size. */
         uint64_t length = chain_lengths[hashes[i] % (size - 1)]++;
         for_all_keys += length;
         longest = max_u64(longest, length);
     }
     free(chain_lengths);
+    /* The table grows after at most `size` insertions. In the worst case all of them go to the
+     * longest chain, which on average has half of its final length. */
     uint64_t until_full = size * min_u64(longest, size) / 2;
     return min_u64(for_all_keys, until_full);
 }

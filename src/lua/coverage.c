@@ -30,6 +30,7 @@ struct bytes coverage_next_line(struct bytes *text)
     }
     struct bytes line = bytes_of(text->data, end);
     size_t next = end < text->size ? end + 1 : end;
+    /* Two different newline characters form one terminator, but two equal ones end two lines. */
     if (next < text->size && is_newline(text->data[next]) && text->data[next] != text->data[end]) {
         next++;
     }
@@ -60,7 +61,7 @@ struct coverage_file *coverage_add(struct coverage *c, const char *path, bool is
             break;
         }
     }
-    if (file != NULL) {
+    if (file != NULL) { /* Move it to the front, because coverage_find() prefers recent files. */
         SLIST_REMOVE(&c->files, file, coverage_file, link);
     } else {
         file = new_file(path, is_embedded, text);

@@ -16,11 +16,13 @@ enum {
     EMPTY_KEPT_MAX = 16,
 };
 
+/* A page of equally sized blocks. It is open while it belongs to a size class and has room for
+ * another block. */
 struct heap_page {
     LIST_ENTRY(heap_page) entry; /* in the open or empty list; unlinked when full */
     void *free;                  /* intrusive free list */
     uint32_t used_count;
-    uint32_t step;         /* block size */
+    uint32_t block_bytes;
     uint32_t fresh_offset; /* start of the never-allocated area */
     _Alignas(HEAP_POOL_STEP) unsigned char blocks[];
 };
@@ -42,7 +44,7 @@ static struct heap_page *page_of(void *block)
 
 static bool is_full(const struct heap_page *page)
 {
-    return page->free == NULL && page->fresh_offset + page->step > PAGE_BYTES;
+    return page->free == NULL && page->fresh_offset + page->block_bytes > PAGE_BYTES;
 }
 
 static bool fits_limit(const struct heap *heap, size_t more_bytes)
@@ -71,7 +73,7 @@ static struct heap_page *open_page(struct heap *heap, size_t class, bool may_exc
     }
     page->free = NULL;
     page->used_count = 0;
-    page->step = (uint32_t)(class + 1) * HEAP_POOL_STEP;
+    page->block_bytes = (uint32_t)(class + 1) * HEAP_POOL_STEP;
     page->fresh_offset = sizeof *page;
     LIST_INSERT_HEAD(&heap->open[class], page, entry);
     return page;
@@ -88,11 +90,11 @@ static void *pool_alloc(struct heap *heap, size_t bytes, bool may_exceed_limit)
         }
     }
     void *block = page->free != NULL ? page->free : (unsigned char *)page + page->fresh_offset;
-    ASAN_UNPOISON_MEMORY_REGION(block, page->step);
+    ASAN_UNPOISON_MEMORY_REGION(block, page->block_bytes);
     if (page->free != NULL) {
         memcpy(&page->free, block, sizeof page->free);
     } else {
-        page->fresh_offset += page->step;
+        page->fresh_offset += page->block_bytes;
     }
     page->used_count++;
     if (is_full(page)) {
@@ -101,6 +103,7 @@ static void *pool_alloc(struct heap *heap, size_t bytes, bool may_exceed_limit)
     return block;
 }
 
+/* Takes an empty page from its size class, and keeps it for reuse or frees it. */
 static void close_page(struct heap *heap, struct heap_page *page)
 {
     LIST_REMOVE(page, entry);
@@ -113,19 +116,24 @@ static void close_page(struct heap *heap, struct heap_page *page)
     }
 }
 
+static bool is_only_page(const struct heap_page_list *list, const struct heap_page *page)
+{
+    return LIST_FIRST(list) == page && LIST_NEXT(page, entry) == NULL;
+}
+
 static void pool_free(struct heap *heap, void *block)
 {
     struct heap_page *page = page_of(block);
-    struct heap_page_list *open = &heap->open[page->step / HEAP_POOL_STEP - 1];
+    struct heap_page_list *open = &heap->open[size_class(page->block_bytes)];
     if (is_full(page)) {
         LIST_INSERT_HEAD(open, page, entry);
     }
     memcpy(block, &page->free, sizeof page->free);
-    ASAN_POISON_MEMORY_REGION(block, page->step);
+    ASAN_POISON_MEMORY_REGION(block, page->block_bytes);
     page->free = block;
     page->used_count--;
     /* Keep the last page of each size class to avoid thrashing. */
-    if (page->used_count == 0 && (LIST_FIRST(open) != page || LIST_NEXT(page, entry) != NULL)) {
+    if (page->used_count == 0 && !is_only_page(open, page)) {
         close_page(heap, page);
     }
 }
@@ -161,7 +169,7 @@ static void *resize_large(struct heap *heap, void *old, size_t old_bytes, size_t
     if (block == NULL) {
         return new_bytes <= old_bytes ? old : NULL;
     }
-    heap->used_bytes += new_bytes - old_bytes;
+    heap->used_bytes = heap->used_bytes - old_bytes + new_bytes;
     return block;
 }
 
@@ -182,7 +190,8 @@ void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_byt
         size_class(old_bytes) == size_class(new_bytes)) {
         return old;
     }
-    void *block = allocate_block(heap, new_bytes, new_bytes < old_bytes);
+    const bool may_exceed_limit = new_bytes < old_bytes;
+    void *block = allocate_block(heap, new_bytes, may_exceed_limit);
     if (block == NULL) {
         return NULL;
     }
@@ -193,6 +202,8 @@ void *heap_resize(struct heap *heap, void *old, size_t old_bytes, size_t new_byt
 
 void heap_close(struct heap *heap)
 {
+    /* All blocks are free, so each size class has at most the one page that pool_free() has
+     * kept. */
     for (size_t i = 0; i < sizeof heap->open / sizeof *heap->open; i++) {
         struct heap_page *page = LIST_FIRST(&heap->open[i]);
         if (page != NULL) {

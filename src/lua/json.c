@@ -87,12 +87,13 @@ static bool take_digits(struct json_parser *p)
     return p->at > first;
 }
 
-/* Returns false if the number is outside the range of int64_t. */
+/* Returns false if the number is outside the range of int64_t. The digits of a negative number are
+ * subtracted, because INT64_MIN has no positive counterpart. */
 static bool to_integer(struct bytes text, int64_t *out)
 {
     bool is_negative = text.data[0] == '-';
     *out = 0;
-    for (size_t i = is_negative; i < text.size; i++) {
+    for (size_t i = is_negative ? 1 : 0; i < text.size; i++) {
         int digit = text.data[i] - '0';
         if (__builtin_mul_overflow(*out, 10, out) ||
             __builtin_add_overflow(*out, is_negative ? -digit : digit, out)) {
@@ -131,7 +132,10 @@ static bool parse_number(struct json_parser *p)
     buffer_add_bytes(&p->scratch, text);
     double number = strtod(buffer_text(&p->scratch), NULL);
     write_f64(p->out, number);
-    return isfinite(number) || fail(p, "number overflows a float");
+    if (!isfinite(number)) {
+        return fail(p, "number overflows a float");
+    }
+    return true;
 }
 
 /* ---- strings --------------------------------------------------------------------------------- */
@@ -150,7 +154,7 @@ static int hex_value(uint8_t c)
     if (c >= '0' && c <= '9') {
         return c - '0';
     }
-    const int lower = c | 0x20;
+    const int lower = c | ('a' - 'A');
     return lower >= 'a' && lower <= 'f' ? lower - 'a' + 10 : -1;
 }
 
@@ -167,13 +171,14 @@ static bool take_hex4(struct json_parser *p, uint32_t *out)
     return true;
 }
 
+/* Appends a lead byte and up to three continuation bytes, which hold six bits each (RFC 3629). */
 static void add_utf8(struct buffer *out, uint32_t code)
 {
     static const uint8_t leads[] = {0x00, 0xc0, 0xe0, 0xf0};
-    unsigned more = (unsigned)(code >= 0x80) + (code >= 0x800) + (code >= 0x10000);
-    buffer_add_u8(out, (uint8_t)(leads[more] | code >> 6 * more));
-    while (more-- > 0) {
-        buffer_add_u8(out, (uint8_t)(0x80 | (code >> 6 * more & 0x3f)));
+    unsigned continuations = (unsigned)(code >= 0x80) + (code >= 0x800) + (code >= 0x10000);
+    buffer_add_u8(out, (uint8_t)(leads[continuations] | (code >> (6 * continuations))));
+    while (continuations-- > 0) {
+        buffer_add_u8(out, (uint8_t)(0x80 | ((code >> (6 * continuations)) & 0x3f)));
     }
 }
 
@@ -190,7 +195,7 @@ static bool parse_code_point(struct json_parser *p)
         add_utf8(&p->scratch, 0x10000 + ((code - SURROGATE_HIGH) << 10) + (low - SURROGATE_LOW));
         return true;
     }
-    p->at = after;
+    p->at = after; /* If another escape follows, it is a separate character. */
     const bool is_unpaired = code >= SURROGATE_HIGH && code <= SURROGATE_LAST;
     add_utf8(&p->scratch, is_unpaired ? REPLACEMENT_CHARACTER : code);
     return true;
@@ -223,6 +228,7 @@ static struct bytes take_literal_text(struct json_parser *p)
     return bytes_of(first, (size_t)(at - first));
 }
 
+/* Records the key that has been written at offset for check_keys(), and consumes the colon. */
 static bool end_key(struct json_parser *p, size_t offset)
 {
     if (p->open[p->depth - 1].count < p->checked_keys_max) {
@@ -264,7 +270,8 @@ static bool continue_string(struct json_parser *p)
     return true;
 }
 
-/* Parses a string from after its opening quote to its end or its first escape. */
+/* Parses a string from after its opening quote to its end or its first escape. rest is the state in
+ * which continue_string() resumes, and tells a key from a value. */
 static bool begin_string(struct json_parser *p, enum json_expected rest)
 {
     p->expected = rest;
@@ -289,7 +296,7 @@ static int compare_keys(const void *a, const void *b)
  * slow case that the sender could choose. */
 static bool check_keys(struct json_parser *p, uint32_t count)
 {
-    if (count > p->checked_keys_max) {
+    if (count > p->checked_keys_max) { /* end_key() has recorded only that many. */
         p->keys.size -= p->checked_keys_max * sizeof(struct key);
         return true;
     }
@@ -321,14 +328,18 @@ static bool end_container(struct json_parser *p)
     } else {
         write_array(&p->scratch, c->count);
     }
-    size_t extra = p->scratch.size - 1, size = p->out->size - c->offset;
+    /* The header can be longer than its placeholder, and the contents must then make room. */
+    const size_t extra = p->scratch.size - 1;
+    const size_t size = p->out->size - c->offset;
     if (extra > 0) {
         buffer_reserve(p->out, extra);
         memmove(p->out->data + c->offset + extra, p->out->data + c->offset, size);
         p->out->size += extra;
     }
     if (size > MOVED_BYTES_MAX) {
-        p->pause_at = p->start; /* Each further byte of input could move the same data again. */
+        /* End the step now. Each further byte of input could close an enclosing container and move
+         * the same data again, so the size of the input would not bound the work. */
+        p->pause_at = p->start;
     }
     memcpy(p->out->data + c->offset, p->scratch.data, p->scratch.size);
     return true;
@@ -346,7 +357,7 @@ static bool begin_container(struct json_parser *p)
     }
     bool is_object = *p->at++ == '{';
     p->open[p->depth++] = (struct json_container){.offset = p->out->size, .is_object = is_object};
-    buffer_add_u8(p->out, 0);
+    buffer_add_u8(p->out, 0); /* Placeholder for the header, whose count is not known yet. */
     skip_space(p);
     if (take(p, is_object ? '}' : ']')) {
         return end_container(p);
@@ -434,7 +445,11 @@ enum err json_parser_step(struct json_parser *p, size_t input_bytes, bool *is_do
     p->errmsg = errmsg;
     p->pause_at = input_bytes < (size_t)(p->end - p->at) ? p->at + input_bytes : p->end;
     *is_done = false;
-    while (!*is_done && p->at <= p->pause_at && parse_token(p)) {
+    /* The bound is inclusive, because the last token of a document is the end of the input. */
+    while (!*is_done && p->at <= p->pause_at) {
+        if (!parse_token(p)) {
+            break;
+        }
         *is_done = p->expected == JSON_EXPECT_NOTHING;
     }
     return p->err;

@@ -42,15 +42,15 @@ struct json_parser {
         JSON_EXPECT_NOTHING,
     } expected;
     struct json_container {
-        size_t offset; /* position of its header in the output */
-        uint32_t count;
+        size_t offset;  /* position of its header in the output */
+        uint32_t count; /* complete elements or pairs so far */
         bool is_object;
     } open[JSON_DEPTH_MAX];
     unsigned depth;
     size_t values, containers;
     struct buffer *out;
-    struct buffer scratch;
-    struct buffer keys; /* Stack of the keys of all open objects. */
+    struct buffer scratch; /* Text of a string with escapes or of a float, or a header. */
+    struct buffer keys;    /* Stack of the keys of all open objects. */
     enum err err;
     struct errmsg *errmsg;
 };

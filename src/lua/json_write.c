@@ -32,6 +32,12 @@ static void new_line(const struct json_writer *w, struct buffer *out)
     }
 }
 
+/* Returns true if the byte at offset exists and continues a UTF-8 character. */
+static bool has_continuation_at(struct bytes text, size_t offset)
+{
+    return offset < text.size && (text.data[offset] & 0xc0) == 0x80;
+}
+
 /* Writes the next part of the current string, and closes the string after the last part. */
 static void continue_string(struct json_writer *w, struct buffer *out)
 {
@@ -40,7 +46,7 @@ static void continue_string(struct json_writer *w, struct buffer *out)
         base64_add(out, bytes_of(w->text.data, size));
     } else {
         /* Do not split a character, which has at most three continuation bytes. */
-        for (int i = 0; i < 3 && size < w->text.size && (w->text.data[size] & 0xc0) == 0x80; i++) {
+        for (int i = 0; i < 3 && has_continuation_at(w->text, size); i++) {
             size++;
         }
         json_add_escaped(out, bytes_of(w->text.data, size));
@@ -61,6 +67,7 @@ static enum err begin_string(struct json_writer *w, bool is_key, struct buffer *
     if (!is_valid && !w->style.lenient) {
         return reject(errmsg, "a string that is not UTF-8");
     }
+    /* A key cannot be a {"base64": ...} object, so its invalid bytes are replaced instead. */
     w->is_base64 = !is_valid && is_binary && !is_key;
     add_text(out, w->is_base64 ? "{\"base64\":\"" : "\"");
     continue_string(w, out);
@@ -75,6 +82,7 @@ static enum err write_float(struct json_writer *w, struct buffer *out, struct er
         return w->style.lenient ? ERR_OK : reject(errmsg, "NaN and infinities");
     }
     char text[40];
+    /* Use the fewest digits that parse back to the same value. Seventeen always do. */
     for (int digits = 15; digits <= 17; digits++) {
         snprintf(text, sizeof text, "%.*g", digits, number);
         if (digits == 17 || strtod(text, NULL) == number) {
@@ -176,7 +184,8 @@ static enum err advance(struct json_writer *w, struct buffer *out, struct errmsg
         return ERR_OK;
     }
     uint64_t position = level->written++;
-    if (level->is_map && position % 2 == 1) {
+    const bool follows_key = level->is_map && position % 2 == 1;
+    if (follows_key) {
         add_text(out, w->style.indent > 0 ? ": " : ":");
         return begin_value(w, out, errmsg);
     }

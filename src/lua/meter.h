@@ -34,7 +34,8 @@ static inline bool meter_spend(struct meter *m, uint64_t units)
 /* Charges the overhead of a table traversal, excluding its elements. */
 static inline bool meter_spend_table(struct meter *m)
 {
-    return meter_spend(m, 1 + m->removed / 32);
+    enum { REMOVED_SLOTS_PER_UNIT = 32 };
+    return meter_spend(m, 1 + m->removed / REMOVED_SLOTS_PER_UNIT);
 }
 
 #endif

@@ -18,20 +18,20 @@ enum { PATTERN_CAPTURES_MAX = 32 };
 /* One step of a compiled pattern. */
 struct pattern_item {
     enum pattern_kind {
-        PATTERN_BYTE, /* a byte from set, with optional repetition */
-        PATTERN_OPEN,
-        PATTERN_CLOSE, /* number is the capture index */
-        PATTERN_POSITION,
+        PATTERN_BYTE,     /* a byte from set, with optional repetition */
+        PATTERN_OPEN,     /* ( */
+        PATTERN_CLOSE,    /* ) */
+        PATTERN_POSITION, /* () */
         PATTERN_BACKREF,  /* %1: back-reference */
         PATTERN_BALANCED, /* %bxy */
         PATTERN_FRONTIER, /* %f[set] */
         PATTERN_END,      /* $ */
         PATTERN_FAULT,    /* malformed item; see pattern.fault */
     } kind;
-    char repeat; /* 0, '?', '*', '+' or '-' */
-    uint8_t number;
-    uint8_t pair[2];
-    uint64_t set[4];
+    char repeat;     /* 0, '?', '*', '+' or '-' */
+    uint8_t number;  /* 0-based capture index, for captures and back-references */
+    uint8_t pair[2]; /* x and y of %bxy */
+    uint64_t set[4]; /* one bit for each byte value */
 };
 
 struct pattern {
@@ -42,7 +42,7 @@ struct pattern {
     uint32_t unfinished; /* bit i: capture i is not closed */
     uint32_t captures_count;
     uint32_t items_count;
-    char fault[64];
+    char fault[64];              /* error message of the PATTERN_FAULT item, if there is one */
     struct pattern_item items[]; /* at most one per pattern byte, plus one */
 };
 

@@ -20,7 +20,8 @@ static struct call begin(lua_State *L, const struct string_budget *budget)
 
 static void spend_bytes(const struct call *c, size_t size_bytes)
 {
-    if (!meter_spend(c->meter, 1 + size_bytes / 16)) {
+    enum { BYTES_PER_UNIT = 16 };
+    if (!meter_spend(c->meter, 1 + size_bytes / BYTES_PER_UNIT)) {
         c->budget->exhausted(c->L);
     }
 }
@@ -47,6 +48,7 @@ static struct pattern *push_pattern(const struct call *c, int index, bool with_a
     return p;
 }
 
+/* Like pattern_search(), but raises an error for a faulty pattern or an exhausted budget. */
 static bool search(const struct call *c, const struct pattern *p, struct bytes subject,
                    const uint8_t *from, struct pattern_match *match)
 {
@@ -70,7 +72,7 @@ static void push_capture(const struct call *call, const struct pattern *p, struc
     }
     if ((p->unfinished >> i & 1) != 0) {
         luaL_error(L, "unfinished capture");
-    } else if (c.end == NULL) {
+    } else if (c.end == NULL) { /* a position capture */
         lua_pushinteger(L, c.start - subject.data + 1);
     } else {
         if (call->budget->charge_capture != NULL) {
@@ -167,15 +169,23 @@ int string_pattern_match(lua_State *L, const struct string_budget *budget)
     return find_or_match(L, budget, false);
 }
 
-/* gmatch iterator. Upvalues: subject, compiled pattern, next offset, end of the last match,
- * budget. */
+/* Upvalues of the gmatch iterator. Both offsets are 0-based. */
+enum {
+    UP_SUBJECT = 1,
+    UP_PATTERN,
+    UP_FROM,     /* offset at which the next search starts; past the end once exhausted */
+    UP_LAST_END, /* offset of the end of the last match, or -1 */
+    UP_BUDGET,
+    UP_COUNT = UP_BUDGET,
+};
+
 static int next_match(lua_State *L)
 {
-    struct call c = begin(L, lua_touserdata(L, lua_upvalueindex(5)));
-    struct bytes subject = check_bytes(&c, lua_upvalueindex(1));
-    const struct pattern *p = lua_touserdata(L, lua_upvalueindex(2));
-    const uint8_t *from = subject.data + lua_tointeger(L, lua_upvalueindex(3));
-    lua_Integer last_end = lua_tointeger(L, lua_upvalueindex(4));
+    struct call c = begin(L, lua_touserdata(L, lua_upvalueindex(UP_BUDGET)));
+    struct bytes subject = check_bytes(&c, lua_upvalueindex(UP_SUBJECT));
+    const struct pattern *p = lua_touserdata(L, lua_upvalueindex(UP_PATTERN));
+    const uint8_t *from = subject.data + lua_tointeger(L, lua_upvalueindex(UP_FROM));
+    lua_Integer last_end = lua_tointeger(L, lua_upvalueindex(UP_LAST_END));
     struct pattern_match match;
     while (from <= subject.data + subject.size && search(&c, p, subject, from, &match)) {
         /* Skip an empty match adjacent to the previous match. */
@@ -184,12 +194,12 @@ static int next_match(lua_State *L)
             continue;
         }
         lua_pushinteger(L, match.end - subject.data);
-        lua_copy(L, -1, lua_upvalueindex(3));
-        lua_replace(L, lua_upvalueindex(4));
+        lua_copy(L, -1, lua_upvalueindex(UP_FROM));
+        lua_replace(L, lua_upvalueindex(UP_LAST_END));
         return push_captures(&c, p, subject, &match, true);
     }
     lua_pushinteger(L, (lua_Integer)subject.size + 1);
-    lua_replace(L, lua_upvalueindex(3));
+    lua_replace(L, lua_upvalueindex(UP_FROM));
     return 0;
 }
 
@@ -200,15 +210,17 @@ int string_pattern_gmatch(lua_State *L, const struct string_budget *budget)
     const uint8_t *from = check_init(L, 3, subject);
     lua_settop(L, 2);
     push_pattern(&c, 2, false);
-    lua_remove(L, 2);
+    lua_remove(L, 2); /* The compiled pattern takes the place of its text, after the subject. */
     lua_pushinteger(L, from == NULL ? (lua_Integer)subject.size + 1 : from - subject.data);
     lua_pushinteger(L, -1);
     lua_pushlightuserdata(L, (void *)budget);
-    lua_pushcclosure(L, next_match, 5);
+    lua_pushcclosure(L, next_match, UP_COUNT);
     return 1;
 }
 
 /* ---- gsub ---------------------------------------------------------------------------------- */
+
+enum { REPLACEMENT_ARG = 3 };
 
 struct substitution {
     struct call call;
@@ -237,24 +249,25 @@ static void add_value(struct substitution *s, int index)
 static void add_template(struct substitution *s, const struct pattern_match *match)
 {
     lua_State *L = s->L;
-    struct bytes text = check_bytes(&s->call, 3);
+    struct bytes text = check_bytes(&s->call, REPLACEMENT_ARG);
     for (size_t i = 0; i < text.size; i++) {
         const uint8_t *percent = memchr(text.data + i, '%', text.size - i);
         size_t plain = percent == NULL ? text.size - i : (size_t)(percent - text.data) - i;
         add_bytes(s, bytes_of(text.data + i, plain));
-        i += plain + 1;
+        i += plain + 1; /* the character after the '%' */
         if (percent == NULL) {
             return;
         }
         uint8_t c = i < text.size ? text.data[i] : 0;
-        uint32_t number = (uint32_t)c - '1';
+        uint32_t number = (uint32_t)c - '1'; /* 0-based index, if c is a digit from 1 to 9 */
         if (c == '%') {
             add_bytes(s, bytes_of("%", 1));
         } else if (c == '0') {
             add_bytes(s, bytes_of(match->start, (size_t)(match->end - match->start)));
-        } else if (number > 8) {
+        } else if (c < '1' || c > '9') {
             luaL_error(L, "invalid use of '%%' in replacement string");
         } else if (number > 0 && number >= s->p->captures_count) {
+            /* %1 is always valid, because it means the whole match if there are no captures. */
             luaL_error(L, "invalid capture index %%%d", (int)number + 1);
         } else {
             push_capture(&s->call, s->p, s->subject, match, number);
@@ -270,12 +283,12 @@ static void add_replacement(struct substitution *s, const struct pattern_match *
     lua_State *L = s->L;
     struct bytes whole = bytes_of(match->start, (size_t)(match->end - match->start));
     int top = lua_gettop(L);
-    if (lua_type(L, 3) == LUA_TFUNCTION) {
-        lua_pushvalue(L, 3);
+    if (lua_type(L, REPLACEMENT_ARG) == LUA_TFUNCTION) {
+        lua_pushvalue(L, REPLACEMENT_ARG);
         lua_call(L, push_captures(&s->call, s->p, s->subject, match, true), 1);
     } else {
         push_capture(&s->call, s->p, s->subject, match, 0);
-        lua_gettable(L, 3);
+        lua_gettable(L, REPLACEMENT_ARG);
     }
     if (!lua_toboolean(L, -1)) {
         add_bytes(s, whole);
@@ -290,11 +303,12 @@ static void add_replacement(struct substitution *s, const struct pattern_match *
 int string_pattern_gsub(lua_State *L, const struct string_budget *budget)
 {
     struct call c = begin(L, budget);
-    int type = lua_type(L, 3);
-    bool is_table = type == LUA_TTABLE || (budget->is_table != NULL && budget->is_table(L, 3));
-    luaL_argexpected(
-        L, type == LUA_TSTRING || type == LUA_TNUMBER || type == LUA_TFUNCTION || is_table, 3,
-        "string/function/table");
+    int type = lua_type(L, REPLACEMENT_ARG);
+    bool is_table =
+        type == LUA_TTABLE || (budget->is_table != NULL && budget->is_table(L, REPLACEMENT_ARG));
+    bool is_template = type == LUA_TSTRING || type == LUA_TNUMBER;
+    luaL_argexpected(L, is_template || type == LUA_TFUNCTION || is_table, REPLACEMENT_ARG,
+                     "string/function/table");
     struct bytes subject = check_bytes(&c, 1);
     lua_Integer times_max = luaL_optinteger(L, 4, (lua_Integer)subject.size + 1);
     struct substitution s = {
@@ -308,11 +322,11 @@ int string_pattern_gsub(lua_State *L, const struct string_budget *budget)
     lua_Integer times = 0;
     struct pattern_match match;
     while (times < times_max && from <= end && search(&c, s.p, subject, from, &match)) {
-        if (match.end == last_end) {
+        if (match.end == last_end) { /* Skip an empty match adjacent to the previous match. */
             from = match.start + 1;
         } else {
             add_bytes(&s, bytes_of(copied, (size_t)(match.start - copied)));
-            if (type == LUA_TSTRING || type == LUA_TNUMBER) {
+            if (is_template) {
                 meter_spend(c.meter, budget->template_units); /* add_bytes() checks the meter. */
                 add_template(&s, &match);
             } else {

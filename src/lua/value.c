@@ -116,7 +116,7 @@ bool value_key_get(lua_State *L, int index, struct value_key *out)
         }
         double number = lua_tonumber(L, index);
         *out = (struct value_key){.kind = VALUE_KEY_FLOAT, .number = number};
-        return number == number;
+        return number == number; /* false for NaN, which cannot be a key */
     }
     default:
         return false;
@@ -154,6 +154,12 @@ int value_key_compare(const struct value_key *a, const struct value_key *b)
     return 0;
 }
 
+/* Returns true if an int64_t has the same value. The cast is defined only within that range. */
+static bool is_exact_integer(double number)
+{
+    return number >= -0x1p63 && number < 0x1p63 && (double)(int64_t)number == number;
+}
+
 bool value_key_read(struct reader *r, struct value_key *out)
 {
     switch (reader_peek(r)) {
@@ -164,9 +170,9 @@ bool value_key_read(struct reader *r, struct value_key *out)
     case WIRE_FLOAT: {
         double number = read_f64(r);
         *out = (struct value_key){.kind = VALUE_KEY_FLOAT, .number = number};
-        if (number != number) {
+        if (number != number) { /* NaN */
             reader_fail(r, ERR_INVALID);
-        } else if (number >= -0x1p63 && number < 0x1p63 && (double)(int64_t)number == number) {
+        } else if (is_exact_integer(number)) {
             *out = (struct value_key){.kind = VALUE_KEY_INTEGER, .integer = (int64_t)number};
         }
         break;
@@ -219,21 +225,23 @@ enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
 /* Cost of unpacking, which grows the Lua table one element at a time and scans nested tables. */
 enum { UNITS_PER_ELEMENT = 3, UNITS_PER_PAIR = 12, SCANNED_VALUES_PER_UNIT = 2 };
 
+/* The state of one decoding. Most fields are copies from struct value_limits. The functions that
+ * take a decoder record each error in its reader. */
 struct decoder {
     lua_State *L;
     struct reader *r;
-    size_t memory_bytes;
+    size_t memory_bytes; /* estimate for the values decoded so far */
     size_t memory_bytes_max;
     uint32_t depth_max;
     size_t packed_bytes_min;
     struct buffer *packing;
     struct meter *meter;
-    uint64_t collisions;
+    uint64_t collisions; /* estimate for the maps decoded so far */
     bool keeps_values_encoded;
     bool is_canonical; /* the input has already been validated and canonicalized */
 };
 
-static bool spend(struct decoder *d, uint64_t units)
+static bool spend_units(struct decoder *d, uint64_t units)
 {
     if (d->meter != NULL && !meter_spend(d->meter, units)) {
         reader_fail(d->r, ERR_TOO_LARGE);
@@ -242,7 +250,7 @@ static bool spend(struct decoder *d, uint64_t units)
     return true;
 }
 
-static bool charge(struct decoder *d, size_t count, size_t each_bytes)
+static bool charge_memory(struct decoder *d, size_t count, size_t each_bytes)
 {
     /* This cannot overflow, because counts are bounded by the input size (see reader.h). */
     d->memory_bytes += count * each_bytes;
@@ -253,13 +261,13 @@ static bool charge(struct decoder *d, size_t count, size_t each_bytes)
     return true;
 }
 
-static bool read_value(struct decoder *d, uint32_t depth);
+static bool read_value(struct decoder *d, uint32_t levels_left);
 
 /* Reads elements into the table on top of the stack. */
-static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth)
+static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t levels_left)
 {
     for (uint32_t i = 1; i <= count; i++) {
-        if (!read_value(d, depth)) {
+        if (!read_value(d, levels_left)) {
             return false;
         }
         lua_rawseti(d->L, -2, i);
@@ -267,17 +275,20 @@ static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth
     return true;
 }
 
-static bool read_elements(struct decoder *d, uint32_t depth)
+static bool read_elements(struct decoder *d, uint32_t levels_left)
 {
     uint32_t count = read_array(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT)) {
+    if (d->r->err != ERR_OK || !charge_memory(d, 1, COST_TABLE) ||
+        !charge_memory(d, count, COST_ELEMENT)) {
         return false;
     }
     lua_createtable(d->L, (int)count, 0);
     value_mark_array(d->L, -1); /* The table must remain an array even if it is emptied. */
-    return read_elements_into(d, count, depth);
+    return read_elements_into(d, count, levels_left);
 }
 
+/* Charges for the colliding keys of a whole map, whose first pair is at `pairs`. The estimate scans
+ * the map, so callers request it only once, on reaching COLLISIONS_KEYS_MIN numeric keys. */
 static bool charge_collisions(struct decoder *d, struct reader pairs, uint32_t count)
 {
     uint64_t collisions = collisions_estimate(pairs, count);
@@ -286,7 +297,7 @@ static bool charge_collisions(struct decoder *d, struct reader pairs, uint32_t c
         reader_fail(d->r, ERR_TOO_LARGE);
         return false;
     }
-    return spend(d, collisions / COLLISIONS_PER_UNIT);
+    return spend_units(d, collisions / COLLISIONS_PER_UNIT);
 }
 
 static bool stays_encoded(const struct decoder *d, const struct value_key *key)
@@ -296,10 +307,12 @@ static bool stays_encoded(const struct decoder *d, const struct value_key *key)
            (reader_peek(d->r) == WIRE_ARRAY || reader_peek(d->r) == WIRE_MAP);
 }
 
+/* Pushes the next value as {encoding}; see value_limits.keeps_values_encoded. */
 static bool read_encoded(struct decoder *d)
 {
     struct bytes encoded = read_raw(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, encoded.size, 1)) {
+    if (d->r->err != ERR_OK || !charge_memory(d, 1, COST_TABLE) ||
+        !charge_memory(d, encoded.size, 1)) {
         return false;
     }
     lua_createtable(d->L, 1, 0);
@@ -309,7 +322,7 @@ static bool read_encoded(struct decoder *d)
 }
 
 /* Reads pairs into the table on top of the stack. */
-static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
+static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t levels_left)
 {
     const struct reader pairs = *d->r;
     uint32_t numeric_keys = 0;
@@ -325,7 +338,8 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
             }
         }
         value_key_push(d->L, &key);
-        const bool has_value = stays_encoded(d, &key) ? read_encoded(d) : read_value(d, depth);
+        const bool has_value =
+            stays_encoded(d, &key) ? read_encoded(d) : read_value(d, levels_left);
         if (!has_value) {
             return false;
         }
@@ -334,14 +348,15 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
     return true;
 }
 
-static bool read_pairs(struct decoder *d, uint32_t depth)
+static bool read_pairs(struct decoder *d, uint32_t levels_left)
 {
     uint32_t count = read_map(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR)) {
+    if (d->r->err != ERR_OK || !charge_memory(d, 1, COST_TABLE) ||
+        !charge_memory(d, count, COST_PAIR)) {
         return false;
     }
     lua_createtable(d->L, 0, (int)count);
-    return read_pairs_into(d, count, depth);
+    return read_pairs_into(d, count, levels_left);
 }
 
 void value_push_packed(lua_State *L, struct bytes canonical, uint32_t levels)
@@ -357,7 +372,7 @@ void value_push_packed(lua_State *L, struct bytes canonical, uint32_t levels)
 
 /* Pushes the next table in packed form. Returns false on error. Also returns false, without
  * consuming input, if the table is too small to pack. */
-static bool read_packed(struct decoder *d, uint32_t depth)
+static bool read_packed(struct decoder *d, uint32_t levels_left)
 {
     struct reader ahead = *d->r;
     struct extent table = read_extent(&ahead);
@@ -367,36 +382,39 @@ static bool read_packed(struct decoder *d, uint32_t depth)
     bool ok;
     if (d->is_canonical) {
         *d->r = ahead;
-        ok = spend(d, table.values / SCANNED_VALUES_PER_UNIT);
+        ok = spend_units(d, table.values / SCANNED_VALUES_PER_UNIT);
     } else {
         buffer_clear(d->packing);
-        ok = value_copy(d->r, depth, d->meter, d->packing, &table.levels);
+        ok = value_copy(d->r, levels_left, d->meter, d->packing, &table.levels);
         table.bytes = buffer_bytes(d->packing);
     }
-    if (!ok || !charge(d, table.bytes.size, 1)) {
+    if (!ok || !charge_memory(d, table.bytes.size, 1)) {
         return false;
     }
     value_push_packed(d->L, table.bytes, table.levels);
     return true;
 }
 
-static bool read_table(struct decoder *d, uint32_t depth)
+static bool read_table(struct decoder *d, uint32_t levels_left)
 {
     size_t packed_bytes_min = d->packed_bytes_min;
-    if (packed_bytes_min > 0 && depth < d->depth_max) {
-        if (read_packed(d, depth) || d->r->err != ERR_OK) {
+    const bool is_nested = levels_left < d->depth_max; /* The outermost table is never packed. */
+    if (packed_bytes_min > 0 && is_nested) {
+        if (read_packed(d, levels_left) || d->r->err != ERR_OK) {
             return d->r->err == ERR_OK;
         }
-        d->packed_bytes_min = 0; /* Nested tables are even smaller. */
+        /* This table is too small to pack, so the tables within it need not be measured. */
+        d->packed_bytes_min = 0;
     }
-    bool ok =
-        reader_peek(d->r) == WIRE_ARRAY ? read_elements(d, depth - 1) : read_pairs(d, depth - 1);
+    bool ok = reader_peek(d->r) == WIRE_ARRAY ? read_elements(d, levels_left - 1)
+                                              : read_pairs(d, levels_left - 1);
     d->packed_bytes_min = packed_bytes_min;
     return ok;
 }
 
-/* May leave extra stack values on failure, which value_read() removes. */
-static bool read_value(struct decoder *d, uint32_t depth)
+/* Pushes the next value, which may have levels_left levels of tables. May leave extra stack values
+ * on failure, which value_read() removes. */
+static bool read_value(struct decoder *d, uint32_t levels_left)
 {
     lua_State *L = d->L;
     struct reader *r = d->r;
@@ -418,7 +436,7 @@ static bool read_value(struct decoder *d, uint32_t depth)
     case WIRE_STR:
     case WIRE_BIN: {
         struct bytes text = read_str_or_bin(r, SIZE_MAX);
-        if (!charge(d, 1, COST_STRING) || !charge(d, text.size, 1)) {
+        if (!charge_memory(d, 1, COST_STRING) || !charge_memory(d, text.size, 1)) {
             return false;
         }
         lua_pushlstring(L, (const char *)text.data, text.size);
@@ -426,12 +444,12 @@ static bool read_value(struct decoder *d, uint32_t depth)
     }
     case WIRE_ARRAY:
     case WIRE_MAP:
-        if (depth == 0) {
+        if (levels_left == 0) {
             reader_fail(r, ERR_INVALID);
             return false;
         }
         luaL_checkstack(L, 4, NULL);
-        return read_table(d, depth);
+        return read_table(d, levels_left);
     default:
         reader_fail(r, reader_left(r) == 0 ? ERR_TRUNCATED : ERR_INVALID);
         return false;
@@ -462,7 +480,8 @@ static void unpack_elements(struct decoder *d)
 {
     const uint32_t count = read_array(d->r);
     value_mark_array(d->L, -1);
-    if (spend(d, (uint64_t)count * UNITS_PER_ELEMENT) && charge(d, count, COST_ELEMENT)) {
+    if (spend_units(d, (uint64_t)count * UNITS_PER_ELEMENT) &&
+        charge_memory(d, count, COST_ELEMENT)) {
         read_elements_into(d, count, d->depth_max - 1);
     }
 }
@@ -471,7 +490,7 @@ static void unpack_elements(struct decoder *d)
 static void unpack_pairs(struct decoder *d)
 {
     const uint32_t count = read_map(d->r);
-    if (spend(d, (uint64_t)count * UNITS_PER_PAIR) && charge(d, count, COST_PAIR)) {
+    if (spend_units(d, (uint64_t)count * UNITS_PER_PAIR) && charge_memory(d, count, COST_PAIR)) {
         read_pairs_into(d, count, d->depth_max - 1);
     }
 }
@@ -479,7 +498,7 @@ static void unpack_pairs(struct decoder *d)
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
                       size_t *memory_bytes)
 {
-    const uint8_t *packed = lua_touserdata(L, -1);
+    const uint8_t *packed = lua_touserdata(L, -1); /* a depth byte followed by MessagePack */
     struct reader r = reader_of(bytes_of(packed + 1, lua_rawlen(L, -1) - 1));
     struct decoder d = make_decoder(L, &r, limits, *memory_bytes);
     d.is_canonical = true;
@@ -547,8 +566,10 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
 
 /* ---- decoding in steps --------------------------------------------------------------------- */
 
-/* Pushes the next key of the map on top of the stack. Fails with EXISTS for a rejected duplicate. */
-static bool build_key(struct decoder *d, struct value_builder *b, struct value_level *map)
+/* Pushes the next key of the map on top of the stack. Sets *has_scanned_map if it has estimated the
+ * map's collisions. Fails with EXISTS for a rejected duplicate. */
+static bool build_key(struct decoder *d, struct value_builder *b, struct value_level *map,
+                      bool *has_scanned_map)
 {
     struct value_key key = {0};
     if (!value_key_read(d->r, &key)) {
@@ -557,8 +578,11 @@ static bool build_key(struct decoder *d, struct value_builder *b, struct value_l
     if (key.kind != VALUE_KEY_STRING) {
         const struct reader pairs = {.at = map->first, .end = d->r->end};
         map->numeric_keys++;
-        if (map->numeric_keys == COLLISIONS_KEYS_MIN && !charge_collisions(d, pairs, map->count)) {
-            return false;
+        if (map->numeric_keys == COLLISIONS_KEYS_MIN) {
+            *has_scanned_map = true;
+            if (!charge_collisions(d, pairs, map->count)) {
+                return false;
+            }
         }
     }
     value_key_push(d->L, &key);
@@ -572,16 +596,19 @@ static bool build_key(struct decoder *d, struct value_builder *b, struct value_l
     return d->r->err == ERR_OK;
 }
 
-/* Pushes the next scalar, or opens the next table. Returns true if the value is complete. */
+/* Pushes the next scalar, or opens the next table. Returns true if the value is complete, and false
+ * after an error or if the table's contents are still to be read. */
 static bool build_value(struct decoder *d, struct value_builder *b)
 {
     enum wire_type type = reader_peek(d->r);
     if ((type != WIRE_ARRAY && type != WIRE_MAP) || b->depth == READER_DEPTH_MAX) {
-        return read_value(d, 0);
+        return read_value(d, 0); /* With no levels left, this rejects a table. */
     }
     bool is_map = type == WIRE_MAP;
     uint32_t count = is_map ? read_map(d->r) : read_array(d->r);
-    /* The enclosing tables have already claimed some of the remaining input for their elements. */
+    /* Each outstanding element of this table and of the enclosing ones needs at least one byte of
+     * input. Without this check, nested headers could each preallocate a table for the same bytes.
+     * The - 1 excludes the element that is being read. */
     uint64_t expected = count;
     for (unsigned i = 0; i < b->depth; i++) {
         expected += b->levels[i].count - b->levels[i].stored - 1;
@@ -629,17 +656,15 @@ enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_
     do {
         struct value_level *table = b->depth > 0 ? &b->levels[b->depth - 1] : NULL;
         bool has_key = table != NULL && table->is_map;
-        if (has_key && !build_key(&d, b, table)) {
+        bool has_scanned_map = false;
+        if (has_key && !build_key(&d, b, table, &has_scanned_map)) {
             break;
-        }
-        if (has_key && table->numeric_keys == COLLISIONS_KEYS_MIN) {
-            /* Estimating the collisions has scanned the whole map, so the step ends here. The
-             * increment keeps the following string keys from ending further steps. */
-            table->numeric_keys++;
-            input_bytes = 0;
         }
         if (build_value(&d, b)) {
             store_value(L, b);
+        }
+        if (has_scanned_map) { /* That was enough work for one step. */
+            break;
         }
     } while (r->err == ERR_OK && b->depth > 0 && initial_bytes - reader_left(r) < input_bytes);
     b->collisions = d.collisions;

@@ -64,7 +64,8 @@ struct value_key {
     };
 };
 
-/* Reads the key at index, borrowing strings from Lua. Returns false for an unsupported type. */
+/* Reads the key at index, borrowing strings from Lua. Returns false for NaN or an unsupported
+ * type. */
 bool value_key_get(lua_State *L, int index, struct value_key *out);
 /* [-0, +1, m] */
 void value_key_push(lua_State *L, const struct value_key *key);
@@ -93,8 +94,8 @@ struct value_writer {
     /* Additional charge for sorting each key of a large map. State machines must leave it 0. */
     uint32_t sort_units;
     bool has_unlimited_maps; /* disables VALUE_MAP_ENTRIES_MAX */
-    uint32_t depth;
-    char where[160]; /* path of the rejected value, e.g. ".user.tags[3]" */
+    uint32_t depth;          /* number of tables that enclose the current value */
+    char where[160];         /* path of the rejected value, e.g. ".user.tags[3]" */
 };
 
 /* Appends the value at index, writing at most bytes_max bytes. Preserves the stack and never raises
@@ -125,7 +126,8 @@ struct value_limits {
     bool keeps_values_encoded;
 };
 
-/* Pushes a packed table with a copy of canonical, an array or map nested levels deep. [-0, +1, m] */
+/* Pushes a packed table with a copy of `canonical`, the canonical encoding of an array or map.
+ * `levels` is its nesting depth. [-0, +1, m] */
 void value_push_packed(lua_State *L, struct bytes canonical, uint32_t levels);
 
 /* Decodes and pushes a value. Raises only memory errors. [-0, +1 on success, m] Errors: TRUNCATED,

@@ -14,7 +14,7 @@ struct canonical {
     struct reader *r;
     struct buffer *out;
     uint32_t depth_max;
-    uint32_t deepest;
+    uint32_t deepest; /* greatest nesting depth so far */
 };
 
 static bool copy_value(struct canonical *c, uint32_t depth);
@@ -40,13 +40,17 @@ struct canonical_pair {
     struct bytes value;
 };
 
-/* Orders by key. Among duplicates, the last occurrence sorts first. */
+/* Orders by key. Among duplicates, the last occurrence sorts first, so that it is the one that
+ * sort_pairs() keeps, as decoding into a Lua table would. */
 static int compare_pairs(const void *a, const void *b)
 {
     const struct canonical_pair *x = a;
     const struct canonical_pair *y = b;
     int order = value_key_compare(&x->key, &y->key);
-    return order != 0 ? order : (x->whole.data < y->whole.data) - (x->whole.data > y->whole.data);
+    if (order != 0) {
+        return order;
+    }
+    return (x->whole.data < y->whole.data) - (x->whole.data > y->whole.data);
 }
 
 /* Sorts the pairs and removes duplicate keys. Returns the new count. */
@@ -157,7 +161,9 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
         sequence = sequence && is_integer(&key, (int64_t)i + 1);
         last = key;
     }
-    if (c->r->err == ERR_OK && (!in_order || sequence) && charge_sort(c, count)) {
+    /* A sequence is in order, but its canonical form is an array. */
+    const bool needs_rewrite = !in_order || sequence;
+    if (c->r->err == ERR_OK && needs_rewrite && charge_sort(c, count)) {
         canonicalize_map(c->out, start, pairs_start, count, largest);
     }
     return c->r->err == ERR_OK;
@@ -180,11 +186,13 @@ static bool copy_value(struct canonical *c, uint32_t depth)
         break;
     case WIRE_FLOAT: {
         double number = read_f64(r);
+        /* Canonicalize NaN, whose sign and payload vary between CPUs. */
         write_f64(c->out, number == number ? number : __builtin_nan(""));
         break;
     }
     case WIRE_STR:
     case WIRE_BIN: {
+        /* Strings are encoded like keys: as str if they are valid UTF-8, otherwise as bin. */
         struct value_key text = {.kind = VALUE_KEY_STRING, .string = read_str_or_bin(r, SIZE_MAX)};
         value_key_write(c->out, &text);
         break;

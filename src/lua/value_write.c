@@ -15,7 +15,10 @@ struct pair {
     int value_slot;
 };
 
-enum { PAIRS_INLINE = 16 };
+enum {
+    PAIRS_INLINE = 16, /* Maps up to this size are sorted on the C stack, by insertion. */
+    STACK_SLOTS = 8,   /* Free Lua stack slots that suffice for one level of a value. */
+};
 
 static int compare_pairs(const void *a, const void *b)
 {
@@ -98,6 +101,7 @@ static uint32_t array_length(lua_State *L, int table)
     lua_pushnil(L);
     while (lua_next(L, table)) {
         lua_pop(L, 1);
+        /* For a key below 1, the unsigned subtraction yields a number above any length. */
         if (!lua_isinteger(L, -1) || (lua_Unsigned)lua_tointeger(L, -1) - 1 >= length) {
             lua_pop(L, 1);
             return 0;
@@ -123,8 +127,9 @@ static enum err write_elements(struct value_writer *w, int table, uint32_t count
     return ERR_OK;
 }
 
-/* Pushes all keys and values and sets *count_out. Traversal order differs between nodes, so all
- * keys are checked to make the error deterministic. */
+/* Pushes all keys and values, sets *count_out, and charges for sorting them. Traversal order
+ * differs between nodes, so the error must not depend on it. All keys are therefore checked, and
+ * the invalid type with the highest number is reported. */
 static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
 {
     lua_State *L = w->L;
@@ -142,10 +147,10 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
             lua_pop(L, 1);
             continue;
         }
-        if (!lua_checkstack(L, 8)) {
+        if (!lua_checkstack(L, STACK_SLOTS)) {
             return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
         }
-        lua_pushvalue(L, -2);
+        lua_pushvalue(L, -2); /* lua_next() consumes this copy of the key, and the pair stays. */
     }
     if (rejected_type != LUA_TNONE) {
         char what[96];
@@ -159,9 +164,12 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
     }
     enum { SMALL_MAP_KEYS = 256 };
     *count_out = count;
-    return spend(w, count * (UNITS_PER_PAIR + (count > SMALL_MAP_KEYS ? w->sort_units : 0)));
+    const uint32_t sort_units = count > SMALL_MAP_KEYS ? w->sort_units : 0;
+    return spend(w, count * (UNITS_PER_PAIR + sort_units));
 }
 
+/* Writes the pairs that push_pairs() has left above stack index base. `pairs` is scratch space for
+ * count elements. */
 static enum err write_sorted(struct value_writer *w, struct pair *pairs, size_t count, int base)
 {
     for (size_t i = 0; i < count; i++) {
@@ -231,11 +239,12 @@ static enum err write_table(struct value_writer *w, int table)
     if (w->depth == VALUE_DEPTH_MAX) {
         return reject(w, "a table is nested too deeply or contains itself");
     }
-    if (!lua_checkstack(L, 8)) {
+    if (!lua_checkstack(L, STACK_SLOTS)) {
         return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
     }
     int top = lua_gettop(L);
     bool has_metatable = lua_getmetatable(L, table);
+    /* A frozen table is an empty stand-in, and its metatable refers to the real contents. */
     if (has_metatable && lua_rawgetp(L, -1, &value_contents_key) == LUA_TTABLE) {
         table = lua_gettop(L);
     } else if (w->table != NULL) {
@@ -332,7 +341,7 @@ static enum err encode_with(struct value_writer w, int index, struct errmsg *err
     struct errmsg reason = {.text = ""};
     size_t start = w.out->size;
     w.errmsg = &reason;
-    if (!lua_checkstack(w.L, 8)) {
+    if (!lua_checkstack(w.L, STACK_SLOTS)) {
         return err_format(errmsg, ERR_IO, "the Lua stack cannot grow");
     }
     enum err e = value_write(&w, index);
@@ -355,7 +364,8 @@ enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *
 enum err value_encode_large(lua_State *L, int index, size_t memory_bytes, struct buffer *out,
                             struct errmsg *errmsg)
 {
-    /* Every kind of value occupies at least two bytes per unit. Without the meter, a few tables that
+    /* Every kind of value occupies at least two bytes of Lua memory per unit of its cost, so this
+     * budget suffices for any value without shared parts. Without the meter, a few tables that
      * refer to each other many times could take seconds to fill the output. */
     struct meter meter = {.left = memory_bytes / 2};
     enum { SORT_UNITS = 24 };
