@@ -17,11 +17,12 @@
 
 enum {
     BYTES_PER_UNIT = 16,
-    OBJECT_UNITS = 4,
+    OBJECT_UNITS = 4, /* Cost of a new object, apart from its size. */
     ERROR_VALUE_BYTES_MAX = 64 * 1024,
-    ERROR_UNITS = 1000000,
-    SOURCE_BYTES_PER_UNIT = 32,
-    PACKING_BYTES_KEPT_MAX = 64 * 1024,
+    READ_ERROR_UNITS = 1000000,         /* Budget for converting the error of a failed call. */
+    SOURCE_BYTES_PER_UNIT = 32,         /* For machine_run.error_units. */
+    PACKING_BYTES_KEPT_MAX = 64 * 1024, /* A larger scratch buffer is freed after the call. */
+    GC_PAUSE_PERCENT = 400,
     /* Heap size below which collections are never forced. */
     COLLECTED_BYTES_MIN = 64 * 1024 * 1024,
 };
@@ -48,8 +49,9 @@ void machine_record_line(lua_State *L)
  * state; the instruction count covers them. */
 static uint64_t allocation_units(const void *old, size_t old_size, size_t new_size)
 {
-    if (old != NULL || old_size == 0 ||
-        (old_size == LUA_TSTRING && new_size < MACHINE_COST_MESSAGE_BYTES)) {
+    const bool is_new_object = old == NULL && old_size != 0;
+    const bool is_short_string = old_size == LUA_TSTRING && new_size < MACHINE_COST_MESSAGE_BYTES;
+    if (!is_new_object || is_short_string) {
         return 0;
     }
     return OBJECT_UNITS + new_size / BYTES_PER_UNIT;
@@ -66,10 +68,11 @@ static bool is_retry(const struct machines *m, const struct machine_alloc_reques
 static void *try_allocate(struct machines *m, const struct machine_alloc_request *request)
 {
     void *block = heap_resize(&m->memory, request->old, request->old_size, request->new_size);
-    if (block != NULL && m->failed_alloc.new_size == 0) {
+    const bool follows_failure = m->failed_alloc.new_size != 0;
+    if (block != NULL && !follows_failure) {
         return block;
     }
-    if (m->failed_alloc.new_size != 0 && (block == NULL || !is_retry(m, request))) {
+    if (follows_failure && (block == NULL || !is_retry(m, request))) {
         m->run.out_of_memory = true;
     }
     m->failed_alloc = block == NULL ? *request : (struct machine_alloc_request){0};
@@ -87,6 +90,7 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     uint64_t units = allocation_units(old, old_size, new_size);
     if (units > m->run.meter.left) {
         meter_spend(&m->run.meter, units); /* exhausts the budget and leaves none of it */
+        /* The state does not exist yet during lua_newstate(). */
         if (m->L != NULL) {
             machine_record_line(m->L);
         }
@@ -99,8 +103,11 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
         return NULL;
     }
     meter_spend(&m->run.meter, units); /* charge only on success, since Lua retries failures */
-    if (units > 0 && old_size == LUA_TSTRING && new_size >= MACHINE_COST_STRING_BYTES &&
-        !m->run.has_long_string) {
+    /* Instructions on a long string take time in proportion to its size, so each instruction is
+     * metered from now on (cost.h). Only new objects cost units, so old_size is a type here. */
+    const bool is_long_string =
+        units > 0 && old_size == LUA_TSTRING && new_size >= MACHINE_COST_STRING_BYTES;
+    if (is_long_string && !m->run.has_long_string) {
         m->run.has_long_string = true;
         machine_cost_begin(m->L, true);
     }
@@ -126,10 +133,11 @@ void machine_collect(struct machines *m)
 
 /* ---- protected calls ----------------------------------------------------------------------- */
 
+/* A protected call in progress. */
 struct frame {
     const struct machine_call *call;
-    enum err outcome;
-    size_t result_size; /* before the call */
+    enum err outcome;   /* returned by the body, or by read_error() */
+    size_t result_size; /* size of call->result before the call */
 };
 
 static int call_body(lua_State *L)
@@ -155,10 +163,10 @@ static enum err parse_error_code(const char *name)
     return ERR_REJECTED;
 }
 
-/* Converts the Lua error at index 1 to a code and message. */
-static enum err read_error(lua_State *L, void *ctx)
+/* Converts the Lua error at index 1 to a code and message. A table is also appended to
+ * call->result. */
+static enum err read_error(lua_State *L, const struct machine_call *call)
 {
-    const struct machine_call *call = ctx;
     struct errmsg *errmsg = call->errmsg;
     enum err code = ERR_REJECTED;
     if (lua_type(L, 1) == LUA_TSTRING || lua_type(L, 1) == LUA_TNUMBER) {
@@ -169,7 +177,9 @@ static enum err read_error(lua_State *L, void *ctx)
         return err_format(errmsg, code, "error object is a %s value", luaL_typename(L, 1));
     }
     machine_unpack(L, 1);
-    /* In a bundled state machine, a file-level table yields neither its code nor its message. */
+    /* A table that is defined at file level is frozen, so raw reads find its fields only in its
+     * contents. Bundled state machines skip this step, and such a table yields neither its code nor
+     * its message for them. */
     if (call->tracks_tables) {
         machine_contents_push(L, 1);
         lua_replace(L, 1);
@@ -194,7 +204,7 @@ static int call_read_error(lua_State *L)
 {
     struct frame *frame = lua_touserdata(L, 2);
     lua_settop(L, 1);
-    frame->outcome = read_error(L, (void *)frame->call);
+    frame->outcome = read_error(L, frame->call);
     return 0;
 }
 
@@ -215,7 +225,7 @@ static enum err finish_call(struct machines *m, struct frame *frame, int status)
     } else if (status != LUA_OK) {
         /* Reading the error may allocate, so use a protected call. LUA_MINSTACK covers both
          * pushes. */
-        meter_fill(&m->run.meter, ERROR_UNITS);
+        meter_fill(&m->run.meter, READ_ERROR_UNITS);
         lua_pushcfunction(L, call_read_error);
         lua_insert(L, -2);
         lua_pushlightuserdata(L, frame);
@@ -261,7 +271,8 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     lua_pushcfunction(L, call_body);
     lua_pushlightuserdata(L, &frame);
     int status = lua_pcall(L, 1, 0, 0);
-    /* After an error, the meter may hold the tracking budget, which is larger. */
+    /* An error can leave the meter filled with the tracking budget (see machine_run()), which is
+     * larger than `units`. The minimum keeps the difference from wrapping around. */
     m->spent = units - min_u64(m->run.meter.left, units);
     return finish_call(m, &frame, status);
 }
@@ -292,6 +303,7 @@ void machine_call_function(lua_State *L, int arguments)
         run->line = function.linedefined;
     }
     lua_call(L, arguments, 2);
+    /* `return nil, err` rejects the command, as if the function had raised err. */
     if (run->tracks_tables && lua_isnil(L, -2) && lua_toboolean(L, -1)) {
         run->is_rejecting = true;
         lua_error(L);
@@ -321,6 +333,8 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
     if (e != ERR_OK || !st_needs_flush(machine->st)) {
         return e;
     }
+    /* The flush is a second call, which runs on the rest of the tracking budget. It overwrites
+     * m->spent, so the cost of the first call is added back afterward. */
     uint64_t spent = m->spent;
     struct machine_call flush = *call;
     flush.body = flush_st;
@@ -346,7 +360,7 @@ static enum err open_state(lua_State *L, void *ctx)
     machine_sandbox_open(L);
     m->environment_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     /* The live heap is small relative to the garbage from commands, so collect less often. */
-    lua_gc(L, LUA_GCINC, 400, 0, 0);
+    lua_gc(L, LUA_GCINC, GC_PAUSE_PERCENT, 0, 0);
     machine_meta_push(L);
     m->meta_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     return ERR_OK;

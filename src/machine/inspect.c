@@ -9,29 +9,34 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
+/* A check of whether the installed version still supports the callers of an earlier one. */
 struct comparison {
     const struct machine *installed;
     const struct machine *earlier;
     struct errmsg incompatibility; /* empty if there is none */
 };
 
-/* Returns the smallest name that the first table of functions has and the second lacks, or NULL.
- * The name is valid as long as the first table. */
-static const char *find_missing(lua_State *L, const int refs[2])
+/* Returns a name that the earlier table of functions has and the installed one lacks, or NULL. Both
+ * tables are registry references, which may be LUA_NOREF. Traversal order differs between nodes, so
+ * the smallest name is chosen. It is valid as long as the earlier table. Clears the stack first. */
+static const char *find_missing(lua_State *L, int earlier_ref, int installed_ref)
 {
+    enum { EARLIER = 1, INSTALLED, NAME }; /* stack indexes */
     const char *missing = NULL;
     lua_settop(L, 0);
-    if (lua_rawgeti(L, LUA_REGISTRYINDEX, refs[0]) != LUA_TTABLE) {
+    if (lua_rawgeti(L, LUA_REGISTRYINDEX, earlier_ref) != LUA_TTABLE) {
         return NULL;
     }
-    lua_rawgeti(L, LUA_REGISTRYINDEX, refs[1]);
-    for (lua_pushnil(L); lua_next(L, 1); lua_settop(L, 3)) {
-        const char *name = lua_tostring(L, 3);
-        lua_pushvalue(L, 3);
-        bool exists = lua_istable(L, 2) && lua_rawget(L, 2) != LUA_TNIL;
-        /* Only the leader calls the wake command. */
-        if (!exists && strcmp(name, "wake") != 0 &&
-            (missing == NULL || strcmp(name, missing) < 0)) {
+    lua_rawgeti(L, LUA_REGISTRYINDEX, installed_ref);
+    for (lua_pushnil(L); lua_next(L, EARLIER); lua_settop(L, NAME)) {
+        const char *name = lua_tostring(L, NAME);
+        lua_pushvalue(L, NAME);
+        bool exists = lua_istable(L, INSTALLED) && lua_rawget(L, INSTALLED) != LUA_TNIL;
+        /* Only the leader calls the wake command, so no caller can miss it. */
+        if (exists || strcmp(name, "wake") == 0) {
+            continue;
+        }
+        if (missing == NULL || strcmp(name, missing) < 0) {
             missing = name;
         }
     }
@@ -41,8 +46,8 @@ static const char *find_missing(lua_State *L, const int refs[2])
 static enum err compare(lua_State *L, void *ctx)
 {
     struct comparison *c = ctx;
-    const char *command = find_missing(L, (int[]){c->earlier->apply_ref, c->installed->apply_ref});
-    const char *query = find_missing(L, (int[]){c->earlier->query_ref, c->installed->query_ref});
+    const char *command = find_missing(L, c->earlier->apply_ref, c->installed->apply_ref);
+    const char *query = find_missing(L, c->earlier->query_ref, c->installed->query_ref);
     if (c->earlier->info.version < c->installed->compatible_from) {
         err_format(&c->incompatibility, ERR_OK, "declares compatible_from = %" PRIu64,
                    c->installed->compatible_from);
@@ -54,6 +59,7 @@ static enum err compare(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
+/* Loads the source and, if its version is older than the installed one, sets c->incompatibility. */
 static enum err compare_source(struct machines *m, struct bytes source, struct comparison *c,
                                struct errmsg *errmsg)
 {
@@ -128,7 +134,8 @@ static enum err write_status(struct machines *m, const struct machine *machine,
     if (e != ERR_OK) {
         return e;
     }
-    /* Reading the source makes an upgrade or removal wake a blocking query. */
+    /* The value is not needed. A blocking query is woken when a key that it has read changes, so
+     * reading the source lets an upgrade or removal wake it. */
     struct buffer key = {0};
     struct bytes stored;
     machine_source_key(&key, machine->info.name);
