@@ -22,7 +22,7 @@ struct link_window {
     uint64_t size_bytes;
     uint64_t sent_bytes, pinged_bytes, acknowledged_bytes; /* Stream offsets. */
     uint64_t base_us; /* Round-trip time without queuing, or UINT64_MAX if unknown. */
-    uint64_t used_us; /* Last time that half of the window was in use. */
+    uint64_t used_us; /* Last time that the window was half full, or shrank from disuse. */
     uint32_t pings_count;
     struct window_ping pings[WINDOW_PINGS_MAX]; /* Unanswered pings, oldest first. */
 };

@@ -29,22 +29,22 @@ struct pending_call {
 struct rpc_channel {
     struct loop *loop;
     struct rpc_channel_callbacks callbacks;
-    int fd; /* -1 after a failure */
-    bool connected;
-    bool broken;
-    bool notified; /* on_broken() was called */
-    bool closed;   /* closed by the owner; freed when no longer busy */
-    uint32_t busy; /* depth of running callbacks, which may close the channel */
+    int fd;                  /* -1 once the channel is broken */
+    bool connected;          /* connect() has succeeded; remains set after a failure */
+    bool broken;             /* the socket has failed or was closed, so every further call fails */
+    bool has_reported_break; /* on_broken() was called */
+    bool closed;             /* closed by the owner; freed when no longer busy */
+    uint32_t busy;           /* depth of running callbacks, which may close the channel */
     struct event *readable;
     struct event *writable;
-    struct loop_timer *failed; /* reports failures asynchronously */
+    struct loop_timer *failure_timer; /* reports a failure from the loop, outside of API calls */
     struct rpc_scan scan;
     struct buffer in, out;
     uint32_t next_msgid;
     TAILQ_HEAD(, pending_call) calls;
 };
 
-/* ---- lifecycle ------------------------------------------------------------------------------- */
+/* ---- closing --------------------------------------------------------------------------------- */
 
 static void free_if_unused(struct rpc_channel *c)
 {
@@ -52,7 +52,7 @@ static void free_if_unused(struct rpc_channel *c)
         return;
     }
     ASSERT(TAILQ_EMPTY(&c->calls));
-    loop_timer_free(c->failed);
+    loop_timer_free(c->failure_timer);
     buffer_close(&c->in);
     buffer_close(&c->out);
     free(c);
@@ -66,6 +66,7 @@ static void complete_call(struct pending_call *call, const struct rpc_reply *rep
     free(call);
 }
 
+/* Closes the socket and fails the pending calls. The caller must have incremented c->busy. */
 static void disconnect(struct rpc_channel *c)
 {
     if (c->fd >= 0) {
@@ -76,21 +77,23 @@ static void disconnect(struct rpc_channel *c)
     }
     c->broken = true;
     const struct rpc_reply gone = {.err = ERR_UNREACHABLE, .message = "connection lost"};
-    /* Fail only the current calls, because callbacks may keep adding new ones. */
-    uint32_t end = c->next_msgid;
+    /* Fail only the current calls, because callbacks may keep adding new ones. The failure timer
+     * takes care of those. */
+    uint32_t first_new_msgid = c->next_msgid;
     struct pending_call *call;
     /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the previous head was unlinked */
-    while ((call = TAILQ_FIRST(&c->calls)) != NULL && call->msgid != end) {
+    while ((call = TAILQ_FIRST(&c->calls)) != NULL && call->msgid != first_new_msgid) {
         complete_call(call, &gone);
     }
 }
 
+/* Disconnects, and tells the owner unless that was done before. May free the channel. */
 static void fail_channel(struct rpc_channel *c)
 {
     c->busy++;
     disconnect(c);
-    if (!c->closed && !c->notified && c->callbacks.on_broken != NULL) {
-        c->notified = true;
+    if (!c->closed && !c->has_reported_break && c->callbacks.on_broken != NULL) {
+        c->has_reported_break = true;
         c->callbacks.on_broken(c->callbacks.ctx);
     }
     c->busy--;
@@ -160,7 +163,7 @@ static void handle_message(struct rpc_channel *c, const struct rpc_message *m)
 }
 
 /* Dispatches all complete buffered messages. Errors: INVALID, TOO_LARGE. */
-static enum err parse(struct rpc_channel *c)
+static enum err dispatch_input(struct rpc_channel *c)
 {
     size_t used = 0;
     enum err e = ERR_OK;
@@ -197,7 +200,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     }
     c->in.size += (size_t)got;
     c->busy++;
-    enum err e = parse(c);
+    enum err e = dispatch_input(c);
     c->busy--;
     if (e != ERR_OK && !c->closed && !c->broken) {
         fail_channel(c);
@@ -206,7 +209,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
-/* ---- output ---------------------------------------------------------------------------------- */
+/* ---- connecting and writing ------------------------------------------------------------------ */
 
 static void mark_connected(struct rpc_channel *c)
 {
@@ -246,7 +249,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
-static void on_failed(void *ctx)
+static void on_failure_timer(void *ctx)
 {
     fail_channel(ctx);
 }
@@ -265,12 +268,12 @@ struct rpc_channel *rpc_channel_open(struct loop *loop, const struct address *to
     c->loop = loop;
     c->callbacks = *callbacks;
     TAILQ_INIT(&c->calls);
-    c->failed = loop_timer_new(loop, on_failed, c);
+    c->failure_timer = loop_timer_new(loop, on_failure_timer, c);
     struct socket_address where;
     c->fd = address_resolve_numeric(to, &where) == ERR_OK ? socket_connect(&where) : -1;
     if (c->fd < 0) {
         c->broken = true;
-        loop_timer_set(c->failed, 0);
+        loop_timer_set(c->failure_timer, 0);
     } else {
         c->readable = new_event(c, EV_READ | EV_PERSIST, on_readable);
         c->writable = new_event(c, EV_WRITE, on_writable);
@@ -307,7 +310,7 @@ void rpc_channel_call(struct rpc_channel *c, const char *method, struct bytes pa
     }
     TAILQ_INSERT_TAIL(&c->calls, call, entry);
     if (c->broken) {
-        loop_timer_set(c->failed, 0);
+        loop_timer_set(c->failure_timer, 0);
         return;
     }
     rpc_write_request(&c->out, call->msgid, bytes_of_string(method), params);

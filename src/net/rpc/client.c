@@ -15,7 +15,7 @@
 #include "os/loop.h"
 #include "wire/reader.h"
 
-enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20 };
+enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20, NOTICE_BYTES_MAX = 200 };
 
 struct rpc_client {
     struct stream stream;
@@ -33,12 +33,15 @@ struct rpc_client {
 
 /* ---- waiting ---- */
 
+/* Returns UINT64_MAX, which means no deadline, if the sum would overflow. */
 static uint64_t deadline_after(const struct rpc_client *c, uint64_t timeout_us)
 {
     uint64_t now_us = clock_now_us(&c->clock);
     return timeout_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + timeout_us;
 }
 
+/* Waits for poll events on the socket, which take precedence over a cancellation. Errors: TIMEOUT,
+ * CANCELED, IO. */
 static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_us,
                          struct errmsg *errmsg)
 {
@@ -95,6 +98,7 @@ static enum err run_tls_handshake(struct rpc_client *c, struct rpc_client_keys k
     return ERR_OK;
 }
 
+/* Replaces the socket with a connection to the next address in the list. */
 static enum err connect_next(struct rpc_client *c, struct address_list *list, uint64_t deadline_us,
                              struct errmsg *errmsg)
 {
@@ -105,8 +109,8 @@ static enum err connect_next(struct rpc_client *c, struct address_list *list, ui
         /* Divide the remaining time so that an unresponsive address cannot use all of it. */
         uint64_t now_us = clock_now_us(&c->clock);
         uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
-        enum err e =
-            wait_for(c, POLLOUT, now_us + left_us / (address_list_remaining(list) + 1), errmsg);
+        uint64_t attempts = address_list_remaining(list) + 1; /* including this one */
+        enum err e = wait_for(c, POLLOUT, now_us + left_us / attempts, errmsg);
         if (e != ERR_OK) {
             return e;
         }
@@ -251,7 +255,7 @@ static enum err receive_bytes(struct rpc_client *c, uint64_t deadline_us, struct
     }
 }
 
-/* Reports a response that is not MessagePack-RPC. */
+/* Sets c->wrong_port, and returns the error for a response that is not MessagePack-RPC. */
 static enum err report_wrong_protocol(struct rpc_client *c, struct bytes reply,
                                       struct errmsg *errmsg)
 {
@@ -264,12 +268,14 @@ static enum err report_wrong_protocol(struct rpc_client *c, struct bytes reply,
                       c->address);
 }
 
+/* Sets c->wrong_port, and returns the error for the notice with which another port of a node
+ * answers a request (net/wrong_port.h). */
 static enum err report_wrong_port(struct rpc_client *c, const struct rpc_message *m,
                                   struct errmsg *errmsg)
 {
     struct reader r = reader_of(m->params);
     read_array_of(&r, 1);
-    struct bytes message = read_str(&r, 200);
+    struct bytes message = read_str(&r, NOTICE_BYTES_MAX);
     c->wrong_port = true;
     return err_format(errmsg, ERR_UNREACHABLE, "%s rejected the request: %.*s", c->address,
                       r.err == ERR_OK ? (int)message.size : 0, (const char *)message.data);
@@ -285,7 +291,7 @@ static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct
 {
     for (;;) {
         struct bytes rest = buffer_bytes(&c->in);
-        if (c->in_used > 0) {
+        if (c->in_used > 0) { /* Avoids arithmetic on the NULL of an empty buffer. */
             rest = bytes_of(c->in.data + c->in_used, c->in.size - c->in_used);
         }
         size_t size = 0;
@@ -340,8 +346,10 @@ enum err rpc_client_call(struct rpc_client *c, const char *method, struct bytes 
     size_t queued = c->out.size;
     enum err e = flush_until(c, deadline_us, errmsg);
     if (e != ERR_OK) {
-        return c->out.size < queued && e == ERR_UNREACHABLE ? ERR_OUTCOME_UNKNOWN : e;
+        bool has_sent_some = c->out.size < queued;
+        return has_sent_some && e == ERR_UNREACHABLE ? ERR_OUTCOME_UNKNOWN : e;
     }
+    /* Skip notifications, and the responses to earlier requests. */
     struct rpc_message m = {0};
     do {
         e = receive_until(c, deadline_us, &m, errmsg);

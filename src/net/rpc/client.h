@@ -29,9 +29,9 @@ enum err rpc_client_open_cancelable(const struct address *address, struct rpc_cl
 void rpc_client_set_cancel_fd(struct rpc_client *c, int fd);
 /* Returns the underlying stream for direct I/O. The client keeps ownership. */
 struct stream *rpc_client_stream(struct rpc_client *c);
-/* Appends the server's CA certificate in PEM format. */
+/* Appends the server's CA certificate in PEM format. Returns false if there is none. */
 bool rpc_client_certificate(const struct rpc_client *c, struct buffer *pem);
-/* Accepts NULL. */
+/* Closes the connection and frees the client. Accepts NULL. */
 void rpc_client_close(struct rpc_client *c);
 
 /* A response. The views are valid until the next call on this client. */
@@ -47,10 +47,12 @@ struct rpc_outcome {
 enum err rpc_client_call(struct rpc_client *c, const char *method, struct bytes params,
                          uint64_t timeout_us, struct rpc_outcome *out, struct errmsg *errmsg);
 
-/* Pipelining: queue requests, flush them, then receive notifications and responses in any order. */
+/* Pipelining: queue requests, flush them, then receive notifications and responses in any order.
+ * rpc_client_queue() returns the msgid that the response will carry. */
 uint32_t rpc_client_queue(struct rpc_client *c, const char *method, struct bytes params);
 enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct errmsg *errmsg);
-/* The views are valid until the next call on this client. Errors: TIMEOUT, UNREACHABLE, INVALID. */
+/* The views are valid until the next call on this client. Errors: TIMEOUT, CANCELED, IO,
+ * UNREACHABLE (also for malformed input). */
 enum err rpc_client_receive(struct rpc_client *c, uint64_t timeout_us, struct rpc_message *out,
                             struct errmsg *errmsg);
 

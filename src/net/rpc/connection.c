@@ -21,6 +21,10 @@ enum {
     REQUESTS_PER_CLOCK_CHECK = 16,
 };
 
+/* ---- scheduling ------------------------------------------------------------------------------ */
+
+/* Schedules a call of rpc_connection_intake(). An applicant (net/admission.h) has to wait for a
+ * step, and its socket is not polled until then. */
 static void mark_ready(struct rpc_connection *c)
 {
     if (applicant_has_entered(&c->applicant)) {
@@ -36,7 +40,7 @@ static void mark_ready(struct rpc_connection *c)
 /* Resumes the polling that mark_ready() suspends for an applicant. */
 static void resume_polling(struct rpc_connection *c)
 {
-    if (!c->paused && !c->eof) {
+    if (!c->paused && !c->eof_read) {
         event_add(c->readable, NULL);
     }
 }
@@ -53,7 +57,7 @@ void rpc_connection_update_applicant(struct rpc_connection *c)
     }
     bool was_waiting = applicant_is_waiting(&c->applicant);
     applicant_leave(&c->applicant);
-    if (was_waiting) {
+    if (was_waiting) { /* Leaving has canceled the step, but its input must still be read. */
         resume_polling(c);
         mark_ready(c);
     }
@@ -63,7 +67,8 @@ static void on_step(void *connection)
 {
     struct rpc_connection *c = connection;
     resume_polling(c);
-    c->server->intake_end_us = 0; /* The step ends at the first check of the clock. */
+    /* A step has no time slice, so dispatch_input() stops at its first check of the clock. */
+    c->server->intake_end_us = 0;
     rpc_connection_intake(c);
 }
 
@@ -88,6 +93,8 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     loop_limit_client_events(c->server->loop);
     rpc_connection_flush(c);
 }
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_address *from)
 {
@@ -125,6 +132,7 @@ void rpc_connection_free_if_unused(struct rpc_connection *c)
     rpc_server_free_if_unused(s);
 }
 
+/* Calls on_drain() if a reply was deferred and the output has shrunk to half of its limit. */
 static void report_drain(struct rpc_connection *c)
 {
     const struct rpc_server *s = c->server;
@@ -160,7 +168,9 @@ void rpc_connection_close(struct rpc_connection *c)
     applicant_leave(&c->applicant);
     buffer_close(&c->out);
     c->out_sent = 0;
-    if (c->busy == 1) { /* Otherwise, the input is still being parsed. */
+    /* If a caller also holds the connection, it may still be parsing the input. The buffer is then
+     * freed together with the connection. */
+    if (c->busy == 1) {
         buffer_close(&c->in);
     }
     rpc_server_charge(c);
@@ -193,6 +203,8 @@ static void log_close(struct rpc_connection *c, enum err e, const char *reason)
     }
 }
 
+/* Closes a connection whose input does not begin like a request, after sending a hint in case the
+ * client has chosen the wrong port. */
 static void reject_connection(struct rpc_connection *c, enum err e, struct bytes input)
 {
     log_close(c, e,
@@ -238,7 +250,8 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
     return true;
 }
 
-/* While its budget is spent, a connection gets one reply at a time. */
+/* A connection without unsent output always has capacity, so that it still gets one reply at a time
+ * while its account is at the soft limit. */
 bool rpc_connection_has_capacity(const struct rpc_connection *c)
 {
     size_t unsent = rpc_connection_unsent(c);
@@ -266,7 +279,7 @@ static void pause_reading(struct rpc_connection *c)
 void rpc_connection_resume(struct rpc_connection *c)
 {
     const struct rpc_server_options *o = &c->server->options;
-    if (!c->paused || c->closed || c->eof || c->server->draining) {
+    if (!c->paused || c->closed || c->eof_read || c->server->draining) {
         return;
     }
     /* Wait until usage drops to half, to avoid toggling the read event too often. */
@@ -283,7 +296,8 @@ void rpc_connection_resume(struct rpc_connection *c)
     }
 }
 
-/* Finds the end of the next request and enforces the size limits. Errors: same as rpc_scan(). */
+/* Finds the end of the next request and enforces the size limits. Sets *size only if the whole
+ * request has arrived. Errors: same as rpc_scan(). */
 static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
 {
     if (c->class == RPC_CLASS_UNAUTHENTICATED) {
@@ -296,8 +310,26 @@ static enum err scan_request(struct rpc_connection *c, struct bytes input, size_
     return e == ERR_OK && c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
 }
 
-/* Dispatches the complete messages in input. Returns the number of bytes consumed. */
-static size_t parse(struct rpc_connection *c, struct bytes input)
+/* Errors: same as rpc_decode(); INVALID for a response, because the server sends no requests. */
+static enum err decode_request(struct bytes message, struct rpc_message *out)
+{
+    enum err e = rpc_decode(message, out);
+    return e == ERR_OK && out->type == RPC_RESPONSE ? ERR_INVALID : e;
+}
+
+/* Gives up on the rest of the input. If the client gets an error response, closing immediately
+ * could lose it, so the connection discards its input until EOF or the timeout. */
+static void reject_input(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    c->discarding = reject_request(c, e, input);
+    if (!c->discarding) {
+        reject_connection(c, e, input);
+    }
+}
+
+/* Dispatches the complete messages in input, until the time slice ends or backpressure pauses the
+ * connection. Returns the number of bytes consumed. */
+static size_t dispatch_input(struct rpc_connection *c, struct bytes input)
 {
     size_t used = 0;
     for (uint32_t count = 1; !c->closed && used < input.size; count++) {
@@ -319,21 +351,14 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
             break;
         }
         if (e == ERR_OK) {
-            e = rpc_decode(bytes_of(rest.data, size), &m);
-        }
-        if (e == ERR_OK && m.type == RPC_RESPONSE) { /* The server never sends requests. */
-            e = ERR_INVALID;
+            e = decode_request(bytes_of(rest.data, size), &m);
         }
         if (e == ERR_TOO_LARGE && size > 0 && reject_request(c, e, rest)) {
             used += size; /* The request is complete, so the connection remains usable. */
             continue;
         }
         if (e != ERR_OK) {
-            /* Closing immediately could lose the error. Discard input until EOF or the timeout. */
-            c->discarding = reject_request(c, e, rest);
-            if (!c->discarding) {
-                reject_connection(c, e, rest);
-            }
+            reject_input(c, e, rest);
             break;
         }
         used += size;
@@ -343,6 +368,8 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
     return c->discarding ? input.size : used;
 }
 
+/* Keeps the input after the first `used` bytes in c->in. input is either c->in itself or, if that
+ * is empty, a part of the server's scratch buffer. */
 static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_t used)
 {
     if (used > 0 || c->in.size == 0) { /* Restart the request timer for the next message. */
@@ -363,14 +390,14 @@ static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_
  * full close is detected on the next write. */
 static void handle_eof(struct rpc_connection *c)
 {
-    c->eof = true;
+    c->eof_read = true;
     event_del(c->readable);
     rpc_connection_report_eof(c);
 }
 
 void rpc_connection_report_eof(struct rpc_connection *c)
 {
-    c->closing = true;
+    c->eof_detected = true;
     c->busy++;
     notify_calls_of_disconnect(c); /* A waiting call might otherwise never complete. */
     c->busy--;
@@ -379,7 +406,7 @@ void rpc_connection_report_eof(struct rpc_connection *c)
 
 void rpc_connection_close_if_done(struct rpc_connection *c)
 {
-    if (c->eof && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
+    if (c->eof_read && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
         rpc_connection_close(c);
     } else {
         rpc_connection_free_if_unused(c);
@@ -392,7 +419,8 @@ bool rpc_connection_in_handshake(const struct rpc_connection *c)
            (c->stream.tls == NULL || !tls_stream_is_up(c->stream.tls));
 }
 
-/* Starts TLS. Returns false if the client sent plaintext or has not sent anything yet. */
+/* Starts TLS. Returns false if the client has not sent anything yet, or after closing the
+ * connection because of plaintext, EOF or an error. */
 static bool begin_tls(struct rpc_connection *c)
 {
     uint8_t first[STREAM_PEEK_BYTES];
@@ -450,6 +478,7 @@ static size_t read_some(struct rpc_connection *c)
     return 0;
 }
 
+/* Dispatches the backlog if there is one, and otherwise the result of one read. */
 static void process_input(struct rpc_connection *c)
 {
     struct bytes input = buffer_bytes(&c->in);
@@ -467,6 +496,7 @@ static void process_input(struct rpc_connection *c)
         if (got == 0 || c->discarding) {
             return;
         }
+        /* Parse in the scratch buffer, unless the data continues an incomplete message. */
         input = bytes_of(c->server->scratch, got);
         if (c->in.size > 0) {
             buffer_add_bytes(&c->in, input);
@@ -474,7 +504,7 @@ static void process_input(struct rpc_connection *c)
         }
         c->active_us = clock_now_us(&c->server->clock);
     }
-    size_t used = parse(c, input);
+    size_t used = dispatch_input(c, input);
     if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
         buffer_remainder(c, input, used);
     }
@@ -528,10 +558,11 @@ void rpc_connection_flush(struct rpc_connection *c)
     }
     if (c->out_sent == c->out.size && !stream_wants_write(&c->stream)) {
         reset_output(c);
-        if (c->discarding && c->in_flight == 0) {
+        if (c->discarding && c->in_flight == 0) { /* No further reply will follow. */
             stream_shutdown(&c->stream);
         }
     } else {
+        /* Removing the sent bytes moves the others, so wait until those are the smaller part. */
         if (c->out_sent > c->out.size / 2) {
             buffer_consume(&c->out, c->out_sent);
             c->out_sent = 0;

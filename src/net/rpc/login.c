@@ -10,7 +10,8 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* Returns the key pair of a token, which the caller frees, or NULL on failure. */
+/* Returns the key pair of a token, which the caller frees, and copies its public half to
+ * public_key. Returns NULL on failure. */
 static EVP_PKEY *derive_key(struct bytes secret, uint8_t public_key[LOGIN_KEY_BYTES])
 {
     static const uint8_t label[] = "moonkeeper login key";

@@ -53,6 +53,7 @@ void rpc_call_set_waiting(struct rpc_call *call)
     call->connection->waiting++;
 }
 
+/* Releases a call. May free its connection and, if it is closed, the server. */
 static void end_call(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
@@ -77,11 +78,21 @@ static void end_call(struct rpc_call *call)
 
 /* ---- users ---- */
 
+static enum rpc_class class_of(share_id user)
+{
+    if (user == SHARE_UNAUTHENTICATED) {
+        return RPC_CLASS_UNAUTHENTICATED;
+    }
+    return user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
+}
+
 void rpc_server_identify(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
     const struct authenticator *a = s->options.authenticator;
+    /* The authenticator examines a connection through a call, so it gets a temporary one. */
     share_id user = a->identify_rpc(a->ctx, &(struct rpc_call){.connection = c});
+    /* A client that loses its authentication below gets the full time to log in again. */
     if (c->class != RPC_CLASS_UNAUTHENTICATED) {
         c->login_deadline_us = clock_now_us(&s->clock) + AUTHENTICATION_TIMEOUT_US;
     }
@@ -90,15 +101,13 @@ void rpc_server_identify(struct rpc_connection *c)
     }
     share_release(&c->slot);
     c->user = user;
-    c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
     if (user != SHARE_UNAUTHENTICATED && !share_acquire(&s->slots, user, 1, &c->slot)) {
+        /* The user has too many connections. */
         c->user = SHARE_UNAUTHENTICATED;
         c->has_identity = false;
         s->rejected_total++;
     }
-    if (c->user == SHARE_UNAUTHENTICATED) {
-        c->class = RPC_CLASS_UNAUTHENTICATED;
-    }
+    c->class = class_of(c->user);
     c->account = budget_account(s->options.budget, c->user);
     rpc_connection_update_applicant(c);
     rpc_server_charge(c);
@@ -129,17 +138,10 @@ static void revalidate_users(struct rpc_server *s)
     }
 }
 
-/* A pending call extends the deadline, because members_join carries its own token. */
-static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_us)
-{
-    return c->class == RPC_CLASS_UNAUTHENTICATED && c->in_flight == 0 &&
-           now_us >= c->login_deadline_us;
-}
-
 /* ---- memory ---------------------------------------------------------------------------------- */
 
 /* A buffer is charged by capacity, because a client can leave the last bytes of a large reply
- * unread. tick() frees empty buffers. */
+ * unread. An empty output buffer is not charged, because tick() frees it. */
 void rpc_server_charge(struct rpc_connection *c)
 {
     size_t bytes = 0;
@@ -150,11 +152,14 @@ void rpc_server_charge(struct rpc_connection *c)
     budget_charge_set(&c->buffers, c->account, bytes);
     applicant_report(&c->applicant, bytes, false);
     if (has_grown && bytes > BUDGET_SMALL_BYTES && budget_is_exceeded(c->account)) {
-        c->server->is_over_budget = true; /* The caller may still be using the connection. */
+        /* The caller may still be using the connection, so evictions are left to flush(). */
+        c->server->is_over_budget = true;
         loop_schedule(c->server->loop, LOOP_FLUSH);
     }
 }
 
+/* Returns the connection that has been silent longest among those that the budget requires to be
+ * closed, or NULL. */
 static struct rpc_connection *find_connection_to_evict(struct rpc_server *s, uint64_t now_us)
 {
     struct rpc_connection *c, *found = NULL;
@@ -185,15 +190,7 @@ struct budget_account *rpc_call_account(const struct rpc_call *call)
     return call->connection->account;
 }
 
-bool rpc_call_can_reply(struct rpc_call *call)
-{
-    struct rpc_connection *c = call->connection;
-    if (c->closed || rpc_connection_has_capacity(c)) {
-        return true;
-    }
-    c->needs_drain = true;
-    return false;
-}
+/* ---- the client's identity ------------------------------------------------------------------- */
 
 bool rpc_call_is_from_owner(struct rpc_call *call)
 {
@@ -247,14 +244,36 @@ bool rpc_call_is_login_postponed(const struct rpc_call *call)
     return call->connection->is_login_postponed;
 }
 
+const char *rpc_call_client(const struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->client == NULL) {
+        char text[ADDRESS_TEXT_MAX];
+        c->client = alloc_string(socket_address_text(&c->from, text));
+    }
+    return c->client;
+}
+
+/* ---- replies --------------------------------------------------------------------------------- */
+
+bool rpc_call_can_reply(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->closed || rpc_connection_has_capacity(c)) {
+        return true;
+    }
+    c->needs_drain = true;
+    return false;
+}
+
 static bool expects_reply(const struct rpc_call *call)
 {
     ASSERT(call->connection != NULL);
     return !call->connection->closed && !call->is_notification;
 }
 
-/* Returns true if a result must be dropped. Committed commands produce results regardless of
- * backpressure. */
+/* Returns true if a result must be dropped. Backpressure alone does not bound the output, because a
+ * command that has been committed produces its result whether or not the client reads. */
 static bool exceeds_output_limit(const struct rpc_call *call, size_t size)
 {
     const struct rpc_connection *c = call->connection;
@@ -309,7 +328,7 @@ bool rpc_call_connected(const struct rpc_call *call)
 
 bool rpc_call_is_closing(const struct rpc_call *call)
 {
-    return call->connection->closed || call->connection->closing;
+    return call->connection->closed || call->connection->eof_detected;
 }
 
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
@@ -330,29 +349,9 @@ bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes pa
     return true;
 }
 
-const char *rpc_call_client(const struct rpc_call *call)
-{
-    struct rpc_connection *c = call->connection;
-    if (c->client == NULL) {
-        char text[ADDRESS_TEXT_MAX];
-        c->client = alloc_string(socket_address_text(&c->from, text));
-    }
-    return c->client;
-}
-
-/* ---- incomplete requests --------------------------------------------------------------------- */
-
-static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
-{
-    enum { BYTES_PER_S = 16 << 10 };
-    uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
-                          (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
-    bool has_begun = c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c);
-    return has_begun && !c->paused && now_us - c->begun_us > allowed_us;
-}
-
 /* ---- rounds ---- */
 
+/* Reads from the connections of one class for at most one time slice. */
 static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
 {
     s->intake_end_us = clock_now_us(&s->clock) + INTAKE_US;
@@ -392,6 +391,27 @@ static void flush(void *ctx)
     if (s->is_over_budget) {
         enforce_budget(s);
     }
+}
+
+/* ---- timeouts -------------------------------------------------------------------------------- */
+
+/* Returns true if the client takes too long to complete a request or the handshake, or to close the
+ * connection after its input was rejected. */
+static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
+{
+    enum { BYTES_PER_S = 16 << 10 };
+    uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
+                          (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
+    bool has_begun = c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c);
+    return has_begun && !c->paused && now_us - c->begun_us > allowed_us;
+}
+
+/* A pending call extends the deadline. A node that joins does not log in, because members_join
+ * carries its own token, and it has to stay connected until that call completes. */
+static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_us)
+{
+    return c->class == RPC_CLASS_UNAUTHENTICATED && c->in_flight == 0 &&
+           now_us >= c->login_deadline_us;
 }
 
 /* Returns true if the connection has exceeded its stall or idle timeout. */
@@ -436,6 +456,9 @@ static void tick(void *ctx)
     loop_timer_set(s->tick, TICK_US);
 }
 
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+/* At the connection limit, a new client displaces an unauthenticated one, if there is any. */
 static void on_accept(void *ctx, int fd, const struct socket_address *from)
 {
     struct rpc_server *s = ctx;
@@ -452,8 +475,6 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
     }
     rpc_connection_new(s, fd, from);
 }
-
-/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void set_default(uint32_t *option, uint32_t value)
 {
@@ -538,6 +559,7 @@ void rpc_server_close(struct rpc_server *s)
         rpc_connection_close(c);
     }
     admission_queue_free(s->applicants);
+    /* If this were set earlier, freeing the last connection would also free the server. */
     s->closed = true;
     rpc_server_free_if_unused(s);
 }

@@ -85,7 +85,7 @@ struct budget_account *rpc_call_account(const struct rpc_call *call);
 /* Returns true if the connection is open or half-closed. */
 bool rpc_call_connected(const struct rpc_call *call);
 /* Registers a callback that runs if the client closes or half-closes the connection before the
- * reply is sent. The call must still be completed. */
+ * reply is sent. It can run more than once. The call must still be completed. */
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
                             void *ctx);
 /* Sends a notification on the call's connection. Returns false if the connection is closed or its
@@ -115,7 +115,7 @@ bool rpc_call_is_login_postponed(const struct rpc_call *call);
 bool rpc_call_admit(struct rpc_call *call);
 /* Returns true if the client has closed or half-closed the connection. */
 bool rpc_call_is_closing(const struct rpc_call *call);
-/* "127.0.0.1:53412" */
+/* Returns the client's address, such as "127.0.0.1:53412". The connection owns the string. */
 const char *rpc_call_client(const struct rpc_call *call);
 /* Exempts a call from in_flight_max, because it may wait for a later request of its connection. The
  * caller must limit the number of such calls. Call it at most once, from on_request. */

@@ -19,10 +19,11 @@ enum { RPC_SCRATCH_BYTES = 32 * 1024 };
 
 struct rpc_connection;
 
-/* Each class of clients has its own intake queue and time slice, so none can starve another.
- * Unauthenticated clients wait for the steps of net/admission.h instead. */
+/* Each class of clients has its own intake queue and time slice, so none can starve another. Exempt
+ * clients are those without per-user limits (auth/share.h). Unauthenticated clients wait for the
+ * steps of net/admission.h instead. */
 enum rpc_class { RPC_CLASS_EXEMPT, RPC_CLASS_USER, RPC_CLASS_UNAUTHENTICATED };
-enum { RPC_QUEUES = RPC_CLASS_UNAUTHENTICATED };
+enum { RPC_QUEUES = RPC_CLASS_UNAUTHENTICATED }; /* one for each class before that one */
 TAILQ_HEAD(rpc_queue, rpc_connection);
 
 struct rpc_call {
@@ -57,20 +58,20 @@ struct rpc_connection {
     struct budget_charge buffers; /* memory of in and out */
     uint64_t login_deadline_us;   /* applies while the client is unauthenticated */
     struct rpc_queue *ready;      /* intake queue that holds this connection, or NULL */
-    bool closing; /* the client has sent EOF, possibly after requests that are still unread */
-    bool closed;
-    bool eof;        /* EOF received; replies may still be sent */
-    bool dirty;      /* on the server->dirty list; output is flushed at the end of this round */
-    bool blocked;    /* waiting for the socket to become writable */
-    bool paused;     /* reading suspended by backpressure */
-    bool discarding; /* discarding input after a rejected request */
-    bool backlog;    /* input may hold complete messages from before a pause */
-    uint32_t busy;   /* depth of running functions that need the connection to stay allocated */
+    bool eof_detected; /* the client has sent EOF, possibly after requests that are still unread */
+    bool eof_read;     /* all input up to that EOF has been read; replies may still be sent */
+    bool closed;       /* the server has closed the socket */
+    bool dirty;        /* on the server->dirty list; output is flushed at the end of this round */
+    bool blocked;      /* waiting for the socket to become writable */
+    bool paused;       /* reading suspended by backpressure */
+    bool discarding;   /* discarding input after a rejected request */
+    bool backlog;      /* `in` may hold complete messages, left by a pause or a time slice */
+    uint32_t busy;     /* depth of running functions that need the connection to stay allocated */
 
     struct event *readable;
     struct event *writable;
     struct rpc_scan scan;
-    struct buffer in;  /* an incomplete message */
+    struct buffer in;  /* input that has been read, but not dispatched */
     uint64_t begun_us; /* start of the connection or current partial request */
     struct buffer out;
     size_t out_sent;  /* bytes of out already written */
@@ -91,7 +92,7 @@ struct rpc_server {
     struct address address;
     struct loop_timer *tick;
     bool closed;
-    bool draining;
+    bool draining; /* see rpc_server_stop_accepting() */
     TAILQ_HEAD(, rpc_connection) connections;
     struct rpc_queue ready[RPC_QUEUES];
     struct admission_queue *applicants;
@@ -107,7 +108,7 @@ struct rpc_server {
     LIST_HEAD(, rpc_call) spare; /* free list */
     uint32_t spare_count;
     struct log_limit warnings;
-    uint8_t scratch[RPC_SCRATCH_BYTES];
+    uint8_t scratch[RPC_SCRATCH_BYTES]; /* read buffer shared by all connections */
 };
 
 /* ---- connection.c ---- */
@@ -116,15 +117,17 @@ void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_addres
 /* Enters or leaves admission control after the class or the state of TLS has changed. */
 void rpc_connection_update_applicant(struct rpc_connection *c);
 extern const struct admission_callbacks rpc_connection_admission_callbacks;
-/* Reads once and dispatches complete messages. */
+/* Reads once and dispatches complete messages. May free the connection. */
 void rpc_connection_intake(struct rpc_connection *c);
+/* Writes as much output as the socket accepts. May free the connection. */
 void rpc_connection_flush(struct rpc_connection *c);
-/* Schedules a flush at the end of the round. */
+/* Charges for new output, and schedules a flush at the end of the round. */
 void rpc_connection_mark_dirty(struct rpc_connection *c);
 /* Returns true if the output limits allow more replies. */
 bool rpc_connection_has_capacity(const struct rpc_connection *c);
 /* Resumes reading if the limits allow it. */
 void rpc_connection_resume(struct rpc_connection *c);
+/* Closes the socket, notifies the open calls, and frees the connection if it is unused. */
 void rpc_connection_close(struct rpc_connection *c);
 /* Notifies the open calls that the client has sent EOF. May free the connection. */
 void rpc_connection_report_eof(struct rpc_connection *c);
@@ -140,6 +143,7 @@ static inline size_t rpc_connection_unsent(const struct rpc_connection *c)
 
 /* ---- server.c ---- */
 
+/* Creates a call for a request or notification, and passes it to on_request(). */
 void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m);
 void rpc_server_free_if_unused(struct rpc_server *s);
 /* Updates the connection's charge after its buffers or its user have changed. */

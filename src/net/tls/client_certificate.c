@@ -37,7 +37,7 @@ static bool is_user_name(const unsigned char *text, int size)
            strspn((const char *)text, allowed) == (size_t)size;
 }
 
-/* Returns the problem, or NULL. */
+/* Copies the common name to out. Returns the reason why it is not acceptable, or NULL. */
 static const char *read_name(const X509 *certificate, char out[TLS_USER_NAME_MAX + 1])
 {
     const X509_NAME *subject = X509_get_subject_name(certificate);
@@ -71,7 +71,8 @@ int64_t tls_renewal_ms(const X509 *certificate)
 {
     enum { NOTICE_MS_MAX = 14 * 24 * 3600 * MS_PER_S };
     int64_t expires_ms = to_unix_ms(X509_get0_notAfter(certificate));
-    int64_t notice_ms = (expires_ms - to_unix_ms(X509_get0_notBefore(certificate))) / 10;
+    int64_t lifetime_ms = expires_ms - to_unix_ms(X509_get0_notBefore(certificate));
+    int64_t notice_ms = lifetime_ms / 10;
     return expires_ms - (notice_ms < NOTICE_MS_MAX ? notice_ms : NOTICE_MS_MAX);
 }
 
@@ -96,8 +97,9 @@ static bool is_from_token(const X509 *certificate)
     return is_equal;
 }
 
-/* Returns an X509_V_ code. */
-static int verify_token_signature(X509 *certificate, struct client_certificate *out)
+/* Checks the dates of a certificate from a token, and its signature by the key that the certificate
+ * itself names. Stores that key and the deadlines in out. Returns an X509_V_ code. */
+static int verify_token_certificate(X509 *certificate, struct client_certificate *out)
 {
     const ASN1_OCTET_STRING *id = X509_get0_authority_key_id(certificate);
     if (id == NULL || ASN1_STRING_length(id) != TLS_ISSUER_KEY_BYTES) {
@@ -111,6 +113,7 @@ static int verify_token_signature(X509 *certificate, struct client_certificate *
     if (!is_signed) {
         return X509_V_ERR_CERT_SIGNATURE_FAILURE;
     }
+    /* The comparison returns 0 for a malformed time, which fails both checks. */
     if (X509_cmp_current_time(X509_get0_notBefore(certificate)) >= 0) {
         return X509_V_ERR_CERT_NOT_YET_VALID;
     }
@@ -120,7 +123,8 @@ static int verify_token_signature(X509 *certificate, struct client_certificate *
                                                                       : X509_V_ERR_CERT_HAS_EXPIRED;
 }
 
-/* Returns an X509_V_ code. */
+/* Verifies the peer's chain against the configured authorities, and stores its earliest deadlines
+ * in out. Returns an X509_V_ code. */
 static int verify_chain(const SSL *ssl, X509_STORE *authorities, struct client_certificate *out)
 {
     X509_STORE_CTX *check = X509_STORE_CTX_new();
@@ -150,7 +154,8 @@ static int verify_chain(const SSL *ssl, X509_STORE *authorities, struct client_c
     return code;
 }
 
-/* Returns the problem, or NULL. */
+/* Verifies the certificate by the rules for its issuer, and fills in out except for the name and
+ * the problem. Returns the problem, or NULL. */
 static const char *verify_issuer(const SSL *ssl, X509_STORE *authorities,
                                  struct client_certificate *out)
 {
@@ -159,7 +164,7 @@ static const char *verify_issuer(const SSL *ssl, X509_STORE *authorities,
     if (!out->is_from_token && authorities == NULL) {
         return "it was not issued by moonkeeper users certificate, and tls.client_ca is not set";
     }
-    int code = out->is_from_token ? verify_token_signature(certificate, out)
+    int code = out->is_from_token ? verify_token_certificate(certificate, out)
                                   : verify_chain(ssl, authorities, out);
     return code == X509_V_OK ? NULL : X509_verify_cert_error_string(code);
 }
@@ -196,7 +201,8 @@ static bool add_issuer(X509 *certificate, const EVP_PKEY *issuer)
     return is_added;
 }
 
-/* Key stores reject two certificates that have the same issuer name and serial number. */
+/* Key stores reject two certificates that have the same issuer name and serial number. The lowest
+ * bit is set because the number must not be 0 (RFC 5280 §4.1.2.2). */
 static bool set_random_serial_number(X509 *certificate)
 {
     uint64_t number;
@@ -204,6 +210,7 @@ static bool set_random_serial_number(X509 *certificate)
            ASN1_INTEGER_set_uint64(X509_get_serialNumber(certificate), number | 1) == 1;
 }
 
+/* Adds the issuer, the expiration (0: never) and the extensions, and signs the certificate. */
 static bool complete_certificate(X509 *c, EVP_PKEY *issuer, int64_t expires_ms)
 {
     return set_random_serial_number(c) && add_issuer(c, issuer) &&

@@ -13,6 +13,7 @@ static const char *skip_wildcard(const char *name)
     return strncmp(name, "*.", 2) == 0 ? name + 2 : name;
 }
 
+/* Returns true for non-empty labels that are separated by dots, optionally after "*.". */
 static bool is_valid_name(const char *name)
 {
     static const char plain[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_";
@@ -40,7 +41,8 @@ bool tls_hosts_next(const char **rest, struct tls_host *out)
         struct in6_addr number;
         out->is_address = inet_pton(AF_INET, out->text, &number) == 1 ||
                           inet_pton(AF_INET6, out->text, &number) == 1;
-        if (size < sizeof out->text && (out->is_address || is_valid_name(out->text))) {
+        bool is_complete = size < sizeof out->text;
+        if (is_complete && (out->is_address || is_valid_name(out->text))) {
             return true;
         }
     }
@@ -77,7 +79,8 @@ void tls_hosts_format_constraints(const char *hosts, struct buffer *out)
             continue;
         }
         add_entry("permitted;DNS:", skip_wildcard(host.text), out);
-        /* A permitted name includes its subdomains, so a host named "dev" would get all of .dev. */
+        /* A permitted name includes its subdomains, so a host named "dev" would get all of .dev.
+         * The subdomains are therefore excluded, unless the list itself has a host among them. */
         if (strchr(host.text, '.') == NULL && !has_top_level_domain(hosts, host.text)) {
             add_entry("excluded;DNS:.", host.text, out);
         }

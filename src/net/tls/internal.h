@@ -45,7 +45,7 @@ bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
 X509 *tls_key_find_leaf(const struct tls_key *k, const char *name);
 /* Hashes a certificate's public key. */
 bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
-/* See tls_new_web_client(). */
+/* See tls_new_web_client(). If authorities is not NULL, the context shares them. */
 enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *options,
                                   X509_STORE *authorities, struct errmsg *errmsg);
 /* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.

@@ -10,6 +10,17 @@
 #include "net/tls/hosts.h"
 #include "net/tls/internal.h"
 
+const char *tls_pop_error(void)
+{
+    unsigned long error = ERR_peek_error();
+    const char *text = ERR_reason_error_string(error);
+    ERR_clear_error();
+    if (text != NULL) {
+        return text;
+    }
+    return error == 0 ? "the connection was closed" : "unknown error";
+}
+
 /* ---- hashes --------------------------------------------------------------------------------- */
 
 /* Hashes and frees der. size is the return value of i2d_*(). */
@@ -62,7 +73,7 @@ static bool parse_hash(const char *text, size_t size, uint8_t out[TLS_HASH_BYTES
 
 enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *errmsg)
 {
-    do {
+    for (;;) {
         uint8_t hash[TLS_HASH_BYTES];
         size_t size = strcspn(text, ",");
         if (!parse_hash(text, size, hash)) {
@@ -72,9 +83,11 @@ enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *e
                               (int)size, text);
         }
         buffer_add(&h->all, hash, sizeof hash);
-        text += size;
-    } while (*text++ == ',');
-    return ERR_OK;
+        if (text[size] != ',') {
+            return ERR_OK;
+        }
+        text += size + 1;
+    }
 }
 
 bool tls_hashes_contain(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES])
@@ -154,7 +167,8 @@ static bool sign_certificate(struct tls_key *k, X509 *certificate)
            X509_sign(certificate, k->pair, EVP_sha256()) > 0;
 }
 
-/* Replaces k->ca. The subject and the key never change, so earlier exports remain valid. */
+/* Replaces k->ca. The subject and the key never change, so the copies of an earlier CA that clients
+ * have saved remain valid. */
 static bool make_ca(struct tls_key *k, const char *hosts)
 {
     char name[64], hash[TLS_HASH_TEXT_MAX];
@@ -164,7 +178,8 @@ static bool make_ca(struct tls_key *k, const char *hosts)
     snprintf(name, sizeof name, "moonkeeper %.16s", tls_hash_text(k->hash, hash));
     X509_free(k->ca);
     k->ca = tls_new_certificate(k->pair, name);
-    /* The constraints are not critical, so that a client that lacks them can still connect. */
+    /* The constraints are not critical, so that a client that does not support them can still
+     * connect. */
     bool made =
         k->ca != NULL &&
         tls_add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
@@ -242,17 +257,6 @@ bool tls_key_use(const struct tls_key *k, SSL_CTX *context)
 
 /* ---- keys ----------------------------------------------------------------------------------- */
 
-const char *tls_pop_error(void)
-{
-    unsigned long error = ERR_peek_error();
-    const char *text = ERR_reason_error_string(error);
-    ERR_clear_error();
-    if (text != NULL) {
-        return text;
-    }
-    return error == 0 ? "the connection was closed" : "unknown error";
-}
-
 EVP_PKEY *tls_generate_pair(struct buffer *pem)
 {
     EVP_PKEY *pair = EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
@@ -298,7 +302,7 @@ enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
     k->hosts = alloc_string(hosts);
     k->added_leaves = sk_X509_new_null();
     BIO *text = BIO_new_mem_buf(pem.data, (int)pem.size);
-    char no_password[] = "";
+    char no_password[] = ""; /* Otherwise OpenSSL asks for one on the terminal. */
     k->pair = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
     BIO_free(text);
     if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {

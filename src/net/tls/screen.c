@@ -19,23 +19,31 @@
 
 enum {
     HANDSHAKE_BYTES_MAX = 32 << 10,
-    RECORD_COST_BYTES = 64, /* added for each record, which limits their number */
-    NAME_LIST_BYTES_MAX = 1 << 10,
+    RECORD_COST_BYTES = 64,        /* added for each record, which limits their number */
+    NAME_LIST_BYTES_MAX = 1 << 10, /* see screen_hello() */
     CERTIFICATES_BYTES_MAX = 16 << 10,
-    CHAIN_VALUES_MAX = 1500, /* A typical certificate has 100. */
-    RSA_MODULUS_BYTES_MAX = 8192 / 8 + 1,
+    CHAIN_VALUES_MAX = 1500,              /* A typical certificate has 100. */
+    RSA_MODULUS_BYTES_MAX = 8192 / 8 + 1, /* DER adds a zero byte to keep the number positive. */
     RSA_EXPONENT_BYTES_MAX = 8,
+    DER_DEPTH_MAX = 16,
 };
+/* Tags (ITU-T X.690 §8.1.2). */
 enum {
+    DER_INTEGER = 0x02,
+    DER_BIT_STRING = 0x03,
     DER_OCTET_STRING = 0x04,
+    DER_SEQUENCE = 0x30,
     DER_SET = 0x31,
-    DER_CONTEXT = 0x80,
-    DER_NUMBER_MASK = 0x1f,
-    DER_CONSTRUCTED = 0x20,
-    DER_DEPTH_MAX = 16
+    DER_VERSION = 0xa0, /* the optional first field of a certificate */
 };
-enum { DER_INTEGER = 0x02, DER_BIT_STRING = 0x03, DER_SEQUENCE = 0x30, DER_VERSION = 0xa0 };
-enum { DER_LONG_LENGTH = 0x80 }; /* The other bits give the number of length bytes that follow. */
+/* Parts of a tag. */
+enum {
+    DER_NUMBER_MASK = 0x1f, /* If all of these bits are set, the tag continues in the next byte. */
+    DER_CONSTRUCTED = 0x20, /* The contents are further values. */
+    DER_CONTEXT = 0x80,     /* From here on, the type depends on the enclosing structure. */
+};
+enum { DER_LONG_LENGTH = 0x80 };  /* The other bits give the number of length bytes that follow. */
+enum { DER_VALUE_BYTES_MIN = 2 }; /* a tag and a length */
 enum { HANDSHAKE_HEADER_BYTES = 4 };
 
 static int received_index; /* Index of the size of the handshake in each connection's ex_data. */
@@ -59,6 +67,7 @@ static struct input take(struct input *in, size_t size)
     return part;
 }
 
+/* Reads a big-endian number. Returns 0 on failure. */
 static size_t take_number(struct input *in, size_t size)
 {
     const struct input digits = take(in, size);
@@ -81,7 +90,9 @@ static struct input take_der(struct input *in, uint8_t tag)
 {
     bool has_tag = take_number(in, 1) == tag;
     size_t length = take_number(in, 1);
-    if (!has_tag || length == DER_LONG_LENGTH || length > DER_LONG_LENGTH + 2) {
+    bool is_indefinite = length == DER_LONG_LENGTH;
+    bool is_too_long = length > DER_LONG_LENGTH + 2; /* Two bytes cover CERTIFICATES_BYTES_MAX. */
+    if (!has_tag || is_indefinite || is_too_long) {
         return take(in, SIZE_MAX); /* This marks the input as failed. */
     }
     return length < DER_LONG_LENGTH ? take(in, length) : take_vector(in, length - DER_LONG_LENGTH);
@@ -103,7 +114,8 @@ static bool is_cheap_rsa_key(struct input bits)
            exponent.left <= RSA_EXPONENT_BYTES_MAX;
 }
 
-/* key is a SubjectPublicKeyInfo (RFC 5280 §4.1). */
+/* Returns true if OpenSSL can decode and use the key quickly. key is the contents of a
+ * SubjectPublicKeyInfo (RFC 5280 §4.1). */
 static bool is_cheap_key(struct input key)
 {
 #define DER(text)                                 \
@@ -150,11 +162,14 @@ static bool is_cheap_certificate(struct input encoded)
     return is_cheap_key(take_der(&fields, DER_SEQUENCE));
 }
 
-/* Extensions are nested in octet strings, and OpenSSL accepts a list whose tag claims that it is
- * primitive. No element of a list starts with a letter, which tells a host name from a list. */
+/* Returns true if OpenSSL might parse the contents as further values. That is not limited to
+ * constructed values: extensions are nested in octet strings, and OpenSSL accepts a list whose tag
+ * claims that it is primitive. */
 static bool can_contain_values(uint8_t tag, struct input contents)
 {
     if (tag >= DER_CONTEXT && (tag & DER_CONSTRUCTED) == 0) {
+        /* This may be such a list, or text such as a host name. No element of a list starts with a
+         * lowercase letter, so contents that do are text. */
         return contents.left > 0 && (contents.at[0] < 'a' || contents.at[0] > 'z');
     }
     return (tag & DER_CONSTRUCTED) != 0 || tag == DER_OCTET_STRING ||
@@ -167,11 +182,12 @@ static size_t count_values(struct input in, int depth)
 {
     size_t count = 0;
     while (in.left > 0) {
-        const size_t worst_case = count + in.left / 2;
+        const size_t worst_case = count + in.left / DER_VALUE_BYTES_MIN;
         const uint8_t tag = in.at[0];
         const struct input contents = take_der(&in, tag);
-        if (in.has_failed || depth == DER_DEPTH_MAX || (tag & DER_NUMBER_MASK) == DER_NUMBER_MASK ||
-            tag == (DER_OCTET_STRING | DER_CONSTRUCTED)) {
+        const bool has_long_tag = (tag & DER_NUMBER_MASK) == DER_NUMBER_MASK;
+        const bool is_fragmented_string = tag == (DER_OCTET_STRING | DER_CONSTRUCTED);
+        if (in.has_failed || depth == DER_DEPTH_MAX || has_long_tag || is_fragmented_string) {
             return worst_case;
         }
         count++;
@@ -204,13 +220,15 @@ static bool is_cheap_chain(struct input body, bool is_tls13)
     return !chain.has_failed;
 }
 
-/* Limits the size of the handshake, and allows only one. OpenSSL would decline attempts to
- * renegotiate TLS 1.2 within one call for as long as they keep arriving. */
+/* Adds a record to the size of the handshake. Returns false if that exceeds the limit, or if the
+ * record starts a second handshake. OpenSSL would decline to renegotiate TLS 1.2 by itself, but
+ * would not return from the call for as long as such attempts keep arriving. */
 static bool admit_record(SSL *ssl, struct input header)
 {
     uint8_t unused;
     const size_t type = take_number(&header, 1);
-    if (SSL_get_peer_finished(ssl, &unused, 0) > 0) {
+    const bool has_peer_finished = SSL_get_peer_finished(ssl, &unused, 0) > 0;
+    if (has_peer_finished) {
         return type != SSL3_RT_HANDSHAKE;
     }
     take(&header, 2); /* version */
@@ -223,21 +241,26 @@ void tls_screen_message(int is_written, int version, int type, const void *data,
                         SSL *ssl, void *ctx)
 {
     (void)version, (void)ctx;
+    if (is_written) {
+        return;
+    }
     uint8_t *message = (uint8_t *)(uintptr_t)data;
-    if (!is_written && type == SSL3_RT_HEADER &&
-        !admit_record(ssl, (struct input){.at = message, .left = size})) {
+    if (type == SSL3_RT_HEADER && !admit_record(ssl, (struct input){.at = message, .left = size})) {
+        /* This callback cannot return an error, but OpenSSL stops reading if it believes that the
+         * peer has sent close_notify. */
         SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
     }
-    if (is_written || type != SSL3_RT_HANDSHAKE || size <= HANDSHAKE_HEADER_BYTES ||
-        message[0] != SSL3_MT_CERTIFICATE) {
+    const bool is_certificate = type == SSL3_RT_HANDSHAKE && size > HANDSHAKE_HEADER_BYTES &&
+                                message[0] == SSL3_MT_CERTIFICATE;
+    if (!is_certificate) {
         return;
     }
     const struct input body = {.at = message + HANDSHAKE_HEADER_BYTES,
                                .left = size - HANDSHAKE_HEADER_BYTES};
     if (!is_cheap_chain(body, SSL_version(ssl) == TLS1_3_VERSION)) {
-        /* This callback cannot return an error, and no other one runs before the parser. It
-         * receives the buffer that OpenSSL is about to parse, so an impossible length makes the
-         * handshake fail. */
+        /* No callback that could return an error runs before the parser. This one receives the
+         * buffer that OpenSSL is about to parse, so an impossible length makes the handshake
+         * fail. */
         memset(message + HANDSHAKE_HEADER_BYTES, 0xff, body.left);
     }
 }
@@ -280,6 +303,6 @@ void tls_defer_verification(SSL_CTX *context)
     SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
     SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
     SSL_CTX_set_msg_callback(context, tls_screen_message);
-    /* A compressed chain would evade both checks. */
+    /* A compressed chain would evade the size limit and tls_screen_message(). */
     SSL_CTX_set_options(context, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
 }

@@ -32,6 +32,7 @@ static bool parses_chain(SSL_CTX *context, X509 *certificate, int copies)
 
 enum err tls_self_test(const struct tls_key *key, struct tls_defects *out, struct errmsg *errmsg)
 {
+    /* Creating a context allocates, so this stays 0 only if nothing is counted. */
     int64_t bytes = 0;
     tls_memory_count(&bytes);
     SSL_CTX *context = SSL_CTX_new(TLS_method());
@@ -39,9 +40,10 @@ enum err tls_self_test(const struct tls_key *key, struct tls_defects *out, struc
     ASSERT(context != NULL);
     tls_defer_verification(context);
     const bool works = tls_key_use(key, context) && parses_chain(context, key->ca, 0);
+    /* Together with the key's own certificates, the copies exceed the limit of screen.c. */
+    const bool parses_long_chain = works && parses_chain(context, key->ca, TLS_CHAIN_LENGTH_MAX);
     *out = (struct tls_defects){.lacks_memory_count = bytes == 0,
-                                .lacks_screening =
-                                    works && parses_chain(context, key->ca, TLS_CHAIN_LENGTH_MAX)};
+                                .lacks_screening = parses_long_chain};
     SSL_CTX_free(context);
     const char *library = OpenSSL_version(OPENSSL_VERSION);
     if (!works) {

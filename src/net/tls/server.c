@@ -12,7 +12,11 @@
 #include "net/tls/tls.h"
 #include "os/loop.h"
 
-enum { RELOAD_CHECK_US = 1000000, FILES = 3 };
+enum {
+    RELOAD_CHECK_US = 1000000,
+    FILES = 3,        /* certificate, private key and client CA */
+    SERVER_INDEX = 0, /* the ex_data slot that OpenSSL reserves for the application */
+};
 
 /* File identity, used to detect certificate renewal. */
 struct version {
@@ -29,7 +33,7 @@ struct tls_server {
     X509_STORE *client_authorities; /* NULL without a CA file */
     struct version files[FILES];    /* as of the last load attempt */
     uint64_t checked_us;
-    const struct tls_plaintext_handler *plaintext_handler;
+    const struct tls_plaintext_handler *plaintext_handler; /* the latest one; used by all streams */
 };
 
 /* ---- certificates ---------------------------------------------------------------------------- */
@@ -151,7 +155,7 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     if (e == ERR_OK) {
         e = request_certificates(s->options.client_ca_file, c, &authorities, errmsg);
     }
-    if (s->options.refuses_certificates) {
+    if (s->options.refuses_certificates) { /* This overrides request_certificates(). */
         SSL_CTX_set_verify(c, SSL_VERIFY_NONE, NULL);
     }
     if (e != ERR_OK) {
@@ -166,8 +170,8 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-/* Returns the first file that changed since the previous call, or NULL. */
-static const char *check_files_changed(struct tls_server *s)
+/* Records the current versions of the files. Returns the first one that has changed, or NULL. */
+static const char *update_file_versions(struct tls_server *s)
 {
     const char *const paths[FILES] = {s->options.certificate_file, s->options.private_key_file,
                                       s->options.client_ca_file};
@@ -190,7 +194,7 @@ static void maybe_reload(struct tls_server *s)
     }
     s->checked_us = now_us;
     struct errmsg errmsg = {""};
-    const char *changed = check_files_changed(s);
+    const char *changed = update_file_versions(s);
     if (changed == NULL) {
         return;
     }
@@ -224,13 +228,14 @@ bool tls_server_has_expired(const struct tls_server *s)
 
 /* ---- streams -------------------------------------------------------------------------------- */
 
-/* Inspects the first record header to detect plaintext clients. */
+/* Inspects the first record header to detect plaintext clients. A connection has only one message
+ * callback, so this one calls tls_screen_message(), and reinstates it after that header. */
 static void on_record_header(int written, int version, int type, const void *data, size_t size,
                              SSL *ssl, void *stream)
 {
     tls_screen_message(written, version, type, data, size, ssl, NULL);
     if (written == 0 && type == SSL3_RT_HEADER) {
-        const struct tls_server *s = SSL_get_ex_data(ssl, 0);
+        const struct tls_server *s = SSL_get_ex_data(ssl, SERVER_INDEX);
         const struct tls_plaintext_handler *handler = s->plaintext_handler;
         struct bytes first = bytes_of(data, size);
         SSL_set_msg_callback(ssl, tls_screen_message);
@@ -255,7 +260,7 @@ enum err tls_server_handshake(struct bufferevent *stream, short *awaited)
 bool tls_server_verify_client(struct bufferevent *stream, struct client_certificate *out)
 {
     const SSL *ssl = bufferevent_openssl_get_ssl(stream);
-    const struct tls_server *s = SSL_get_ex_data(ssl, 0);
+    const struct tls_server *s = SSL_get_ex_data(ssl, SERVER_INDEX);
     return client_certificate_verify(ssl, s->client_authorities, out);
 }
 
@@ -264,8 +269,10 @@ struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *b
 {
     maybe_reload(s);
     SSL *ssl = SSL_new(s->context);
-    ASSERT(ssl != NULL && SSL_set_ex_data(ssl, 0, s) == 1);
+    ASSERT(ssl != NULL && SSL_set_ex_data(ssl, SERVER_INDEX, s) == 1);
     s->plaintext_handler = plaintext_handler;
+    /* The caller sets the socket later. The state is OPEN so that libevent leaves the handshake to
+     * tls_server_handshake(). */
     struct bufferevent *stream =
         bufferevent_openssl_socket_new(base, -1, ssl, BUFFEREVENT_SSL_OPEN, BEV_OPT_CLOSE_ON_FREE);
     ASSERT(stream != NULL);
@@ -282,7 +289,7 @@ enum err tls_server_new(const struct tls_server_options *options, struct tls_ser
     struct tls_server *s = NEW(struct tls_server);
     s->options = *options;
     s->clock = loop_clock();
-    (void)check_files_changed(s);
+    (void)update_file_versions(s);
     enum err e = load(s, errmsg);
     if (e != ERR_OK) {
         free(s);

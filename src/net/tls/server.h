@@ -41,8 +41,9 @@ struct tls_plaintext_handler {
     void (*callback)(void *ctx, struct bufferevent *stream, struct bytes first);
 };
 
-/* Creates a bufferevent for a new connection. The handler must outlive it. It must remain disabled
- * until tls_server_handshake() has succeeded. */
+/* Creates a bufferevent for a new connection. The bufferevent must remain disabled until
+ * tls_server_handshake() has succeeded. The handler must outlive it, and must be the same for all
+ * streams of a server. */
 struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
                                       const struct tls_plaintext_handler *plaintext_handler);
 

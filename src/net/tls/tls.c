@@ -22,7 +22,7 @@ enum {
 
 struct tls {
     SSL_CTX *context;
-    BIO_METHOD *descriptor;
+    BIO_METHOD *socket_bio;        /* connects OpenSSL to the socket and buffer of a tls_stream */
     uint8_t scratch[RECORD_BYTES]; /* coalesces small writes */
 };
 
@@ -30,26 +30,26 @@ struct tls_stream {
     struct tls *tls;
     SSL *ssl;
     int fd;
-    uint8_t first; /* first byte received */
-    bool received;
-    bool would_block;  /* the last read would have blocked */
-    bool eof;          /* socket EOF */
-    bool failed;       /* ssl must not be used again */
-    int errnum;        /* errno of a socket failure */
-    const char *error; /* static OpenSSL error string */
-    bool more;         /* see tls_stream_has_more() */
-    bool filled;       /* the last recv() filled its buffer */
-    struct buffer out; /* unsent ciphertext */
+    bool has_received;
+    uint8_t first_byte; /* valid if has_received; shows whether the peer uses TLS at all */
+    bool would_block;   /* the last read would have blocked */
+    bool eof;           /* socket EOF */
+    bool failed;        /* ssl must not be used again */
+    int errnum;         /* errno of a socket failure */
+    const char *error;  /* static OpenSSL error string */
+    bool more;          /* see tls_stream_has_more() */
+    bool recv_was_full; /* the last recv() filled its buffer, so the socket may hold more */
+    struct buffer out;  /* unsent ciphertext */
     size_t out_sent;
     size_t input_left_bytes; /* SIZE_MAX: unlimited. */
     size_t unreported_bytes; /* plaintext bytes encrypted but not yet reported as written */
 };
 
-static int key_updates_index; /* Index of the counter in each connection's ex_data. */
+static int key_updates_index; /* Index of the count of key updates in each connection's ex_data. */
 
 /* ---- socket BIO ------------------------------------------------------------------------------ */
 
-static int descriptor_read(BIO *b, char *out, int size)
+static int socket_bio_read(BIO *b, char *out, int size)
 {
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
@@ -70,19 +70,19 @@ static int descriptor_read(BIO *b, char *out, int size)
     } else if (got < 0) {
         s->errnum = errno;
     }
-    if (got > 0 && !s->received) {
-        s->received = true;
-        s->first = (uint8_t)out[0];
+    if (got > 0 && !s->has_received) {
+        s->has_received = true;
+        s->first_byte = (uint8_t)out[0];
     }
     if (got == 0) {
         s->eof = true;
     }
-    s->filled = got == size;
+    s->recv_was_full = got == size;
     return (int)got;
 }
 
 /* Buffers records so that they are sent in one system call. */
-static int descriptor_write(BIO *b, const char *data, int size)
+static int socket_bio_write(BIO *b, const char *data, int size)
 {
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
@@ -94,13 +94,16 @@ static int descriptor_write(BIO *b, const char *data, int size)
     return size;
 }
 
-static long descriptor_control(BIO *b, int command, long number, void *data)
+/* OpenSSL requires a flush to succeed. The output is really sent by flush_output(), and no other
+ * command is supported. */
+static long socket_bio_control(BIO *b, int command, long number, void *data)
 {
     (void)b, (void)number, (void)data;
     return command == BIO_CTRL_FLUSH;
 }
 
-/* Sends buffered ciphertext. Returns false with errno set on failure. */
+/* Sends as much of the buffered ciphertext as the socket accepts. Returns false with errno set if
+ * the socket has failed. */
 static bool flush_output(struct tls_stream *s)
 {
     while (s->out_sent < s->out.size) {
@@ -118,8 +121,8 @@ static bool flush_output(struct tls_stream *s)
 
 /* ---- error handling -------------------------------------------------------------------------- */
 
-/* Records a failure and clears OpenSSL's error queue. Clearing it before every call, as
- * SSL_get_error() expects, would cost 10% on small records. */
+/* Records a failure and clears OpenSSL's error queue. SSL_get_error() requires the queue to be
+ * empty before each SSL call, but clearing it there would cost 10% on small records. */
 static void fail(struct tls_stream *s)
 {
     s->failed = true;
@@ -129,24 +132,30 @@ static void fail(struct tls_stream *s)
     }
 }
 
-/* The outcome of an SSL call that has succeeded. translate_result() returns the other two. */
-enum { OUTCOME_OK = 1 };
+/* The outcome of an SSL call. The first two are also what read(2) would return. */
+enum outcome {
+    OUTCOME_ERRNO = -1, /* errno is set, possibly to EAGAIN */
+    OUTCOME_EOF = 0,
+    OUTCOME_OK = 1,
+};
 
-/* Translates an unsuccessful SSL call to -1 with errno set, or 0 at EOF. */
-static ssize_t translate_result(struct tls_stream *s, int returned)
+/* Classifies an unsuccessful SSL call, and marks the stream as failed unless the call would have
+ * blocked or the peer has sent close_notify. */
+static enum outcome handle_unsuccessful_call(struct tls_stream *s, int returned)
 {
     if (s->would_block) {
         errno = EAGAIN;
-        return -1;
+        return OUTCOME_ERRNO;
     }
+    /* This comes first, because count_key_update() stops OpenSSL by simulating a close_notify. */
     if ((uintptr_t)SSL_get_ex_data(s->ssl, key_updates_index) > KEY_UPDATES_MAX) {
         s->error = "too many key updates or session tickets";
     } else if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
-        return 0;
+        return OUTCOME_EOF;
     }
     fail(s);
     errno = s->errnum != 0 ? s->errnum : EPROTO;
-    return s->eof ? 0 : -1;
+    return s->eof ? OUTCOME_EOF : OUTCOME_ERRNO;
 }
 
 bool tls_stream_has_failed(const struct tls_stream *s)
@@ -165,7 +174,7 @@ enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
 {
     s->would_block = false;
     int done = s->failed ? -1 : SSL_do_handshake(s->ssl);
-    ssize_t outcome = done == 1 ? OUTCOME_OK : translate_result(s, done);
+    enum outcome outcome = done == 1 ? OUTCOME_OK : handle_unsuccessful_call(s, done);
     int errnum = errno;
     if (!flush_output(s)) {
         return err_format(errmsg, ERR_UNREACHABLE, "%s", strerror(errno));
@@ -174,11 +183,11 @@ enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
         s->more = SSL_has_pending(s->ssl) == 1; /* Data may have arrived with the handshake. */
         return ERR_OK;
     }
-    if (outcome < 0 && errnum == EAGAIN) {
+    if (outcome == OUTCOME_ERRNO && errnum == EAGAIN) {
         return ERR_BUSY;
     }
-    enum { ALERT = 0x15 };
-    if (s->received && !tls_is_handshake_byte(s->first) && s->first != ALERT) {
+    enum { ALERT_RECORD = 0x15 };
+    if (s->has_received && !tls_is_handshake_byte(s->first_byte) && s->first_byte != ALERT_RECORD) {
         return err_format(errmsg, ERR_UNREACHABLE, "peer does not use TLS");
     }
     return err_format(errmsg, ERR_UNREACHABLE, "TLS: %s", tls_stream_error(s));
@@ -188,11 +197,12 @@ enum err tls_stream_expect_name(struct tls_stream *s, const char *name, struct e
 {
     X509_VERIFY_PARAM *expected = SSL_get0_param(s->ssl);
     X509_VERIFY_PARAM_set_hostflags(expected, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
-    /* An IP address must not be announced (RFC 6066 §3). */
-    if (X509_VERIFY_PARAM_set1_ip_asc(expected, name) == 1 ||
-        (X509_VERIFY_PARAM_set1_host(expected, name, 0) == 1 &&
-         SSL_ctrl(s->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name,
-                  (void *)(uintptr_t)name) == 1)) {
+    if (X509_VERIFY_PARAM_set1_ip_asc(expected, name) == 1) {
+        return ERR_OK; /* An IP address must not be announced (RFC 6066 §3). */
+    }
+    if (X509_VERIFY_PARAM_set1_host(expected, name, 0) == 1 &&
+        SSL_ctrl(s->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name,
+                 (void *)(uintptr_t)name) == 1) {
         return ERR_OK;
     }
     return err_format(errmsg, ERR_INVALID, "invalid server name \"%s\": %s", name, tls_pop_error());
@@ -233,6 +243,7 @@ bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
 
 bool tls_stream_ca_certificate(const struct tls_stream *s, struct buffer *pem)
 {
+    /* A node sends its leaf first and its CA last. */
     const STACK_OF(X509) *chain = SSL_get_peer_cert_chain(s->ssl);
     return chain != NULL && sk_X509_num(chain) > 1 &&
            tls_write_certificate(sk_X509_value(chain, sk_X509_num(chain) - 1), pem);
@@ -263,51 +274,54 @@ bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct byt
 
 /* ---- reading -------------------------------------------------------------------------------- */
 
-/* Reads as much of part as is available. Sets *waits if no further SSL_read() can succeed without
- * new input, and *outcome if the last one failed. */
-static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ssize_t *outcome)
+/* Reads as much of part as is available. Sets *is_drained if no further SSL_read() can succeed
+ * without new input, and *outcome if the last one failed. */
+static size_t read_part(struct tls_stream *s, struct iovec part, bool *is_drained,
+                        enum outcome *outcome)
 {
     size_t filled = 0;
-    for (int i = 0; i < RECORDS_PER_READ_MAX && filled < part.iov_len && !*waits; i++) {
+    for (int i = 0; i < RECORDS_PER_READ_MAX && filled < part.iov_len && !*is_drained; i++) {
         size_t left = part.iov_len - filled;
         s->would_block = false;
         int got = SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
                            left > INT_MAX ? INT_MAX : (int)left);
         if (got <= 0) {
-            *outcome = translate_result(s, got);
-            *waits = true;
+            *outcome = handle_unsuccessful_call(s, got);
+            *is_drained = true;
             return filled;
         }
         filled += (size_t)got;
         /* With nothing buffered, wait for the socket to become readable. */
-        *waits = SSL_has_pending(s->ssl) == 0;
+        *is_drained = SSL_has_pending(s->ssl) == 0;
     }
     return filled;
 }
 
 ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int count)
 {
-    ssize_t total = 0, outcome = OUTCOME_OK;
-    bool waits = false;
+    ssize_t total = 0;
+    enum outcome outcome = OUTCOME_OK;
+    bool is_drained = false;
     if (s->failed) {
         errno = EPROTO;
         return -1;
     }
-    for (int i = 0; i < count && !waits; i++) {
-        size_t filled = read_part(s, parts[i], &waits, &outcome);
+    for (int i = 0; i < count && !is_drained; i++) {
+        size_t filled = read_part(s, parts[i], &is_drained, &outcome);
         total += (ssize_t)filled;
         if (filled < parts[i].iov_len) {
             break;
         }
     }
-    int errnum = outcome < 0 ? errno : 0;
-    /* An EOF consumed along with the last data also requires another read. */
-    s->more = !waits || s->filled || (total > 0 && outcome != OUTCOME_OK && errnum != EAGAIN);
+    int errnum = outcome == OUTCOME_ERRNO ? errno : 0;
+    /* If an EOF or an error follows the data, only the next read can report it. */
+    bool has_unreported_end = total > 0 && outcome != OUTCOME_OK && errnum != EAGAIN;
+    s->more = !is_drained || s->recv_was_full || has_unreported_end;
     if (!flush_output(s)) { /* handshake or key update output */
         return -1;
     }
     errno = errnum;
-    return total > 0 || outcome == OUTCOME_OK ? total : outcome;
+    return total > 0 || outcome == OUTCOME_OK ? total : (ssize_t)outcome;
 }
 
 void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes)
@@ -329,7 +343,9 @@ struct cursor {
     size_t used; /* offset in parts[0] */
 };
 
-static size_t copy_some(struct cursor *c, uint8_t *to, size_t space)
+/* Advances by up to `space` bytes within the current part, and returns their number. Copies them
+ * unless `to` is NULL. */
+static size_t advance_cursor(struct cursor *c, uint8_t *to, size_t space)
 {
     size_t left = c->parts->iov_len - c->used;
     size_t size = left < space ? left : space;
@@ -350,11 +366,11 @@ static struct bytes next_record(struct cursor *c, uint8_t scratch[RECORD_BYTES])
 {
     if (c->count == 1 || c->parts->iov_len - c->used >= RECORD_BYTES) {
         const uint8_t *data = (const uint8_t *)c->parts->iov_base + c->used;
-        return bytes_of(data, copy_some(c, NULL, RECORD_BYTES));
+        return bytes_of(data, advance_cursor(c, NULL, RECORD_BYTES));
     }
     size_t size = 0;
     while (c->count > 0 && size < RECORD_BYTES) {
-        size += copy_some(c, scratch + size, RECORD_BYTES - size);
+        size += advance_cursor(c, scratch + size, RECORD_BYTES - size);
     }
     return bytes_of(scratch, size);
 }
@@ -386,16 +402,21 @@ ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int co
     if (!flush_output(s)) {
         return -1;
     }
-    if (s->out.size == 0 && s->unreported_bytes == 0 &&
-        (!encrypt(s, parts, count) || !flush_output(s))) {
+    /* Data is reported as written only when all of its ciphertext has been sent. Until then, the
+     * caller passes the same data again, which must not be encrypted twice. */
+    bool takes_new_data = s->out.size == 0 && s->unreported_bytes == 0;
+    if (takes_new_data && (!encrypt(s, parts, count) || !flush_output(s))) {
         return -1;
     }
     if (s->out.size > 0) {
         errno = EAGAIN;
         return -1;
     }
-    ssize_t sent = count > 0 ? (ssize_t)s->unreported_bytes : 0;
-    s->unreported_bytes -= (size_t)sent;
+    if (count <= 0) {
+        return 0; /* The caller only flushes. The bytes are reported when it repeats its data. */
+    }
+    ssize_t sent = (ssize_t)s->unreported_bytes;
+    s->unreported_bytes = 0;
     return sent;
 }
 
@@ -422,13 +443,15 @@ static void allocate_key_updates_index(void)
     ASSERT(key_updates_index > 0);
 }
 
+/* Counts the key updates and session tickets that the peer sends. An info callback cannot return an
+ * error, so at the limit it makes OpenSSL believe that the peer has sent close_notify. */
 static void count_key_update(const SSL *connection, int where, int value)
 {
     (void)value;
     OSSL_HANDSHAKE_STATE state = SSL_get_state(connection);
-    if ((where & SSL_CB_LOOP) == 0 ||
-        (state != TLS_ST_SR_KEY_UPDATE && state != TLS_ST_CR_KEY_UPDATE &&
-         state != TLS_ST_CR_SESSION_TICKET)) {
+    bool is_counted = state == TLS_ST_SR_KEY_UPDATE || state == TLS_ST_CR_KEY_UPDATE ||
+                      state == TLS_ST_CR_SESSION_TICKET;
+    if ((where & SSL_CB_LOOP) == 0 || !is_counted) {
         return;
     }
     SSL *ssl = (SSL *)(uintptr_t)connection;
@@ -473,14 +496,14 @@ static struct tls *new_context(void)
 {
     struct tls *t = NEW(struct tls);
     t->context = SSL_CTX_new(TLS_method());
-    t->descriptor = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
-    if (t->context == NULL || t->descriptor == NULL) {
+    t->socket_bio = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
+    if (t->context == NULL || t->socket_bio == NULL) {
         tls_free(t);
         return NULL;
     }
-    BIO_meth_set_read(t->descriptor, descriptor_read);
-    BIO_meth_set_write(t->descriptor, descriptor_write);
-    BIO_meth_set_ctrl(t->descriptor, descriptor_control);
+    BIO_meth_set_read(t->socket_bio, socket_bio_read);
+    BIO_meth_set_write(t->socket_bio, socket_bio_write);
+    BIO_meth_set_ctrl(t->socket_bio, socket_bio_control);
     return t;
 }
 
@@ -516,7 +539,7 @@ void tls_free(struct tls *t)
         return;
     }
     SSL_CTX_free(t->context);
-    BIO_meth_free(t->descriptor);
+    BIO_meth_free(t->socket_bio);
     free(t);
 }
 
@@ -527,7 +550,7 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     s->fd = fd;
     s->input_left_bytes = SIZE_MAX;
     s->ssl = SSL_new(t->context);
-    BIO *b = BIO_new(t->descriptor);
+    BIO *b = BIO_new(t->socket_bio);
     ASSERT(s->ssl != NULL && b != NULL); /* Allocation failure is fatal. */
     BIO_set_data(b, s);
     BIO_set_init(b, 1);

@@ -21,7 +21,9 @@ struct tls_stream;
 /* Creates a context that presents key, which may be NULL for clients. Errors: IO. */
 enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg);
 /* Creates a context for TLS 1.2 or later that verifies servers by certificate authority. Ignores
- * server_name; see tls_stream_expect_name(). Trusts the authorities of `trusting` unless it is NULL. Reads files. Errors: INVALID (file), BUSY, IO. */
+ * server_name; see tls_stream_expect_name(). Unless `trusting` is NULL, the new context shares its
+ * authorities instead of loading its own. May read the system's authorities from files.
+ * Errors: INVALID (malformed PEM text), BUSY (no file descriptor), IO. */
 enum err tls_new_web_client(const struct socket_tls *options, const struct tls *trusting,
                             struct tls **out, struct errmsg *errmsg);
 /* Frees the context. Free its streams first. Accepts NULL. */
@@ -81,7 +83,8 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
 /* Returns true if the caller must read again without waiting for the socket. */
 bool tls_stream_has_more(const struct tls_stream *s);
 /* Returns the number of bytes sent, or -1 with errno set. Requires a completed handshake. After
- * EAGAIN, retry with the same data, which is already encrypted. */
+ * EAGAIN, retry with the same data, which is already encrypted. With a count of 0, it only sends
+ * buffered output. */
 ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int count);
 /* Returns true if output is buffered. The caller must then call tls_stream_write() when the socket
  * becomes writable, even if there is no new data to send. */

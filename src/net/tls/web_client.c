@@ -36,7 +36,7 @@ static bool load_items(SSL_CTX *context, struct bytes pem,
         has_certificate |= item->x509 != NULL;
         is_added = add(context, item);
     }
-    if (items != NULL && !has_certificate) {
+    if (items != NULL && !has_certificate) { /* OpenSSL has queued no error for this case. */
         ERR_raise(ERR_LIB_X509, X509_R_NO_CERTIFICATE_FOUND);
     }
     sk_X509_INFO_pop_free(items, X509_INFO_free);
@@ -67,8 +67,9 @@ static enum err load_authorities(SSL_CTX *context, struct bytes ca_pem, struct e
         return load_items(context, ca_pem, add_authority) ? ERR_OK
                                                           : fail_to_load("ca_file", errmsg);
     }
-    /* OpenSSL ignores a bundle that it cannot open, and the caller keeps the context. A lack of
-     * descriptors must not leave it permanently without authorities. */
+    /* OpenSSL silently ignores a bundle that it cannot open. The caller keeps the context, so a
+     * temporary lack of descriptors would leave it without authorities for good. Check first that a
+     * descriptor is available. */
     int probe = open("/", O_PATH | O_CLOEXEC);
     if (probe < 0) {
         return err_format(errmsg, ERR_BUSY, "cannot load the system's certificate authorities: %s",
