@@ -22,13 +22,14 @@
 
 /* ---- the turn ------------------------------------------------------------------------------- */
 
-/* Adds this step's entries to the log cache. They come from a proposal or a received append, or are
- * a new leader's no-op. */
+/* Adds this step's entries, which have the indexes [lo, hi), to the log cache. They come from a
+ * proposal or a received append, or are a new leader's no-op. */
 static void add_to_log(struct node *n, const struct raft_event *event, raft_index lo, raft_index hi)
 {
     if (event->type == RAFT_EVENT_RECEIVE && event->receive.message->type == RAFT_MESSAGE_APPEND) {
         const struct raft_append *append = &event->receive.message->append;
         for (raft_index i = lo; i < hi; i++) {
+            /* The message starts after prev, possibly with entries that the log already has. */
             uint32_t at = (uint32_t)(i - append->prev.index - 1);
             struct slice body = raft_decoded_body(&n->decoded, at);
             log_cache_add_take(&n->log, append->entries[at].term, body);
@@ -49,13 +50,17 @@ static void add_to_log(struct node *n, const struct raft_event *event, raft_inde
     }
     ASSERT(hi == lo + 1);
     struct entry noop = {.kind = ENTRY_NOOP};
-    node_stamp_entry(n, event->now_us, &noop); /* Must not exceed the message's cluster time. */
+    /* Use the time of the event, not the clock, so that the entry's cluster time does not exceed
+     * that of the messages of this step. */
+    node_stamp_entry(n, event->now_us, &noop);
     struct buffer body = {0};
     entry_encode(&noop, &body);
     log_cache_add_take(&n->log, term, slice_copy(buffer_bytes(&body)));
     buffer_close(&body);
 }
 
+/* Applies the truncation and the new entries of this step to the log cache, and starts the write
+ * that the core has requested, if any. */
 static void persist(struct node *n, const struct raft_event *event, const struct raft_effects *fx)
 {
     if (fx->persist.write_seq == 0) {
@@ -128,7 +133,8 @@ void node_turn(struct node *n, const struct raft_event *event)
     for (uint32_t i = 0; i < fx.reads_count; i++) {
         reads_on_result(n, &fx.reads[i]);
     }
-    stalls_detect_pause(n, event->now_us); /* The note of a step-down needs the result. */
+    /* This precedes the notes, because the report of a step-down says whether a pause caused it. */
+    stalls_detect_pause(n, event->now_us);
     for (uint32_t i = 0; i < fx.notes_count; i++) {
         dispatch_note(n, &fx.notes[i]);
     }
@@ -137,7 +143,7 @@ void node_turn(struct node *n, const struct raft_event *event)
     if (fx.snapshot_needed_by != 0) {
         snapshot_send_needed(n, fx.snapshot_needed_by);
     }
-    if (fx.snapshot_store) {
+    if (fx.snapshot_store) { /* The core has accepted the chunk that this event delivers. */
         snapshot_install_chunk(n, &event->receive.message->install_snapshot);
     }
     n->in_turn = false;
@@ -165,6 +171,7 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     }
 }
 
+/* Sets the incarnation of a proof to the one that its secret belongs to. */
 static void hash_exit_proof(struct raft_exit_proof *proof)
 {
     exit_proof_hash_secret(proof->secret, proof->incarnation.hash);
@@ -185,7 +192,8 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
     script_leases_on_proof(n, event.exit_proof.secret, is_verified);
 }
 
-/* Handles a Raft frame. Returns false if its values are implausible. */
+/* Handles a Raft frame. Returns false if its values are implausible, which closes the link. A frame
+ * that is malformed, or that does not fit on the disk, is only dropped. */
 static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation[32],
                          struct slice frame)
 {
@@ -207,8 +215,8 @@ static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation
     if (m->type == RAFT_MESSAGE_APPEND && !disk_full_allows_append(n, &m->append)) {
         return true; /* The leader retransmits the entries. */
     }
-    /* The hash is public, so only the secret proves an exit. Never trust the hash in the
-     * message. */
+    /* A vote request can carry an exit proof. An incarnation's hash is public, so only the secret
+     * proves the exit, and the hash in the message is replaced by that of the secret. */
     if (m->type == RAFT_MESSAGE_VOTE && m->vote.exit_proof.node_id != 0) {
         hash_exit_proof(&m->vote.exit_proof);
     }
@@ -291,16 +299,19 @@ void node_link_down(struct node *n, raft_id peer)
     node_request_round(n);
 }
 
+/* ---- handshakes ------------------------------------------------------------------------------ */
+
 void node_on_rejected(struct node *n, enum err verdict)
 {
-    if (verdict == ERR_CONFLICT) {
+    if (verdict == ERR_CONFLICT) { /* Another process runs with the identity of this node. */
         quarantine_record_duplicate(n);
     }
-    if (verdict == ERR_CORRUPT) {
+    if (verdict == ERR_CORRUPT) { /* This node's log is outdated; see has_lost_entries(). */
         n->rollback.rejected = true;
         quarantine_review(n);
     }
-    /* The removal is committed, and IDs are never reused. */
+    /* A peer reports NOT_FOUND only for a committed removal. IDs are never reused, so it is
+     * final. */
     if (verdict == ERR_NOT_FOUND && !n->is_removed) {
         n->is_removed = true;
         log_error(n->ports.log,
@@ -317,7 +328,7 @@ void node_on_rejected(struct node *n, enum err verdict)
  * handshake. */
 static bool has_lost_entries(struct node *n, const struct node_peer *peer)
 {
-    static const uint8_t none[32];
+    static const uint8_t none[32]; /* No Raft message has been received from the peer yet. */
     const struct peer_link *link = peers_find(n, peer->id);
     /* Only the leader knows what a peer has acknowledged. */
     if (!node_is_leader(n) || link == NULL) {
@@ -398,12 +409,6 @@ enum err node_check_peer(struct node *n, const struct node_peer *peer, struct er
     return ERR_OK;
 }
 
-void node_campaign(struct node *n)
-{
-    struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN, .now_us = node_now(n)};
-    node_turn(n, &event);
-}
-
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
 /* Subsystem timers, in the order in which they run. A tick function is called whenever any timer
@@ -481,8 +486,6 @@ static void check_leader_change(struct node *n)
     reconcile_schedule(n);
 }
 
-enum { RECLAIM_CHUNKS = 256 }; /* About 30 µs of work. */
-
 static void flush(struct node *n)
 {
     if (n->ports.flush != NULL) {
@@ -530,6 +533,7 @@ static bool advance_state(struct node *n)
 /* Performs the work that no reply of this round depends on. Returns true if more work is ready. */
 static bool run_background_work(struct node *n)
 {
+    enum { RECLAIM_CHUNKS = 256 }; /* About 30 µs of work. */
     script_leases_round(n);
     /* Closing a cursor releases old versions of the state, which can then be reclaimed. */
     kv_ranges_round(n);
@@ -553,7 +557,9 @@ void node_round_end(struct node *n)
     }
     /* Requests are routed to n->leader, so it must be current before they are submitted. */
     check_leader_change(n);
-    health_round(n); /* A dispute must begin before a new leader stamps the waiting commands. */
+    /* If the voters contradict a new leader's clock, the leader must know before it stamps the
+     * waiting commands. See struct clock_dispute. */
+    health_round(n);
     submit_requests(n);
     bool more = advance_state(n);
     more |= reads_serve(n); /* Includes the reads that waited for the entries just applied. */
@@ -562,15 +568,25 @@ void node_round_end(struct node *n)
     more |= run_background_work(n);
     /* A shutdown waits for pending requests, which this round may have completed. */
     shutdown_advance(n);
-    /* Publish the view last, so that it includes all changes of this round. */
+    /* The view is the scripts' copy of the node's status. It is published after the other steps, so
+     * that it includes all changes of this round. */
     if (n->view_stale) {
         n->view_stale = false;
         hook_events_publish_view(n);
     }
-    tenures_round(n); /* A tenure that this starts must find the applied index in the view. */
+    /* This can start leader-only work, which must find the current applied index in the view. */
+    tenures_round(n);
     if (more) {
         node_request_round(n);
     }
+}
+
+/* ---- test support ---------------------------------------------------------------------------- */
+
+void node_campaign(struct node *n)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN, .now_us = node_now(n)};
+    node_turn(n, &event);
 }
 
 enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at)

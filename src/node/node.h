@@ -87,7 +87,7 @@ struct node_snapshot_options {
     /* Log retention after a snapshot. */
     uint64_t keep_entries; /* Retained for lagging followers. */
     uint64_t keep_bytes;   /* Limit on the total size of those entries. */
-    uint64_t hold_bytes;   /* Retained before those entries. */
+    uint64_t hold_bytes;   /* Size of the older entries that are retained in addition. */
 
     uint32_t chunk_bytes; /* Transfer chunk size. Default: 256 KiB. */
 };
@@ -228,7 +228,8 @@ struct node_caller {
      * reads that wait for a future write are canceled. Optional. */
     bool (*is_closing)(void *ctx);
     /* Called during node_call_from() if the call was admitted as a read that may wait for a future
-     * write. It must then not keep the caller from sending that write. Optional. */
+     * write. The caller must then keep accepting requests, one of which may be that write.
+     * Optional. */
     void (*on_wait)(void *ctx);
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
@@ -246,6 +247,11 @@ struct node_caller {
     /* ID with which a script can cancel its read, or 0. */
     uint64_t request_id;
 };
+/* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown
+ * methods fail with ERR_NOT_FOUND. */
+void node_call(struct node *n, struct bytes method, struct bytes params, node_reply_fn reply,
+               void *ctx);
+/* Like node_call(), but applies the permissions, limits and backpressure of the caller. */
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);
 /* Notifies the node that a caller's can_receive() may now return true. */
@@ -253,6 +259,9 @@ void node_drained(struct node *n);
 /* Schedules a check that cancels reads whose caller has disconnected or whose user has been
  * removed. Call this function when is_disconnected() or is_closing() may have become true. */
 void node_review_reads(struct node *n);
+
+/* ---- Users and the audit trail --------------------------------------------------------------- */
+
 /* Looks up a user by token hash. out is valid until the next call. Errors: DENIED (unknown token),
  * BUSY (still catching up); see also machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
@@ -282,10 +291,6 @@ void node_record_denial(struct node *n, const char *method, const struct user *u
 void node_record_refused_credential(struct node *n, const char *client, const char *reason);
 /* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
-/* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown
- * methods fail with ERR_NOT_FOUND. */
-void node_call(struct node *n, struct bytes method, struct bytes params, node_reply_fn reply,
-               void *ctx);
 
 /* ---- Shutdown and test support --------------------------------------------------------------- */
 
@@ -294,10 +299,10 @@ void node_call(struct node *n, struct bytes method, struct bytes params, node_re
 void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx), void *ctx);
 /* Forces an election timeout. For tests. */
 void node_campaign(struct node *n);
-/* node_submit() appends a test entry to the leader's log and stores its position in *at. The entry
- * targets a nonexistent state machine and has no effect. Errors: NOT_LEADER, BUSY, NO_SPACE,
- * TOO_LARGE. */
+/* A test entry is a command for this nonexistent state machine, and has no effect. */
 #define NODE_TEST_MACHINE "opaque"
+/* Appends a test entry to the leader's log and stores its position in *at. Errors: NOT_LEADER,
+ * BUSY, NO_SPACE, TOO_LARGE. */
 enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at);
 /* Encodes a test entry. */
 void node_test_entry_encode(struct bytes command, struct buffer *out);

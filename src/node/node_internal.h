@@ -136,15 +136,15 @@ struct node {
     uint64_t started_us;
     raft_term leader_term; /* Term and leader last reported to the subsystems. */
     raft_id leader;
-    bool in_turn;
-    enum err turn_result; /* effects.result of the last turn */
-    bool started;
-    bool failed;
+    bool in_turn;              /* node_turn() is running. */
+    enum err turn_result;      /* effects.result of the last turn */
+    bool started;              /* Between node_start() and node_free(). */
+    bool failed;               /* node_fail() has reported a fatal error. */
     bool is_removed;           /* A peer has reported that this node is no longer a member. */
     struct recovery *recovery; /* Set only during node_open(). */
-    bool round_wanted;
-    bool view_stale;
-    struct log_limit warnings;   /* Rate limit for dropped-frame warnings. */
+    bool round_wanted;         /* A call of node_round_end() has been requested. */
+    bool view_stale;           /* The scripts' copy of the node's status must be published again. */
+    struct log_limit warnings; /* Rate limit for dropped-frame warnings. */
     struct raft_decoded decoded; /* scratch */
     struct buffer scratch;
     struct buffer bodies; /* scratch: encoded entries of one batch */

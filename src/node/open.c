@@ -23,11 +23,15 @@ struct recovery {
     struct state_hash hash;  /* Hash recorded in the snapshot. */
     int64_t cluster_time_ms; /* Highest value seen. */
     uint32_t version;        /* Cluster version after the entries so far, if the log begins at 1. */
-    struct raft_entry *entries;
+    struct raft_entry *entries; /* Metadata of the log entries so far, for raft_restore(). */
     size_t count, capacity;
     enum err err; /* First decoding error, which open_store() reports. */
 };
 
+/* ---- callbacks of store_open(), in the order of the calls ------------------------------------ */
+
+/* Adopts the stored IDs, and the members with which the cluster was bootstrapped. A snapshot or the
+ * log may supersede the members. */
 static void on_identity(void *ctx, const struct store_identity *identity)
 {
     struct node *n = ctx;
@@ -105,6 +109,8 @@ static enum err recover_entry(struct node *n, uint64_t index, const struct entry
     if (entry->kind == ENTRY_VERSION) {
         r->version = cluster_version_decode(entry);
     }
+    /* r->count entries precede this one. Unless the log begins at index 1, the version entries may
+     * have been compacted, and r->version is meaningless. */
     bool has_whole_log = index == r->count + 1;
     if (has_whole_log && cluster_version_is_obsolete(r->version, entry)) {
         n->cluster_version.obsolete_index = index;
@@ -135,15 +141,21 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
     };
     skip_appended(n, index, slice_bytes(body));
     log_cache_add_take(&n->log, term, slice_ref(body));
+    /* The entry is already durable, so the cache may evict it. This bounds the memory of
+     * recovery. */
     log_cache_trim(&n->log, (struct raft_pos){.index = index, .term = term});
 }
 
+/* ---- opening --------------------------------------------------------------------------------- */
+
+/* Imports one piece of the file that load_changes() reads. */
 static enum err on_changes_piece(void *ctx, struct bytes piece)
 {
     struct node *n = ctx;
-    /* The outcomes come first, but the files of release 0.4 have none. */
-    const bool is_first = n->history_import.copy == NULL;
-    if (is_first && outcomes_import(&n->apply.outcomes, piece)) {
+    /* The outcomes come first, but the files of release 0.4 have none. Until the key history has
+     * begun, a piece can therefore be of either kind. */
+    const bool has_history_begun = n->history_import.copy != NULL;
+    if (!has_history_begun && outcomes_import(&n->apply.outcomes, piece)) {
         return ERR_OK;
     }
     return kv_history_import_piece(n, piece);
@@ -154,9 +166,9 @@ static enum err on_changes_piece(void *ctx, struct bytes piece)
 static void load_changes(struct node *n)
 {
     struct errmsg errmsg = {""};
-    const enum err e = n->apply.last_applied > 0
-                           ? store_read_changes(n->store, on_changes_piece, n, &errmsg)
-                           : ERR_OK;
+    const bool has_snapshot = n->apply.last_applied > 0;
+    const enum err e =
+        has_snapshot ? store_read_changes(n->store, on_changes_piece, n, &errmsg) : ERR_OK;
     if (e != ERR_OK) {
         kv_history_import_discard(n);
     }
@@ -169,10 +181,13 @@ static void load_changes(struct node *n)
     outcomes_compact(&n->apply.outcomes, n->compacted_index);
 }
 
+/* Creates the Raft core and gives it the recovered log. */
 static void start_core(struct node *n, const struct store_recovered *recovered,
                        const struct recovery *recovery)
 {
     node_start_raft(n, recovered, recovery->cluster_time_ms);
+    /* The stack begins with the members of the snapshot or of the bootstrap. After those,
+     * recover_entry() has added one element for each configuration entry. */
     size_t config = 1;
     for (size_t i = 0; i < recovery->count; i++) {
         struct raft_members members;
@@ -249,6 +264,8 @@ static enum err open_machines(struct node *n, struct errmsg *errmsg)
 static enum err open_store(struct node *n, struct store_recovered *recovered,
                            struct recovery *recovery, struct errmsg *errmsg)
 {
+    /* This ID is for a new directory; on_identity() replaces it with the stored one. The lowest bit
+     * is set because 0 means "no node". */
     n->id = n->options.id != 0 ? n->options.id : entropy_u64(n->ports.entropy) | 1;
     struct buffer bootstrap = {0};
     uint64_t cluster_id = bootstrap_try_immediate(n, &n->options.members, &bootstrap);
@@ -285,6 +302,8 @@ static enum err open_store(struct node *n, struct store_recovered *recovered,
     return e;
 }
 
+/* Returns false only if the file is known not to exist, so that an unreadable marker still
+ * counts. */
 static bool has_file(const struct fs_port *fs, const char *name)
 {
     struct buffer text = {0};
@@ -342,11 +361,12 @@ static enum err recover(struct node *n, const struct node_options *options, stru
     }
     bootstrap_init(n, &options->members);
     if (n->cluster_id == 0) {
-        recovered.fresh = true; /* No promises can exist yet. */
+        /* A node that has never had a leader has made no promise that it would have to wait out. */
+        recovered.fresh = true;
         log_info(n->ports.log, "waiting to join a cluster",
                  log_text("reason", node_wait_reason(n)));
     }
-    if (recovery.count == 0) {
+    if (recovery.count == 0) { /* Otherwise, on_log_entry() has positioned the cache. */
         log_cache_reset(&n->log, recovered.base.index + 1);
     }
     n->apply.last_applied = recovered.snapshot.index;
@@ -403,12 +423,15 @@ fail:
     return e;
 }
 
+/* ---- starting and stopping ------------------------------------------------------------------- */
+
 void node_set_script_host(struct node *n, struct script_host *host)
 {
     n->scripts = host;
     if (host != NULL) {
         script_host_set_replay_index(host, n->catch_up.replay_index);
     }
+    /* The empty name tells the scripts that any state machine may have changed. */
     hook_events_machine_changed(n, (struct bytes){0});
     if (n->started) {
         hook_events_publish_view(n);
@@ -434,6 +457,8 @@ void node_free(struct node *n)
     }
     n->started = false;
     n->shutdown.stage = SHUTDOWN_DONE; /* Reject calls made from reply callbacks. */
+    /* First end the pending requests and deliver their replies, while the store, the state and the
+     * Raft core still exist. */
     shutdown_close(n);
     change_close(n);
     skip_close(n);

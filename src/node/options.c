@@ -18,8 +18,8 @@ static struct raft_options make_raft_options(const struct config *c)
         .election_min_us = min_us,
         .election_max_us = config_election_ms(c) * US_PER_MS,
         .heartbeat_us = c->heartbeat_ms * US_PER_MS,
-        .lease_us = min_us,
-        .drift_permille = 100,
+        .lease_us = min_us,    /* the longest that the core allows */
+        .drift_permille = 100, /* Leases are safe while clock rates are off by at most 10%. */
         .window_entries = 16384,
         .window_bytes = 8 << 20,
         .append_entries_max = 4096,

@@ -13,16 +13,17 @@
 
 enum { PARAMS_BYTES_MAX = 32 << 10 };
 
+/* The parameters of all these methods. Each method sets only those that it has. */
 struct app_request {
     struct bytes member, app;
     struct bytes text;   /* name of a command or a hook, or source code */
     struct bytes args;   /* MessagePack array of strings, or empty */
     struct bytes bundle; /* encoded version of an app, or empty */
-    bool is_fresh;
-    bool is_check; /* The app only authorizes the command. */
+    bool is_fresh;       /* the parameter `fresh` of app_restart */
+    bool is_check;       /* The app only authorizes the command. */
     bool has_after;
-    uint64_t after; /* reload count */
-    uint64_t index; /* log index */
+    uint64_t after; /* app_reloads: a reload count, valid if has_after */
+    uint64_t index; /* hook_skip: a log index */
     uint64_t timeout_us;
 };
 
@@ -39,6 +40,8 @@ static struct app_request read_target(const struct call *c, struct params *p)
     return q;
 }
 
+/* Returns an optional array of strings in encoded form, after validating it with a copy of the
+ * reader. */
 static struct bytes read_arguments(struct params *p)
 {
     enum { ARGUMENTS_MAX = 1024 };
@@ -105,7 +108,8 @@ static void on_checked(void *ctx, const struct node_reply *reply)
     struct unchecked_command *u = ctx;
     const uint64_t now_us = node_now(u->n);
     if (reply->err == ERR_TIMEOUT || (reply->err == ERR_OK && now_us >= u->until_us)) {
-        /* The audit trail records a request that times out, because it may have had an effect. */
+        /* The command was not sent. Report BUSY, because the audit trail would record a TIMEOUT as
+         * a request that may have had an effect. */
         node_reply(u->n, u->caller.reply, u->caller.ctx,
                    &(struct node_reply){
                        .err = ERR_BUSY,
@@ -120,8 +124,9 @@ static void on_checked(void *ctx, const struct node_reply *reply)
     free(u);
 }
 
-/* Only the app knows the permission of a command. It is asked first, so that a request is either known
- * to be authorized or fails with an error that is not audited. */
+/* Only the app knows the permission of a command. If an unauthorized request timed out, the audit
+ * trail would record it as an action that may have happened. The app is therefore asked first, and
+ * on_checked() sends the command only if it is authorized. */
 static void send_after_check(const struct call *c, struct app_request q,
                              struct relay_options options)
 {
@@ -141,6 +146,8 @@ static void send_after_check(const struct call *c, struct app_request q,
     buffer_close(&params);
 }
 
+/* Checks the parameters that the handler has read, and relays the request. A bundle does not count
+ * toward PARAMS_BYTES_MAX, because it has its own limit. */
 static void send_request(const struct call *c, struct params *p, const struct app_request *q)
 {
     if (c->params.size - q->bundle.size > PARAMS_BYTES_MAX) {
@@ -156,8 +163,9 @@ static void send_request(const struct call *c, struct params *p, const struct ap
                                           .user = share_id_of(user),
                                           .has_effects =
                                               (c->method->flags & METHOD_ACTS_ON_APP) != 0};
-    if (options.has_effects && user != NULL &&
-        !user_has_permission(user, "admin", (struct bytes){0})) {
+    const bool may_be_denied =
+        user != NULL && !user_has_permission(user, "admin", (struct bytes){0});
+    if (options.has_effects && may_be_denied) {
         send_after_check(c, *q, options);
         return;
     }
@@ -223,7 +231,7 @@ void method_hook_skip(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);
     q.index = params_optional_u64(p);
-    if (q.index == 0 || q.index > INT64_MAX) {
+    if (q.index == 0 || q.index > INT64_MAX) { /* The index becomes a Lua integer. */
         reader_fail(&p->r, ERR_INVALID);
     }
     if (params_next(p)) {

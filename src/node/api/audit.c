@@ -17,20 +17,30 @@
 enum { TEXT_BYTES = ADMIN_ACTION_SUBJECT_BYTES_MAX + 1 };
 enum { DENIALS_MAX = 20 }; /* lines per user in LOG_LIMIT_US */
 
+enum record_kind {
+    RECORD_ACTION,   /* may have an effect; recorded unless it is known to have failed */
+    RECORD_APP_READ, /* METHOD_READS_APP; recorded only if it is denied */
+    RECORD_JOIN,     /* members_join; recorded only if its invitation is refused */
+    RECORD_DOWNLOAD, /* METHOD_DOWNLOADS; recorded once for all chunks of a backup */
+};
+
+/* What the audit trail knows about a request. */
 struct record {
     struct node *n;
-    struct audit_reply reply;
+    enum record_kind kind;
+    struct audit_reply reply; /* the caller's own reply function */
     char user[TEXT_BYTES], method[TEXT_BYTES], subject[TEXT_BYTES];
     char state[TEXT_BYTES], action[TEXT_BYTES]; /* see struct admin_action */
     char address[TEXT_BYTES];
-    const char *detail_name;
+    const char *detail_name; /* NULL, or the log field for `detail` */
     struct buffer detail;
-    bool is_owner, is_logged, is_control_record;
-    bool is_read;        /* METHOD_READS_APP */
-    bool is_join;        /* recorded only if its invitation is refused */
-    bool is_download;    /* METHOD_DOWNLOADS */
-    bool is_first_chunk; /* the request starts a download */
+    bool is_owner;
+    bool is_logged;         /* write_log_line() has been called */
+    bool is_control_record; /* Every node adds the record to the history, so no event is needed. */
+    bool is_first_chunk;    /* the request starts a download */
 };
+
+/* ---- records --------------------------------------------------------------------------------- */
 
 /* Replaces control characters, so that a key cannot imitate or hide a line of output. */
 static void copy_printable(struct bytes text, char out[TEXT_BYTES])
@@ -44,7 +54,7 @@ static void copy_printable(struct bytes text, char out[TEXT_BYTES])
 
 static struct record make_record(struct node *n, const struct user *user, const char *method)
 {
-    struct record r = {.n = n, .is_owner = user->is_owner};
+    struct record r = {.n = n, .kind = RECORD_ACTION, .is_owner = user->is_owner};
     copy_printable(admin_action_user_name(user), r.user);
     copy_printable(bytes_of_string(method), r.method);
     copy_printable(user->address, r.address);
@@ -59,7 +69,8 @@ static const char *get_actor(const struct record *r)
 static void write_log_line(struct record *r)
 {
     bool names_member = strncmp(r->method, "members_", strlen("members_")) == 0;
-    struct log_field fields[7];
+    enum { FIELDS_MAX = 7 };
+    struct log_field fields[FIELDS_MAX];
     size_t count = 0;
     fields[count++] = log_text("method", r->method);
     fields[count++] = log_text(names_member ? "member" : "subject", r->subject);
@@ -108,7 +119,8 @@ void node_record_refused_credential(struct node *n, const char *client, const ch
                     sizeof fields / sizeof *fields);
 }
 
-/* lua/moonkeeper/apps/history/recorder.lua receives the event. */
+/* Adds a request to the event history, by way of lua/moonkeeper/apps/history/recorder.lua.
+ * is_certain is false if the outcome of the request is unknown. */
 static void emit_event(const struct record *r, bool is_certain)
 {
     struct buffer fields = {0};
@@ -123,6 +135,8 @@ static void emit_event(const struct record *r, bool is_certain)
     buffer_close(&fields);
 }
 
+/* Returns the log index of the backup that a chunk belongs to. The result is [index, term, end,
+ * bytes]. */
 static uint64_t get_backup_index(const struct node_reply *reply)
 {
     return view_as_u64(view_at(reply->result, 0));
@@ -130,11 +144,12 @@ static uint64_t get_backup_index(const struct node_reply *reply)
 
 static bool needs_record(const struct record *r, const struct node_reply *reply)
 {
-    if (r->is_read || r->is_join) {
+    if (r->kind == RECORD_APP_READ || r->kind == RECORD_JOIN) {
         return false;
     }
-    /* A client must not be able to avoid the record by skipping the first chunk. */
-    if (r->is_download) {
+    /* A client must not be able to avoid the record by skipping the first chunk, so any chunk of
+     * another backup than the user's previous one counts as well. */
+    if (r->kind == RECORD_DOWNLOAD) {
         return reply->err == ERR_OK &&
                (r->is_first_chunk || get_backup_index(reply) != find_user_audit(r)->backup_index);
     }
@@ -145,12 +160,12 @@ static bool needs_record(const struct record *r, const struct node_reply *reply)
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct record *r = ctx;
-    if (reply->err == ERR_DENIED && r->is_join) {
+    if (reply->err == ERR_DENIED && r->kind == RECORD_JOIN) {
         node_record_refused_credential(r->n, r->address, reply->message);
     } else if (reply->err == ERR_DENIED) {
         log_denial(r, reply->message);
     } else if (needs_record(r, reply)) {
-        if (r->is_download) {
+        if (r->kind == RECORD_DOWNLOAD) {
             find_user_audit(r)->backup_index = get_backup_index(reply);
         }
         if (r->subject[0] == 0) { /* The name of a state machine is known only after `load`. */
@@ -168,15 +183,18 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     free(r);
 }
 
-/* An administrator's request is logged first, because it may stop the node. Other users could fill
- * the log with requests that fail. Takes ownership of record->detail. */
+/* Returns a reply function that completes the record and then replies to the caller. Takes
+ * ownership of record->detail.
+ *
+ * An administrator's action is logged at once, because it may stop the node. That of another user
+ * is logged after the reply, so that the user cannot fill the log with requests that fail. */
 static struct audit_reply await_reply(const struct call *c, const struct record *record)
 {
     struct record *r = NEW(struct record);
     *r = *record;
     r->reply = (struct audit_reply){c->caller->reply, c->caller->ctx};
-    const bool has_effects = !r->is_read && !r->is_join && !r->is_download;
-    if (has_effects && user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
+    if (r->kind == RECORD_ACTION &&
+        user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
         write_log_line(r);
     }
     return (struct audit_reply){on_reply, r};
@@ -195,6 +213,8 @@ void node_record_denial(struct node *n, const char *method, const struct user *u
     const struct record r = make_record(n, user, method);
     log_denial(&r, reason);
 }
+
+/* ---- methods --------------------------------------------------------------------------------- */
 
 static bool is_join(const struct call *c)
 {
@@ -239,7 +259,8 @@ static void log_console_input(const struct call *c, const struct record *r)
                     sizeof fields / sizeof *fields);
 }
 
-/* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". */
+/* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". The parameters begin with the member, the
+ * app, and the command or index. */
 static void describe_app_request(const struct call *c, struct record *r)
 {
     char member[TEXT_BYTES], app[TEXT_BYTES], command[TEXT_BYTES] = "";
@@ -252,24 +273,35 @@ static void describe_app_request(const struct call *c, struct record *r)
     }
     snprintf(r->subject, sizeof r->subject, "%.64s%s%.64s on %.64s", app,
              command[0] != 0 ? " " : "", command, member[0] != 0 ? member : "the leader");
-    if (strcmp(r->method, "app_console") == 0) {
-        log_console_input(c, r);
+}
+
+static enum record_kind classify_method(const struct call *c)
+{
+    if ((c->method->flags & METHOD_READS_APP) != 0) {
+        return RECORD_APP_READ;
     }
+    if ((c->method->flags & METHOD_DOWNLOADS) != 0) {
+        return RECORD_DOWNLOAD;
+    }
+    return is_join(c) ? RECORD_JOIN : RECORD_ACTION;
 }
 
 struct audit_reply audit_method(const struct call *c)
 {
     struct record r = make_record(c->n, c->caller->user, c->method->name);
-    /* The first parameter is a member, an invitation or an index, except for source code. */
+    /* By default, the subject is the first parameter, which is an index or the name of a member or
+     * an invitation. That of `load` is source code, so on_reply() supplies its subject. */
     const struct bytes first = view_at(c->params, 0);
     char text[TEXT_BYTES];
-    r.is_read = (c->method->flags & METHOD_READS_APP) != 0;
-    r.is_join = is_join(c);
-    r.is_download = (c->method->flags & METHOD_DOWNLOADS) != 0;
+    r.kind = classify_method(c);
     if ((c->method->flags & METHOD_ACTS_ON_APP) != 0) {
         describe_app_request(c, &r);
-    } else if (r.is_download) {
-        r.is_first_chunk = view_as_u64(view_at(c->params, 3)) == 0;
+        if (strcmp(r.method, "app_console") == 0) {
+            log_console_input(c, &r);
+        }
+    } else if (r.kind == RECORD_DOWNLOAD) {
+        const uint64_t offset = view_as_u64(view_at(c->params, 3));
+        r.is_first_chunk = offset == 0;
         snprintf(r.subject, sizeof r.subject, "backup");
         snprintf(r.action, sizeof r.action, "requested a backup");
     } else if (strcmp(r.method, "snapshot") == 0) {
@@ -281,6 +313,8 @@ struct audit_reply audit_method(const struct call *c)
     }
     return await_reply(c, &r);
 }
+
+/* ---- commands -------------------------------------------------------------------------------- */
 
 /* An ordinary command that has been proposed. There can be many, so this is smaller than a record. */
 struct ordinary_command {
@@ -303,7 +337,8 @@ static void on_ordinary_reply(void *ctx, const struct node_reply *reply)
     free(command);
 }
 
-/* A user's command can still be denied when it is applied, as for the lease of another user. */
+/* Wraps *reply so that a denial is recorded. The command of a named user can still be denied when
+ * it is applied, for example if it refers to the lease of another user. */
 static void watch_for_denial(const struct call *c, struct audit_reply *reply)
 {
     const struct user *user = c->caller->user;

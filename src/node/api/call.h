@@ -8,11 +8,12 @@
 struct call {
     struct node *n;
     const struct node_caller *caller;
-    const struct node_method *method;
+    const struct node_method *method; /* NULL if it is unknown, but never in a handler. */
     struct bytes params;
 };
 
-/* These queue the reply, which is delivered at the end of the round. */
+/* These queue the reply, which is delivered at the end of the round. ERR_DENIED for a user is also
+ * added to the audit trail. */
 void call_reply(const struct call *c, const struct node_reply *r);
 void call_reply_status(const struct call *c, enum err err, const char *message);
 /* Replies with the encoded result and closes the buffer. */

@@ -119,6 +119,8 @@ void method_whoami(const struct call *c, struct params *p)
     call_reply_buffer(c, &out);
 }
 
+/* Relays the call to the scripts of the member that the first parameter names. The other parameters
+ * are validated there. */
 void method_inspect(const struct call *c, struct params *p)
 {
     (void)p;
@@ -127,8 +129,12 @@ void method_inspect(const struct call *c, struct params *p)
 
 void method_job_output(const struct call *c, struct params *p)
 {
-    enum { PARAMS_BYTES_MAX = 2048 }; /* The app manager decodes them. */
+    /* The parameters are relayed as they are. The limit bounds the app manager's work to decode
+     * them. */
+    enum { PARAMS_BYTES_MAX = 2048 };
     (void)params_text(p, MEMBER_NAME_MAX);
+    /* Whoever may query a run may also read its output. This query is only authorized, not
+     * executed. */
     const struct machine_request q = {.machine = bytes_of_string(AUTH_JOBS_MACHINE),
                                       .name = bytes_of_string("run"),
                                       .args = params_raw(p),
@@ -140,6 +146,7 @@ void method_job_output(const struct call *c, struct params *p)
     }
 }
 
+/* Without a member, the local script host's published list is returned directly. */
 void method_hooks(const struct call *c, struct params *p)
 {
     bool has_member = params_next(p);
@@ -175,6 +182,8 @@ void method_events(const struct call *c, struct params *p)
         call_reject_params(c, NULL);
         return;
     }
+    /* Encode the parameters again with their defaults, because a relayed call must name its
+     * member. */
     struct buffer params = {0};
     write_array(&params, 2);
     write_str(&params, member);

@@ -1,7 +1,8 @@
 /* Handlers of the rows in the method table (methods.c), which documents their parameters.
  *
  * A handler runs after the method's permission has been checked. It causes exactly one reply,
- * either directly or by passing the caller to the subsystem that completes the request. */
+ * either directly or by passing the caller to the subsystem that completes the request. If a
+ * method has no parameters, node_call_from() has already verified that none were passed. */
 #ifndef MK_NODE_API_HANDLERS_H
 #define MK_NODE_API_HANDLERS_H
 

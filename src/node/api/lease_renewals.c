@@ -12,22 +12,26 @@
 #include "wire/writer.h"
 
 enum { RENEWALS_MAX = 1024 }; /* Proposing this many takes about a millisecond. */
-/* A larger command of a user could exceed RENEWAL_BYTES_MAX (proposals.c), and wait behind writes. */
+/* Leases per command. A renewal does not wait behind the user's other writes, but proposals.c
+ * treats a command as one only up to RENEWAL_BYTES_MAX, which more IDs could exceed. */
 enum { COMBINED_MAX = 16 };
 
 struct renewal {
     struct renewals *all;
     int64_t id;
-    uint64_t ttl_ms;
+    uint64_t ttl_ms;         /* 0 until the lease has been renewed */
     uint32_t combined_count; /* number of items in the command that starts with this one */
 };
 
+/* One request, which is freed when the last of its commands has finished. */
 struct renewals {
     node_reply_fn reply;
     void *ctx;
-    uint32_t unfinished_count; /* includes one for lease_renewals_propose() itself */
-    uint32_t result_count;     /* position of the first failure, or the number of items */
-    uint64_t index;
+    uint32_t items_count;
+    /* Number of pending commands, plus one while lease_renewals_propose() is still adding them. */
+    uint32_t unfinished_count;
+    uint32_t result_count; /* position of the first failure, or the number of items */
+    uint64_t index;        /* highest log index of the successful commands, or 0 */
     enum err err; /* error code of the first failure; ERR_OK if that renewal was combined */
     struct errmsg errmsg;
     bool may_combine;
@@ -48,6 +52,7 @@ static void write_result(const struct renewals *all, struct buffer *out)
     map_end(map);
 }
 
+/* Counts one command as finished. After the last one, replies and frees the request. */
 static void finish_one(struct renewals *all)
 {
     all->unfinished_count--;
@@ -82,15 +87,18 @@ static void on_renewed(void *ctx, const struct node_reply *reply)
 }
 
 /* A combined command does not tell which lease has caused an error, and reports an expired lease
- * before its keys are deleted. In both cases, the caller has to ask about each lease. */
+ * before its keys are deleted. In both cases, the result ends before this command without an error,
+ * so that the caller asks about each lease separately. */
 static void on_combined(void *ctx, const struct node_reply *reply)
 {
     struct renewal *first = ctx;
     struct renewals *all = first->all;
     const uint32_t position = (uint32_t)(first - all->items);
     struct reader ttls = reader_of(view_get(reply->result, "ttls_ms"));
-    if (reply->err == ERR_OK && view_count(view_get(reply->result, "missing")) == 0 &&
-        read_array(&ttls) == first->combined_count) {
+    const bool has_renewed_all = reply->err == ERR_OK &&
+                                 view_count(view_get(reply->result, "missing")) == 0 &&
+                                 read_array(&ttls) == first->combined_count;
+    if (has_renewed_all) {
         for (uint32_t i = 0; i < first->combined_count; i++) {
             first[i].ttl_ms = read_u64(&ttls);
         }
@@ -133,7 +141,8 @@ static void propose_command(struct node *n, struct node_caller caller, struct re
     buffer_close(&params);
 }
 
-/* An upgrade raises the cluster version first, and installs the new kv in a later entry. */
+/* Both versions are checked, because an upgrade raises the cluster version first, and installs the
+ * new kv in a later entry. */
 static bool can_combine(const struct node *n)
 {
     return n->cluster_version.current >= AUTH_LEASE_IDS_CLUSTER_VERSION &&
@@ -160,6 +169,7 @@ static struct renewals *read_renewals(struct bytes params)
         return NULL;
     }
     struct renewals *all = alloc_zeroed(1, sizeof *all + count * sizeof all->items[0]);
+    all->items_count = count;
     all->result_count = count;
     for (uint32_t i = 0; i < count; i++) {
         all->items[i] = (struct renewal){.all = all, .id = read_i64(&r)};
@@ -185,13 +195,16 @@ void lease_renewals_propose(struct node *n, struct bytes params, const struct no
     all->reply = caller->reply;
     all->ctx = caller->ctx;
     all->unfinished_count = 1;
-    const uint32_t total = all->result_count;
     const bool combines = all->may_combine && can_combine(n);
-    for (uint32_t i = 0, count; i < total; i += count) {
-        count = combines ? count_combinable(&all->items[i], total - i) : 1;
-        if (all->items[i].id != 0) { /* No lease has this ID, but the command would reject it. */
+    for (uint32_t i = 0; i < all->items_count;) {
+        const uint32_t count =
+            combines ? count_combinable(&all->items[i], all->items_count - i) : 1;
+        /* The command would reject the ID 0. Skipping it leaves a TTL of 0, as for any unknown
+         * ID. */
+        if (all->items[i].id != 0) {
             propose_command(n, *caller, &all->items[i], count);
         }
+        i += count;
     }
     finish_one(all);
 }

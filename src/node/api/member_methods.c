@@ -18,8 +18,9 @@ void method_members(const struct call *c, struct params *p)
     call_reply_buffer(c, &out);
 }
 
-/* Reads a non-empty string of at most size - 1 bytes that contains no NUL. */
-static void next_name(struct params *p, char *out, size_t size)
+/* Reads a non-empty string of at most size - 1 bytes that contains no NUL. out must be zeroed,
+ * because no terminator is added. */
+static void next_text(struct params *p, char *out, size_t size)
 {
     struct bytes text = params_text(p, size - 1);
     if (text.size > 0 && memchr(text.data, 0, text.size) == NULL) {
@@ -29,6 +30,7 @@ static void next_name(struct params *p, char *out, size_t size)
     }
 }
 
+/* Reads an optional hash. out is unchanged if it is missing. */
 static void next_hash(struct params *p, uint8_t out[MEMBER_KEY_BYTES])
 {
     if (params_next(p)) {
@@ -36,6 +38,8 @@ static void next_hash(struct params *p, uint8_t out[MEMBER_KEY_BYTES])
     }
 }
 
+/* Reads the timeout, which is the last parameter of every change, and starts the change if all
+ * parameters were valid. */
 static void change_members(const struct call *c, struct params *p,
                            const struct member_change *change)
 {
@@ -55,30 +59,30 @@ static void change_members(const struct call *c, struct params *p,
 void method_members_add(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_ADD};
-    next_name(p, change.name, sizeof change.name);
-    next_name(p, change.address, sizeof change.address);
+    next_text(p, change.name, sizeof change.name);
+    next_text(p, change.address, sizeof change.address);
     change_members(c, p, &change);
 }
 
 void method_members_update(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_UPDATE};
-    next_name(p, change.name, sizeof change.name);
-    next_name(p, change.address, sizeof change.address);
+    next_text(p, change.name, sizeof change.name);
+    next_text(p, change.address, sizeof change.address);
     change_members(c, p, &change);
 }
 
 void method_members_promote(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_PROMOTE};
-    next_name(p, change.name, sizeof change.name);
+    next_text(p, change.name, sizeof change.name);
     change_members(c, p, &change);
 }
 
 void method_members_remove(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_REMOVE};
-    next_name(p, change.name, sizeof change.name);
+    next_text(p, change.name, sizeof change.name);
     change_members(c, p, &change);
 }
 
@@ -96,7 +100,7 @@ static int64_t next_expiration_ms(const struct call *c, struct params *p)
 void method_members_replace(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_REPLACE};
-    next_name(p, change.name, sizeof change.name);
+    next_text(p, change.name, sizeof change.name);
     next_hash(p, change.token);
     change.expires_ms = next_expiration_ms(c, p);
     change_members(c, p, &change);
@@ -105,7 +109,7 @@ void method_members_replace(const struct call *c, struct params *p)
 void method_members_invite(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_INVITE};
-    next_name(p, change.name, sizeof change.name);
+    next_text(p, change.name, sizeof change.name);
     next_hash(p, change.token);
     change.uses = params_next(p) ? read_u32_max(&p->r, RAFT_MEMBERS_MAX) : 1;
     if (change.uses == 0) {
@@ -126,7 +130,8 @@ void method_members_join(const struct call *c, struct params *p)
     }
     next_hash(p, change.key);
     struct bytes name = params_optional_text(p, MEMBER_NAME_MAX);
-    if (change.id == 0 || (name.size > 0 && memchr(name.data, 0, name.size) != NULL)) {
+    const bool name_has_nul = name.size > 0 && memchr(name.data, 0, name.size) != NULL;
+    if (change.id == 0 || name_has_nul) {
         reader_fail(&p->r, ERR_INVALID);
     } else if (name.size > 0) {
         memcpy(change.name, name.data, name.size);

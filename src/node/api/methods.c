@@ -215,10 +215,12 @@ static enum err authorize_call(const struct call *c, struct errmsg *errmsg)
     return user_require(c->caller->user, permission, (struct bytes){0}, errmsg);
 }
 
+/* Runs the handler with a reply function that records the outcome in the audit trail. */
 static void call_audited(struct call c, struct params *p)
 {
     const struct audit_reply reply = audit_method(&c);
-    /* The caller's other callbacks expect its own ctx, and concern only reads. */
+    /* The caller's other callbacks are omitted, because they would receive the wrong ctx. Only
+     * reads use them. */
     const struct node_caller caller = {.reply = reply.fn,
                                        .ctx = reply.ctx,
                                        .user = c.caller->user,
@@ -233,8 +235,15 @@ static bool is_refused_in_quarantine(const struct node *n, const struct node_met
     if (node_quarantine(n) == NULL || (method->flags & METHOD_DIAGNOSTIC) != 0) {
         return false;
     }
-    return n->quarantine.reason != QUARANTINE_DIVERGED ||
-           (method->flags & METHOD_IGNORES_STATE) == 0;
+    /* A divergence affects only the state, so the methods that do not use it remain available. */
+    const bool is_unaffected =
+        n->quarantine.reason == QUARANTINE_DIVERGED && (method->flags & METHOD_IGNORES_STATE) != 0;
+    return !is_unaffected;
+}
+
+static bool takes_params(const struct node_method *method)
+{
+    return method->params[0] != 0;
 }
 
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
@@ -254,7 +263,7 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
         reject_unknown(&c);
     } else if (is_refused_in_quarantine(n, c.method)) {
         call_reply_status(&c, ERR_STUCK, node_quarantine(n));
-    } else if (*c.method->params == 0 && !params_end(&p)) {
+    } else if (!takes_params(c.method) && !params_end(&p)) {
         call_reject_params(&c, NULL);
     } else if (audit_covers_method(&c)) {
         call_audited(c, &p);

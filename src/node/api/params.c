@@ -20,7 +20,7 @@ bool params_next(struct params *p)
 
 struct bytes params_raw(struct params *p)
 {
-    static const uint8_t nil = 0xc0;
+    static const uint8_t nil = 0xc0; /* MessagePack */
     return params_next(p) ? read_raw(&p->r) : bytes_of(&nil, 1);
 }
 
@@ -56,7 +56,7 @@ uint64_t params_timeout_us(struct params *p)
 bool params_end(struct params *p)
 {
     while (p->left > 0 && p->r.err == ERR_OK) {
-        if (params_next(p)) {
+        if (params_next(p)) { /* Surplus parameters are tolerated only if they are nil. */
             return false;
         }
     }
@@ -67,7 +67,7 @@ static void set_key(struct options *o, struct bytes value)
 {
     XXH128_hash_t hash = XXH3_128bits(value.data, value.size);
     memcpy(o->key, &hash, sizeof o->key);
-    o->key[0] |= 1; /* all zero means no key */
+    o->key[0] |= 1; /* A key of all zeros would mean that there is none. */
 }
 
 /* Derives the idempotency key by hashing the option. */
@@ -76,7 +76,8 @@ static void parse_key(struct options *o, struct bytes value)
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
     bool is_text = type == WIRE_STR || type == WIRE_BIN;
-    if (type == WIRE_BOOL || (is_text && read_str_or_bin(&r, SIZE_MAX).size == 0)) {
+    bool is_empty = is_text && read_str_or_bin(&r, SIZE_MAX).size == 0;
+    if (type == WIRE_BOOL || is_empty) {
         o->error = "option idempotency_key must not be empty or a boolean";
     }
     set_key(o, value);
@@ -145,6 +146,7 @@ struct options params_options(struct params *p, const struct option_names *known
     uint32_t count = read_map(&p->r);
     for (uint32_t i = 0; i < count && p->r.err == ERR_OK; i++) {
         struct bytes key = read_str_or_bin(&p->r, COMMAND_NAME_MAX);
+        /* An option that is nil counts as absent, whatever its name. */
         if (p->r.err == ERR_OK && reader_peek(&p->r) == WIRE_NIL) {
             read_nil(&p->r);
             continue;

@@ -14,7 +14,8 @@ struct params {
     uint32_t left; /* Number of parameters that have not been read. */
 };
 
-/* Advances to the next parameter. Returns false if it is missing or nil. */
+/* Advances to the next parameter, which the caller must then read from p->r. Returns false if it is
+ * missing or nil. */
 bool params_next(struct params *p);
 /* Returns the next parameter in encoded form, or nil if it is missing. */
 struct bytes params_raw(struct params *p);
@@ -32,24 +33,25 @@ bool params_end(struct params *p);
 
 /* Options accepted by a method. Unknown options are rejected to catch typos. */
 struct option_names {
-    const char *at[8]; /* NULL-terminated. */
-    const char *rejection;
+    const char *at[8];     /* NULL-terminated. */
+    const char *rejection; /* Error message for any other option. */
 };
 
+/* The options of all methods; methods.c describes their meaning. */
 struct options {
     uint64_t timeout_us;
     bool forward;
     bool batchable;
-    bool fenced;
+    bool fenced; /* The option `fence` was given. */
     uint64_t fence;
     struct bytes fence_key;
-    bool keyed;
-    uint8_t key[ENTRY_SESSION_BYTES];
-    enum read_level level;
+    bool keyed;                       /* The option `idempotency_key` was given. */
+    uint8_t key[ENTRY_SESSION_BYTES]; /* Hash of that option. */
+    enum read_level level;            /* The option `read`. */
     raft_index index;
-    bool awaits_change;
-    uint64_t version;
-    const char *error; /* Error message, or NULL. */
+    bool awaits_change; /* The option `changed_from` was given. */
+    uint64_t version;   /* Value of that option. */
+    const char *error;  /* Error message, or NULL. */
 };
 
 /* Reads an optional map of options. The caller must check the field `error` of the result. */

@@ -12,6 +12,8 @@
 
 enum { ENTRY_BYTES_MAX = 64 << 20 };
 
+/* ---- notifications --------------------------------------------------------------------------- */
+
 void peer_methods_send_node_info(struct node *n, raft_id peer)
 {
     struct buffer params = {0};
@@ -25,7 +27,10 @@ void peer_methods_send_node_info(struct node *n, raft_id peer)
 
 static void on_node_info(struct node *n, raft_id from, struct bytes params)
 {
-    struct peer_link *link;
+    struct peer_link *link = peers_find(n, from);
+    if (link == NULL) {
+        return;
+    }
     char client[sizeof link->client_address], http[sizeof link->http_address];
     struct reader r = reader_of(params);
     read_array_of(&r, 3);
@@ -35,13 +40,11 @@ static void on_node_info(struct node *n, raft_id from, struct bytes params)
     if (reader_end(&r) != ERR_OK) {
         return;
     }
-    link = peers_find(n, from);
-    if (link == NULL) {
-        return;
-    }
     memcpy(link->client_address, client, sizeof client);
     memcpy(link->http_address, http, sizeof http);
     link->max_version = max_version;
+    /* The peer may have been upgraded. If it is still older than this node, ask for its release
+     * again. */
     link->health.outdated_release[0] = '\0';
     if (max_version < n->cluster_version.supported) {
         health_request_release(n, from);
@@ -74,7 +77,8 @@ static void on_command_rejected(struct node *n, raft_id from, struct bytes param
     uint64_t seq = read_u64(&r);
     read_text(&r, code, sizeof code);
     const enum err err = err_from_name(code);
-    if (reader_end(&r) == ERR_OK && err != ERR_COUNT && err != ERR_OK) {
+    const bool is_known_error = err != ERR_COUNT && err != ERR_OK;
+    if (reader_end(&r) == ERR_OK && is_known_error) {
         proposals_rejected(n, session, seq, err);
     }
 }
@@ -120,6 +124,9 @@ static void receive_notification(struct node *n, raft_id from, const struct rpc_
     }
 }
 
+/* ---- requests -------------------------------------------------------------------------------- */
+
+/* A request from a peer. send_response() frees it. */
 struct incoming_request {
     struct node *n;
     raft_id from;
@@ -154,37 +161,44 @@ static bool is_leader_only(struct bytes name)
     return method != NULL && (method->flags & METHOD_LEADER_ONLY) != 0;
 }
 
+static void serve_state_compare(struct incoming_request *in, struct bytes params)
+{
+    struct buffer sums = {0};
+    hash_check_write_reply(in->n, params, &sums);
+    node_reply_later(in->n, send_response, in, &(struct node_reply){.result = buffer_bytes(&sums)});
+    buffer_close(&sums);
+}
+
+static void serve_history_read(struct incoming_request *in, struct bytes params)
+{
+    struct node *n = in->n;
+    struct buffer part = {0};
+    /* A node whose state has diverged must not pass on its history. */
+    enum err e = divergence_is_active(&n->divergence) ? ERR_STUCK
+                                                      : kv_history_serve_request(n, params, &part);
+    node_reply_later(n, send_response, in,
+                     &(struct node_reply){.err = e, .result = buffer_bytes(&part)});
+    buffer_close(&part);
+}
+
 static void receive_request(struct node *n, raft_id from, const struct rpc_message *m)
 {
     struct incoming_request *in = NEW(struct incoming_request);
     *in = (struct incoming_request){.n = n, .from = from, .msgid = m->msgid};
+    /* These responses can be large, and must not delay replication. */
     in->low_priority = bytes_is(m->method, "message_call") || bytes_is(m->method, "snapshot_read");
     if (bytes_is(m->method, "message_call")) {
         script_messages_receive_call(n, from, m->params, send_response, in);
-        return;
-    }
-    if (bytes_is(m->method, "state_compare")) {
-        struct buffer sums = {0};
-        hash_check_write_reply(n, m->params, &sums);
-        node_reply_later(n, send_response, in, &(struct node_reply){.result = buffer_bytes(&sums)});
-        buffer_close(&sums);
-        return;
-    }
-    if (bytes_is(m->method, "history_read")) {
-        struct buffer part = {0};
-        enum err e = divergence_is_active(&n->divergence)
-                         ? ERR_STUCK
-                         : kv_history_serve_request(n, m->params, &part);
-        node_reply_later(n, send_response, in,
-                         &(struct node_reply){.err = e, .result = buffer_bytes(&part)});
-        buffer_close(&part);
-        return;
-    }
-    if (!node_is_leader(n) && is_leader_only(m->method)) {
+    } else if (bytes_is(m->method, "state_compare")) {
+        serve_state_compare(in, m->params);
+    } else if (bytes_is(m->method, "history_read")) {
+        serve_history_read(in, m->params);
+    } else if (!node_is_leader(n) && is_leader_only(m->method)) {
+        /* The request has already been forwarded once. Forwarding it again could form a loop. */
         node_reply_later(n, send_response, in, &(struct node_reply){.err = ERR_NOT_LEADER});
-        return;
+    } else {
+        node_call(n, m->method, m->params, send_response, in);
     }
-    node_call(n, m->method, m->params, send_response, in);
 }
 
 void peer_methods_dispatch(struct node *n, raft_id from, struct slice frame)

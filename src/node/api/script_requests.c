@@ -10,6 +10,9 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
+enum { TEXT_BYTES = 512 }; /* for an address or a reason */
+
+/* The destination of an asynchronous reply. reply_to_script() frees it. */
 struct script_caller {
     struct script_host *host;
     uint64_t id;
@@ -24,6 +27,10 @@ static void reply_to_script(void *ctx, const struct node_reply *reply)
     free(c);
 }
 
+/* ---- immediate methods ----------------------------------------------------------------------- */
+
+/* Cancels a read: [request ID]. An ID of 0 is invalid, because it marks the reads that have
+ * none. */
 static void cancel_read(struct node *n, const struct script_request *request)
 {
     struct reader r = reader_of(slice_bytes(request->params));
@@ -105,12 +112,11 @@ static void record_route_denial(struct node *n, const struct script_request *req
 {
     struct reader r = reader_of(slice_bytes(request->params));
     struct user user = {0};
-    struct errmsg reason;
+    char reason[TEXT_BYTES];
     read_array_of(&r, 3);
     user.name = read_str_or_bin(&r, SIZE_MAX);
     user.address = read_str_or_bin(&r, SIZE_MAX);
-    node_record_denial(n, "HTTP", &user,
-                       view_as_text(read_raw(&r), reason.text, sizeof reason.text));
+    node_record_denial(n, "HTTP", &user, view_as_text(read_raw(&r), reason, sizeof reason));
     script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
 }
 
@@ -118,10 +124,9 @@ static void record_route_denial(struct node *n, const struct script_request *req
 static void record_refused_credential(struct node *n, const struct script_request *request)
 {
     const struct bytes params = slice_bytes(request->params);
-    struct errmsg client, reason;
-    node_record_refused_credential(
-        n, view_as_text(view_at(params, 0), client.text, sizeof client.text),
-        view_as_text(view_at(params, 1), reason.text, sizeof reason.text));
+    char client[TEXT_BYTES], reason[TEXT_BYTES];
+    node_record_refused_credential(n, view_as_text(view_at(params, 0), client, sizeof client),
+                                   view_as_text(view_at(params, 1), reason, sizeof reason));
     script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
 }
 
@@ -166,26 +171,30 @@ static const struct immediate_method *find_immediate_method(const char *name)
     return NULL;
 }
 
+/* ---- dispatching ----------------------------------------------------------------------------- */
+
 /* Finds the user whose permissions apply to a request. A named user is looked up on every request,
  * because a timer can fire after its user has been removed. Errors: DENIED; see also
  * node_find_user_by_name(). */
-static enum err authorize(struct node *n, const struct script_request *request, struct user *out,
-                          struct errmsg *errmsg)
+static enum err find_principal(struct node *n, const struct script_request *request,
+                               struct user *out, struct errmsg *errmsg)
 {
     struct reader r = reader_of(slice_bytes(request->principal));
-    read_array_of(&r, 4);
+    read_array_of(&r, 4); /* [name, added_ms, permissions, address] */
     *out = (struct user){.name = read_str_or_bin(&r, SIZE_MAX)};
     uint64_t added_ms = read_u64(&r);
     out->permissions = read_raw(&r);
+    /* The lookup replaces all of *out, so the address is set afterward. */
     enum err e = out->name.size > 0 ? node_find_user_by_name(n, out->name, out, errmsg) : ERR_OK;
     out->address = read_str_or_bin(&r, SIZE_MAX);
-    if (e == ERR_OK && out->added_ms != added_ms) {
+    if (e == ERR_OK && out->added_ms != added_ms) { /* A new user has taken over the name. */
         e = err_format(errmsg, ERR_DENIED, "the user has been removed");
     }
     return e;
 }
 
-/* A request to load a state machine. Its name is not known until the reply arrives. */
+/* A request to load a state machine, whose errors are then attributed to the loading app. The name
+ * of the state machine is not known until the reply arrives. */
 struct loader {
     struct node *n;
     struct script_caller *caller;
@@ -215,7 +224,8 @@ static void load_machine(struct node *n, const struct script_request *request,
     node_call_from(n, bytes_of_string("load"), slice_bytes(request->params), &caller);
 }
 
-/* user is NULL for a request with the script's own, unrestricted permissions. */
+/* Starts a request that is answered through reply_to_script(). user is NULL for a request with the
+ * script's own, unrestricted permissions. */
 static void dispatch_method(struct node *n, const struct script_request *request,
                             const struct user *user)
 {
@@ -231,10 +241,13 @@ static void dispatch_method(struct node *n, const struct script_request *request
                                        .ignores_soft_limit = request->ignores_soft_limit,
                                        .is_script = true,
                                        .request_id = request->id};
+    /* The leader does not check the permissions of a peer, so a user's command must not be proposed
+     * remotely. A refused request reaches node_call_from(), which reports an unknown method. */
+    const bool is_remote_proposal = strcmp(request->method, "propose_remotely") == 0 &&
+                                    user == NULL && node_quarantine(n) == NULL;
     if (strcmp(request->method, "cluster_call") == 0) {
         script_messages_call(n, params, reply_to_script, c);
-    } else if (strcmp(request->method, "propose_remotely") == 0 && user == NULL &&
-               node_quarantine(n) == NULL) {
+    } else if (is_remote_proposal) {
         script_leases_propose_remotely(n, params, reply_to_script, c);
     } else if (strcmp(request->method, "renew_leases") == 0 && node_quarantine(n) != NULL) {
         node_reply_later(n, reply_to_script, c,
@@ -255,7 +268,7 @@ void node_script_request(struct node *n, struct script_request *request_take)
     struct errmsg errmsg = {""};
     const struct immediate_method *method = find_immediate_method(request->method);
     bool as_user = request->principal.size > 0 && (method == NULL || !method->ignores_user);
-    enum err e = as_user ? authorize(n, request, &user, &errmsg) : ERR_OK;
+    enum err e = as_user ? find_principal(n, request, &user, &errmsg) : ERR_OK;
     if (e == ERR_OK && as_user && method != NULL && method->permission != NULL) {
         e = user_require(&user, method->permission, (struct bytes){0}, &errmsg);
     }

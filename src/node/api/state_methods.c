@@ -21,8 +21,9 @@ static const struct option_names load_options = {
 
 /* ---- Authorization --------------------------------------------------------------------------- */
 
-/* Returns the caller's user name, which is empty for administrators and internal callers. */
-static struct bytes user_name(const struct call *c)
+/* Returns the name of the user for whom a query runs. It is empty for administrators and internal
+ * callers, whose queries are not restricted. */
+static struct bytes restricted_user_name(const struct call *c)
 {
     const struct user *u = c->caller->user;
     return u == NULL || user_has_permission(u, "admin", (struct bytes){0}) ? (struct bytes){0}
@@ -47,7 +48,7 @@ static void write_query(const struct call *c, const struct machine_request *q, s
     write_str(out, q->machine);
     write_str(out, q->name);
     write_raw(out, q->args);
-    write_str(out, user_name(c));
+    write_str(out, restricted_user_name(c));
     write_str(out, user_credential(c));
 }
 
@@ -91,6 +92,8 @@ static void add_proposal(const struct call *c, const struct machine_request *q, 
                          const struct entry_origin *origin, const struct options *o,
                          struct audit_reply reply)
 {
+    /* The payload is passed in three parts, so that the arguments, which can be large, are not
+     * copied here. */
     struct buffer envelope = {0}; /* bytes before and after the arguments */
     entry_begin_command(origin, &envelope);
     write_array(&envelope, 2);
@@ -155,7 +158,8 @@ void method_propose(const struct call *c, struct params *p)
         call_reject_params(c, o.error);
         return;
     }
-    if (o.fenced && o.fence == 0) { /* Non-leaders report 0 as their token. */
+    /* A node that is not the leader reports 0 as its token, and in an entry 0 means "no fence". */
+    if (o.fenced && o.fence == 0) {
         call_reply_status(c, ERR_FENCED, "0 is not a valid fencing token");
         return;
     }
@@ -248,6 +252,7 @@ void method_range_next(const struct call *c, struct params *p)
     r.range.offset = params_optional_u64(p);
     r.range.at.revision = params_optional_u64(p);
     r.range.at.changes = params_optional_u64(p);
+    /* Each page is authorized again, with the arguments that opened the cursor. */
     struct machine_request q = make_kv_query("range", (struct bytes){0});
     struct errmsg errmsg = {""};
     share_id user = share_id_of(c->caller->user);
@@ -277,8 +282,9 @@ void method_changes(const struct call *c, struct params *p)
     struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t from = params_optional_u64(p);
     uint64_t timeout_us = params_timeout_us(p);
-    struct bytes lo = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
-    struct bytes hi = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+    struct bytes first_key =
+        params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+    struct bytes end_key = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t last = params_optional_u64(p);
     uint64_t batch_bytes = params_optional_u64(p);
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
@@ -289,7 +295,10 @@ void method_changes(const struct call *c, struct params *p)
     write_map(&args, 1);
     write_text(&args, "prefix");
     write_str(&args, prefix);
+    /* Reading the changes under a prefix requires the same permission as listing it. */
     const struct machine_request q = make_kv_query("list", buffer_bytes(&args));
+    /* The read runs once all entries before `from` are applied. A timeout of 0 only disables the
+     * wait for a change, so the wait for those entries then gets the default timeout. */
     submit_read(c, &q,
                 (struct read_request){.kind = READ_CHANGES,
                                       .level = READ_LOCAL,
@@ -297,8 +306,8 @@ void method_changes(const struct call *c, struct params *p)
                                       .version = from,
                                       .long_poll = timeout_us > 0,
                                       .watched_only = !has_prefix,
-                                      .first_key = lo,
-                                      .end_key = hi,
+                                      .first_key = first_key,
+                                      .end_key = end_key,
                                       .last_index = last,
                                       .batch_bytes = batch_bytes,
                                       .timeout_us =
@@ -315,6 +324,7 @@ void method_load(const struct call *c, struct params *p)
         return;
     }
     struct errmsg errmsg = {""};
+    /* The check executes the source, so the guardian must know that a state machine is running. */
     guardian_page_set_work(c->n, GUARDIAN_WORK_QUERY);
     enum err err = machines_check_proposal(c->n->machines, source, &errmsg);
     guardian_page_set_work(c->n, GUARDIAN_WORK_NONE);
@@ -340,6 +350,8 @@ void method_machines(const struct call *c, struct params *p)
                                            .caller = *c->caller});
 }
 
+/* Queues a read that returns only an index: [timeout_ms, level]. The level "local" is
+ * rejected, because such a read obtains no index from the leader. */
 static void submit_index_read(const struct call *c, struct params *p, enum read_kind kind)
 {
     uint64_t timeout_us = params_timeout_us(p);

@@ -1,4 +1,5 @@
-/* Builds the node status map. */
+/* Builds the node status map, to which each put_ function appends one or more keys with their
+ * values. Also provides the counters that are read without building the map. */
 #include <stdio.h>
 #include <string.h>
 
@@ -7,6 +8,16 @@
 #include "wire/map.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
+
+const struct node_counters *node_counters(const struct node *n)
+{
+    return &n->counters;
+}
+
+uint64_t node_pending(const struct node *n)
+{
+    return n->proposals.count + n->reads.count - n->reads.standing_count;
+}
 
 static const char *progress_name(enum raft_progress_mode mode)
 {
@@ -87,7 +98,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
 static void put_state(struct node *n, struct buffer *out)
 {
     struct state_hash hash = state_hash(n->state);
-    char text[33];
+    char text[32 + 1]; /* 128 bits in hexadecimal */
     snprintf(text, sizeof text, "%016llx%016llx", (unsigned long long)hash.hi,
              (unsigned long long)hash.lo);
     write_text(out, "state");
@@ -130,7 +141,7 @@ static void put_stuck(const struct node *n, struct buffer *out)
         [STUCK_OBSOLETE] = "obsolete", [STUCK_REQUESTED] = "requested"};
     const struct stuck *s = &n->stuck;
     write_text(out, "stuck");
-    if (s->at == 0) {
+    if (s->at == 0) { /* the index of the entry that cannot be applied */
         write_nil(out);
         return;
     }
@@ -174,7 +185,8 @@ static void put_disk(struct node *n, struct buffer *out)
     write_u64_field(out, "writes", disk.writes);
     write_u64_field(out, "bytes", disk.bytes);
     write_u64_field(out, "queued", disk.queued_writes);
-    if (disk.capacity_bytes > 0 && disk.free_bytes != UINT64_MAX) {
+    bool is_space_known = disk.capacity_bytes > 0 && disk.free_bytes != UINT64_MAX;
+    if (is_space_known) {
         write_u64_field(out, "capacity_bytes", disk.capacity_bytes);
         write_u64_field(out, "free_bytes", disk.free_bytes);
     }
@@ -235,16 +247,6 @@ static uint32_t quorum_size(const struct membership *members)
         voters += members->at[i].voter;
     }
     return voters / 2 + 1;
-}
-
-const struct node_counters *node_counters(const struct node *n)
-{
-    return &n->counters;
-}
-
-uint64_t node_pending(const struct node *n)
-{
-    return n->proposals.count + n->reads.count - n->reads.standing_count;
 }
 
 void node_status(struct node *n, struct buffer *out)
