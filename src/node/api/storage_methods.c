@@ -69,21 +69,9 @@ void method_scrub(const struct call *c, struct params *p)
     call_reply_buffer(c, &result);
 }
 
-void method_log_skip(const struct call *c, struct params *p)
+static void forward_log_skip(const struct call *c, const struct skip_request *q)
 {
     struct node *n = c->n;
-    struct skip_request q = {.reply = c->caller->reply, .ctx = c->caller->ctx};
-    q.target = params_optional_u64(p);
-    q.force = params_next(p) && read_bool(&p->r);
-    q.timeout_us = params_timeout_us(p);
-    if (!params_end(p) || q.target == 0) {
-        call_reject_params(c, NULL);
-        return;
-    }
-    if (node_is_leader(n)) {
-        skip_begin(n, &q);
-        return;
-    }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
     if (link == NULL || !link->up || peer_rpc_is_full(n)) {
         call_reply_status(c, ERR_NOT_LEADER, "no leader is available");
@@ -91,10 +79,25 @@ void method_log_skip(const struct call *c, struct params *p)
     }
     struct buffer params = {0};
     write_array(&params, 3);
-    write_u64(&params, q.target);
-    write_bool(&params, q.force);
-    write_u64(&params, q.timeout_us / 1000);
-    peer_rpc_request_mutating(n, link->id, "log_skip", buffer_bytes(&params), q.timeout_us, q.reply,
-                              q.ctx);
+    write_u64(&params, q->target);
+    write_bool(&params, q->force);
+    write_u64(&params, q->timeout_us / 1000);
+    peer_rpc_request_mutating(n, link->id, "log_skip", buffer_bytes(&params), q->timeout_us,
+                              q->reply, q->ctx);
     buffer_close(&params);
+}
+
+void method_log_skip(const struct call *c, struct params *p)
+{
+    struct skip_request q = {.reply = c->caller->reply, .ctx = c->caller->ctx};
+    q.target = params_optional_u64(p);
+    q.force = params_next(p) && read_bool(&p->r);
+    q.timeout_us = params_timeout_us(p);
+    if (!params_end(p) || q.target == 0) {
+        call_reject_params(c, NULL);
+    } else if (node_is_leader(c->n)) {
+        skip_begin(c->n, &q);
+    } else {
+        forward_log_skip(c, &q);
+    }
 }

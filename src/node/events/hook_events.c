@@ -1,5 +1,8 @@
 /* Translates node events into log lines, hook events and the view behind mk.raft.status(). Event
- * and field names are part of the Lua API. */
+ * and field names are part of the Lua API.
+ *
+ * To post an event is to send it to the scripts only. To emit one is to pass it to the observer
+ * (node_options.observer) as well. */
 #include <string.h>
 
 #include "base/min.h"
@@ -10,7 +13,14 @@
 
 enum { CLUSTER_TIME_STALE_US = 1000000 };
 
-/* ---- events for hooks ----------------------------------------------------------------------- */
+/* Causes the view to be published at the end of the round. */
+static void invalidate_view(struct node *n)
+{
+    n->view_stale = true;
+    node_request_round(n);
+}
+
+/* ---- Events for hooks ------------------------------------------------------------------------ */
 
 /* Starts the fields of an event in the scratch buffer, which holds one event at a time. */
 static struct open_map fields_begin(struct node *n)
@@ -26,6 +36,7 @@ static struct bytes fields_end(struct open_map fields)
     return buffer_bytes(fields.out);
 }
 
+/* Creates an event with the next sequence number. script_host_post() takes ownership of it. */
 static struct script_event *new_event(struct node *n, const char *name, raft_term term,
                                       struct bytes fields)
 {
@@ -159,6 +170,7 @@ static const char *role_change_reason(const struct node *n, const struct raft_no
     case RAFT_FOLLOWER:
         break;
     }
+    /* The note has no reason, so a former leader takes it from the preceding step_down. */
     return note->role_change.from == RAFT_LEADER ? raft_step_down_name(n->hook_events.last_reason)
                                                  : "leader_found";
 }
@@ -197,9 +209,10 @@ static struct reachability count_reachable(struct node *n, raft_id leader)
     return (struct reachability){.reachable = reachable, .needed = voters / 2 + 1};
 }
 
-/* Until this process has known a leader, it has had no quorum that it could lose or regain. */
-static void post_quorum(struct node *n, const char *name, struct reachability reachability,
-                        raft_term term)
+/* Announces quorum_lost or quorum_regained. Until this process has known a leader, it has had no
+ * quorum that it could lose or regain, so the event then describes the state at startup. */
+static void announce_quorum(struct node *n, const char *name, struct reachability reachability,
+                            raft_term term)
 {
     struct open_map fields = fields_begin(n);
     write_u64_field(fields.out, "reachable", reachability.reachable);
@@ -217,12 +230,13 @@ static void log_quorum_event(struct node *n, const char *name, struct reachabili
              log_u64("needed", reachability.needed));
 }
 
-/* Emits quorum_regained if needed. A known leader implies a quorum. */
-static void emit_quorum_regained(struct node *n, raft_id leader, raft_term term)
+/* A known leader implies a quorum. Announces that quorum if it was lost or has been unknown since
+ * startup. */
+static void announce_quorum_regained(struct node *n, raft_id leader, raft_term term)
 {
     if (n->hook_events.quorum_lost || n->hook_events.leaders_found == 0) {
         n->hook_events.quorum_lost = false;
-        post_quorum(n, "quorum_regained", count_reachable(n, leader), term);
+        announce_quorum(n, "quorum_regained", count_reachable(n, leader), term);
     }
 }
 
@@ -251,7 +265,7 @@ static void detect_quorum_loss(struct node *n, const struct raft_note *note)
         } else {
             log_quorum_event(n, "quorum_lost", reachability);
         }
-        post_quorum(n, "quorum_lost", reachability, note->term);
+        announce_quorum(n, "quorum_lost", reachability, note->term);
     }
 }
 
@@ -262,7 +276,8 @@ static void on_leader_elected(struct node *n, const struct raft_note *note)
         n->counters.leader_changes++;
     }
     n->hook_events.leader_term = note->term;
-    emit_quorum_regained(n, leader, note->term); /* Must see whether this is the first leader. */
+    /* The leader is counted afterward, because the announcement differs for the first one. */
+    announce_quorum_regained(n, leader, note->term);
     n->hook_events.leaders_found++;
     log_info(n->ports.log, leader == n->id ? "became leader" : "leader elected",
              log_text("leader", members_name(n, leader)), log_u64("term", note->term));
@@ -293,9 +308,10 @@ static bool has_disk_problem(struct node *n, uint64_t now_us)
 {
     struct store_status disk;
     store_status(n->store, &disk);
-    uint64_t since_us = raft_write_pending_since(n->raft);
-    return disk.full ||
-           (since_us < now_us && now_us - since_us >= raft_stall_timeout_us(&n->options.raft));
+    uint64_t since_us = raft_write_pending_since(n->raft); /* UINT64_MAX if no write is pending */
+    bool is_stalled =
+        since_us < now_us && now_us - since_us >= raft_stall_timeout_us(&n->options.raft);
+    return disk.full || is_stalled;
 }
 
 /* Returns the most likely root cause of a step-down, given the reason reported by the Raft core. */
@@ -337,8 +353,9 @@ static void on_step_down(struct node *n, const struct raft_note *note)
 static bool should_log_election(const struct node *n, const struct raft_note *note)
 {
     uint64_t attempt = note->election_started.attempt;
-    bool routine = note->election_started.prevote || !n->options.raft.prevote;
-    return !routine || (attempt & (attempt - 1)) == 0;
+    bool has_passed_prevote = n->options.raft.prevote && !note->election_started.prevote;
+    bool is_power_of_two = (attempt & (attempt - 1)) == 0;
+    return has_passed_prevote || is_power_of_two;
 }
 
 static void on_election_started(struct node *n, const struct raft_note *note)
@@ -360,13 +377,12 @@ static void on_quorum_change(struct node *n, const struct raft_note *note, const
     struct reachability reachability = {.reachable = note->quorum.reachable,
                                         .needed = note->quorum.needed};
     log_quorum_event(n, name, reachability);
-    post_quorum(n, name, reachability, note->term);
+    announce_quorum(n, name, reachability, note->term);
 }
 
 void hook_events_note(struct node *n, const struct raft_note *note)
 {
-    n->view_stale = true;
-    node_request_round(n);
+    invalidate_view(n);
     switch (note->type) {
     case RAFT_NOTE_TERM_CHANGE:
         on_term_change(n, note);
@@ -398,7 +414,7 @@ void hook_events_note(struct node *n, const struct raft_note *note)
         log_warn(n->ports.log, "leadership transfer aborted",
                  log_text("target", members_name(n, note->transfer.target)));
         break;
-    case RAFT_NOTE_LOG_CONFLICT:
+    case RAFT_NOTE_LOG_CONFLICT: /* The resulting quarantine is logged instead. */
         break;
     case RAFT_NOTE_PROMISE_VOIDED:
         log_debug(n->ports.log, "released the promise to the previous leader");
@@ -460,8 +476,7 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     if (!node_is_leader(n)) {
         return;
     }
-    n->view_stale = true;
-    node_request_round(n);
+    invalidate_view(n);
     struct open_map fields = fields_begin(n);
     write_u64_field(fields.out, "index", index);
     write_u64_field(fields.out, "token", index);
@@ -470,9 +485,11 @@ void hook_events_leader_ready(struct node *n, raft_index index)
 
 void hook_events_machine_changed(struct node *n, struct bytes machine)
 {
-    if (n->scripts == NULL || (machine.size > 0 && !bytes_is(machine, AUTH_APPS_MACHINE))) {
+    bool may_affect_apps = machine.size == 0 || bytes_is(machine, AUTH_APPS_MACHINE);
+    if (n->scripts == NULL || !may_affect_apps) {
         return;
     }
+    /* There are no deployments unless that state machine is installed. */
     struct machine_info info;
     for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
         if (strcmp(info.name, AUTH_APPS_MACHINE) == 0) {
@@ -579,19 +596,19 @@ void hook_events_end_turn(struct node *n, uint64_t now_us)
     if (n->scripts == NULL) {
         return;
     }
+    /* The view holds one reading of the cluster time, which must not get too old. */
     if (raft_cluster_time_us(n->raft, now_us) >
         n->hook_events.view.cluster_time_us + CLUSTER_TIME_STALE_US) {
-        n->view_stale = true;
-        node_request_round(n);
+        invalidate_view(n);
     }
     if (!node_is_leader(n)) {
         return;
     }
-    /* Every acknowledgment extends the lease slightly, so ignore small extensions. */
+    /* Scripts must learn of a shorter lease at once. Every acknowledgment extends the lease
+     * slightly, so small extensions are ignored. */
     uint64_t until_us = raft_lease_until(n->raft);
     if (until_us < n->hook_events.lease_until_us ||
         until_us > n->hook_events.lease_until_us + n->options.raft.heartbeat_us / 8) {
-        n->view_stale = true;
-        node_request_round(n);
+        invalidate_view(n);
     }
 }

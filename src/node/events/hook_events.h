@@ -14,12 +14,12 @@ struct hook_events {
     uint64_t seq;            /* Sequence number of the last event. */
     uint64_t lease_until_us; /* Last value published to scripts. */
     raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
-    raft_index ready_index;
+    raft_index ready_index;  /* Index of that no-op, which is the fencing token. */
     raft_term leader_term;   /* Term of the last leader_elected event. */
     uint64_t leaders_found;  /* Number of leader_elected events; a term can have several. */
     bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
     struct buffer fields;    /* scratch */
-    struct script_view view; /* scratch */
+    struct script_view view; /* Last view published to scripts. */
     enum raft_step_down_reason last_reason; /* Reason of the last step_down event. */
 };
 
@@ -37,7 +37,8 @@ void hook_events_leader_ready(struct node *n, raft_index index);
 void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields);
 /* Sends an internal event, which is not part of the Lua API, to the app manager. */
 void hook_events_post(struct node *n, const char *name, struct bytes fields);
-/* Emits a snapshot event. kind is "created", "sent" or "installed". */
+/* Emits a snapshot event. kind is "created", "sent" or "installed". peer is the other node of a
+ * transfer, or 0. */
 void hook_events_snapshot(struct node *n, const char *kind, const struct store_snapshot *s,
                           raft_id peer);
 /* Emits a presence event. first is true if the member's status was previously unknown. */

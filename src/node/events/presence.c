@@ -85,6 +85,7 @@ static bool set_status(struct node *n, struct presence_member *m, bool online, i
 
 /* ---- Sending updates ------------------------------------------------------------------------- */
 
+/* Encodes the members whose status is known, under a new sequence number. */
 static void encode_view(struct node *n, struct buffer *out)
 {
     struct presence *p = &n->presence;
@@ -107,10 +108,10 @@ static void encode_view(struct node *n, struct buffer *out)
     }
 }
 
+/* Returns true if this node leads and has applied the no-op of its term. */
 static bool is_ready_leader(const struct node *n)
 {
-    return node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft) &&
-           n->presence.term == n->hook_events.ready_term;
+    return node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft);
 }
 
 /* Sends the view to one peer, or to all peers if to is 0. */
@@ -133,7 +134,8 @@ static void send_view(struct node *n, raft_id to)
 
 void presence_link_up(struct node *n, raft_id peer)
 {
-    if (is_ready_leader(n)) {
+    /* Until begin_term() has run, the view still carries an earlier term. */
+    if (is_ready_leader(n) && n->presence.term == n->hook_events.ready_term) {
         send_view(n, peer);
     }
 }
@@ -167,18 +169,24 @@ static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint
         m->contact_since_us = now_us;
     }
     int64_t seen_ms = clock_wall_ms(n->ports.clock) - (int64_t)(silent_us / 1000);
-    if (silent && (m->online || !m->known)) {
-        m->hold_us = next_hold_us(n, m, now_us);
-        return set_status(n, m, false, contacted || m->seen_ms == 0 ? seen_ms : m->seen_ms);
-    }
-    bool steady = m->contact_since_us != 0 && now_us - m->contact_since_us >= m->hold_us;
-    if (!silent && (m->online || steady || (!m->known && contacted))) {
-        if (!m->online) {
-            m->online_us = now_us;
+    if (silent) {
+        if (m->known && !m->online) {
+            return false;
         }
-        return set_status(n, m, true, seen_ms);
+        m->hold_us = next_hold_us(n, m, now_us);
+        /* Without a contact in this term, the time that an earlier leader reported is better. */
+        bool keeps_reported_time = !contacted && m->seen_ms != 0;
+        return set_status(n, m, false, keeps_reported_time ? m->seen_ms : seen_ms);
     }
-    return false;
+    if (!m->online) {
+        bool is_first_contact = !m->known && contacted;
+        bool is_steady = m->contact_since_us != 0 && now_us - m->contact_since_us >= m->hold_us;
+        if (!is_first_contact && !is_steady) {
+            return false;
+        }
+        m->online_us = now_us;
+    }
+    return set_status(n, m, true, seen_ms);
 }
 
 /* Returns true if a quorum, including this node, is reachable. */
@@ -200,6 +208,7 @@ static bool has_quorum(const struct node *n, uint64_t now_us)
     return reached >= voters / 2 + 1;
 }
 
+/* Resets the leader's bookkeeping. The members keep the status that was last reported. */
 static void begin_term(struct node *n, uint64_t now_us)
 {
     struct presence *p = &n->presence;
@@ -247,8 +256,7 @@ void presence_tick(struct node *n, uint64_t now_us)
 
 uint64_t presence_deadline(const struct node *n)
 {
-    bool leads = node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft);
-    return leads ? n->presence.check_us : UINT64_MAX;
+    return is_ready_leader(n) ? n->presence.check_us : UINT64_MAX;
 }
 
 /* ---- Receiving updates ----------------------------------------------------------------------- */
@@ -273,9 +281,10 @@ void presence_on_update(struct node *n, raft_id from, struct bytes params)
         node_log_dropped_frame(n, from, "malformed presence update", ERR_INVALID);
         return;
     }
-    bool newer = term > p->term || (term == p->term && seq > p->seq);
-    if (node_is_leader(n) || from != raft_leader(n->raft) || term != raft_current_term(n->raft) ||
-        !newer) {
+    bool is_from_leader =
+        !node_is_leader(n) && from == raft_leader(n->raft) && term == raft_current_term(n->raft);
+    bool is_newer = term > p->term || (term == p->term && seq > p->seq);
+    if (!is_from_leader || !is_newer) {
         return;
     }
     p->term = term;

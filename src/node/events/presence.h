@@ -24,15 +24,18 @@ struct presence {
     raft_term term; /* Term of the last update. */
     uint64_t seq;   /* Sequence number within that term. */
     /* Leader only. */
-    uint64_t leader_since_us;
-    uint64_t check_us;     /* Time of the next check. */
-    uint64_t broadcast_us; /* Time of the next broadcast. */
+    uint64_t leader_since_us; /* Time of the first check in this term. */
+    uint64_t check_us;        /* Time of the next check. */
+    uint64_t broadcast_us;    /* Time of the next broadcast. */
 };
 
 /* Returns the status last reported by the leader. */
 bool presence_is_online(struct node *n, raft_id id);
+/* Adopts the view in an "online" notification if it is the latest one from the current leader. */
 void presence_on_update(struct node *n, raft_id from, struct bytes params);
+/* On the leader, sends the view to a peer that has just connected. */
 void presence_link_up(struct node *n, raft_id peer);
+/* On the leader, checks the members and broadcasts the view when that is due. */
 void presence_tick(struct node *n, uint64_t now_us);
 uint64_t presence_deadline(const struct node *n);
 

@@ -13,19 +13,18 @@
 
 enum {
     CALLS_MAX = 1024, /* Pending incoming calls from all nodes. */
-    /* Limit shared by all non-administrators. Each reply can be as large as the maximum message
-     * size. */
-    INSPECTIONS_MAX = 128,
+    /* Pending relayed calls of all non-administrators. The limit is low because each reply can be
+     * as large as the maximum message size. */
+    RELAYS_MAX = 128,
     DEFAULT_TIMEOUT_MS = 5000,
     INSPECT_TIMEOUT_US = 4000000, /* Shorter than a client's default timeout. */
     TIMEOUT_MS_MAX = 600000,
-    MESSAGE_BYTES_MAX = SCRIPT_MESSAGE_BYTES_MAX,
 };
 
 void script_messages_init(struct node *n)
 {
     TAILQ_INIT(&n->messages.waiting);
-    n->messages.inspections.capacity = INSPECTIONS_MAX;
+    n->messages.relays.capacity = RELAYS_MAX;
 }
 
 static void reply_error(struct node *n, node_reply_fn reply, void *ctx, enum err err,
@@ -102,7 +101,7 @@ static struct bytes read_topic(struct reader *r)
 static struct bytes read_payload(struct reader *r)
 {
     struct bytes payload = read_raw(r);
-    if (payload.size > MESSAGE_BYTES_MAX) {
+    if (payload.size > SCRIPT_MESSAGE_BYTES_MAX) {
         reader_fail(r, ERR_TOO_LARGE);
     }
     return payload;
@@ -110,7 +109,7 @@ static struct bytes read_payload(struct reader *r)
 
 static uint64_t clamp_timeout_us(uint64_t timeout_ms)
 {
-    return (timeout_ms < TIMEOUT_MS_MAX ? timeout_ms : TIMEOUT_MS_MAX) * 1000;
+    return min_u64(timeout_ms, TIMEOUT_MS_MAX) * 1000;
 }
 
 /* out must have room for text and a terminator. */
@@ -148,6 +147,17 @@ void script_messages_receive_call(struct node *n, raft_id from, struct bytes par
     slice_close(&request.payload);
 }
 
+static struct message_call *find_call(struct node *n, uint64_t id)
+{
+    struct message_call *call;
+    TAILQ_FOREACH (call, &n->messages.waiting, link) {
+        if (call->id == id) {
+            return call;
+        }
+    }
+    return NULL;
+}
+
 void script_messages_reply(struct node *n, struct bytes params)
 {
     char code[32], message[512];
@@ -160,17 +170,15 @@ void script_messages_reply(struct node *n, struct bytes params)
     if (reader_end(&r) != ERR_OK) {
         return;
     }
-    struct message_call *call;
-    TAILQ_FOREACH (call, &n->messages.waiting, link) {
-        if (call->id == id) {
-            enum err err = err_from_name(code);
-            finish_call(n, call,
-                        &(struct node_reply){.err = err == ERR_COUNT ? ERR_REJECTED : err,
-                                             .message = message[0] != 0 ? message : NULL,
-                                             .result = err == ERR_OK ? result : (struct bytes){0}});
-            return;
-        }
+    struct message_call *call = find_call(n, id);
+    if (call == NULL) {
+        return; /* The call has already ended, for example by timing out. */
     }
+    enum err err = err_from_name(code); /* ERR_COUNT if the name is unknown */
+    finish_call(n, call,
+                &(struct node_reply){.err = err == ERR_COUNT ? ERR_REJECTED : err,
+                                     .message = message[0] != 0 ? message : NULL,
+                                     .result = err == ERR_OK ? result : (struct bytes){0}});
 }
 
 void script_messages_tick(struct node *n, uint64_t now_us)
@@ -202,7 +210,7 @@ struct message {
     uint64_t timeout_us;
 };
 
-/* Parses [id, topic, payload, [timeout_ms]]. Errors: INVALID, TOO_LARGE. */
+/* Parses [member name, topic, payload, [timeout_ms]]. Errors: INVALID, TOO_LARGE. */
 static enum err read_message(struct bytes params, struct message *out)
 {
     struct reader r = reader_of(params);
@@ -282,7 +290,7 @@ void script_messages_call(struct node *n, struct bytes params, node_reply_fn rep
 /* ---- Requests from clients ------------------------------------------------------------------- */
 
 /* A pending call of script_messages_relay(). */
-struct inspection {
+struct relayed_call {
     struct node *n;
     node_reply_fn reply;
     void *ctx;
@@ -290,17 +298,17 @@ struct inspection {
     bool has_effects;
 };
 
-static void finish_inspection(void *ctx, const struct node_reply *reply)
+static void finish_relay(void *ctx, const struct node_reply *reply)
 {
-    struct inspection *inspection = ctx;
-    share_release(&inspection->claim);
+    struct relayed_call *relay = ctx;
+    share_release(&relay->claim);
     /* Clients repeat a request after these two errors, but the target may have received it. */
     bool is_interrupted = reply->err == ERR_UNREACHABLE || reply->err == ERR_SHUTDOWN;
     const struct node_reply unknown = {.err = ERR_OUTCOME_UNKNOWN,
                                        .message = "the target node went away before it replied"};
-    node_reply(inspection->n, inspection->reply, inspection->ctx,
-               inspection->has_effects && is_interrupted ? &unknown : reply);
-    free(inspection);
+    node_reply(relay->n, relay->reply, relay->ctx,
+               relay->has_effects && is_interrupted ? &unknown : reply);
+    free(relay);
 }
 
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
@@ -323,18 +331,22 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
                     "the first parameter must be a member ID");
         return;
     }
+    /* script_messages_call() checks this too, but finish_relay() could not tell from its error that
+     * the request was never sent. */
     if (find_receiver(n, member, caller->reply, caller->ctx) == 0) {
         return;
     }
     struct share_claim claim = {0};
-    if (!share_acquire(&n->messages.inspections, options.user, 1, &claim)) {
+    if (!share_acquire(&n->messages.relays, options.user, 1, &claim)) {
         reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to apps"));
         return;
     }
-    struct inspection *inspection = NEW(struct inspection);
-    *inspection =
-        (struct inspection){.n = n, .reply = caller->reply, .ctx = caller->ctx, .claim = claim};
-    inspection->has_effects = options.has_effects;
+    struct relayed_call *relay = NEW(struct relayed_call);
+    *relay = (struct relayed_call){.n = n,
+                                   .reply = caller->reply,
+                                   .ctx = caller->ctx,
+                                   .claim = claim,
+                                   .has_effects = options.has_effects};
     char topic[SCRIPT_TOPIC_MAX];
     snprintf(topic, sizeof topic, SCRIPT_INSPECT_PREFIX "%s", method);
     struct buffer call = {0};
@@ -343,6 +355,6 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     write_text(&call, topic);
     write_raw(&call, params);
     write_u64(&call, options.timeout_us / 1000);
-    script_messages_call(n, buffer_bytes(&call), finish_inspection, inspection);
+    script_messages_call(n, buffer_bytes(&call), finish_relay, relay);
     buffer_close(&call);
 }

@@ -21,10 +21,11 @@ struct script_messages {
     TAILQ_HEAD(, message_call) waiting; /* oldest first */
     uint32_t count;
     uint64_t last_id;
-    struct share_pool inspections; /* Pending calls of script_messages_inspect(). */
+    struct share_pool relays; /* Pending calls of script_messages_relay(). */
 };
 
 void script_messages_init(struct node *n);
+/* Fails the waiting calls with SHUTDOWN. */
 void script_messages_close(struct node *n);
 /* These handle requests from local scripts. See script.h for the parameters. */
 void script_messages_call(struct node *n, struct bytes params, node_reply_fn reply, void *ctx);
@@ -32,6 +33,7 @@ void script_messages_reply(struct node *n, struct bytes params);
 /* Handles an incoming call: [topic, payload, timeout_ms]. */
 void script_messages_receive_call(struct node *n, raft_id from, struct bytes params,
                                   node_reply_fn reply, void *ctx);
+/* Fails the overdue calls with TIMEOUT. */
 void script_messages_tick(struct node *n, uint64_t now_us);
 uint64_t script_messages_deadline(const struct node *n);
 

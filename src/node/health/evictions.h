@@ -14,6 +14,7 @@ struct evictions {
     uint64_t shown_until_us;
 };
 
+/* Reports the latest eviction for a minute after node_record_eviction(). */
 void evictions_check_health(struct node *n, struct problems *out);
 
 #endif

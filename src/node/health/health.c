@@ -27,7 +27,7 @@ static void check_state(struct node *n, struct problems *out)
     }
     if (node_divergence(n) != NULL) {
         struct problem *problem = problems_add(out, PROBLEM_DIVERGED, "", "%s", node_divergence(n));
-        if (hash_check_has_diverged(n, n->id)) {
+        if (hash_check_has_diverged(n, n->id)) { /* The wrong state is this node's own. */
             problem->severity = SEVERITY_CRITICAL;
         }
     }

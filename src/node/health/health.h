@@ -3,6 +3,7 @@
  *   health.c    computes the list of problems
  *   progress.c  measures how long the disk, the log and the script thread have been stalled
  *   links.c     exchanges reports with the peers to test both directions of each link
+ *   machines.c  reports migrations of state machines
  *   monitor.c   takes the samples and announces changes
  *
  * Durations advance by one interval per sample instead of following the clock, so a pause of this
@@ -39,9 +40,14 @@ struct peer_health {
 };
 
 struct health {
-    uint64_t sample_us; /* Time of the next sample. */
-    uint64_t samples;
-    struct stall write, probe, commit, apply, scripts, election;
+    uint64_t sample_us;    /* Time of the next sample. */
+    uint64_t samples;      /* Number of samples taken. */
+    struct stall write;    /* A queued write has not completed. */
+    struct stall probe;    /* store_probe() has not completed. */
+    struct stall commit;   /* The entry at `position` has not been committed. */
+    struct stall apply;    /* The committed entry at `position` has not been applied. */
+    struct stall scripts;  /* One run of the script host has not returned. */
+    struct stall election; /* No leader is known. */
     struct majority_clock majority_clock;
     struct clock_dispute clock_dispute;
     int64_t earliest_origin_ms; /* Earliest origin of a voter's clock; see majority_clock.h. */
@@ -57,7 +63,9 @@ void health_write(struct node *n, bool with_problems, struct buffer *out);
 
 /* ---- progress.c ---- */
 
+/* Updates the stalls in struct health, and periodically starts a probe of the disk. */
 void health_sample_progress(struct node *n);
+/* Returns how long a write or a probe has made no progress. */
 uint64_t health_disk_stall_us(const struct node *n);
 /* Returns true if the disk is stalled or unwritable. */
 bool health_is_disk_failing(const struct node *n);
@@ -77,7 +85,9 @@ void health_sample_links(struct node *n);
 void health_link_up(struct node *n, raft_id peer);
 /* Asks a peer for its release, and reports it if a rolling upgrade has skipped a series. */
 void health_request_release(struct node *n, raft_id peer);
+/* Records that a frame of any kind has arrived from a peer. */
 void health_on_frame(struct node *n, raft_id from);
+/* Handles a "health" notification. */
 void health_on_report(struct node *n, raft_id from, struct bytes params);
 /* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */
 bool health_has_leader(struct node *n);
@@ -91,6 +101,9 @@ void health_compare_clocks(struct node *n);
 /* Compares the clocks at once if this node has just been elected. */
 void health_round(struct node *n);
 void health_check_clock(struct node *n, struct problems *out);
+
+/* ---- machines.c ---- */
+
 void health_check_machines(struct node *n, struct problems *out);
 
 /* ---- monitor.c ---- */

@@ -77,7 +77,7 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
     if (link == NULL) {
         return;
     }
-    struct peer_health peer = link->health;
+    struct peer_health peer = link->health; /* A malformed report must change nothing. */
     struct reader r = reader_of(params);
     read_array_of(&r, 4);
     peer.has_report = true;
@@ -159,11 +159,14 @@ static uint64_t get_silence_us(const struct peer_link *link)
     return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us);
 }
 
+/* Returns true if either direction of the link has been silent for too long. */
 static bool has_failed(const struct node *n, const struct peer_link *link)
 {
     return get_silence_us(link) >= health_link_timeout_us(n);
 }
 
+/* Reports a link that has failed, or that the transport knows to be down. The latter is only a
+ * warning until the link has also been silent for too long. */
 static void check_link(struct node *n, const struct peer_link *link, struct problems *out)
 {
     struct transport_error error;
@@ -293,6 +296,7 @@ uint64_t health_majority_silence_us(struct node *n)
             silences_us[voters++] = link != NULL ? get_silence_us(link) : 0;
         }
     }
+    /* The voters / 2 + 1 shortest silences form a majority, and the longest of them decides. */
     qsort(silences_us, voters, sizeof silences_us[0], compare_durations);
     return silences_us[voters / 2];
 }
@@ -304,7 +308,8 @@ void health_check_quorum(struct node *n, struct problems *out)
     }
     /* The log of a new or lagging node may list voters that have been replaced since. */
     struct voters v = count_voters(n, roster_newest_members(n));
-    if (v.total > 0 && v.reachable <= v.total / 2 && !health_has_leader(n)) {
+    bool lacks_majority = v.total > 0 && v.reachable <= v.total / 2;
+    if (lacks_majority && !health_has_leader(n)) {
         problems_add(out, PROBLEM_NO_QUORUM, "",
                      "no leader is available: only %u of %u voters can be reached", v.reachable,
                      v.total);
@@ -322,6 +327,9 @@ void health_check_quorum(struct node *n, struct problems *out)
 
 /* ---- clocks --------------------------------------------------------------------------------- */
 
+/* Clocks are compared by their origins: the wall-clock time minus the local monotonic time. See
+ * base/majority_clock.h, which also defines a dispute. */
+
 static int compare_origins(const void *left, const void *right)
 {
     const int64_t *a = left, *b = right;
@@ -334,6 +342,7 @@ static struct majority_clock find_majority(struct node *n, const int64_t *origin
 {
     struct majority_clock majority = {0};
     unsigned voters = count_voters(n, members_current(n)).total;
+    /* Each window [first, last] has the size of the smallest majority. */
     for (size_t first = 0, last = voters / 2; last < count; first++, last++) {
         if (origins_ms[last] - origins_ms[first] > MAJORITY_CLOCK_TOLERANCE_MS) {
             continue;
@@ -355,8 +364,8 @@ static int64_t find_median_origin_ms(struct node *n, const int64_t *origins_ms, 
     const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
     const int64_t leader_ms =
         leader != NULL && leader->health.has_report ? leader->health.clock_origin_ms : own_ms;
-    const int64_t lower_ms = origins_ms[(count - 1) / 2];
-    return leader_ms <= lower_ms ? lower_ms : origins_ms[count / 2];
+    const int64_t lower_ms = origins_ms[(count - 1) / 2], upper_ms = origins_ms[count / 2];
+    return leader_ms <= lower_ms ? lower_ms : upper_ms;
 }
 
 /* After a power cut, a node can be elected before enough voters have returned to tell whose clock
@@ -397,7 +406,7 @@ void health_round(struct node *n)
  * acceptable when another node fails. */
 void health_compare_clocks(struct node *n)
 {
-    int64_t origins_ms[RAFT_MEMBERS_MAX + 1];
+    int64_t origins_ms[RAFT_MEMBERS_MAX + 1]; /* the other voters, and later this node */
     size_t count = 0, connected = 0, contradicting = 0;
     const int64_t own_ms = node_wall_ms(n) - (int64_t)(node_now(n) / 1000);
     const struct membership *members = members_current(n);
@@ -415,9 +424,11 @@ void health_compare_clocks(struct node *n)
             }
         }
     }
+    /* The local clock is judged against this majority, so it must not be a part of it. */
     qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
     struct majority_clock majority = find_majority(n, origins_ms, count);
 
+    /* The median and the end of a dispute do take the local clock into account. */
     origins_ms[count++] = own_ms;
     qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
     if (count > 1) {
@@ -426,8 +437,8 @@ void health_compare_clocks(struct node *n)
     }
     n->health.majority_clock = majority;
     n->health.earliest_origin_ms = origins_ms[0];
-    update_dispute(n, connected > 0 && contradicting == connected,
-                   find_majority(n, origins_ms, count).is_known);
+    const bool is_contradicted = connected > 0 && contradicting == connected;
+    update_dispute(n, is_contradicted, find_majority(n, origins_ms, count).is_known);
 }
 
 void health_check_clock(struct node *n, struct problems *out)
@@ -450,7 +461,7 @@ void health_check_clock(struct node *n, struct problems *out)
             offset_ms = link->health.clock_offset_ms;
         }
     }
-    if (skewed > peers / 2) {
+    if (skewed > peers / 2) { /* If most peers differ, the local clock is the likely culprit. */
         problems_add(out, PROBLEM_CLOCK_SKEW, "", "clock is %.0f s %s the other nodes",
                      fabs(offset_ms) / 1000, offset_ms < 0 ? "ahead of" : "behind");
     }

@@ -11,6 +11,7 @@ uint64_t health_interval_us(const struct node *n)
     return max_u64(INTERVAL_US_MIN, HEARTBEATS_PER_SAMPLE * n->options.raft.heartbeat_us);
 }
 
+/* Returns true if the problem is serious or old enough for the log and the health_change event. */
 static bool is_announced(const struct node *n, const struct problem *p)
 {
     if (p->code == PROBLEM_PEER_UNREACHABLE) { /* Its severity rises if it persists. */
@@ -26,7 +27,7 @@ static void log_change(const struct node *n, const struct problem *p, bool resol
 {
     const char *code = problem_kinds[p->code].code;
     if ((problem_kinds[p->code].flags & PROBLEM_FLAG_LOGGED) != 0) {
-        return;
+        return; /* The module that detects the problem logs it. */
     }
     if (resolved) {
         log_info(n->ports.log, "health problem resolved", log_text("code", code),
@@ -51,6 +52,7 @@ static void announce(struct node *n, const struct problem *p, bool resolved)
     buffer_close(&fields);
 }
 
+/* Replaces n->health.problems with the current problems, and announces the differences. */
 static void announce_changes(struct node *n)
 {
     struct problems *previous = &n->health.problems, current = {0};
@@ -88,6 +90,7 @@ void health_tick(struct node *n, uint64_t now_us)
     }
     n->health.sample_us = now_us + health_interval_us(n);
     n->health.samples++;
+    /* The measurements come first, because the later steps evaluate them. */
     health_sample_progress(n);
     health_sample_links(n);
     health_compare_clocks(n);

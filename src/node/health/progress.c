@@ -12,6 +12,7 @@ enum {
     LOW_INODES = 1000,
 };
 
+/* Records a sample. The stall continues if work is still pending at the same position. */
 static void update_stall(const struct node *n, struct stall *s, bool waiting, uint64_t position)
 {
     bool continues = waiting && s->waiting && position == s->position;
@@ -21,14 +22,17 @@ static void update_stall(const struct node *n, struct stall *s, bool waiting, ui
 }
 
 struct backlog {
-    raft_index done, available;
+    raft_index done;      /* Last entry that has been processed. */
+    raft_index available; /* Last entry that can be processed. */
 };
 
 /* Tracks one entry until it has been processed, so that slow progress through a growing backlog
  * also counts as a stall. */
 static void update_backlog(const struct node *n, struct stall *s, struct backlog b)
 {
-    raft_index awaited = b.done < s->position ? min_u64(s->position, b.available) : b.available;
+    bool is_pending = b.done < s->position;
+    /* The minimum covers a tracked entry that is no longer available, as after a truncation. */
+    raft_index awaited = is_pending ? min_u64(s->position, b.available) : b.available;
     update_stall(n, s, b.done < awaited, awaited);
 }
 
@@ -41,6 +45,7 @@ static void sample_disk(struct node *n)
     struct store_status disk;
     store_status(n->store, &disk);
     update_stall(n, &h->write, disk.queued_writes > 0 && !disk.full, disk.batches);
+    /* A completed batch of writes also shows that the disk works. */
     update_stall(n, &h->probe, disk.probing, disk.probes + disk.batches);
     if (!disk.full) { /* A full disk is polled by disk_full_tick(). */
         store_poll(n->store);
@@ -54,6 +59,7 @@ static void sample_log(struct node *n)
     /* A follower that cannot append entries does not advance its own commit index. */
     const struct peer_link *link = peers_find(n, leader);
     raft_index committed = max_u64(n->commit_index, link != NULL ? link->health.commit_index : 0);
+    /* Without a leader, no commit is expected, and the election stall applies instead. */
     raft_index last = leader != 0 ? node_last_pos(n).index : 0;
     update_backlog(n, &h->commit, (struct backlog){.done = committed, .available = last});
     update_backlog(n, &h->apply,
@@ -79,6 +85,7 @@ bool health_is_disk_failing(const struct node *n)
     return health_disk_stall_us(n) >= STALL_US_MAX || store_probe_error(n->store) != NULL;
 }
 
+/* The entry may have been applied since the last sample. A stuck node is a separate problem. */
 static bool is_apply_stalled(const struct node *n)
 {
     const struct stall *s = &n->health.apply;
@@ -94,7 +101,9 @@ static bool has_lost_leader(struct node *n)
     }
     uint64_t grace_us = max_u64(LEADERLESS_US_MIN, 2 * n->options.raft.election_max_us);
     const struct stall *election = &n->health.election;
-    return election->duration_us >= grace_us && election->position == n->hook_events.leaders_found;
+    /* A leader that has come and gone since the last sample makes this a new election. */
+    bool is_same_election = election->position == n->hook_events.leaders_found;
+    return election->duration_us >= grace_us && is_same_election;
 }
 
 const char *health_stale_reason(struct node *n)
@@ -132,7 +141,8 @@ void health_check_disk(struct node *n, struct problems *out)
         problems_add(out, PROBLEM_DISK_LOW, "", "disk is nearly full: %" PRIu64 " MiB are free",
                      disk.free_bytes >> 20);
     }
-    if (!disk.full && disk.probes > 0 && disk.free_inodes < LOW_INODES) {
+    bool has_inode_count = disk.probes > 0;
+    if (!disk.full && has_inode_count && disk.free_inodes < LOW_INODES) {
         problem_set_remedy(
             problems_add(out, PROBLEM_DISK_LOW, "inodes",
                          "disk is nearly out of inodes: %" PRIu64 " are free", disk.free_inodes),

@@ -21,6 +21,7 @@ void stalls_detect_pause(struct node *n, uint64_t now_us)
         s->latest[STALL_PAUSE] =
             (struct stall_record){.duration_us = now_us - s->ran_us, .seen_us = now_us};
     }
+    /* Even an idle node calls this function again, for its next heartbeat or health sample. */
     uint64_t period_us = node_is_leader(n) ? o->heartbeat_us : health_interval_us(n);
     s->ran_us = now_us;
     s->due_us = n->started ? now_us + period_us : 0;
