@@ -12,7 +12,7 @@
 
 enum {
     BLOCK_BYTES = 64 << 10,
-    HEADER_BYTES = 20,
+    HEADER_BYTES = 8 + 3 * 4, /* The index and three sizes; see kv_change_encode(). */
     /* Limits per eviction step, which takes about 1 ms. */
     EVICT_BYTES_MAX = 4 << 20,
     EVICT_CHANGES_MAX = 4096,
@@ -91,14 +91,15 @@ static void free_oldest(struct kv_history *h)
     free(block);
 }
 
-/* Returns the number of changes that were added to the summary. */
+/* Frees the oldest block. Returns the number of changes that were added to the summary. */
 static size_t evict_oldest(struct kv_history *h)
 {
     const struct history_block *block = TAILQ_FIRST(&h->blocks);
     struct kv_history_position at = {.block = block};
     struct kv_change change;
     size_t count = 0;
-    /* The block's last entry can continue in later blocks. All of it is summarized at once. */
+    /* The block's last entry can continue in later blocks. All of it is summarized at once, so a
+     * block can begin with, or consist of, changes below h->first that need no further work. */
     while (block->last >= h->first && kv_history_next(&at, &change) &&
            change.index <= block->last) {
         if (change.index >= h->first) {
@@ -116,6 +117,7 @@ bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from)
     return !TAILQ_EMPTY(&h->blocks) && TAILQ_FIRST(&h->blocks)->last >= from;
 }
 
+/* The newest block always stays, because it receives the next changes. */
 static bool can_evict(const struct kv_history *h)
 {
     return h->bytes > h->bytes_max && !kv_history_blocks_eviction(h, h->pinned) &&
@@ -148,6 +150,15 @@ static struct history_block *add_block(struct kv_history *h, size_t size)
     return block;
 }
 
+/* Marks the change that is about to be appended if it is the first in its part of the block. */
+static void mark_next_change(struct history_block *block)
+{
+    const size_t part = block->used / (BLOCK_BYTES / HISTORY_BLOCK_PARTS);
+    if (part > 0 && part < HISTORY_BLOCK_PARTS && block->marks[part] == 0) {
+        block->marks[part] = (uint32_t)block->used;
+    }
+}
+
 void kv_history_record(struct kv_history *h, const struct kv_change *change)
 {
     const size_t size = kv_change_size(change);
@@ -161,14 +172,11 @@ void kv_history_record(struct kv_history *h, const struct kv_change *change)
     if (is_full) {
         block = add_block(h, size);
     }
-    const size_t part = block->used / (BLOCK_BYTES / HISTORY_BLOCK_PARTS);
-    if (part > 0 && part < HISTORY_BLOCK_PARTS && block->marks[part] == 0) {
-        block->marks[part] = (uint32_t)block->used;
-    }
+    mark_next_change(block);
     kv_change_encode(change, block->data->data + block->used);
     block->used += size;
     block->last = change->index;
-    if (is_full) {
+    if (is_full) { /* Only a new block increases h->bytes. */
         evict_excess(h);
     }
 }
@@ -204,21 +212,37 @@ bool kv_history_next(struct kv_history_position *at, struct kv_change *out)
     return is_valid;
 }
 
-struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from)
+/* Returns the oldest block that has a change at or after `from`, or NULL. */
+static const struct history_block *find_block(const struct kv_history *h, raft_index from)
 {
-    struct kv_history_position at = {0};
+    const struct history_block *found = NULL;
     const struct history_block *block = TAILQ_LAST(&h->blocks, history_blocks);
     for (; block != NULL && block->last >= from; block = TAILQ_PREV(block, history_blocks, link)) {
-        at.block = block;
+        found = block;
     }
-    struct kv_change change;
-    for (size_t part = HISTORY_BLOCK_PARTS - 1; at.block != NULL && part > 0; part--) {
-        struct kv_history_position mark = {.block = at.block, .offset = at.block->marks[part]};
+    return found;
+}
+
+/* Returns the offset of the block's last marked change before `from`, or 0. */
+static size_t find_mark(const struct history_block *block, raft_index from)
+{
+    for (size_t part = HISTORY_BLOCK_PARTS - 1; part > 0; part--) {
+        struct kv_history_position mark = {.block = block, .offset = block->marks[part]};
+        struct kv_change change;
         if (mark.offset != 0 && kv_history_next(&mark, &change) && change.index < from) {
-            at.offset = at.block->marks[part];
-            break;
+            return block->marks[part];
         }
     }
+    return 0;
+}
+
+struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from)
+{
+    struct kv_history_position at = {.block = find_block(h, from)};
+    if (at.block != NULL) {
+        at.offset = find_mark(at.block, from);
+    }
+    struct kv_change change;
     struct kv_history_position next = at;
     while (kv_history_next(&next, &change) && change.index < from) {
         at = next;
@@ -278,6 +302,7 @@ void kv_history_close(struct kv_history *h)
 
 /* ---- Resuming from before the history -------------------------------------------------------- */
 
+/* Returns true if the record exists and was written before index. */
 static bool is_older(struct bytes stored, raft_index index)
 {
     struct kv_record record;
@@ -299,8 +324,9 @@ static raft_index skip_unchanged_key(struct node *n, struct bytes key, raft_inde
         return max_u64(from, n->apply.last_applied + 1);
     }
     if (from >= h->first) {
-        return from;
+        return from; /* The history itself can answer the query. */
     }
+    /* The key has changed or is absent. A recent change may have replaced an old enough record. */
     struct kv_history_position at = {.block = TAILQ_LAST(&h->blocks, history_blocks)};
     for (size_t i = 1; i < min_u64(h->blocks_count, RECENT_BLOCKS); i++) {
         at.block = TAILQ_PREV(at.block, history_blocks, link);
@@ -327,8 +353,8 @@ static raft_index skip_unchanged(struct node *n, const struct kv_history_query *
     if (kv_keys_are_single(&q->keys)) {
         from = skip_unchanged_key(n, q->keys.lo, from);
     }
-    if (from >= h->summarized && from < h->first &&
-        kv_summary_last_change(&h->evicted, &q->keys) < from) {
+    const bool is_summarized = from >= h->summarized && from < h->first;
+    if (is_summarized && kv_summary_last_change(&h->evicted, &q->keys) < from) {
         return h->first;
     }
     return from;
@@ -340,12 +366,12 @@ struct history_scan {
     const struct kv_history_query *q;
     struct kv_history *history;
     struct buffer changes; /* encoded */
-    uint32_t count;
-    uint32_t visited;
-    raft_index last;  /* Index of the last change visited. */
-    raft_index added; /* Index of the last change that matched. */
-    bool is_blocked;  /* The entry at `next` is oversized. */
-    raft_index next;  /* Resume index if the reply is full, otherwise 0. */
+    uint32_t count;        /* Changes that matched. */
+    uint32_t visited;      /* Changes that were examined. */
+    raft_index last;       /* Index of the last change visited. */
+    raft_index added;      /* Index of the last change that matched. */
+    bool is_blocked;       /* The entry at `next` is oversized. */
+    raft_index next;       /* Resume index if the reply is full, otherwise 0. */
 };
 
 static void write_record(struct buffer *out, const char *name, struct bytes record)
@@ -384,7 +410,14 @@ static bool has_reached_limit(const struct history_scan *scan, const struct kv_c
            (q->batch_bytes != 0 && scan->changes.size >= q->batch_bytes);
 }
 
-/* Adds a change if it matches the query. Returns false if the reply must end before it. */
+static bool is_wanted(const struct kv_history_query *q, raft_index index, struct bytes key)
+{
+    return kv_keys_contain(&q->keys, key) &&
+           (q->watcher == NULL || script_host_wants_change(q->watcher, index, key));
+}
+
+/* Adds a change if it matches the query. Returns false if the reply must end before it. `rest` is
+ * the position after the change. */
 static bool scan_change(struct history_scan *scan, const struct kv_change *change,
                         struct kv_history_position rest)
 {
@@ -396,9 +429,7 @@ static bool scan_change(struct history_scan *scan, const struct kv_change *chang
     }
     scan->last = change->index;
     struct bytes key = key_of(scan->history, change);
-    if (!kv_keys_contain(&scan->q->keys, key) ||
-        (scan->q->watcher != NULL &&
-         !script_host_wants_change(scan->q->watcher, change->index, key))) {
+    if (!is_wanted(scan->q, change->index, key)) {
         return true;
     }
     if (scan->added != change->index && is_oversized(scan->history, *change, rest)) {
@@ -461,7 +492,7 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
     }
     bool has_reply = scan.count > 0 || !has_room;
     if (scan.is_blocked && scan.count == 0) {
-        write_compacted(scan.next + 1, out);
+        write_compacted(scan.next + 1, out); /* The caller can resume after the oversized entry. */
     } else if (has_reply) {
         write_changes(out, scan.count, buffer_bytes(&scan.changes),
                       scan.next != 0 ? scan.next : n->apply.last_applied + 1);

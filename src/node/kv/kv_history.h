@@ -36,7 +36,7 @@ TAILQ_HEAD(history_blocks, history_block);
 struct kv_history {
     struct history_blocks blocks; /* Oldest first. */
     size_t blocks_count;
-    size_t bytes;
+    size_t bytes;       /* Allocated size of the blocks. */
     uint64_t bytes_max; /* Only pinned changes or a single large change can exceed this limit. */
     uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
     raft_index pinned;       /* Changes from this index on are not evicted. */
@@ -79,7 +79,8 @@ void kv_history_close(struct kv_history *h);
 void kv_history_listen(struct node *n);
 /* Appends a change. Changes must be recorded in log order. */
 void kv_history_record(struct kv_history *h, const struct kv_change *change);
-/* Moves the changes and the summary from `from` to h. The caller must still close `from`. */
+/* Moves the changes and the summary from `from` to h, and wakes all long polls. The caller must
+ * still close `from`. */
 void kv_history_replace(struct kv_history *h, struct kv_history *from);
 
 /* Returns the position of the first change at or after index `from`. */

@@ -97,6 +97,7 @@ void kv_history_import_begin(struct node *n, raft_index last, struct bytes last_
     buffer_add_bytes(&n->history_import.last_changes, last_changes);
 }
 
+/* Replaces the copy with a history that begins after the snapshot and knows nothing before it. */
 static struct kv_history *start_empty_copy(struct node *n)
 {
     struct kv_history_import *in = &n->history_import;
@@ -111,7 +112,9 @@ void kv_history_import_give_up(struct node *n)
 {
     const struct kv_history_import *in = &n->history_import;
     raft_index floor = in->copy != NULL ? in->copy->floor : in->last + 1;
-    if (node_last_pos(n).index > 0) { /* A new member does not know how the cluster began. */
+    /* The node's own floor still holds, unless its log is empty: a new member has only the initial
+     * value, and does not know whether the cluster was restored from a backup. */
+    if (node_last_pos(n).index > 0) {
         floor = min_u64(floor, n->history.floor);
     }
     start_empty_copy(n)->floor = floor;
@@ -127,6 +130,8 @@ static enum err import_head(struct node *n, struct bytes head)
     if (reader_end(&r) != ERR_OK || floor == 0 || floor > summarized || summarized > first) {
         return ERR_INVALID;
     }
+    /* The head may be newer than the snapshot, but no bound may lie beyond the entry after the
+     * snapshot, which is where the empty copy begins. */
     copy->first = min_u64(first, copy->first);
     copy->summarized = min_u64(summarized, copy->first);
     copy->floor = min_u64(floor, copy->first);
@@ -143,7 +148,8 @@ static enum err import_changes(struct node *n, struct bytes piece)
             return ERR_INVALID;
         }
         /* The oldest block can begin with the remainder of an evicted entry. */
-        if (change.index > in->last || (change.index < in->index && in->count == 0)) {
+        const bool is_remainder = in->count == 0 && change.index < in->index;
+        if (is_remainder || change.index > in->last) {
             continue;
         }
         if (change.index < in->index) {
@@ -166,7 +172,7 @@ static void import_last_changes(struct kv_history_import *in)
 {
     struct reader r = reader_of(buffer_bytes(&in->last_changes));
     if (reader_peek(&r) != WIRE_ARRAY) {
-        return;
+        return; /* The snapshot does not include these changes. */
     }
     const uint32_t count = read_array(&r);
     in->copy->first = in->last;
@@ -210,7 +216,7 @@ enum err kv_history_serve_request(struct node *n, struct bytes params, struct bu
     struct reader r = reader_of(params);
     read_array_of(&r, 3);
     const raft_index last = read_u64(&r), index = read_u64(&r);
-    uint64_t skipped = read_u64(&r);
+    uint64_t skipped = read_u64(&r); /* changes of entry `index` that the peer already has */
     if (reader_end(&r) != ERR_OK) {
         return ERR_INVALID;
     }
@@ -218,7 +224,7 @@ enum err kv_history_serve_request(struct node *n, struct bytes params, struct bu
         return ERR_NOT_FOUND;
     }
     write_array(out, 3);
-    if (index < h->first) {
+    if (index < h->first) { /* This includes the first request, whose index is 0. */
         write_head(h, out);
         skipped = 0;
     } else {
@@ -237,7 +243,7 @@ enum err kv_history_serve_request(struct node *n, struct bytes params, struct bu
         }
     }
     write_bin(out, buffer_bytes(&piece));
-    write_bool(out, piece.size < REPLY_BYTES);
+    write_bool(out, piece.size < REPLY_BYTES); /* is_end */
     buffer_close(&piece);
     return ERR_OK;
 }

@@ -43,7 +43,10 @@ static const struct argument *find_argument(struct bytes name)
 
 static enum kv_sort read_sort(struct reader *r)
 {
-    static const char *const names[] = {"key", "changes", "created", "version", "value"};
+    static const char *const names[] = {
+        [KV_SORT_KEY] = "key",         [KV_SORT_CHANGES] = "changes", [KV_SORT_CREATED] = "created",
+        [KV_SORT_VERSION] = "version", [KV_SORT_VALUE] = "value",
+    };
     struct bytes name = read_str_or_bin(r, NAME_BYTES_MAX);
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
         if (bytes_is(name, names[i])) {
@@ -100,7 +103,8 @@ enum err kv_query_parse(struct bytes args, struct kv_query *out, struct errmsg *
                               type_names[a->type]);
         }
     }
-    /* The permission check considers only one of these forms. */
+    /* The permission check looks at only one way of naming the keys, so a request that combined
+     * several could read keys that were not checked. */
     bool has_bounds = out->from.data != NULL || out->to.data != NULL;
     if ((out->key.data != NULL) + (out->prefix.data != NULL) + has_bounds > 1) {
         return err_format(errmsg, ERR_INVALID,

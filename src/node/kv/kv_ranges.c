@@ -21,7 +21,7 @@ struct kv_cursor {
     uint64_t id;
     uint64_t request_id; /* node_caller.request_id of the read that opened the cursor */
     share_id user;
-    struct budget_account *account;
+    struct budget_account *account; /* NULL if the user is exempt */
     uint64_t deadline_us;
     struct slice args;
     struct kv_query query; /* points into args */
@@ -29,7 +29,7 @@ struct kv_cursor {
     bool awaits_position;  /* The cursor is prepared, and its second scan has not started. */
     raft_index revision;   /* The history after this index is pinned. */
     struct kv_scan scan;
-    uint64_t charged_bytes;
+    uint64_t charged_bytes; /* counted in the account, the claim and kv_ranges.used_bytes */
     struct share_claim claim;
     uint64_t retained_total_bytes; /* state_retained_total_bytes() when the cursor was opened */
 };
@@ -112,6 +112,7 @@ void kv_ranges_cancel(struct node *n, uint64_t request_id)
     }
 }
 
+/* All cursors have the same lifetime, so the list is in the order of their deadlines. */
 void kv_ranges_tick(struct node *n, uint64_t now_us)
 {
     struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors);
@@ -168,7 +169,8 @@ void kv_ranges_round(struct node *n)
 }
 
 /* Increases the memory charged for a cursor to match its current size. The charge never decreases,
- * so a prepared cursor retains the memory that its second scan needs. Errors: BUSY. */
+ * so a prepared cursor retains the memory that its second scan needs. Errors: BUSY, after which the
+ * caller must free the cursor to undo the charge. */
 static enum err charge_cursor(struct kv_ranges *r, struct kv_cursor *c, struct errmsg *errmsg)
 {
     uint64_t bytes = sizeof *c + c->args.size + kv_scan_memory_bytes(&c->scan);
@@ -210,6 +212,8 @@ static enum err keep_cursor(struct node *n, struct kv_cursor *c, struct errmsg *
 
 /* ---- Starting a scan ------------------------------------------------------------------------- */
 
+/* Checks that the revision exists, has not been compacted by a client, and is still covered by this
+ * node's history. Errors: INVALID, EXPIRED. */
 static enum err check_revision(struct node *n, raft_index revision, struct errmsg *errmsg)
 {
     if (revision > n->apply.last_applied) {
@@ -272,6 +276,17 @@ static enum err start_scan(struct node *n, struct kv_cursor *c, struct errmsg *e
     return ERR_OK;
 }
 
+/* Returns true if the position is between the cursor's revision and the current state. */
+static bool is_readable_position(const struct node *n, const struct kv_cursor *c,
+                                 struct kv_version at)
+{
+    if (at.revision < c->revision || at.revision > n->apply.last_applied) {
+        return false;
+    }
+    /* The changes belong to the entry after the revision, which must have been applied too. */
+    return at.changes == 0 || at.revision < n->apply.last_applied;
+}
+
 /* Starts the second scan of a prepared cursor. A compaction since its preparation does not affect
  * it, because the history is pinned. Does nothing for other cursors. */
 static enum err set_position(struct node *n, struct kv_cursor *c, struct kv_version at,
@@ -280,8 +295,7 @@ static enum err set_position(struct node *n, struct kv_cursor *c, struct kv_vers
     if (!c->awaits_position && at.revision == 0 && at.changes == 0) {
         return ERR_OK;
     }
-    if (!c->awaits_position || at.revision < c->revision || at.revision > n->apply.last_applied ||
-        (at.changes > 0 && at.revision == n->apply.last_applied)) {
+    if (!c->awaits_position || !is_readable_position(n, c, at)) {
         return err_format(errmsg, ERR_INVALID,
                           "cannot continue the range read: a revision is allowed only in the first "
                           "request on a prepared cursor, and it must be between the prepared "
@@ -308,7 +322,8 @@ static void write_list_reply(struct kv_cursor *c, struct bytes page, struct buff
 {
     struct kv_scan *s = &c->scan;
     bool has_more = s->written < s->matched;
-    write_map(out, 1u + c->query.count + !c->query.count_only + has_more);
+    const uint32_t optional_fields = (uint32_t)c->query.count + !c->query.count_only + has_more;
+    write_map(out, 1 + optional_fields);
     write_u64_field(out, "index", s->at.revision);
     if (c->query.count) {
         write_u64_field(out, "count", s->count);
@@ -326,7 +341,8 @@ static void write_range_reply(const struct kv_cursor *c, struct bytes page, bool
                               struct buffer *out)
 {
     const struct kv_scan *s = &c->scan;
-    write_map(out, 6u + c->query.count + stays_open + !c->query.prepare);
+    const uint32_t optional_fields = (uint32_t)c->query.count + stays_open + !c->query.prepare;
+    write_map(out, 6 + optional_fields);
     write_u64_field(out, "index", s->index);
     write_u64_field(out, "revision", s->at.revision);
     write_u64_field(out, "offset", s->written);
@@ -346,6 +362,7 @@ static void write_range_reply(const struct kv_cursor *c, struct bytes page, bool
 
 /* ---- Steps ----------------------------------------------------------------------------------- */
 
+/* Replies with the measurements of the first scan, and leaves the cursor ready for set_position(). */
 static enum err finish_preparing(struct node *n, struct kv_cursor *c, struct buffer *out,
                                  struct errmsg *errmsg)
 {
@@ -409,6 +426,7 @@ enum err kv_ranges_step(struct node *n, const struct machine_query *query, share
     if (e == ERR_OK) {
         e = advance_cursor(n, c, out, &stays_open, errmsg);
     }
+    /* The caller repeats the call with *read, and the position applies only to the first step. */
     *read = (struct kv_range_read){.cursor = c->id, .offset = read->offset};
     if (e != ERR_OK || !stays_open) {
         free_cursor(n, c);

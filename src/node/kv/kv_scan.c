@@ -35,12 +35,15 @@ static void set_bound(const struct kv_scan *s, struct bytes key, struct buffer *
     machine_kv_add_key(key, out);
 }
 
+/* Appending a zero byte yields the smallest state key that sorts after the key. */
 static void set_bound_after(const struct kv_scan *s, struct bytes key, struct buffer *out)
 {
     set_bound(s, key, out);
     buffer_add_u8(out, 0);
 }
 
+/* Sets s->hi to the first key after all keys with the prefix, by incrementing the last byte of the
+ * prefix that can be incremented. */
 static void set_prefix_end(struct kv_scan *s, struct bytes prefix)
 {
     while (prefix.size > 0 && prefix.data[prefix.size - 1] == UINT8_MAX) {
@@ -145,6 +148,7 @@ static int compare_bytes(struct kv_scan *s, struct bytes a, struct bytes b)
     return bytes_compare(a, b);
 }
 
+/* Returns true if a precedes b in the result. Adds the cost of the comparison to s->work. */
 static bool is_before(struct kv_scan *s, const struct scan_entry *a, const struct scan_entry *b)
 {
     int order = (a->rank > b->rank) - (a->rank < b->rank);
@@ -193,6 +197,7 @@ static void pop_entry(struct kv_scan *s)
     heap[size] = first;
 }
 
+/* Returns record i of the result. pop_entry() stores the records backward from the array's end. */
 static const struct scan_entry *get_selected(const struct kv_scan *s, size_t i)
 {
     return &s->entries[s->is_ordered ? i : s->matched - 1 - i];
@@ -205,6 +210,7 @@ static size_t get_result_bytes(const struct kv_scan *s, const struct scan_entry 
 
 /* ---- Phases ---------------------------------------------------------------------------------- */
 
+/* The bounds are inclusive, and a max of 0 means that there is none. */
 static bool is_within(uint64_t value, uint64_t min, uint64_t max)
 {
     return value >= min && (max == 0 || value <= max);
@@ -238,6 +244,8 @@ static void collect(struct kv_scan *s, struct bytes path, struct bytes stored)
     }
 }
 
+/* Returns true if the record was written at or before the revision. A read of the latest revision
+ * need not decode the record. */
 static bool is_old_enough(const struct kv_scan *s, struct bytes stored)
 {
     return s->at.revision == s->index || decode_record(stored).version <= s->at.revision;
@@ -247,16 +255,17 @@ static bool is_old_enough(const struct kv_scan *s, struct bytes stored)
 static bool has_enough(const struct kv_scan *s)
 {
     const struct kv_query *q = s->query;
-    return q->count_only ||
-           (q->sort == KV_SORT_KEY && !q->descending && q->limit > 0 && s->matched > q->limit);
+    const bool is_in_state_order = q->sort == KV_SORT_KEY && !q->descending;
+    /* One record beyond the limit is needed to tell the caller that there are more. */
+    return q->count_only || (is_in_state_order && q->limit > 0 && s->matched > q->limit);
 }
 
 static void scan_state(struct kv_scan *s)
 {
     struct state_cursor c;
-    bool on = s->snapshot != NULL ? state_seek_snapshot(&c, s->snapshot, s->resume)
-                                  : state_seek(&c, s->state, s->resume);
-    for (; on && compare_bytes(s, c.key, buffer_bytes(&s->hi)) < 0; on = state_next(&c)) {
+    bool has_key = s->snapshot != NULL ? state_seek_snapshot(&c, s->snapshot, s->resume)
+                                       : state_seek(&c, s->state, s->resume);
+    for (; has_key && compare_bytes(s, c.key, buffer_bytes(&s->hi)) < 0; has_key = state_next(&c)) {
         s->work++;
         if (s->work > STEP_UNITS) {
             s->resume = c.key;
@@ -272,6 +281,7 @@ static void scan_state(struct kv_scan *s)
             break;
         }
     }
+    /* A key has one record at a revision, so the history cannot add to a read that has found it. */
     bool found_only_key = s->query->key.data != NULL && s->count > 0;
     s->phase = found_only_key ? KV_SCAN_SORT : KV_SCAN_HISTORY;
 }

@@ -42,17 +42,17 @@ struct kv_scan {
     const struct kv_query *query;
     const struct kv_history *history;
     struct state *state;
-    struct state_snapshot *snapshot; /* NULL until pinned */
-    struct buffer lo, hi;            /* State keys; the range is [lo, hi). */
-    struct bytes resume;             /* Next state key to visit. */
-    struct kv_history_position position;
-    uint64_t changes_left; /* Number of changes still to visit, out of at.changes. */
+    struct state_snapshot *snapshot;     /* NULL until pinned */
+    struct buffer lo, hi;                /* State keys; the range is [lo, hi). */
+    struct bytes resume;                 /* Next state key to visit. */
+    struct kv_history_position position; /* Next change to visit. */
+    uint64_t changes_left;               /* Number of changes still to visit, out of at.changes. */
     /* Binary heap of the matched records. Unless they arrived in order, the sort phase moves the
      * selected ones to the end of the array, last to first, as in heapsort. */
     struct scan_entry *entries;
     size_t capacity;
-    bool is_ordered;
-    uint64_t work; /* Units spent in the current step. */
+    bool is_ordered; /* The records have so far arrived in the order of the result. */
+    uint64_t work;   /* Units spent in the current step. */
     struct buffer scratch;
 };
 

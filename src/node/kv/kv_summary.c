@@ -8,8 +8,8 @@
 #include "wire/writer.h"
 
 struct summary_item {
-    raft_index index;
-    bool is_prefix; /* Stands for all keys that begin with `key`. */
+    raft_index index; /* Last change of the keys that the item stands for. */
+    bool is_prefix;   /* Stands for all keys that begin with `key`. */
     uint8_t size;
     uint8_t key[];
 };
@@ -29,8 +29,11 @@ bool kv_keys_contain(const struct kv_keys *keys, struct bytes key)
 
 bool kv_keys_are_single(const struct kv_keys *keys)
 {
-    return keys->hi.size == keys->lo.size + 1 && keys->hi.data[keys->lo.size] == 0 &&
-           has_prefix(keys->hi, keys->lo) && has_prefix(keys->lo, keys->prefix);
+    /* The successor of a key is that key followed by a zero byte. No key sorts between the two. */
+    const bool ends_at_successor = keys->hi.size == keys->lo.size + 1 &&
+                                   keys->hi.data[keys->lo.size] == 0 &&
+                                   has_prefix(keys->hi, keys->lo);
+    return ends_at_successor && has_prefix(keys->lo, keys->prefix);
 }
 
 /* ---- Items ----------------------------------------------------------------------------------- */
@@ -60,6 +63,7 @@ static uint32_t find(const struct kv_summary *s, struct bytes key)
     return lo > 0 && covers(s->items[lo - 1], key) ? lo - 1 : lo;
 }
 
+/* Inserts an item at a position. The summary must have room, and the key must not be too long. */
 static void insert(struct kv_summary *s, uint32_t at, struct bytes key, raft_index index)
 {
     if (s->items == NULL) {
@@ -95,7 +99,7 @@ void kv_summary_close(struct kv_summary *s)
  * equal shares of the summary, so a crowded prefix does not reduce the precision of the others. */
 struct boundary {
     uint64_t density;
-    uint8_t shared_bytes;
+    uint8_t shared_bytes; /* Length of the common prefix of the two neighbors. */
 };
 
 static uint8_t count_shared_bytes(const struct summary_item *a, const struct summary_item *b)
@@ -111,6 +115,8 @@ static uint8_t count_shared_bytes(const struct summary_item *a, const struct sum
  * most KV_SUMMARY_KEY_BYTES_MAX. */
 static void assign_densities(struct boundary *b, uint32_t count, uint64_t parent_density)
 {
+    /* The boundaries with the shortest common prefix belong to the root of the subtree, and
+     * separate its children. */
     uint8_t shared_bytes = UINT8_MAX;
     uint64_t children = 1;
     for (uint32_t i = 0; i < count; i++) {
@@ -122,18 +128,20 @@ static void assign_densities(struct boundary *b, uint32_t count, uint64_t parent
             children++;
         }
     }
+    /* The product is capped so that it cannot overflow. */
     const uint64_t density = min_u64(parent_density, UINT64_MAX / children) * children;
-    for (uint32_t start = 0, i = 0; i <= count; i++) {
-        if (i < count && b[i].shared_bytes > shared_bytes) {
+    uint32_t i = 0;
+    while (i < count) {
+        if (b[i].shared_bytes == shared_bytes) {
+            b[i++].density = density;
             continue;
         }
-        if (i > start) {
-            assign_densities(b + start, i - start, density);
+        /* A run of boundaries with longer common prefixes is the subtree of one child. */
+        const uint32_t start = i;
+        while (i < count && b[i].shared_bytes > shared_bytes) {
+            i++;
         }
-        if (i < count) {
-            b[i].density = density;
-        }
-        start = i + 1;
+        assign_densities(b + start, i - start, density);
     }
 }
 
@@ -148,19 +156,28 @@ static uint32_t count_sparser(const struct boundary *b, uint32_t count, uint64_t
     return found;
 }
 
-/* Frees at least half of the items. The root has at most 257 children, so it never collapses. */
+/* Returns the density from which boundaries collapse. It is the largest power of two that lets fewer
+ * than half of the boundaries survive. */
+static uint64_t find_density_limit(const struct boundary *b, uint32_t count)
+{
+    uint64_t limit = 2; /* No density is lower. */
+    while (limit < UINT64_MAX / 4 && count_sparser(b, count, 2 * limit) < count / 2) {
+        limit *= 2;
+    }
+    return limit;
+}
+
+/* Frees at least half of the items by merging neighbors into their common prefix. The root has at
+ * most 257 children (one for each byte value, and the empty key), so it never collapses. */
 static void coarsen(struct kv_summary *s)
 {
-    const uint32_t count = s->count - 1;
+    const uint32_t count = s->count - 1; /* Boundary i lies between the items i and i + 1. */
     struct boundary *b = alloc_zeroed(count, sizeof *b);
     for (uint32_t i = 0; i < count; i++) {
         b[i].shared_bytes = count_shared_bytes(s->items[i], s->items[i + 1]);
     }
     assign_densities(b, count, 1);
-    uint64_t limit = 2;
-    while (limit < UINT64_MAX / 4 && count_sparser(b, count, 2 * limit) < count / 2) {
-        limit *= 2;
-    }
+    const uint64_t limit = find_density_limit(b, count);
     /* A node is denser than its ancestors, so entire subtrees collapse and the items stay
      * disjoint. */
     s->count = 1;
@@ -197,8 +214,11 @@ void kv_summary_add(struct kv_summary *s, struct bytes key, raft_index index)
 raft_index kv_summary_last_change(const struct kv_summary *s, const struct kv_keys *keys)
 {
     const struct bytes start = bytes_compare(keys->lo, keys->prefix) > 0 ? keys->lo : keys->prefix;
+    /* No key of the set is smaller than start, so the set is empty unless it contains start. The
+     * loop would still count an item that covers start, and so reveal when a key outside the set,
+     * which the client may have no permission to read, has changed. */
     if (!kv_keys_contain(keys, start)) {
-        return 0; /* The result must not depend on keys that the caller may not read. */
+        return 0;
     }
     raft_index last = 0;
     for (uint32_t i = find(s, start); i < s->count; i++) {
@@ -224,6 +244,12 @@ void kv_summary_write(const struct kv_summary *s, struct buffer *out)
     }
 }
 
+/* Returns true if the summary has room, and the key sorts after all keys that its items cover. */
+static bool can_append(const struct kv_summary *s, struct bytes key)
+{
+    return s->count < KV_SUMMARY_ITEMS_MAX && find(s, key) == s->count;
+}
+
 void kv_summary_read(struct reader *r, struct kv_summary *out)
 {
     const uint32_t count = read_array(r);
@@ -232,7 +258,7 @@ void kv_summary_read(struct reader *r, struct kv_summary *out)
         const struct bytes key = read_bin(r, KV_SUMMARY_KEY_BYTES_MAX);
         const bool is_prefix = read_bool(r);
         const raft_index index = read_u64(r);
-        if (r->err == ERR_OK && (i == KV_SUMMARY_ITEMS_MAX || find(out, key) != i)) {
+        if (r->err == ERR_OK && !can_append(out, key)) {
             reader_fail(r, ERR_INVALID);
         }
         if (r->err == ERR_OK) {

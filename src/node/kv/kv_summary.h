@@ -30,6 +30,7 @@ struct kv_summary {
 };
 
 void kv_summary_close(struct kv_summary *s);
+/* Records that the key has changed at index. */
 void kv_summary_add(struct kv_summary *s, struct bytes key, raft_index index);
 /* Returns an upper bound on the indexes that were added for the keys, or 0 if there are none. */
 raft_index kv_summary_last_change(const struct kv_summary *s, const struct kv_keys *keys);

@@ -10,23 +10,29 @@
 #include "store/identity.h"
 #include "wire/writer.h"
 
-/* Hashes the cluster and member names, independently of member order. */
+/* Returns the name that follows `previous` in sort order, or NULL. */
+static const char *find_next_name(const struct membership *members, const char *previous)
+{
+    const char *next = NULL;
+    for (uint32_t i = 0; i < members->count; i++) {
+        const char *name = members->at[i].name;
+        if (strcmp(name, previous) > 0 && (next == NULL || strcmp(name, next) < 0)) {
+            next = name;
+        }
+    }
+    return next;
+}
+
+/* Hashes the cluster and member names, independently of member order. The result is never 0. */
 static uint64_t hash_initial_members(const char *cluster, const struct membership *initial)
 {
     struct buffer text = {0};
-    buffer_add(&text, cluster, strlen(cluster) + 1);
-    const char *before = "";
+    buffer_add(&text, cluster, strlen(cluster) + 1); /* The terminators separate the names. */
+    const char *name = "";
     for (uint32_t i = 0; i < initial->count; i++) {
-        const char *next = NULL;
-        for (uint32_t j = 0; j < initial->count; j++) {
-            const char *name = initial->at[j].name;
-            if (strcmp(name, before) > 0 && (next == NULL || strcmp(name, next) < 0)) {
-                next = name;
-            }
-        }
-        ASSERT(next != NULL); /* names are distinct and not empty */
-        buffer_add(&text, next, strlen(next) + 1);
-        before = next;
+        name = find_next_name(initial, name);
+        ASSERT(name != NULL); /* names are distinct and not empty */
+        buffer_add(&text, name, strlen(name) + 1);
     }
     uint64_t hash = XXH3_64bits(text.data, text.size);
     buffer_close(&text);
@@ -48,21 +54,27 @@ static bool has_deadline_passed(const struct node *n)
     return n->options.bootstrap_until_ms != 0 && node_wall_ms(n) >= n->options.bootstrap_until_ms;
 }
 
+static uint64_t generate_cluster_id(const struct node *n)
+{
+    return entropy_u64(n->ports.entropy) | 1; /* 0 means that a node has no cluster. */
+}
+
 uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
                                  struct buffer *out)
 {
     struct membership members = *initial;
-    if (members.count == 1 && strcmp(members.at[0].name, n->name) == 0 && members.at[0].id == 0 &&
-        !has_deadline_passed(n)) {
+    bool is_only_member = members.count == 1 && strcmp(members.at[0].name, n->name) == 0;
+    if (is_only_member && members.at[0].id == 0 && !has_deadline_passed(n)) {
         members.at[0].id = n->id;
         membership_set_key(&members.at[0], n->options.key);
         membership_encode(&members, out);
-        return entropy_u64(n->ports.entropy) | 1;
+        return generate_cluster_id(n);
     }
     if (!all_ids_known(initial)) {
         return 0;
     }
     membership_encode(initial, out);
+    /* Each member gets here on its own, and all of them must arrive at the same cluster ID. */
     return hash_initial_members(n->cluster, initial);
 }
 
@@ -99,6 +111,8 @@ void bootstrap_init(struct node *n, const struct membership *initial)
 
 /* ---- Joining --------------------------------------------------------------------------------- */
 
+/* Persists the identity, and restarts the Raft core with the initial members, which the caller has
+ * validated. */
 static enum err join_cluster(struct node *n, const struct store_identity *joined,
                              struct errmsg *errmsg)
 {
@@ -124,7 +138,7 @@ static enum err join_cluster(struct node *n, const struct store_identity *joined
 static void create_cluster(struct node *n)
 {
     struct errmsg errmsg = {""};
-    struct store_identity joined = {.cluster_id = entropy_u64(n->ports.entropy) | 1};
+    struct store_identity joined = {.cluster_id = generate_cluster_id(n)};
     membership_encode(&n->bootstrap.initial, &joined.bootstrap);
     if (join_cluster(n, &joined, &errmsg) == ERR_OK) {
         log_info(n->ports.log, "cluster bootstrapped", log_text("cluster", n->cluster),
@@ -135,7 +149,8 @@ static void create_cluster(struct node *n)
     identity_close(&joined);
 }
 
-/* Records the ID and key of an initial member. */
+/* On the coordinator, records the ID and key of an initial member, and creates the cluster if that
+ * was the last one missing. */
 static void record_initial_member(struct node *n, const struct node_peer *peer)
 {
     struct bootstrap *b = &n->bootstrap;

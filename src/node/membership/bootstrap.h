@@ -28,6 +28,7 @@ struct bootstrap {
  * Encodes the members into out and returns the cluster ID, or returns 0 if the node must wait. */
 uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
                                  struct buffer *out);
+/* Records the configured initial members, and decides whether this node coordinates. */
 void bootstrap_init(struct node *n, const struct membership *initial);
 /* Writes the reply to a join request, including the bootstrap data for node_join(). */
 void bootstrap_write_reply(const struct node *n, raft_id joiner, struct buffer *out);

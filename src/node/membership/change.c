@@ -15,6 +15,7 @@ static void reject_request(struct node *n, const struct change_request *q, enum 
     node_reply_later(n, q->reply, q->ctx, &(struct node_reply){.err = err, .message = message});
 }
 
+/* Ends the change in progress, if there is one, and replies to its request. */
 static void finish_change(struct node *n, enum err err, const char *message)
 {
     struct change *c = &n->change;
@@ -118,6 +119,8 @@ static enum err apply_if_safe(struct node *n, const struct member_change *change
     return member_change_apply(members, change, node_cluster_time_ms(n), errmsg);
 }
 
+/* Tries to append the entry for the change in progress. If a temporary obstacle leaves c->at unset,
+ * change_tick() tries again. */
 static void propose(struct node *n)
 {
     struct change *c = &n->change;
@@ -132,10 +135,10 @@ static void propose(struct node *n)
     c->errmsg = (struct errmsg){""};
     enum err err = apply_if_safe(n, &c->request.change, &members, &c->errmsg);
     if (err == ERR_BUSY) {
-        return;
+        return; /* The node to promote has not joined yet. */
     }
     c->is_noop = err != ERR_OK;
-    c->result = err == ERR_EXISTS ? ERR_OK : err;
+    c->result = err == ERR_EXISTS ? ERR_OK : err; /* A change that is in effect has succeeded. */
     err = c->is_noop ? batch_propose_time(n, &c->at) : batch_propose_config(n, &members, &c->at);
     /* Retry if the previous change or the term's no-op is uncommitted, or the learner is still
      * catching up. */
@@ -177,6 +180,8 @@ void change_on_snapshot_installed(struct node *n)
     }
 }
 
+/* Returns true if another leader has replaced or truncated the uncommitted entry. A committed index
+ * is left to change_applied(), because its term may no longer be in the log. */
 static bool is_entry_overwritten(const struct node *n)
 {
     const struct change *c = &n->change;
@@ -255,13 +260,19 @@ static void handle_unknown_token(struct node *n, const struct change_request *q,
     }
 }
 
+static bool has_invalid_address(const struct node *n, const struct member_change *change,
+                                struct errmsg *errmsg)
+{
+    return change->address[0] != 0 && n->options.check_address != NULL &&
+           n->options.check_address(change->address, errmsg) != ERR_OK;
+}
+
 void change_begin(struct node *n, const struct change_request *q)
 {
     struct errmsg errmsg = {""};
     if (has_invalid_join_token(n, &q->change, &errmsg)) {
         handle_unknown_token(n, q, &errmsg);
-    } else if (q->change.address[0] != 0 && n->options.check_address != NULL &&
-               n->options.check_address(q->change.address, &errmsg) != ERR_OK) {
+    } else if (has_invalid_address(n, &q->change, &errmsg)) {
         reject_request(n, q, ERR_INVALID, errmsg.text);
     } else if (n->failed || n->shutdown.stage >= SHUTDOWN_DRAIN) {
         reject_request(n, q, ERR_SHUTDOWN, NULL);
@@ -282,6 +293,7 @@ static void time_out(struct node *n)
 {
     const struct change *c = &n->change;
     if (c->is_noop) {
+        /* A redundant request may repeat an uncommitted change that can still take effect. */
         finish_change(n, c->result == ERR_OK ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT,
                       "timed out confirming the membership: the leader cannot reach a quorum");
     } else if (c->at.index != 0) {

@@ -24,9 +24,9 @@ struct change {
      * may be uncommitted or stale, so the leader commits an empty entry before returning the
      * result. */
     bool is_noop;
-    enum err result;
-    struct errmsg errmsg;
-    bool tried; /* Already attempted; retry at retry_us if the core was busy. */
+    enum err result; /* If is_noop, the reply: OK for a redundant request, or else the error. */
+    struct errmsg errmsg; /* Message for that error. */
+    bool tried;           /* Already attempted; retry at retry_us if the core was busy. */
     uint64_t retry_us;
     uint64_t deadline_us;
 };
@@ -34,7 +34,9 @@ struct change {
 /* Starts a membership change. Replies with the new member list or, for MEMBER_CHANGE_JOIN, the
  * bootstrap information (bootstrap.h). */
 void change_begin(struct node *n, const struct change_request *q);
+/* Makes the first attempt to propose a change that has begun. */
 void change_round(struct node *n);
+/* Completes the change if the applied entry has its index. */
 void change_applied(struct node *n, struct raft_pos pos);
 /* Fails the pending change if an installed snapshot covers its entry. */
 void change_on_snapshot_installed(struct node *n);

@@ -69,10 +69,11 @@ void member_list_write(struct node *n, struct buffer *out)
 void member_list_write_all(struct node *n, struct buffer *out)
 {
     const struct membership *members = members_current(n);
-    /* A removed node need not have received the entry that removes it. */
+    /* A removed node omits itself, although it may never receive the entry that removes it. */
     const struct membership_member *removed =
         n->is_removed ? membership_find(members, n->id) : NULL;
-    write_array(out, members->count - (removed != NULL) + members->invited_count);
+    const uint32_t listed = removed != NULL ? members->count - 1 : members->count;
+    write_array(out, listed + members->invited_count);
     for (uint32_t i = 0; i < members->count; i++) {
         if (&members->at[i] != removed) {
             put_member(n, out, &members->at[i]);

@@ -64,12 +64,14 @@ static bool has_address_mismatch(const struct node *n)
     if (!n->started || n->quarantine.reason == QUARANTINE_ADDRESS_MISMATCH) {
         return true;
     }
-    /* The cluster may need this running node in order to commit the change to the node's
-     * address. */
+    /* The registered address has changed while the node was running. The cluster may need this node
+     * in order to commit that change, so the mismatch counts only once it is committed. */
     const struct membership_member *committed = membership_find(members_committed(n), n->id);
     return committed != NULL && strcmp(committed->address, registered) == 0;
 }
 
+/* Returns the reason for a quarantine, and describes it in message. The reasons that isolate the
+ * node come first, so that a milder one cannot hide them from quarantine_isolates(). */
 static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
                                        struct errmsg *message)
 {
@@ -160,6 +162,7 @@ void quarantine_review(struct node *n)
     enum quarantine_reason before = q->reason;
     struct raft_pos floor = rollback_review(n);
     q->reason = diagnose(n, floor.index != 0, &q->message);
+    /* An isolated node neither votes nor campaigns. */
     set_vote_floor(n, quarantine_isolates(n) ? RAFT_POS_MAX : floor);
     if (q->reason == before) {
         return;

@@ -5,7 +5,10 @@
 
 #include "node/node_internal.h"
 
-enum { POLL_US = 100000, RETRY_US = 20000 };
+enum {
+    POLL_US = 100000, /* Interval of checks while a learner waits for its promotion. */
+    RETRY_US = 20000, /* Delay after a proposal, which may have failed or left more to do. */
+};
 
 void reconcile_init(struct node *n)
 {
@@ -65,6 +68,7 @@ static bool admit_joiner(struct node *n, struct membership *m)
     while (reconcile->joiners_count > 0) {
         const struct membership_member *joiner = &reconcile->joiners[reconcile->joiners_count - 1];
         const struct membership_invitation *invited = membership_find_invitation(m, joiner->name);
+        /* An invitation with a token is redeemed only by a join request that presents the token. */
         if (invited != NULL && !membership_has_token(invited) && is_newcomer(m, joiner)) {
             struct membership_member member = {.id = joiner->id, .will_vote = invited->will_vote};
             memcpy(member.name, invited->name, sizeof member.name);
@@ -79,6 +83,7 @@ static bool admit_joiner(struct node *n, struct membership *m)
     return false;
 }
 
+/* Returns true if the peer is at most one send window behind. n->status must be current. */
 static bool has_caught_up(const struct node *n, raft_id id)
 {
     for (uint32_t i = 0; i < n->status.peers_count; i++) {
@@ -106,7 +111,8 @@ static bool promote_learner(struct node *n, struct membership *m)
             ready_count++;
         }
     }
-    if (ready_count < (voters % 2 == 0 ? 1 : 2)) {
+    const uint32_t needed_count = voters % 2 == 0 ? 1 : 2;
+    if (ready_count < needed_count) {
         return false;
     }
     ready->voter = true;
@@ -138,6 +144,7 @@ void reconcile_tick(struct node *n, uint64_t now_us)
         return;
     }
     struct membership members = *members_current(n);
+    /* Each step edits the copy and returns true if it did. Only one change is proposed at a time. */
     if (admit_joiner(n, &members) || promote_learner(n, &members) ||
         address_book_apply(&n->address_book, &members)) {
         struct raft_pos at;

@@ -17,7 +17,7 @@ void rollback_record_progress(struct node *n)
             continue;
         }
         raft_term term = raft_term_at(n->raft, index);
-        if (term != 0) {
+        if (term != 0) { /* The term of a compacted entry is unknown. */
             link->acknowledged = (struct raft_pos){.index = index, .term = term};
         }
     }
@@ -46,8 +46,11 @@ void rollback_receive_evidence(struct node *n, raft_id from, struct bytes params
     acknowledged.term = read_u64(&r);
     if (reader_end(&r) != ERR_OK) {
         node_log_dropped_frame(n, from, "malformed log position", ERR_INVALID);
-    } else if (raft_pos_before(node_last_pos(n), acknowledged) &&
-               !raft_pos_before(acknowledged, n->rollback.lost)) {
+        return;
+    }
+    bool is_missing = raft_pos_before(node_last_pos(n), acknowledged);
+    bool is_superseded = raft_pos_before(acknowledged, n->rollback.lost);
+    if (is_missing && !is_superseded) {
         n->rollback = (struct rollback){.lost = acknowledged};
         quarantine_review(n);
     }
@@ -66,11 +69,13 @@ static bool are_all_links_up(const struct node *n)
 struct raft_pos rollback_review(struct node *n)
 {
     struct rollback *r = &n->rollback;
+    /* A leader rejects a log by refusing the link, so no peer objects once all links are up. */
     if (r->rejected && (node_has_caught_up(n) || are_all_links_up(n))) {
         r->rejected = false;
     }
     if (r->lost.index != 0 && !raft_pos_before(node_last_pos(n), r->lost)) {
         r->lost = (struct raft_pos){0};
     }
+    /* A rejection does not say which entries are missing, so no candidate is safe to vote for. */
     return r->rejected ? RAFT_POS_MAX : r->lost;
 }

@@ -23,6 +23,7 @@ static void emit_member_events(struct node *n, const struct membership *from,
 void members_applied(struct node *n, raft_index index)
 {
     struct members *m = &n->members;
+    /* stack[0] is the committed membership, and the later elements have not been applied yet. */
     size_t at = m->count - 1;
     while (at > 0 && m->stack[at].index != index) {
         at--;
@@ -30,7 +31,7 @@ void members_applied(struct node *n, raft_index index)
     if (at == 0) {
         return; /* Already installed from a snapshot. */
     }
-    if (index > n->catch_up.replay_index) {
+    if (index > n->catch_up.replay_index) { /* An entry that is replayed at startup is not news. */
         emit_member_events(n, &m->stack[at - 1].members, &m->stack[at].members, index);
     }
     members_compact(n, index);
@@ -42,6 +43,7 @@ void members_applied(struct node *n, raft_index index)
 
 void members_apply_through(struct node *n, raft_index index)
 {
+    /* Each call drops the oldest element, which moves the next unapplied one to stack[1]. */
     while (n->members.count > 1 && n->members.stack[1].index <= index) {
         members_applied(n, n->members.stack[1].index);
     }
@@ -77,7 +79,9 @@ void roster_receive(struct node *n, raft_id from, struct bytes encoded)
         return;
     }
     learn_addresses(n, &next.members);
-    if (!raft_pos_before(node_last_pos(n), next.pos) || raft_pos_before(next.pos, current->pos)) {
+    bool is_ahead_of_log = raft_pos_before(node_last_pos(n), next.pos);
+    bool is_superseded = raft_pos_before(next.pos, current->pos);
+    if (!is_ahead_of_log || is_superseded) {
         return;
     }
     /* The sender may not know yet that the latest removal is committed. */
