@@ -15,7 +15,7 @@ void alarm_init(struct alarm *a)
 
 void alarm_close(struct alarm *a)
 {
-    if (a->fd > 0) {
+    if (a->fd > 0) { /* A zeroed object has no descriptor. */
         close(a->fd);
     }
     *a = (struct alarm){.fd = -1, .armed_us = UINT64_MAX};

@@ -31,6 +31,7 @@ static void die_of_first_signal(int ignored)
     raise(capture.signal);
 }
 
+/* Ends the process if the unwinder hangs, for example on a lock that the crashed code holds. */
 static void arm_unwind_timer(void)
 {
     sigset_t set;
@@ -96,6 +97,7 @@ void backtrace_format(void *const *frames, size_t frames_max, struct buffer *out
     }
 }
 
+/* An ELF note is a header, a name and a descriptor. The last two are padded to four bytes. */
 static size_t pad_note_field(size_t size)
 {
     return (size + 3) & ~(size_t)3;
@@ -125,7 +127,7 @@ static int on_object(struct dl_phdr_info *object, size_t size, void *out)
             format_build_id_note((const uint8_t *)notes, object->dlpi_phdr[i].p_memsz, out);
         }
     }
-    return 1; /* The first object is the executable. */
+    return 1; /* Stop after the first object, which is the executable. */
 }
 
 void backtrace_format_build_id(struct buffer *out)

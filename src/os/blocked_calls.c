@@ -8,7 +8,7 @@
 #include "base/min.h"
 
 enum {
-    BLOCKED_US = 7000000,
+    BLOCKED_US = 7000000,       /* A wait of this length is reported. */
     UNANSWERED_MIN_US = 800000, /* A quicker failure is an answer, such as "no such host". */
     REMEMBERED_US = 60000000,
     UNANSWERED_MAX = 256,
@@ -18,8 +18,8 @@ enum {
 /* The calls with one label that have ended without an answer. */
 struct unanswered {
     struct call_label label;
-    uint64_t waited_us;
-    uint64_t ended_us;
+    uint64_t waited_us; /* Total time in which any of them was running. */
+    uint64_t ended_us;  /* End of the latest one. */
 };
 
 struct blocked_calls {
@@ -71,6 +71,7 @@ static struct unanswered *find_unanswered(const struct blocked_calls *all,
     return NULL;
 }
 
+/* Moves the last entry into the place of this one. */
 static void forget(struct blocked_calls *all, struct unanswered *entry)
 {
     *entry = all->unanswered[--all->count];
@@ -88,6 +89,7 @@ void blocked_calls_begin(struct blocked_calls *all, struct watched_call *call)
     pthread_mutex_unlock(&all->lock);
 }
 
+/* An answer clears the record of the call's label. Otherwise, the wait is added to that record. */
 static void record_end(struct blocked_calls *all, const struct watched_call *call, bool is_answered)
 {
     const uint64_t now_us = advance_time(all);
@@ -134,7 +136,8 @@ void blocked_calls_check_health(struct blocked_calls *all, struct problems *out)
     if (all == NULL) {
         return;
     }
-    struct problems found = {0}; /* It is searched for each call, and `out` can be long. */
+    /* report() searches its list for duplicates, which would be slow in a long `out`. */
+    struct problems found = {0};
     pthread_mutex_lock(&all->lock);
     const uint64_t now_us = advance_time(all);
     const struct watched_call *call;

@@ -7,7 +7,9 @@ enum {
     SOCKETS_MAX = 1024,
     /* Descriptors for internal use: three per child process, one per script request. */
     OWN_MAX = 3072,
-    CLIENTS_SHARE = 8, /* share in sixteenths; applies when the open file limit is too low */
+    /* Sixteenths of the open file limit, which apply if that limit is too low. The remaining two
+     * are for internal use. */
+    CLIENTS_SHARE = 8,
     HTTP_SHARE = 3,
     ACCEPTED_SHARE = 2,
     SOCKETS_SHARE = 1,
@@ -18,6 +20,7 @@ static uint32_t min_u32(uint32_t a, uint32_t b)
     return a < b ? a : b;
 }
 
+/* Returns the number of descriptors that are available afterward, but at most `wanted`. */
 static uint32_t raise_limit(uint32_t wanted)
 {
     struct rlimit limit;
@@ -41,6 +44,7 @@ struct descriptors descriptors_allocate(uint32_t clients_wanted, uint32_t http_w
         d.clients = min_u32(d.clients, limit * CLIENTS_SHARE / 16);
         d.accepted = min_u32(d.accepted, limit * ACCEPTED_SHARE / 16);
         d.sockets = min_u32(d.sockets, limit * SOCKETS_SHARE / 16);
+        /* HTTP connections may use all that the others leave, if that is more than their share. */
         const uint32_t others = d.clients + d.accepted + d.sockets + OWN_MAX;
         const uint32_t share = limit * HTTP_SHARE / 16;
         d.http = min_u32(d.http, limit > others + share ? limit - others : share);

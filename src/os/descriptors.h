@@ -6,7 +6,7 @@
 #include <stdint.h>
 
 struct descriptors {
-    uint32_t limit;
+    uint32_t limit;    /* total that was divided */
     uint32_t clients;  /* client connections */
     uint32_t http;     /* HTTP connections */
     uint32_t accepted; /* inbound peer connections, including unauthenticated ones */

@@ -13,10 +13,8 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
-#include "os/loop.h"
 #include "os/script_files.h"
 #include "os/system_entropy.h"
-#include "os/systemd_sandbox.h"
 #include "wire/file_reply.h"
 #include "wire/writer.h"
 
@@ -24,7 +22,14 @@ enum { FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
 
 /* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
 static const char temp_prefix[] = ".mk-new-";
+enum { TEMP_SUFFIX_DIGITS = 16 };
+
+/* A checked copy is a permanent duplicate of a file, with a checksum, which
+ * lua/moonkeeper/work/checked_file.lua maintains. Its prefix begins with temp_prefix, so the sweep
+ * must take care not to remove it. */
 static const char copy_prefix[] = SCRIPT_FILES_COPY_PREFIX;
+
+/* ---- paths ----------------------------------------------------------------------------------- */
 
 /* Builds the full path. For a durable write, follows symlinks, because it is the target's directory
  * that changes. Returns false if the path is too long. */
@@ -49,6 +54,9 @@ static bool read_status(const struct job *job, const char *full_path, struct sta
     return fstatat(AT_FDCWD, full_path, out, job->no_follow ? AT_SYMLINK_NOFOLLOW : 0) == 0;
 }
 
+/* ---- reading --------------------------------------------------------------------------------- */
+
+/* Reads until the end of the file, or until out holds `size` bytes. */
 static enum err read_all(int descriptor, size_t size, struct buffer *out)
 {
     /* For a file in /proc/sys, the kernel allocates a buffer of the requested size, and fails with
@@ -104,11 +112,12 @@ static enum err read_file(const struct job *job, const char *full_path, struct b
         return err_from_errno(errno);
     }
     enum err e = check_readable(descriptor, errmsg);
-    if (is_checked_copy(full_path)) { /* The page cache would hide damage from a scrub. */
+    /* A checked copy is read in order to detect damage on the disk, which cached pages would hide. */
+    if (is_checked_copy(full_path)) {
         (void)posix_fadvise(descriptor, 0, 0, POSIX_FADV_DONTNEED);
     }
     if (e == ERR_OK) {
-        /* Files in /proc report a size of 0. */
+        /* Files in /proc report a size of 0, so only an extra byte reveals that one is too large. */
         e = read_all(descriptor, FILES_BYTES_MAX + 1, &content);
     }
     if (e == ERR_OK && content.size > FILES_BYTES_MAX) {
@@ -121,6 +130,8 @@ static enum err read_file(const struct job *job, const char *full_path, struct b
     buffer_close(&content);
     return e;
 }
+
+/* ---- writing --------------------------------------------------------------------------------- */
 
 static enum err write_all(int descriptor, struct bytes data)
 {
@@ -151,10 +162,12 @@ static enum err sync_dir(char *full_path, char *slash)
     return e;
 }
 
-/* Creates the missing directories of a relative path, including the base directory. */
+/* Creates the missing directories of a relative path, including the base directory. The parents of
+ * an absolute path must exist, as must those of a link that resolve_path() has followed out of dir. */
 static enum err make_dirs(const char *dir, const struct job *job, char *full_path)
 {
-    if (job->path[0] == '/' || strncmp(full_path, dir, strlen(dir)) != 0) {
+    const bool is_below_dir = job->path[0] != '/' && strncmp(full_path, dir, strlen(dir)) == 0;
+    if (!is_below_dir) {
         return ERR_OK;
     }
     for (char *slash = strchr(full_path + strlen(dir), '/'); slash != NULL;
@@ -162,7 +175,8 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
         enum err e = ERR_OK;
         *slash = 0;
         mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
-        /* An existing directory may stem from a call that failed or did not sync. */
+        /* Sync the parent even if the directory exists, because the call that created it may have
+         * failed or not have synced. */
         char *parent_end = strrchr(full_path, '/');
         if (job->operation != FILES_APPEND_UNSYNCED && parent_end != NULL) {
             e = sync_dir(full_path, parent_end);
@@ -197,6 +211,7 @@ static enum err set_permissions(int descriptor, const struct stat *old, const st
     return ERR_OK;
 }
 
+/* Replaces the file atomically, by renaming a synced temporary file in the same directory. */
 static enum err write_file(const char *dir, const struct job *job, char full_path[PATH_MAX])
 {
     const int mode = job->mode;
@@ -206,10 +221,10 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
     if (e != ERR_OK) {
         return e;
     }
-    char temp_path[PATH_MAX + sizeof temp_prefix + 16];
+    char temp_path[PATH_MAX + sizeof temp_prefix + TEMP_SUFFIX_DIGITS];
     int dir_size = (int)(strrchr(full_path, '/') - full_path);
-    snprintf(temp_path, sizeof temp_path, "%.*s/%s%016" PRIx64, dir_size, full_path, temp_prefix,
-             entropy_u64(system_entropy()));
+    snprintf(temp_path, sizeof temp_path, "%.*s/%s%0*" PRIx64, dir_size, full_path, temp_prefix,
+             TEMP_SUFFIX_DIGITS, entropy_u64(system_entropy()));
     /* Another user must not be able to open the file before it has its final mode. */
     mode_t initial_mode = exists || mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
     int descriptor =
@@ -240,6 +255,21 @@ done:
     return sync_dir(full_path, strrchr(full_path, '/'));
 }
 
+/* Tries to truncate the file to size_bytes again after a failed append. Preserves errno. */
+static void undo_append(int descriptor, off_t size_bytes, size_t record_bytes)
+{
+    const int cause = errno;
+    /* The offset is the end of this call's data. If the file ends elsewhere, or has grown by more
+     * than the record, truncating it would remove the data of another process. */
+    const off_t end = lseek(descriptor, 0, SEEK_CUR);
+    const bool is_own_data = end > size_bytes && end - size_bytes <= (off_t)record_bytes &&
+                             lseek(descriptor, 0, SEEK_END) == end;
+    if (is_own_data && ftruncate(descriptor, size_bytes) == 0) {
+        fsync(descriptor);
+    }
+    errno = cause;
+}
+
 /* Appends to a file of size_bytes and syncs it. On failure, errno describes the first error. */
 static enum err append_record(int descriptor, off_t size_bytes, const struct job *job)
 {
@@ -257,15 +287,7 @@ static enum err append_record(int descriptor, off_t size_bytes, const struct job
         e = err_from_errno(errno);
     }
     if (e != ERR_OK) {
-        const int cause = errno;
-        /* The offset is the end of this call's data. If the file ends elsewhere, or has grown by
-         * more than the record, truncating it would remove the data of another process. */
-        const off_t end = lseek(descriptor, 0, SEEK_CUR);
-        if (end > size_bytes && end - size_bytes <= (off_t)record.size &&
-            lseek(descriptor, 0, SEEK_END) == end && ftruncate(descriptor, size_bytes) == 0) {
-            fsync(descriptor);
-        }
-        errno = cause;
+        undo_append(descriptor, size_bytes, record.size);
     }
     buffer_close(&record);
     return e;
@@ -316,6 +338,7 @@ static enum err append_unsynced(const char *dir, const struct job *job, char ful
 {
     const int flags = O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
     (void)make_dirs(dir, job, full_path); /* Only a sync can fail. */
+    /* This operation does not accept FILES_MODE_DEFAULT; see port/files.h. */
     int descriptor = open(full_path, flags, (mode_t)job->mode);
     if (descriptor < 0) {
         return err_from_errno(errno);
@@ -324,6 +347,8 @@ static enum err append_unsynced(const char *dir, const struct job *job, char ful
     close(descriptor);
     return e;
 }
+
+/* ---- status, listing and removal ------------------------------------------------------------- */
 
 static const char *type_name(mode_t mode)
 {
@@ -407,6 +432,10 @@ void file_job_sweep(const char *dir)
     nftw(dir, remove_if_temp, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
 }
 
+/* ---- jobs ------------------------------------------------------------------------------------ */
+
+/* ERR_IO stands for many causes. An operation that returns it either sets errmsg or leaves the cause
+ * in errno, for file_job_run() to describe. Its cleanup must therefore not change errno. */
 static enum err run_operation(const char *dir, const struct job *job, struct buffer *result,
                               struct errmsg *errmsg)
 {
@@ -471,14 +500,4 @@ void file_job_free(struct job *job)
     slice_close(&job->data);
     buffer_close(&job->result);
     free(job);
-}
-
-enum err script_files_run(const char *dir, const struct files_request *request,
-                          struct buffer *result, struct errmsg *errmsg)
-{
-    struct job *job = file_job_new(request);
-    errmsg->text[0] = 0;
-    enum err e = file_job_run(dir, job, result, errmsg);
-    file_job_free(job);
-    return e;
 }

@@ -9,7 +9,8 @@
 
 struct job {
     TAILQ_ENTRY(job) link;
-    uint64_t call;
+    uint64_t call; /* identifies the reply */
+    /* A copy of the request; see struct files_request. */
     enum files_operation operation;
     char path[FILES_PATH_MAX + 1];
     struct slice data;
@@ -17,6 +18,7 @@ struct job {
     bool no_follow;
     int mode;
     struct files_ownership ownership;
+    /* The state of the job in script_files.c, where a lane is the thread that runs an app's jobs. */
     struct watched_call watched;
     files_reader *read; /* for read_now(), in place of the operation */
     bool is_overdue;    /* read_now() has returned, and left the job to its lane. */

@@ -24,15 +24,15 @@ struct log_writer {
     bool is_socket;
     bool may_block; /* fd is blocking, so only the thread writes */
 
-    pthread_mutex_t lock; /* never held during a blocking write */
-    pthread_cond_t filled;
-    pthread_cond_t emptied;
+    pthread_mutex_t lock;   /* never held during a blocking write */
+    pthread_cond_t filled;  /* the queue has received text */
+    pthread_cond_t emptied; /* the thread has written all of it */
     bool has_thread;
     struct buffer queue;
-    size_t waiting_bytes; /* queued or being written */
-    uint64_t gap;         /* consecutive dropped lines */
-    _Atomic uint64_t lost_count;
-    struct log_writer *older; /* previous writer, e.g. from before fork() */
+    size_t waiting_bytes;        /* queued or being written */
+    uint64_t gap;                /* lines lost since the last warning about them */
+    _Atomic uint64_t lost_count; /* lines lost in total; read without the lock */
+    struct log_writer *older;    /* previous writer, e.g. from before fork() */
 };
 
 /* Keeps all writers reachable for leak checkers. */
@@ -156,6 +156,7 @@ static void report_dropped(struct log_writer *w)
     if (gap == 0) {
         return;
     }
+    /* w->log would take the lock again, so the warning goes directly to write_or_queue(). */
     const struct log log = {.level = LOG_LEVEL_WARN,
                             .format = w->log->format,
                             .has_priorities = w->log->has_priorities,
@@ -179,7 +180,10 @@ static void write_whole_line(void *sink, const char *line, size_t size_bytes)
     if (w->waiting_bytes == 0) {
         report_dropped(w);
     }
-    if (w->waiting_bytes > 0 && (w->gap > 0 || w->waiting_bytes + size_bytes > QUEUE_BYTES_MAX)) {
+    /* After one loss, lines are dropped until the queue drains, so that the log has a single gap
+     * and the warning marks its place. */
+    const bool must_drop = w->gap > 0 || w->waiting_bytes + size_bytes > QUEUE_BYTES_MAX;
+    if (w->waiting_bytes > 0 && must_drop) {
         count_lost(w);
     } else {
         write_or_queue(w, line, size_bytes);
@@ -197,6 +201,8 @@ static uint64_t lost_count(void *sink)
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
+/* Finds a way to write to fd without blocking. A socket has MSG_DONTWAIT. A pipe or terminal is
+ * reopened, so that O_NONBLOCK does not affect the other processes that share it. */
 static void open_output(struct log_writer *w, int fd)
 {
     struct stat file;

@@ -28,8 +28,8 @@ struct hooks {
     struct hook *at;
     uint32_t count;
     uint32_t capacity;
-    bool running;
-    bool has_holes;
+    bool running;   /* hooks_run() is iterating, so the entries must keep their positions */
+    bool has_holes; /* some entries are removed, and await hooks_compact() */
 };
 
 struct loop {
@@ -46,7 +46,7 @@ struct loop {
     struct hook deadline;
     uint64_t deadline_us;
 
-    bool skip_wait;
+    bool skip_wait;                /* the next round must not block */
     uint64_t client_events_end_us; /* 0: no client event has run in this round */
     enum loop_phase phase;         /* next phase to run in this round */
     struct hooks on_wake;
@@ -122,6 +122,7 @@ static void on_wake_fd(evutil_socket_t fd, short what, void *ctx)
     hooks_run(&l->on_wake);
 }
 
+/* The alarm only ends the wait. loop_round() then checks the deadline. */
 static void on_alarm_fd(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
@@ -229,6 +230,7 @@ void loop_round(struct loop *l, uint64_t max_wait_us)
         l->deadline.cb(l->deadline.ctx);
     }
     for (int phase = 0; phase < LOOP_PHASES; phase++) {
+        /* A running phase counts as past, so scheduling it again causes another round. */
         l->phase = (enum loop_phase)(phase + 1);
         hooks_run(&l->at_round_end[phase]);
     }

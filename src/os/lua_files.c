@@ -10,7 +10,7 @@
 enum { ENTRIES_MAX = 10000 };
 
 struct walk {
-    size_t root_size; /* length of the prefix to strip from each path */
+    size_t root_size; /* length of the root directory and the slash after it */
     bool is_for_tests;
     uint32_t entries_count, paths_count;
     struct buffer paths;
@@ -54,8 +54,10 @@ static enum err visit_entry(struct walk *w, const char *path, const struct level
     }
     struct level level = {.parent = parent};
     if (is_directory(path, &level.status)) {
-        return w->is_for_tests && is_own_ancestor(&level) ? ERR_OK
-                                                          : walk_directory(w, path, &level);
+        if (w->is_for_tests && is_own_ancestor(&level)) {
+            return ERR_OK;
+        }
+        return walk_directory(w, path, &level);
     }
     const char *extension = strrchr(path, '.');
     if (extension != NULL && strcmp(extension, ".lua") == 0) {

@@ -38,6 +38,7 @@ static uint64_t hierarchy_limit(const char *root, const char *mount, char *group
 
 uint64_t memory_limit_cgroup_bytes(const char *root)
 {
+    /* Each line is ID:CONTROLLERS:GROUP. Cgroup v2 has the ID 0 and no controllers; see cgroups(7). */
     static const char v1[] = ":memory:", v2[] = "0::";
     char path[PATH_MAX];
     snprintf(path, sizeof path, "%s/proc/self/cgroup", root);
@@ -84,6 +85,7 @@ uint64_t memory_resident_bytes(void)
         return 0;
     }
     char line[128];
+    /* The second field is the number of resident pages. */
     const char *pages = fgets(line, sizeof line, file) != NULL ? strchr(line, ' ') : NULL;
     fclose(file);
     return pages != NULL ? strtoull(pages, NULL, 10) * (uint64_t)sysconf(_SC_PAGESIZE) : 0;

@@ -25,7 +25,7 @@ enum { CACHED_DIRS_MAX = 8, SPARE_FDS = 4 };
 struct posix_fs {
     struct fs_port port;
     int directory;
-    struct {
+    struct cached_dir {
         char name[16];
         int descriptor;
     } cached_dirs[CACHED_DIRS_MAX]; /* subdirectories kept open for syncing; name "" if unused */
@@ -43,7 +43,7 @@ struct posix_fs {
 struct fs_file {
     struct posix_fs *fs;
     int descriptor;
-    bool is_uncached;
+    bool is_uncached; /* FS_UNCACHED */
 };
 
 /* ---- descriptors ---------------------------------------------------------------------------- */
@@ -77,10 +77,16 @@ static int open_with_retries(struct posix_fs *fs, const char *name, int open_fla
     int descriptor;
     for (int tries = 0; tries < TRIES; tries++) {
         descriptor = openat(fs->directory, name, open_flags, mode);
-        if (descriptor >= 0 || (errno != EINTR && err_from_errno(errno) != ERR_BUSY)) {
+        if (descriptor >= 0) {
             break;
         }
-        if (errno != EINTR && !release_spare_fd(fs)) {
+        if (errno == EINTR) {
+            continue;
+        }
+        if (err_from_errno(errno) != ERR_BUSY) {
+            break;
+        }
+        if (!release_spare_fd(fs)) {
             usleep(PAUSE_US);
         }
     }
@@ -114,7 +120,7 @@ static void fs_close(struct fs_file *file)
     /* Do not retry on EINTR, because Linux has already closed the descriptor. Write errors are
      * reported by sync. */
     close(file->descriptor);
-    fill_reserve(file->fs);
+    fill_reserve(file->fs); /* The file may have taken the place of a spare descriptor. */
     free(file);
 }
 
@@ -278,6 +284,8 @@ static enum err fs_lock(struct fs_file *file)
     return errno == EWOULDBLOCK ? ERR_LOCKED : err_from_errno(errno);
 }
 
+/* ---- directories ---------------------------------------------------------------------------- */
+
 static enum err fs_rename(void *ctx, const char *from, const char *to)
 {
     const struct posix_fs *fs = ctx;
@@ -290,24 +298,32 @@ static enum err open_directory(struct posix_fs *fs, const char *name, int *out)
     return *out >= 0 ? ERR_OK : err_from_errno(errno);
 }
 
+/* Returns the slot that caches this directory, or else the first unused one, or NULL. */
+static struct cached_dir *find_dir_slot(struct posix_fs *fs, const char *name)
+{
+    for (int i = 0; i < CACHED_DIRS_MAX; i++) {
+        struct cached_dir *slot = &fs->cached_dirs[i];
+        if (slot->name[0] == 0 || strcmp(name, slot->name) == 0) {
+            return slot;
+        }
+    }
+    return NULL;
+}
+
 /* Returns a cached directory descriptor, opening it on first use (normally at startup). */
 static enum err find_directory(struct posix_fs *fs, const char *name, int *out)
 {
-    int i = 0;
-    while (i < CACHED_DIRS_MAX && fs->cached_dirs[i].name[0] != 0 &&
-           strcmp(name, fs->cached_dirs[i].name) != 0) {
-        i++;
-    }
-    ASSERT(i < CACHED_DIRS_MAX);
-    ASSERT(strlen(name) < sizeof fs->cached_dirs[i].name);
+    struct cached_dir *slot = find_dir_slot(fs, name);
+    ASSERT(slot != NULL);
+    ASSERT(strlen(name) < sizeof slot->name);
     enum err err = ERR_OK;
-    if (fs->cached_dirs[i].name[0] == 0) {
-        err = open_directory(fs, name, &fs->cached_dirs[i].descriptor);
+    if (slot->name[0] == 0) {
+        err = open_directory(fs, name, &slot->descriptor);
         if (err == ERR_OK) {
-            memcpy(fs->cached_dirs[i].name, name, strlen(name));
+            memcpy(slot->name, name, strlen(name) + 1);
         }
     }
-    *out = fs->cached_dirs[i].descriptor;
+    *out = slot->descriptor;
     return err;
 }
 
@@ -340,7 +356,8 @@ static int compare_names(const void *a, const void *b)
     return strcmp(*(char *const *)a, *(char *const *)b);
 }
 
-/* Reads the unsorted file names in a directory, excluding subdirectories. */
+/* Reads the unsorted file names in a directory, excluding subdirectories, and closes the descriptor.
+ * The caller frees the names, even after an error. */
 static enum err read_names(int directory, char ***names, size_t *count)
 {
     DIR *stream = fdopendir(directory);
@@ -349,18 +366,19 @@ static enum err read_names(int directory, char ***names, size_t *count)
         close(directory);
         return err;
     }
-    const struct dirent *entry;
-    errno = 0;
-    while ((entry = readdir(stream)) != NULL) {
+    for (;;) {
+        errno = 0; /* Only errno distinguishes an error from the end of the directory. */
+        const struct dirent *entry = readdir(stream);
+        if (entry == NULL) {
+            break;
+        }
         struct stat status;
         if (fstatat(directory, entry->d_name, &status, AT_SYMLINK_NOFOLLOW) < 0 ||
             S_ISDIR(status.st_mode)) {
-            errno = 0;
             continue;
         }
         *names = alloc_resize(*names, *count + 1, sizeof **names);
         (*names)[(*count)++] = alloc_string(entry->d_name);
-        errno = 0;
     }
     enum err err = err_from_errno(errno);
     closedir(stream);
@@ -376,7 +394,7 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     if (err != ERR_OK) {
         return err;
     }
-    err = open_directory(fs, dir, &directory);
+    err = open_directory(fs, dir, &directory); /* read_names() consumes a descriptor of its own. */
     if (err != ERR_OK) {
         return err;
     }
@@ -395,6 +413,8 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     free(names);
     return err;
 }
+
+/* ---- the file system ------------------------------------------------------------------------ */
 
 static enum err fs_check_writable(void *ctx, const char *name, struct errmsg *errmsg)
 {
@@ -424,6 +444,7 @@ static uint64_t fs_free_bytes(void *ctx)
     if (fstatvfs(fs->directory, &s) != 0 || s.f_blocks == 0) {
         return UINT64_MAX;
     }
+    /* Only root can use the reserved blocks, which f_bfree includes. */
     return (uint64_t)(geteuid() == 0 ? s.f_bfree : s.f_bavail) * s.f_frsize;
 }
 

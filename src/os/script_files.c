@@ -15,8 +15,8 @@
 #include "os/systemd_sandbox.h"
 #include "os/thread.h"
 
-/* The script host limits each generation of an app. A blocked lane also keeps the calls of earlier
- * generations. */
+/* The script host already limits the calls of each generation of an app. A lane needs its own
+ * limits because, while it is blocked, it also keeps the calls of earlier generations. */
 enum { LANE_JOBS_MAX = 4096, LANE_BYTES_MAX = 512 << 20 };
 enum {
     IDLE_MS = 60000, /* time without a call after which a lane ends */
@@ -33,7 +33,7 @@ struct lane {
     LIST_ENTRY(lane) link;
     struct script_files *files;
     char *app;
-    bool is_for_read_now;
+    bool is_for_read_now; /* The latest job came from read_now(). */
     struct job_list jobs; /* The first one is running, or about to. */
     uint32_t jobs_count;
     size_t size_bytes; /* data in the jobs */
@@ -53,8 +53,10 @@ struct script_files {
     struct job_list finished;   /* jobs that await their reply */
     pthread_cond_t has_changed; /* Signals the end of a job, a lane or the port. */
     pthread_cond_t has_read;    /* A job has set is_done. Other jobs must not prolong that wait. */
-    bool is_started, is_swept, is_stopped;
-    bool is_released; /* The last lane must free this object. */
+    bool is_started;            /* The first call has started reply_thread. */
+    bool is_swept;    /* reply_thread has removed the temporary files of earlier processes. */
+    bool is_stopped;  /* script_files_stop() has been called. */
+    bool is_released; /* script_files_free() has been called. The last lane frees this object. */
 };
 
 /* ---- lanes ----------------------------------------------------------------------------------- */
@@ -92,7 +94,8 @@ static void destroy(struct script_files *f)
 static struct job *wait_for_job(struct lane *lane)
 {
     struct script_files *f = lane->files;
-    if (lane->is_for_read_now) { /* Such reads are rare, and the sweep does not concern them. */
+    /* Such reads are too rare to keep an idle thread for, and need not wait for the sweep. */
+    if (lane->is_for_read_now) {
         return TAILQ_FIRST(&lane->jobs);
     }
     while (!f->is_swept) { /* The sweep would remove the temporary file of a write. */
@@ -103,7 +106,8 @@ static struct job *wait_for_job(struct lane *lane)
     return TAILQ_FIRST(&lane->jobs);
 }
 
-/* The caller holds the lock. */
+/* Passes the job to read_now() or the reply thread, which then frees it. Frees it here if nobody
+ * waits for its outcome any longer. The caller holds the lock. */
 static void finish_job(struct lane *lane, struct job *job)
 {
     struct script_files *f = lane->files;
@@ -223,7 +227,8 @@ static void send_reply(const struct script_files *f, const struct job *job)
     buffer_close(&text);
 }
 
-/* The lanes cannot reply themselves, because the callback needs the descriptors of the process. */
+/* Sweeps the directory, and then replies to the finished jobs. The lanes cannot reply themselves,
+ * because the callback needs the descriptors that unshare_descriptors() has closed for them. */
 static void *run_replies(void *ctx)
 {
     struct script_files *f = ctx;
@@ -287,6 +292,7 @@ static void submit(void *ctx, uint64_t call, const struct files_request *request
     }
 }
 
+/* Explains that path cannot be read because `job`, the first in the app's lane, has not returned. */
 static enum err fail_overdue(const struct job *job, const char *path, struct errmsg *errmsg)
 {
     if (strcmp(job->path, path) == 0) {
@@ -297,7 +303,8 @@ static enum err fail_overdue(const struct job *job, const char *path, struct err
                       job->watched.label.text);
 }
 
-/* Waits for a job of read_now() that is in its lane. The caller holds the lock. */
+/* Waits for a job of read_now() that is in its lane. Frees the job if it finishes in time, and
+ * otherwise leaves that to the lane. The caller holds the lock. */
 static enum err await_read(struct script_files *f, struct job *job_take, struct buffer *out,
                            struct errmsg *errmsg)
 {
@@ -394,7 +401,8 @@ void script_files_free(struct script_files *f)
     pthread_mutex_lock(&f->lock);
     f->is_released = true;
     struct lane *lane;
-    LIST_FOREACH (lane, &f->lanes, link) { /* A blocked lane outlives the registry. */
+    /* A blocked lane can outlive options.blocked_calls, so its call must leave that registry now. */
+    LIST_FOREACH (lane, &f->lanes, link) {
         if (!TAILQ_EMPTY(&lane->jobs)) {
             blocked_calls_end(f->options.blocked_calls, &TAILQ_FIRST(&lane->jobs)->watched, false);
         }
@@ -409,4 +417,16 @@ void script_files_free(struct script_files *f)
 const struct files_port *script_files_port(const struct script_files *f)
 {
     return &f->port;
+}
+
+/* ---- calls without a lane -------------------------------------------------------------------- */
+
+enum err script_files_run(const char *dir, const struct files_request *request,
+                          struct buffer *result, struct errmsg *errmsg)
+{
+    struct job *job = file_job_new(request);
+    errmsg->text[0] = 0;
+    enum err e = file_job_run(dir, job, result, errmsg);
+    file_job_free(job);
+    return e;
 }

@@ -25,7 +25,7 @@ struct script_timer {
     uint64_t period_us;
     void (*tick)(void *arg);
     void *arg;
-    atomic_bool started;
+    atomic_bool started; /* between start() and stop(); read by the signal handler */
 };
 
 /* Returns the real-time signal reserved for preemption. */

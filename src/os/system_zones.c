@@ -24,9 +24,9 @@ static bool is_zone_name(const char *name)
         return false;
     }
     for (const char *c = name; *c != 0; c++) {
-        bool after_slash = c > name && c[-1] == '/';
-        if (!isalnum((unsigned char)*c) && strchr("_+-", *c) == NULL &&
-            (*c != '/' || after_slash)) {
+        bool is_name_character = isalnum((unsigned char)*c) || strchr("_+-", *c) != NULL;
+        bool is_single_slash = *c == '/' && c[-1] != '/'; /* The first character is a letter. */
+        if (!is_name_character && !is_single_slash) {
             return false;
         }
     }
@@ -39,9 +39,10 @@ static const char *zones_directory(void)
     return directory != NULL ? directory : ZONES_DIRECTORY;
 }
 
+/* Reads the whole file into out. Errors: TOO_LARGE, IO. */
 static enum err read_all(int fd, void *out, size_t capacity, size_t *size)
 {
-    uint8_t beyond;
+    uint8_t beyond; /* When out is full, one more read shows whether the file continues. */
     for (*size = 0;;) {
         size_t space = capacity - *size;
         ssize_t got = read(fd, space > 0 ? (uint8_t *)out + *size : &beyond, space > 0 ? space : 1);
@@ -61,7 +62,9 @@ static enum err read_all(int fd, void *out, size_t capacity, size_t *size)
 /* Builds a TZif file that contains only a rule, such as "CET-1CEST,M3.5.0,M10.5.0/3". */
 static enum err write_rule(const char *rule, void *out, size_t capacity, size_t *size)
 {
-    /* Minimal data block: a header, one time type and one name byte. */
+    /* Minimal data block (RFC 8536): a header of 44 bytes, one time type of 6 bytes and one name
+     * byte. The header ends with the numbers of types and name bytes, as 32-bit big-endian integers.
+     * A version 2 file has two blocks, followed by the rule. */
     static const char block[51] = {'T', 'Z', 'i', 'f', '2', [39] = 1, [43] = 1};
     struct buffer file = {0};
     buffer_add(&file, block, sizeof block);
@@ -82,6 +85,18 @@ static bool is_rule(const char *text)
     return zone_rule_parse(bytes_of_string(text), &rule);
 }
 
+/* Returns true if the file can be read and is in the TZif format. */
+static bool read_tzif(const char *path, void *out, size_t capacity, size_t *size)
+{
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0) {
+        return false;
+    }
+    enum err e = read_all(fd, out, capacity, size);
+    close(fd);
+    return e == ERR_OK && *size >= 4 && memcmp(out, "TZif", 4) == 0;
+}
+
 /* Loads the local zone as libc does: from TZ (a file or rule), or from /etc/localtime if TZ is
  * unset. Falls back to UTC. Errors: TOO_LARGE, IO. */
 static enum err read_local(void *out, size_t capacity, size_t *size)
@@ -92,17 +107,13 @@ static enum err read_local(void *out, size_t capacity, size_t *size)
         tz++;
     }
     if (tz != NULL && *tz != '/') {
+        /* An invalid name yields the directory itself, which cannot be read as a file. */
         snprintf(path, sizeof path, "%s/%s", zones_directory(), is_zone_name(tz) ? tz : "");
     } else if (tz != NULL) {
         snprintf(path, sizeof path, "%s", tz);
     }
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd >= 0) {
-        enum err e = read_all(fd, out, capacity, size);
-        close(fd);
-        if (e == ERR_OK && *size >= 4 && memcmp(out, "TZif", 4) == 0) {
-            return ERR_OK;
-        }
+    if (read_tzif(path, out, capacity, size)) {
+        return ERR_OK;
     }
     if (tz != NULL && is_rule(tz)) {
         return write_rule(tz, out, capacity, size);
