@@ -20,5 +20,6 @@ void quorum_add(struct quorum *q, uint64_t value)
 
 uint64_t quorum_reached(const struct quorum *q)
 {
+    /* The voters from position 0 through count / 2 are the smallest majority. */
     return q->count == 0 ? 0 : q->descending[q->count / 2];
 }

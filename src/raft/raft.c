@@ -24,7 +24,7 @@ static void check_options(const struct raft_options *o)
     ASSERT(o->election_min_us <= o->election_max_us);
     ASSERT(o->heartbeat_us > 0);
     ASSERT(o->lease_us <= o->election_min_us);
-    ASSERT(o->drift_permille < 500);
+    ASSERT(o->drift_permille < 500); /* The lease is shortened by twice the drift. */
     ASSERT(o->window_entries > 0);
     ASSERT(o->window_bytes > 0);
     ASSERT(o->append_entries_max > 0);
@@ -83,7 +83,7 @@ void raft_restore(struct raft *r, struct raft_entry entry, const struct raft_mem
     r->durable_index = r->trail.last;
     if (members != NULL) {
         membership_append(r, r->trail.last, members);
-        election_start_timer(r);
+        election_start_timer(r); /* This node may have become the sole voter. */
     }
 }
 
@@ -161,6 +161,7 @@ static void announce_leader(struct raft *r)
 
 void raft_set_leader(struct raft *r, raft_id leader)
 {
+    /* The election is over, so its state must not affect the next one. */
     r->attempt = 0;
     r->transfer_campaign = false;
     r->exit_proof.node_id = 0;
@@ -184,6 +185,7 @@ void raft_clear_leader(struct raft *r, enum raft_leader_lost_reason reason)
     r->leader_announced = false;
 }
 
+/* Forgets the vote, the held messages and what was known about the previous leader's log. */
 static void enter_term(struct raft *r, raft_term term)
 {
     ASSERT(term > r->term);
@@ -216,7 +218,8 @@ void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_re
 {
     ASSERT(term >= r->term);
     bool was_leader = r->role == RAFT_LEADER;
-    /* The promises to a new leader are in effect before their acknowledgments give it a lease. */
+    /* Followers make their promises before the leader receives their acknowledgments, so a new
+     * leader that has no lease yet may hold promises too. Evaluate this before the role changes. */
     bool holds_promises = raft_has_lease(r, r->now_us) || (was_leader && lease_until(r) == 0);
     if (was_leader) {
         stop_leading(r, reason);
@@ -229,7 +232,8 @@ void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_re
     }
     raft_set_role(r, membership_can_campaign(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
     if (holds_promises && reason == RAFT_STEP_DOWN_HIGHER_TERM) {
-        election_schedule(r, 0); /* Outstanding promises prevent any other node from winning. */
+        /* No other node can win until the promises expire, so this one campaigns at once. */
+        election_schedule(r, 0);
     } else if (was_leader) {
         election_reset_timer(r);
     }
@@ -292,10 +296,11 @@ static void receive_reply(struct raft *r, const struct raft_message *m)
     }
 }
 
-/* Equivalent to 35 years at one election per millisecond. */
+/* Maximum distance by which a message's term may exceed the local one. It is equivalent to 35 years
+ * at one election per millisecond. */
 #define AHEAD_MAX (UINT64_C(1) << 40)
-/* Largest integer that is exact in JSON. The limit is absolute because a cluster restored from a
- * backup can be far ahead of a joining node. */
+/* Maximum index of a snapshot, which is the largest integer that is exact in JSON. The limit is
+ * absolute because a cluster restored from a backup can be far ahead of a joining node. */
 #define INDEX_MAX    (UINT64_C(1) << 53)
 #define LEASE_MAX_US (UINT64_C(3600) * 1000000) /* Maximum election timeout. */
 
@@ -317,6 +322,7 @@ bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
 static void receive_message(struct raft *r, const struct raft_event *event)
 {
     const struct raft_message *m = event->receive.message;
+    /* Drop a message that has no valid sender, is meant for another node, or is implausible. */
     if (m->from == 0 || m->from == r->options.self || m->to != r->options.self ||
         !raft_message_plausible(r, m)) {
         return;
@@ -344,6 +350,8 @@ static void receive_message(struct raft *r, const struct raft_event *event)
     }
 }
 
+/* Emits the notes and messages that were waiting for the term or the vote to become durable.
+ * `before` is the previous durable term. */
 static void on_term_durable(struct raft *r, raft_term before)
 {
     if (r->durable_term != before) {
@@ -355,6 +363,7 @@ static void on_term_durable(struct raft *r, raft_term before)
     outbox_release(r);
 }
 
+/* Completes all writes up to and including write_seq, and resumes what was waiting for them. */
 static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos last)
 {
     ASSERT(write_seq <= r->writes.last_seq);
@@ -366,13 +375,14 @@ static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos las
             ASSERT(done.last.index == last.index);
             ASSERT(done.last.term == last.term);
         }
+        /* The time taken to store a term or a vote predicts how long other voters will need. */
         if (done.term != r->durable_term || done.vote != r->durable_vote) {
             election_allow_for_disk(r, r->now_us - done.requested_us);
         }
         r->durable_term = done.term;
         r->durable_vote = done.vote;
-        /* Use hi instead of last, because a later truncation may have removed some of the written
-         * entries; see writes_truncate(). */
+        /* The last entry that this write made durable is hi - 1. It can precede `last`, because a
+         * later truncation may have removed some of the entries; see writes_truncate(). */
         if (done.hi > r->durable_index + 1) {
             r->durable_index = done.hi - 1;
         }
@@ -394,6 +404,8 @@ static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos las
     }
 }
 
+/* Handles RAFT_EVENT_STEP_DOWN. A disk failure takes effect in every role, even though only a
+ * leader reports success. */
 static void step_down(struct raft *r, enum raft_step_down_reason reason)
 {
     r->disk_failed = r->disk_failed || reason == RAFT_STEP_DOWN_DISK;
@@ -475,7 +487,8 @@ static void dispatch_event(struct raft *r, const struct raft_event *e)
     }
 }
 
-/* Combines all changes from this step into one atomic write. */
+/* Combines all changes from this step into one atomic write, and returns its sequence number, or 0
+ * if there is nothing to write. hard_state is true if the term or the vote has changed. */
 static uint64_t request_write(struct raft *r, bool hard_state)
 {
     struct outbox *o = &r->out;
@@ -632,9 +645,13 @@ raft_term raft_term_at(const struct raft *r, raft_index index)
 
 raft_index raft_log_fit(const struct raft *r, raft_index lo, raft_index hi, uint64_t bytes_max)
 {
+    /* A limit of 0 admits no entries. The search would admit a no-op, whose size is 0 in the trail
+     * of the leader that appended it. */
     if (lo == hi || bytes_max == 0) {
-        return hi; /* Not even a no-op fits, although it has no size on the leader. */
+        return hi;
     }
+    /* Binary search for the result in [lo, top], which is skipped if all entries fit. The entries
+     * (a, b] are [a + 1, b + 1) for trail_bytes(). */
     raft_index top = trail_bytes(&r->trail, lo + 1, hi + 1) <= bytes_max ? lo : hi;
     while (lo < top) {
         const raft_index middle = lo + (top - lo) / 2;

@@ -105,8 +105,8 @@ struct raft_options {
     /* Maximum time to wait for an append that can carry a new commit index. 0 notifies followers
      * immediately. */
     uint64_t commit_delay_us;
-    bool prevote;
-    bool check_quorum;
+    bool prevote;       /* Hold a pre-vote before each election (thesis §9.6). */
+    bool check_quorum;  /* Step down if a quorum stops responding (thesis §6.2). */
     bool fast_failover; /* Start an election on receiving an exit proof. */
 };
 
@@ -204,7 +204,7 @@ struct raft_append_reply {
     raft_term hint_term; /* If rejected, the follower's term at match (end of §5.3). */
     /* If rejected, the request's prev.index; used to detect stale replies. */
     raft_index prev_index;
-    uint64_t round;
+    uint64_t round; /* This and sent_us are echoed; see struct raft_append. */
     uint64_t sent_us;
 };
 
@@ -237,15 +237,15 @@ struct raft_install_snapshot {
     struct raft_pos last;
     uint64_t offset_bytes;
     uint32_t size_bytes;
-    bool done;
+    bool done;                         /* This is the final chunk. */
     uint64_t lease_us, round, sent_us; /* See struct raft_append. */
 };
 
 struct raft_install_snapshot_reply {
     struct raft_pos last;
-    uint64_t offset_bytes; /* Durable size, and offset of the next chunk. */
-    bool installed;
-    uint64_t round, sent_us;
+    uint64_t offset_bytes;   /* Durable size, and offset of the next chunk. */
+    bool installed;          /* The follower has everything up to last and needs no more chunks. */
+    uint64_t round, sent_us; /* Echoed from the leader's latest message. */
 };
 
 struct raft_message {
@@ -341,6 +341,8 @@ struct raft_event {
             } reason; /* DISK also disables future campaigns. */
         } step_down;
         struct raft_exit_proof exit_proof;
+        /* The node has compacted its log up to and including last. members appears only in
+         * traces. */
         struct {
             struct raft_pos last;
             const struct raft_members *members;

@@ -83,41 +83,41 @@ struct raft {
     struct cluster_time cluster_time;
 
     struct raft_promise promise;
-    uint64_t quiet_until_us;
+    uint64_t quiet_until_us;    /* See struct raft_boot. */
     struct raft_pos vote_floor; /* See RAFT_EVENT_VOTE_FLOOR. */
 
     /* Election state. */
     uint64_t election_due_us;
-    bool is_due_early;      /* election_due_us is a staggered start, not a full timeout. */
-    uint64_t resend_due_us; /* Candidate: when to repeat its vote requests, or UINT64_MAX. */
-    uint64_t resend_interval_us;
-    uint64_t urgent_until_us; /* Elections are urgent until then; see is_election_urgent(). */
-    uint32_t attempt;         /* Campaigns since the last known leader. */
-    bool transfer_campaign;
-    raft_id transfer_from;
+    bool is_due_early;           /* election_due_us is a staggered start, not a full timeout. */
+    uint64_t resend_due_us;      /* Candidate: when to repeat its vote requests, or UINT64_MAX. */
+    uint64_t resend_interval_us; /* Doubles with each repetition, up to a limit. */
+    uint64_t urgent_until_us;    /* Elections are urgent until then; see is_election_urgent(). */
+    uint32_t attempt;            /* Campaigns since the last known leader. */
+    bool transfer_campaign;      /* This campaign was started by TimeoutNow. */
+    raft_id transfer_from;       /* Sender of that TimeoutNow. */
     struct raft_exit_proof exit_proof; /* Attached to this election's vote requests. */
 
     /* Follower state. Reset on each term change. */
     struct {
-        raft_index verified; /* Last index known to match the leader's log. */
-        bool ack_pending;    /* An acknowledgment is waiting for a write. */
-        uint64_t round;      /* Latest round received, echoed in replies. */
-        uint64_t sent_us;
-        uint64_t last_contact_us;
+        raft_index verified;      /* Last index known to match the leader's log. */
+        bool ack_pending;         /* An acknowledgment is waiting for a write. */
+        uint64_t round;           /* Latest round received, echoed in replies. */
+        uint64_t sent_us;         /* Leader's latest send time, also echoed. */
+        uint64_t last_contact_us; /* Time of the last message from a leader; not reset. */
     } follower;
 
     /* Leader state. Reset on election. */
     struct {
-        raft_index noop_index;
-        uint64_t round;
+        raft_index noop_index; /* First entry of this term. */
+        uint64_t round;        /* Number of the latest broadcast. */
         uint64_t heartbeat_due_us;
-        uint64_t quorum_due_us; /* Time of the next quorum check. */
-        bool quorum_lost;       /* QUORUM_LOST was emitted; matters if check_quorum is off. */
-        bool lease_released;    /* Stays set for the rest of the term. */
-        raft_id transfer_target;
+        uint64_t quorum_due_us;  /* Time of the next quorum check. */
+        bool quorum_lost;        /* QUORUM_LOST was emitted; matters if check_quorum is off. */
+        bool lease_released;     /* TimeoutNow was sent, so there is no lease in this term. */
+        raft_id transfer_target; /* 0 unless a transfer is in progress. */
         uint64_t transfer_due_us;
-        bool transfer_sent; /* TimeoutNow was sent since the last heartbeat. */
-        struct raft_pending_read *reads;
+        bool transfer_sent;              /* TimeoutNow was sent since the last heartbeat. */
+        struct raft_pending_read *reads; /* In order of arrival. */
         uint32_t reads_count;
         uint32_t reads_capacity;
         uint64_t reads_round; /* the last round that was broadcast for reads */
@@ -127,6 +127,7 @@ struct raft {
     struct raft_config *configs;
     uint32_t configs_count;
     uint32_t configs_capacity;
+    /* Derived from the active configuration. The peers are its other members. */
     bool self_voter;
     uint32_t peers_count;
     struct peer peers[RAFT_MEMBERS_MAX];
@@ -145,6 +146,7 @@ struct raft {
 
 /* ---- raft.c: helpers shared by all roles ----------------------------------------------------- */
 
+/* Returns the peer with this ID, or NULL for this node and for a non-member. */
 struct peer *raft_peer(struct raft *r, raft_id id);
 /* Returns the highest value reached by a quorum. own is this node's value, counted only if it is a
  * voter. field_offset locates a uint64_t in struct peer. */
@@ -153,13 +155,13 @@ static inline const struct raft_members *raft_current_members(const struct raft 
 {
     return &r->configs[r->configs_count - 1].members;
 }
-/* Becomes a follower or learner in the given term. reason applies only if this node is the
- * leader. */
+/* Becomes a follower or learner in the given term. reason applies only if this node is the leader,
+ * whose election timer is then restarted. Other roles keep their timer. */
 void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_reason reason);
 /* Increments the term and votes for this node. */
 void raft_become_candidate(struct raft *r);
 void raft_set_role(struct raft *r, enum raft_role role);
-/* Records the leader of the current term. */
+/* Records the leader of the current term, and resets the state of the election. */
 void raft_set_leader(struct raft *r, raft_id leader);
 /* Clears the leader and emits LEADER_LOST if the leader was announced. */
 void raft_clear_leader(struct raft *r, enum raft_leader_lost_reason reason);
@@ -280,6 +282,7 @@ bool membership_valid(const struct raft_members *m);
 void membership_init(struct raft *r, const struct raft_members *m, raft_index index);
 void membership_append(struct raft *r, raft_index index, const struct raft_members *m);
 void membership_truncate(struct raft *r, raft_index from);
+/* Discards the configurations that a committed one has superseded. */
 void membership_committed(struct raft *r);
 /* Checks whether the leader can propose this change now. Errors: ERR_BUSY, ERR_CONFLICT,
  * ERR_INVALID. */
@@ -291,6 +294,7 @@ bool membership_can_campaign(const struct raft *r);
 
 /* ---- snapshot.c (§7) ----------------------------------------------------------------------- */
 
+/* Compacts the trail up to and including last, which must be committed. */
 void snapshot_taken(struct raft *r, struct raft_pos last);
 void snapshot_receive(struct raft *r, const struct raft_event *event);
 /* Emits the message for a snapshot chunk. Errors: NOT_LEADER, NOT_FOUND. */
@@ -306,6 +310,8 @@ void snapshot_request_next(struct raft *r);
 
 /* ---- transfer.c (thesis §3.10) ------------------------------------------------------------- */
 
+/* Starts a transfer to target or, if it is 0, to the most up-to-date voter. Errors: NOT_LEADER,
+ * NOT_FOUND (no such voter), BUSY (a transfer to another node is in progress). */
 enum err transfer_start(struct raft *r, raft_id target);
 /* Sends TimeoutNow if the target has caught up. */
 void transfer_advance(struct raft *r);
@@ -318,9 +324,11 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m);
 
 /* ---- read.c: ReadIndex and lease reads (thesis §6.4) --------------------------------------- */
 
+/* Answers a read at once, or queues it until a quorum has confirmed this node's leadership. */
 void read_register(struct raft *r, uint64_t token, bool allow_lease);
 /* Completes confirmed reads. Called when a round is acknowledged or the commit index advances. */
 void read_advance(struct raft *r);
+/* Fails the queued reads with ERR_NOT_LEADER. */
 void read_fail_all(struct raft *r);
 
 #endif

@@ -34,6 +34,7 @@ void read_register(struct raft *r, uint64_t token, bool allow_lease)
     read_advance(r);
 }
 
+/* Answers the reads whose round is at most `confirmed` and whose index is committed. */
 static void complete_reads(struct raft *r, uint64_t confirmed)
 {
     uint32_t done = 0;
@@ -56,10 +57,12 @@ void read_advance(struct raft *r)
     if (r->lead.reads_count == 0) {
         return;
     }
-    /* Latest round in which a quorum confirmed this node's leadership. */
+    /* Latest round in which a quorum confirmed this node's leadership. The leader itself confirms
+     * every round. */
     uint64_t confirmed = raft_majority(r, UINT64_MAX, offsetof(struct peer, echoed_round));
     complete_reads(r, confirmed);
-    /* Batch new reads into one broadcast, sent after the previous round is confirmed. */
+    /* If the newest read waits for a round that has not started, start it. Do so only after the
+     * previous round for reads is confirmed, so that the reads in between share one broadcast. */
     bool waiting =
         r->lead.reads_count > 0 && r->lead.reads[r->lead.reads_count - 1].round > r->lead.round;
     if (waiting && confirmed >= r->lead.reads_round) {

@@ -37,7 +37,8 @@ void snapshot_request_next(struct raft *r)
     }
 }
 
-/* Chunks renew promises and confirm reads, because a busy link can delay heartbeats. */
+/* A chunk carries the lease request and the round of a heartbeat, because the transfer can delay
+ * the real heartbeats on the same link. */
 enum err snapshot_send(struct raft *r, const struct raft_event *event)
 {
     if (r->role != RAFT_LEADER) {
@@ -77,6 +78,7 @@ void snapshot_receive_reply(struct raft *r, const struct raft_message *m)
         leader_replicate(r, peer);
         leader_advance_commit(r);
     }
+    /* The commit may have removed this node, which has then stepped down. */
     if (r->role == RAFT_LEADER) {
         read_advance(r);
     }
@@ -91,12 +93,14 @@ static void send_reply(struct raft *r, struct raft_install_snapshot_reply reply)
     outbox_send(r, RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY, r->leader)->install_snapshot_reply = reply;
 }
 
+/* Returns true if the incoming snapshot is the one that ends at last. */
 static bool is_receiving(const struct raft *r, struct raft_pos last)
 {
     return last.index != 0 && last.index == r->installing.last.index &&
            last.term == r->installing.last.term;
 }
 
+/* Tells the leader how much of the incoming snapshot is durable. */
 static void reply_stored(struct raft *r)
 {
     send_reply(r, (struct raft_install_snapshot_reply){.last = r->installing.last,
@@ -146,6 +150,7 @@ void snapshot_receive(struct raft *r, const struct raft_event *event)
     if (follower_detect_conflict(r, s->last)) {
         return;
     }
+    /* A committed index needs no comparison of terms, and its entry may have been compacted. */
     bool in_log = s->last.index <= r->commit_index || trail_has(&r->trail, s->last);
     if (!in_log) {
         accept_chunk(r, s);
@@ -185,6 +190,7 @@ void snapshot_installed(struct raft *r, const struct raft_event *event)
     const struct raft_members *members = event->snapshot_installed.members;
     ASSERT(r->installing.done);
     ASSERT(is_receiving(r, last));
+    /* The transfer is over, whether or not the installation has succeeded. */
     r->installing.last = (struct raft_pos){0};
     r->installing.done = false;
     bool has_leader = r->leader != 0 && r->leader != r->options.self;
@@ -198,6 +204,7 @@ void snapshot_installed(struct raft *r, const struct raft_event *event)
     ASSERT(last.index > r->commit_index);
     trail_reset(&r->trail, last);
     cluster_time_on_replicated(r);
+    /* Pending writes belong to the discarded log, and must not advance durable_index. */
     writes_truncate(&r->writes, last.index + 1);
     r->durable_index = last.index;
     r->commit_index = last.index;

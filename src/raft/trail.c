@@ -8,6 +8,7 @@
 
 enum { CAPACITY_MIN = 64, RUNS_MIN = 8 };
 
+/* Returns the slot that holds the cumulative size of the entries up to and including index. */
 static uint64_t *total_at(const struct trail *t, raft_index index)
 {
     return &t->totals_bytes[index & (t->capacity - 1)];
@@ -26,7 +27,7 @@ void trail_close(struct trail *t)
     *t = (struct trail){0};
 }
 
-/* Returns the run that contains index. */
+/* Returns the position of the run that contains index, which must be in (base.index, last]. */
 static size_t find_run(const struct trail *t, raft_index index)
 {
     size_t lo = 0;
@@ -123,6 +124,7 @@ void trail_compact(struct trail *t, struct raft_pos pos)
         t->runs_count = 0;
         return;
     }
+    /* Keep the run of the first remaining entry, even if that run starts before the new base. */
     size_t drop = find_run(t, pos.index + 1);
     t->runs_count -= drop;
     memmove(t->runs, t->runs + drop, t->runs_count * sizeof *t->runs);
@@ -150,6 +152,7 @@ raft_index trail_fit(const struct trail *t, raft_index lo, raft_index hi, uint64
     if (trail_bytes(t, lo, hi) <= size_bytes) {
         return hi;
     }
+    /* Binary search between an end that is acceptable and one that exceeds the size. */
     raft_index fits = lo + 1; /* Always include the first entry. */
     raft_index over = hi;
     while (over - fits > 1) {
@@ -176,7 +179,8 @@ raft_index trail_find_match(const struct trail *t, raft_index limit, raft_term t
     while (i > 0 && t->runs[i - 1].term > term) {
         i--;
     }
-    /* Run i is the first run with a higher term. */
+    /* Terms never decrease, so the match is the entry before run i, the first run with a higher
+     * term. That run may start in the compacted part of the log. */
     raft_index before = t->runs[i].first - 1;
     return before > t->base.index ? before : t->base.index;
 }

@@ -102,18 +102,20 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
     /* Ignore a delayed message from an aborted transfer if the log has grown since. */
     bool caught_up =
         last.index == m->timeout_now.last.index && last.term == m->timeout_now.last.term;
+    /* Only a voter that can store its vote, and whose log is not being replaced, may campaign. */
     if (!current || !caught_up || !r->self_voter || r->disk_failed || r->installing.done) {
         return;
     }
     cluster_time_follow(r, m->cluster_time_us);
-    /* The quiet period does not apply here. Any acknowledged promise was made either to this
-     * leader, which has released its lease, or to an earlier leader whose lease expired before this
-     * one was elected. */
+    /* This node campaigns even before quiet_until_us, which protects promises that it may have
+     * forgotten in a restart. Any acknowledged promise was made either to this leader, which has
+     * released its lease, or to an earlier leader whose lease expired before this one was
+     * elected. */
     if (r->promise.leader == m->from) {
         lease_void_promise(r);
     }
     raft_clear_leader(r, RAFT_LOST_STEPPED_DOWN);
     r->transfer_campaign = true;
     r->transfer_from = m->from;
-    election_campaign(r, false);
+    election_campaign(r, false); /* The voters still hear the leader and would refuse a pre-vote. */
 }

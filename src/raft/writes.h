@@ -23,7 +23,7 @@ struct writes {
     uint32_t capacity; /* power of two */
     uint32_t head;
     uint32_t count;
-    uint64_t last_seq;
+    uint64_t last_seq; /* Sequence number of the latest write, or 0 before the first. */
 };
 
 void writes_init(struct writes *w);
