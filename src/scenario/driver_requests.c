@@ -6,29 +6,38 @@
 #include "scenario/actions/actions.h"
 #include "wire/reader.h"
 
+/* The object that the leading parameters of a request identify. Each scope has the parameters of
+ * the previous one, followed by one more. */
+enum scope {
+    GLOBAL,  /* [...] */
+    CLUSTER, /* [cluster, ...] */
+    NODE,    /* [cluster, node, ...] */
+    LINK,    /* [cluster, from, to, ...] */
+};
+
 static const struct {
     const char *method;
     void (*handler)(struct test_request *request);
-    enum { FREE, CLUSTER, NODE, LINK } scope; /* object identified by the leading parameters */
+    enum scope scope;
 } actions[] = {
-    {"scenario_loaded", action_loaded, FREE},
-    {"scenario_unloadable", action_ended, FREE},
-    {"scenario_ended", action_ended, FREE},
-    {"scenario_faults", action_faults, FREE},
-    {"scenario_exploration", action_exploration, FREE},
-    {"scenario_branch", action_branch, FREE},
-    {"scenario_extend", action_extend, FREE},
-    {"scenario_omit_clocks", action_omit_clocks, FREE},
-    {"message_types", action_message_types, FREE},
-    {"mock_calls", action_mock_calls, FREE},
-    {"locate_source", action_locate_source, FREE},
-    {"real_path", action_real_path, FREE},
-    {"list_lua_files", action_list_lua_files, FREE},
-    {"read_settings", action_read_settings, FREE},
-    {"read_source", action_read_source, FREE},
-    {"read_users_machine", action_read_users_machine, FREE},
+    {"scenario_loaded", action_loaded, GLOBAL},
+    {"scenario_unloadable", action_ended, GLOBAL},
+    {"scenario_ended", action_ended, GLOBAL},
+    {"scenario_faults", action_faults, GLOBAL},
+    {"scenario_exploration", action_exploration, GLOBAL},
+    {"scenario_branch", action_branch, GLOBAL},
+    {"scenario_extend", action_extend, GLOBAL},
+    {"scenario_omit_clocks", action_omit_clocks, GLOBAL},
+    {"message_types", action_message_types, GLOBAL},
+    {"mock_calls", action_mock_calls, GLOBAL},
+    {"locate_source", action_locate_source, GLOBAL},
+    {"real_path", action_real_path, GLOBAL},
+    {"list_lua_files", action_list_lua_files, GLOBAL},
+    {"read_settings", action_read_settings, GLOBAL},
+    {"read_source", action_read_source, GLOBAL},
+    {"read_users_machine", action_read_users_machine, GLOBAL},
     {"cluster_prepare_deploy", action_prepare_deploy, CLUSTER},
-    {"cluster_open", action_open, FREE},
+    {"cluster_open", action_open, GLOBAL},
     {"cluster_close", action_close, CLUSTER},
     {"cluster_start", action_start, CLUSTER},
     {"cluster_stop", action_stop, NODE},
@@ -79,7 +88,7 @@ static bool find_cluster(struct test_request *request)
         return false;
     }
     request->cluster = d->clusters[number - 1];
-    if (request->cluster->target == NULL || request->cluster->ended) {
+    if (request->cluster->target == NULL || request->cluster->is_closing) {
         test_request_fail(request, ERR_INVALID, "the cluster is closed");
         return false;
     }
@@ -95,7 +104,8 @@ static void record_request(const struct test_request *request, const struct scri
     }
 }
 
-static bool resolve_scope(struct test_request *request, int scope)
+/* Reads the leading parameters into the request. On error, fails the request and returns false. */
+static bool resolve_scope(struct test_request *request, enum scope scope)
 {
     if (scope >= CLUSTER && !find_cluster(request)) {
         return false;
@@ -118,7 +128,7 @@ static void dispatch_action(struct test_request *request, const struct script_re
     const char *method = call->method;
     for (size_t i = 0; i < sizeof actions / sizeof actions[0]; i++) {
         if (strcmp(method, actions[i].method) == 0) {
-            if (resolve_scope(request, (int)actions[i].scope)) {
+            if (resolve_scope(request, actions[i].scope)) {
                 record_request(request, call);
                 actions[i].handler(request);
             }

@@ -83,7 +83,8 @@ void action_events(struct test_request *request);
 void action_check(struct test_request *request);
 void action_trace(struct test_request *request);
 
-/* apps.c */
+/* ---- apps.c -------------------------------------------------------------------------- */
+
 void action_locate_source(struct test_request *request);
 void action_list_lua_files(struct test_request *request);
 void action_read_settings(struct test_request *request);

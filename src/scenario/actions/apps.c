@@ -12,8 +12,9 @@
 #include "script/core/sources.h"
 #include "wire/writer.h"
 
-/* A file next to the test takes precedence, because projects share names such as main.lua. A
- * directory, such as ".", does not. */
+/* Chooses between `path` in the working directory and `nearby`, the same path in the directory of
+ * the test. If both exist, a nearby file takes precedence, because projects share names such as
+ * main.lua. A nearby directory, such as ".", does not. */
 static bool prefers_nearby(const char *path, const char *nearby)
 {
     struct stat here, there;
@@ -33,8 +34,9 @@ static void read_path(struct test_request *request, char path[PATH_MAX])
 {
     test_request_next_text(request, path, PATH_MAX);
     const char *file = request->driver->run->file->path, *slash = strrchr(file, '/');
+    const int directory_size = slash != NULL ? (int)(slash + 1 - file) : 0; /* with the slash */
     struct buffer nearby = {0};
-    buffer_add_format(&nearby, "%.*s%s", slash != NULL ? (int)(slash + 1 - file) : 0, file, path);
+    buffer_add_format(&nearby, "%.*s%s", directory_size, file, path);
     bool is_relative = path[0] != 0 && path[0] != '/';
     if (is_relative && prefers_nearby(path, buffer_text(&nearby))) {
         snprintf(path, PATH_MAX, "%s", buffer_text(&nearby));
@@ -42,8 +44,9 @@ static void read_path(struct test_request *request, char path[PATH_MAX])
     buffer_close(&nearby);
 }
 
-/* Evaluating a file takes a process, which is too slow for each script in thousands of runs. Nearly
- * all scripts require the API module, which settings cannot do. */
+/* Returns true if the file holds an app's settings instead of a script. The full check evaluates
+ * the file in a new process, which is too slow for each script in thousands of runs. It is skipped
+ * for a file that requires the API module, as nearly all scripts do and settings cannot. */
 static bool contains_settings(const char *path)
 {
     static const char module[] = "require \"moonkeeper\"";
@@ -114,7 +117,7 @@ void action_read_settings(struct test_request *request)
     settings_file_close(&file);
 }
 
-/* read_source [path] -> contents */
+/* read_source [path] -> contents. Also adds the file to the line coverage. */
 void action_read_source(struct test_request *request)
 {
     char path[PATH_MAX];

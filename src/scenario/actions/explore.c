@@ -1,4 +1,5 @@
-/* Actions that support aimed faults and explorations. Simulation only. */
+/* Actions that support explorations, and faults that are aimed at a particular call of a script
+ * (see sim/script_actions.h). Simulation only. */
 #include "scenario/actions/actions.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -50,7 +51,7 @@ void action_fault_call(struct test_request *request)
 /* node_fail_runs [cluster, node, program] */
 void action_fail_runs(struct test_request *request)
 {
-    if (require_actions(request) != NULL) {
+    if (require_actions(request) != NULL) { /* Only checks that this is a simulation. */
         char name[TEST_REQUEST_NAME_MAX];
         test_request_next_text(request, name, sizeof name);
         request->cluster->target->vtable->fail_runs(request->cluster->target, request->node, name);
@@ -58,8 +59,9 @@ void action_fail_runs(struct test_request *request)
     }
 }
 
-/* cluster_mark [cluster, node, label, is_start, time_ms]: starts or ends a period on the report page,
- * which gets it from the recorded requests. Node 0 stands for an outage of the work. */
+/* cluster_mark [cluster, node, label, is_start, time_ms]: starts or ends a period on the report
+ * page. Node 0 stands for an outage of the work. There is nothing to do here, because the
+ * dispatcher has already added the request to the recording. */
 void action_mark(struct test_request *request)
 {
     test_request_reply_nil(request);
@@ -90,8 +92,12 @@ void action_exploration(struct test_request *request)
 void action_branch(struct test_request *request)
 {
     struct branches *b = request->driver->run->branches;
+    bool injects = true; /* A run without branches has only one schedule. */
+    if (b != NULL) {
+        injects = branches_take(b, read_u32_max(&request->params, b->count - 1));
+    }
     struct buffer out = {0};
-    write_bool(&out, b == NULL || branches_take(b, read_u32_max(&request->params, b->count - 1)));
+    write_bool(&out, injects);
     test_request_reply_buffer(request, &out);
 }
 

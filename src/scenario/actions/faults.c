@@ -9,6 +9,8 @@
 
 /* ---- processes ------------------------------------------------------------------------------- */
 
+/* Counts one of the awaited replies. After the last one, replies to the test with the first error,
+ * if any. */
 static void on_started(void *ctx, const struct node_reply *reply)
 {
     struct test_request *request = ctx;
@@ -29,7 +31,7 @@ static void on_started(void *ctx, const struct node_reply *reply)
     test_request_reply_buffer(request, &out);
 }
 
-/* cluster_start [cluster, node or nil] -> true */
+/* cluster_start [cluster, node or nil] -> true. nil starts the initial members that are down. */
 void action_start(struct test_request *request)
 {
     struct target *t = request->cluster->target;
@@ -127,8 +129,10 @@ void action_reload(struct test_request *request)
         test_request_fail(request, e, "%s", errmsg.text);
         return;
     }
-    struct target_options **kept = &request->cluster->reloaded[request->node - 1], *before = *kept;
-    *kept = options;
+    /* The target borrows the options until the next reload, so the cluster keeps the new ones, and
+     * the previous ones are freed only after the call. */
+    struct target_options *before = request->cluster->reloaded[request->node - 1];
+    request->cluster->reloaded[request->node - 1] = options;
     request->cluster->has_other_writers |= options->scripts_count > 0;
     /* This may free the request. */
     t->vtable->reload(t, request->node, options, force, test_request_forward_reply, request);

@@ -7,13 +7,21 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { BODY_BYTES_MAX = 1 << 20, FIELDS_MAX = 64, US_PER_MS = 1000, LATENCY_MS = 1 };
+enum {
+    BODY_BYTES_MAX = 1 << 20,
+    FIELDS_MAX = 64,
+    FIELD_BYTES_MAX = 1024, /* of a header's name or value */
+    STATUS_MAX = 599,
+    US_PER_MS = 1000,
+    DEFAULT_LATENCY_US = 1000,
+};
 
 struct server_options {
     struct http_server_rule rule;
     struct buffer fields;
 };
 
+/* Parses one status or a list of them. */
 static void parse_statuses(struct reader *r, struct http_server_rule *rule)
 {
     uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : 1;
@@ -22,11 +30,13 @@ static void parse_statuses(struct reader *r, struct http_server_rule *rule)
         return;
     }
     for (uint32_t i = 0; i < count; i++) {
-        rule->statuses[i] = (int)read_u32_max(r, 599);
+        rule->statuses[i] = (int)read_u32_max(r, STATUS_MAX);
     }
     rule->statuses_count = count;
 }
 
+/* Parses one duration or {min, max}. The test's maximum is inclusive and that of a sim_span is not,
+ * so the span ends 1 us later. */
 static void parse_latency(struct reader *r, struct sim_span *latency)
 {
     bool range = reader_peek(r) == WIRE_ARRAY;
@@ -43,6 +53,7 @@ static void parse_latency(struct reader *r, struct sim_span *latency)
 /* Converts a header map to a flat list of names and values. */
 static void parse_headers(struct reader *r, struct buffer *out)
 {
+    /* An empty table may be encoded as an array. */
     uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : read_map(r);
     if (count > FIELDS_MAX) {
         reader_fail(r, ERR_INVALID);
@@ -50,10 +61,11 @@ static void parse_headers(struct reader *r, struct buffer *out)
     }
     write_array(out, 2 * count);
     for (uint32_t i = 0; i < 2 * count; i++) {
-        write_str(out, read_str_or_bin(r, TEST_REQUEST_NAME_MAX * 16));
+        write_str(out, read_str_or_bin(r, FIELD_BYTES_MAX));
     }
 }
 
+/* Adds a list of nodes to a set in which node i is bit i - 1. */
 static void parse_nodes(struct reader *r, uint32_t *hosts)
 {
     uint32_t count = read_array(r);
@@ -93,7 +105,7 @@ void action_http_server(struct test_request *request)
 {
     struct target *t = request->cluster->target;
     struct server_options o = {
-        .rule.latency = {.min_us = LATENCY_MS * US_PER_MS, .max_us = LATENCY_MS * US_PER_MS + 1}};
+        .rule.latency = {.min_us = DEFAULT_LATENCY_US, .max_us = DEFAULT_LATENCY_US + 1}};
     char text[URL_TEXT_MAX];
     struct url url;
     struct errmsg errmsg = {""};
@@ -190,6 +202,7 @@ static const char *lookup_method(const char *name)
     return NULL;
 }
 
+/* Reads a string and returns a copy, which the caller frees. */
 static char *next_string(struct reader *r)
 {
     struct bytes text = read_str_or_bin(r, VALUE_BYTES_MAX);
@@ -233,7 +246,7 @@ void action_http(struct test_request *request)
         test_request_fail(request, ERR_INVALID,
                           "node:http(method, \"/path\", body, { headers, timeout_ms, user })");
     } else {
-        request->cluster->has_other_writers = true;
+        request->cluster->has_other_writers = true; /* The history does not see HTTP requests. */
         t->vtable->http(t, request->node, &outgoing, test_request_forward_reply, request);
     }
     free_fields(fields, count);

@@ -4,6 +4,8 @@
 #include "scenario/actions/actions.h"
 #include "wire/writer.h"
 
+/* Hands the queued calls to the waiting task, if there are both. The stage is interrupted so that
+ * the handlers run before time advances. */
 static void deliver_calls(struct driver *d)
 {
     struct driver_mocks *mocks = &d->mocks;

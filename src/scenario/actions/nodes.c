@@ -36,6 +36,7 @@ static struct node_state read_state(struct bytes map)
     return s;
 }
 
+/* Counts one of the awaited replies, and replies to the test after the last one. */
 static void finish_leader_query(struct test_request *request)
 {
     if (--request->waiting > 0) {
@@ -62,15 +63,18 @@ static void on_state(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         struct node_state s = read_state(reply->result);
         if (s.is_leader && s.term > request->best_term) {
+            /* Even a leader that is not ready supersedes those of earlier terms. */
+            const bool is_eligible = s.ready || !request->ready_only;
             request->best_term = s.term;
-            request->best_node = s.ready || !request->ready_only ? query->node : 0;
+            request->best_node = is_eligible ? query->node : 0;
         }
     }
     free(query);
     finish_leader_query(request);
 }
 
-/* Returns a set in which node i is bit i - 1. */
+/* Reads a list of nodes, or nil for all, and returns a set in which node i is bit i - 1. An empty
+ * list may be encoded as a map. */
 static uint32_t read_node_set(struct test_request *request)
 {
     if (test_request_next_is_nil(request)) {
@@ -95,13 +99,13 @@ void action_leader(struct test_request *request)
     struct target *t = request->cluster->target;
     uint32_t among = read_node_set(request);
     request->ready_only = read_bool(&request->params);
-    request->waiting = 1;
+    request->waiting = 1; /* prevents completion until all queries are issued */
     struct buffer params = {0};
     write_array(&params, 0);
-    for (uint32_t node = 1;
-         node <= request->cluster->options.nodes + request->cluster->options.spares; node++) {
-        if ((among & UINT32_C(1) << (node - 1)) == 0 || !t->vtable->alive(t, node) ||
-            t->vtable->paused(t, node)) {
+    const struct target_options *o = &request->cluster->options;
+    for (uint32_t node = 1; node <= o->nodes + o->spares; node++) {
+        const bool is_selected = (among & (UINT32_C(1) << (node - 1))) != 0;
+        if (!is_selected || !t->vtable->alive(t, node) || t->vtable->paused(t, node)) {
             continue;
         }
         struct state_query *query = NEW(struct state_query);
@@ -205,15 +209,16 @@ static bool is_rule(const char *rule)
     return false;
 }
 
-/* cluster_check [cluster, rule or nil] */
+/* cluster_check [cluster, rule or nil]. The target checks the safety rules, and on_checked() the kv
+ * history. nil selects both, but omits a history that is incomplete. */
 void action_check(struct test_request *request)
 {
     struct target *t = request->cluster->target;
     char rule[TEST_REQUEST_NAME_MAX];
     test_request_next_text(request, rule, sizeof rule);
     bool linearizable = strcmp(rule, "linearizable") == 0;
-    bool all = rule[0] == 0 && !request->cluster->has_other_writers;
-    request->checks_history = all || linearizable;
+    bool is_implied = rule[0] == 0 && !request->cluster->has_other_writers;
+    request->checks_history = is_implied || linearizable;
     if (linearizable) {
         on_checked(request, &(struct node_reply){.err = ERR_OK});
     } else if (rule[0] != 0 && !is_rule(rule)) {

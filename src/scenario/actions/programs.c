@@ -70,7 +70,7 @@ void action_program(struct test_request *request)
 void action_allow_user(struct test_request *request)
 {
     struct target *t = request->cluster->target;
-    struct target_program p = {0};
+    struct target_program p = {0}; /* only for parsing the option "node" */
     char name[TEST_REQUEST_NAME_MAX];
     test_request_next_text(request, name, sizeof name);
     bool is_allowed = read_bool(&request->params);

@@ -27,10 +27,13 @@ void action_socket_input(struct test_request *request)
     uint64_t connection = read_u64(&request->params);
     struct bytes name = read_str_or_bin(&request->params, TEST_REQUEST_NAME_MAX);
     struct bytes data = read_str_or_bin(&request->params, SOCKET_CHUNK_BYTES);
-    enum err e = ERR_INVALID;
+    if (request->params.err != ERR_OK || t->vtable->socket_input == NULL) {
+        test_request_reply(request, ERR_INVALID, NULL, (struct bytes){0});
+        return;
+    }
+    enum err e = ERR_INVALID; /* if the name is unknown */
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
-        if (request->params.err == ERR_OK && t->vtable->socket_input != NULL &&
-            bytes_is(name, names[i])) {
+        if (bytes_is(name, names[i])) {
             e = t->vtable->socket_input(t, request->node, connection, (enum sim_socket_input)i,
                                         data);
         }
