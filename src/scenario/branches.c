@@ -47,6 +47,7 @@ void branches_close(struct branches *b)
     *b = (struct branches){0};
 }
 
+/* Waits until at most remaining_max children are left. */
 static void wait_for_children(struct branches *b, uint32_t remaining_max)
 {
     for (; b->children > remaining_max; b->children--) {
@@ -64,15 +65,18 @@ bool branches_take(struct branches *b, uint32_t index)
 {
     ASSERT(index < b->count);
     struct branch *branch = &b->at[index];
+    /* A child never forks, and the trunk forks only once for each schedule. */
     if (b->own != NULL || branch->is_taken) {
         return b->own == branch;
     }
     branch->is_taken = true;
-    wait_for_children(b, b->children_max - 1);
-    fflush(NULL); /* avoid duplicating buffered output in the child */
+    wait_for_children(b, b->children_max - 1); /* makes room for one more */
+    fflush(NULL);                              /* avoid duplicating buffered output in the child */
     const pid_t trunk = getpid(), child = fork();
     if (child == 0) {
         prctl(PR_SET_PDEATHSIG, SIGKILL);
+        /* The trunk may have exited before prctl(). The result of this child goes to its own file
+         * instead of the trunk's pipe. */
         if (getppid() != trunk || dup2(branch->result_file, b->result_pipe) < 0) {
             _exit(1);
         }
@@ -80,6 +84,7 @@ bool branches_take(struct branches *b, uint32_t index)
         b->children = 0;
         return true;
     }
+    /* If fork() has failed, the branch has no result, and the runner repeats it alone. */
     if (child > 0) {
         b->children++;
     }

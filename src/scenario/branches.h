@@ -15,17 +15,18 @@
 struct branch {
     const char *schedule;
     int result_file; /* receives what the child writes to result_pipe; -1 if it is unavailable */
-    bool is_taken;
+    bool is_taken;   /* the trunk has tried to fork for this schedule */
 };
 
 /* A zeroed structure is empty. */
 struct branches {
     struct branch *at;
     uint32_t count;
-    uint32_t children_max; /* number of children that run at the same time; at least 1 */
-    int result_pipe;       /* the trunk's pipe to the runner */
-    uint32_t taken, children;
-    const struct branch *own; /* NULL in the trunk */
+    uint32_t children_max;    /* number of children that run at the same time; at least 1 */
+    int result_pipe;          /* the trunk's pipe to the runner */
+    uint32_t taken;           /* number of branches with is_taken */
+    uint32_t children;        /* number of children that have not been waited for */
+    const struct branch *own; /* the branch that this child injects; NULL in the trunk */
 };
 
 /* ---- in the runner ---- */

@@ -15,7 +15,7 @@ static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body
 {
     struct disk_log *l = ctx;
     uint64_t hash = XXH3_64bits(body.data, body.size);
-    if (l->last == 0) {
+    if (l->last == 0) { /* The first entry determines where the log begins. */
         l->base = l->last = index - 1;
     }
     size_t count = l->last - l->base;
@@ -88,7 +88,7 @@ enum err disk_log_read(const char *directory, const char *node, struct disk_log 
     };
     struct store_recovered recovered;
     e = store_open(&options, &store, &recovered, errmsg);
-    if (e == ERR_OK && out->last == 0) {
+    if (e == ERR_OK && out->last == 0) { /* The log has no entries. */
         out->base = out->last = recovered.base.index;
     }
 done:
@@ -117,6 +117,7 @@ uint64_t disk_log_mismatch(const struct disk_log *a, const struct disk_log *b)
 {
     uint64_t index = a->last < b->last ? a->last : b->last;
     uint64_t base = a->base > b->base ? a->base : b->base;
+    /* Find the last index at which the terms agree. The logs may differ after it. */
     while (index > base && disk_log_at(a, index)->term != disk_log_at(b, index)->term) {
         index--;
     }

@@ -93,6 +93,7 @@ void line_coverage_merge(struct coverage *sum, struct bytes data)
 
 /* ---- executable lines ------------------------------------------------------------------------ */
 
+/* A file, and which of its lines count toward its coverage. */
 struct listing {
     const struct coverage_file *file;
     bool *is_executable; /* line i is at [i - 1] */
@@ -133,7 +134,8 @@ static struct listing list_lines(const struct coverage_file *file)
     lua_State *L = luaL_newstate();
     ASSERT(L != NULL);
     if (sources_compile(L, file->path, text) == LUA_OK) {
-        /* The simulated nodes have verified the dump format. */
+        /* This depends on the format of Lua's bytecode, which the simulated nodes have already
+         * verified. */
         machine_bytecode_visit_lines(L, -1, on_instruction_line, &l);
     }
     lua_close(L);
@@ -184,29 +186,42 @@ static void add_summary_row(const char *name, int name_width, struct totals n, s
                       (unsigned)(UINT64_C(100) * n.ran / n.executable));
 }
 
-/* Appends "  3, 8-12". A range continues across lines that are not executable. */
+/* Returns true if the line, counted from 1, is executable and never ran. */
+static bool is_missed(const struct listing *l, uint32_t line)
+{
+    return l->is_executable[line - 1] && l->file->counts[line - 1] == 0;
+}
+
+/* Returns the last missed line of the range that starts at first. A range continues across lines
+ * that are not executable. */
+static uint32_t find_range_end(const struct listing *l, uint32_t first)
+{
+    uint32_t last = first;
+    for (uint32_t line = first + 1; line <= l->file->lines_count; line++) {
+        if (is_missed(l, line)) {
+            last = line;
+        } else if (l->is_executable[line - 1]) {
+            break;
+        }
+    }
+    return last;
+}
+
+/* Appends "  3, 8-12". */
 static void add_missed_ranges(const struct listing *l, struct buffer *out)
 {
     const char *separator = "  ";
-    uint32_t first = 0, last = 0;
-    for (uint32_t line = 1; line <= l->file->lines_count + 1; line++) {
-        bool is_end = line > l->file->lines_count;
-        if (!is_end && !l->is_executable[line - 1]) {
+    for (uint32_t line = 1; line <= l->file->lines_count; line++) {
+        if (!is_missed(l, line)) {
             continue;
         }
-        if (!is_end && l->file->counts[line - 1] == 0) {
-            if (first == 0) {
-                first = line;
-            }
-            last = line;
-        } else if (first != 0) {
-            buffer_add_format(out, "%s%u", separator, first);
-            if (last > first) {
-                buffer_add_format(out, "-%u", last);
-            }
-            separator = ", ";
-            first = 0;
+        const uint32_t last = find_range_end(l, line);
+        buffer_add_format(out, "%s%u", separator, line);
+        if (last > line) {
+            buffer_add_format(out, "-%u", last);
         }
+        separator = ", ";
+        line = last;
     }
 }
 
@@ -239,6 +254,7 @@ static void add_summary(const struct listing *listings, size_t count, struct buf
 
 /* ---- the tracefile --------------------------------------------------------------------------- */
 
+/* Returns true if the relative path of an embedded file leads to a file with the same text. */
 static bool is_in_working_directory(const struct coverage_file *file)
 {
     struct buffer text = {0};
@@ -261,7 +277,8 @@ static void make_parent_directories(const char *path)
     free(copy);
 }
 
-/* Appends the absolute path at which tools can read the file. */
+/* Appends the absolute path at which tools can read the file. If an embedded file is not on the
+ * disk, first writes a copy next to the tracefile. */
 static enum err add_source_path(const struct coverage_file *file, const char *tracefile,
                                 struct buffer *out, struct errmsg *errmsg)
 {
@@ -337,6 +354,7 @@ enum err line_coverage_write(const struct coverage *c, const char *path, struct 
     struct buffer records = {0};
     enum err e = ERR_OK;
     for (size_t i = 0; i < count && e == ERR_OK; i++) {
+        /* A path is listed twice only if the runs have seen different texts. */
         if (i > 0 && compare_listings(&listings[i - 1], &listings[i]) == 0) {
             e = err_format(errmsg, ERR_CONFLICT,
                            "cannot report coverage: %s changed during the tests; run them again",

@@ -21,7 +21,8 @@ void link_rules_drop(struct link_rules *r, const struct target_drop *rule)
         }
     }
     r->drops_count = kept;
-    if (rule->probability > 0 && kept < LINK_RULES_MAX) { /* at most one rule per type */
+    /* There is room for one rule per type, so only a rule without types can find the table full. */
+    if (rule->probability > 0 && kept < LINK_RULES_MAX) {
         r->drops[r->drops_count++] = *rule;
     }
 }
@@ -48,11 +49,13 @@ void link_rules_heal(struct link_rules *r)
 
 /* ---- delivery decisions ---------------------------------------------------------------------- */
 
+/* Returns a value from min_us through max_us. */
 static uint64_t random_delay(struct link_rules *r, uint64_t min_us, uint64_t max_us)
 {
     return min_us >= max_us ? min_us : rng_range(&r->rng, min_us, max_us + 1);
 }
 
+/* Decides whether to drop a frame. A rule with a count is removed when it has dropped that many. */
 static bool is_dropped(struct link_rules *r, unsigned type)
 {
     if (r->quality.loss > 0 && rng_chance(&r->rng, r->quality.loss)) {

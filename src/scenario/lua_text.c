@@ -25,8 +25,8 @@ static void add_float(struct buffer *out, double number)
     } else if (isinf(number)) {
         buffer_add_format(out, number > 0 ? "1/0" : "-1/0");
     } else {
-        buffer_add_format(out, "%#.17g",
-                          number); /* Without a point, 2.0 would become an integer. */
+        /* The flag # keeps the point, without which 2.0 would become an integer. */
+        buffer_add_format(out, "%#.17g", number);
     }
 }
 
@@ -51,7 +51,11 @@ static void add_table(struct buffer *out, struct reader *r, int depth)
 
 static void add_value(struct buffer *out, struct reader *r, int depth)
 {
-    switch (depth <= VALUE_DEPTH_MAX ? reader_peek(r) : WIRE_NONE) {
+    if (depth > VALUE_DEPTH_MAX) {
+        reader_fail(r, ERR_INVALID);
+        return;
+    }
+    switch (reader_peek(r)) {
     case WIRE_NIL:
         read_nil(r);
         buffer_add_format(out, "nil");

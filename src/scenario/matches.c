@@ -15,6 +15,8 @@ static struct check_match *find_check(const struct matches *m, struct bytes name
     return NULL;
 }
 
+/* Merges one run's report of a check. Of all messages, the one that sorts first is kept, so the
+ * order of the runs does not matter. A match has an empty message, which precedes all others. */
 static void add_check(struct matches *m, struct reader *r)
 {
     read_array(r);
@@ -29,7 +31,7 @@ static void add_check(struct matches *m, struct reader *r)
         buffer_add_bytes(&check->name, name);
         buffer_add_bytes(&check->where, where);
     } else if (bytes_compare(message, buffer_bytes(&check->message)) >= 0) {
-        return; /* The least message is kept, and a match has the least of all. */
+        return;
     }
     buffer_clear(&check->message);
     buffer_add_bytes(&check->message, message);

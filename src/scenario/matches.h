@@ -23,7 +23,7 @@ struct matches {
 /* Adds the checks of one run: a MessagePack array of [name, where, message], or nothing. The result does
  * not depend on the order of the runs. */
 void matches_add_run(struct matches *m, struct bytes checks);
-/* Returns a check that has never matched, or NULL. */
+/* Returns the first check by name that has never matched, or NULL. */
 const struct check_match *matches_find_unmatched(const struct matches *m);
 void matches_close(struct matches *m);
 

@@ -19,15 +19,15 @@ enum { US_PER_MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX
 _Static_assert(TARGET_NODES_MAX == 32, "the message in parse_node_count() states this limit");
 _Static_assert(TARGET_SCRIPTS_MAX == 16, "the message in parse_scripts() states this limit");
 
-/* Parser state. */
+/* Parser state. Only the first error is kept. */
 struct parser {
     struct reader r;
-    const char *action;
+    const char *action; /* the Lua function, for error messages */
     struct target_options *o;
-    struct bytes config; /* default for scripts without their own config */
-    const char *key;
-    bool has_latency; /* latency_ms was given, which overrides a network preset */
-    bool settings;    /* also accept node configuration settings */
+    struct bytes config;   /* default for scripts without their own config */
+    const char *key;       /* the option that is being parsed */
+    bool has_latency;      /* latency_ms was given, which overrides a network preset */
+    bool accepts_settings; /* also accept node configuration settings */
     struct errmsg *errmsg;
     enum err err;
 };
@@ -77,8 +77,9 @@ static void parse_probability(struct parser *p, void *out)
     *(double *)out = value;
 }
 
-/* Parses {min, max} or a single number, given in milliseconds, and stores the range as two uint64_t
- * values in microseconds. */
+/* Parses {min, max} or a single number, given in milliseconds, and stores the range in
+ * microseconds. out points to a field X_min_us of struct target_options, which X_max_us directly
+ * follows. */
 static void parse_duration_range(struct parser *p, void *out)
 {
     static const char expected[] = "{ min, max } in ms";
@@ -129,6 +130,8 @@ static void parse_network(struct parser *p, void *out)
 
 /* ---- scripts --------------------------------------------------------------------------------- */
 
+/* Returns a copy of a nonempty string, which the caller frees. On error, fails the option and
+ * returns NULL. */
 static char *parse_text(struct parser *p, size_t bytes_max, const char *expected)
 {
     struct bytes text = read_str_or_bin(&p->r, bytes_max);
@@ -217,6 +220,7 @@ static void parse_terms(struct parser *p, struct target_log *log)
         fail(p, expected);
         return;
     }
+    /* terms is not NULL even for an empty log, which shows that the node's log was given. */
     log->terms = alloc_zeroed(count > 0 ? count : 1, sizeof *log->terms);
     log->count = count;
     uint64_t last = 1;
@@ -251,6 +255,8 @@ static void parse_logs(struct parser *p, void *out)
 
 /* ---- node settings --------------------------------------------------------------------------- */
 
+/* Returns the setting with this key, or NULL if there is none or the simulation does not support
+ * it. */
 static const struct setting *find_setting(const struct setting *settings, struct bytes key)
 {
     while (settings->key != NULL && !bytes_is(key, settings->key)) {
@@ -284,7 +290,8 @@ static void parse_setting(struct parser *p, const struct setting *s)
     buffer_add_format(out, ", ");
 }
 
-static enum err read_config(struct target_options *o, struct errmsg *errmsg)
+/* Evaluates o->settings like a configuration file, and stores the node's effective options in o. */
+static enum err apply_settings(struct target_options *o, struct errmsg *errmsg)
 {
     struct config c;
     struct buffer text = {0};
@@ -310,7 +317,7 @@ static enum err read_config(struct target_options *o, struct errmsg *errmsg)
 struct option {
     const char *name;
     void (*parse)(struct parser *p, void *out);
-    void *out;
+    void *out; /* destination; NULL if the function stores the value through the parser */
 };
 
 static enum err unknown_option_error(struct parser *p, struct bytes key, const struct option *table,
@@ -321,17 +328,19 @@ static enum err unknown_option_error(struct parser *p, struct bytes key, const s
     for (size_t i = 0; i < count; i++) {
         names[i] = table[i].name;
     }
-    for (const struct setting *s = config_schema; s->key != NULL && p->settings; s++) {
+    for (const struct setting *s = config_schema; s->key != NULL && p->accepts_settings; s++) {
         ASSERT(count < sizeof names / sizeof names[0]);
-        if (find_setting(s, bytes_of_string(s->key)) != NULL) {
+        if (s->simulated) {
             names[count++] = s->key;
         }
     }
     snprintf(word, sizeof word, "%.*s", (int)key.size, (const char *)key.data);
     const char *nearest = nearest_name(word, names, count);
-    return err_format(p->errmsg, ERR_INVALID, "%s: unknown option \"%s\"%s%s%s", p->action, word,
-                      nearest != NULL ? "; did you mean \"" : "", nearest != NULL ? nearest : "",
-                      nearest != NULL ? "\"?" : "");
+    if (nearest == NULL) {
+        return err_format(p->errmsg, ERR_INVALID, "%s: unknown option \"%s\"", p->action, word);
+    }
+    return err_format(p->errmsg, ERR_INVALID, "%s: unknown option \"%s\"; did you mean \"%s\"?",
+                      p->action, word, nearest);
 }
 
 static enum err validate_options(struct parser *p)
@@ -401,7 +410,8 @@ static enum err parse_options(struct parser *p, const struct option *table, size
     for (uint32_t i = 0; i < count && p->err == ERR_OK; i++) {
         struct bytes key = read_str_or_bin(&p->r, NAME_MAX_BYTES);
         const struct option *option = find_option(table, table_count, key);
-        const struct setting *setting = p->settings ? find_setting(config_schema, key) : NULL;
+        const struct setting *setting =
+            p->accepts_settings ? find_setting(config_schema, key) : NULL;
         if (option != NULL) {
             p->key = option->name;
             option->parse(p, option->out);
@@ -437,13 +447,16 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
         {"config", parse_config, NULL},
         {"logs", parse_logs, NULL},
     };
-    struct parser p = {
-        .r = reader_of(map), .action = "t.cluster", .o = out, .settings = true, .errmsg = errmsg};
+    struct parser p = {.r = reader_of(map),
+                       .action = "t.cluster",
+                       .o = out,
+                       .accepts_settings = true,
+                       .errmsg = errmsg};
     enum err e = parse_options(&p, table, sizeof table / sizeof table[0]);
     if (e != ERR_OK) {
         return e;
     }
-    e = read_config(out, errmsg);
+    e = apply_settings(out, errmsg);
     if (e != ERR_OK) {
         return e;
     }

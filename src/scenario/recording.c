@@ -36,6 +36,8 @@ static void write_short_text(struct buffer *out, struct bytes text)
 
 static void copy_short_value(struct reader *r, unsigned depth, struct buffer *out);
 
+/* Copies the first elements of a map or array, and adds an ellipsis if it omits any. A container at
+ * the maximum depth keeps no elements. */
 static void copy_short_container(struct reader *r, unsigned depth, struct buffer *out)
 {
     bool is_map = reader_peek(r) == WIRE_MAP;
@@ -63,7 +65,7 @@ static void copy_short_container(struct reader *r, unsigned depth, struct buffer
     }
 }
 
-/* Also converts binary data to text. */
+/* Copies the next value, shortening long texts and containers. Binary data becomes text. */
 static void copy_short_value(struct reader *r, unsigned depth, struct buffer *out)
 {
     enum wire_type type = reader_peek(r);
@@ -76,7 +78,8 @@ static void copy_short_value(struct reader *r, unsigned depth, struct buffer *ou
     }
 }
 
-/* Writes a key and {omitted, items} for a sequence of concatenated values. */
+/* Writes a key and {omitted, items} for a sequence of concatenated values. Only the last
+ * LIST_ITEMS_MAX values are kept. */
 static void write_list(struct buffer *out, const char *key, struct bytes values)
 {
     uint64_t count = 0;
@@ -109,6 +112,20 @@ static bool is_one_of(struct bytes text, const char *const *names)
     return *names != NULL;
 }
 
+/* Returns true for a node_call whose RPC method changes the cluster. The parameters are
+ * [cluster, node, method, params]. */
+static bool is_changing_call(const char *method, struct bytes params)
+{
+    static const char *const calls[] = {"propose",         "transfer",       "members_add",
+                                        "members_promote", "members_remove", NULL};
+    if (strcmp(method, "node_call") != 0) {
+        return false;
+    }
+    char call[32];
+    view_as_text(view_at(params, 2), call, sizeof call);
+    return is_one_of(bytes_of_string(call), calls);
+}
+
 void recording_add_request(struct recording *r, uint64_t time_us, const char *method,
                            struct bytes params)
 {
@@ -116,15 +133,10 @@ void recording_add_request(struct recording *r, uint64_t time_us, const char *me
         "cluster_stop",     "cluster_crash",     "cluster_pause", "cluster_wipe", "cluster_reload",
         "cluster_cut",      "cluster_heal",      "cluster_delay", "cluster_drop", "cluster_skew",
         "cluster_set_wall", "cluster_step_wall", "cluster_disk",  "cluster_mark", NULL};
-    static const char *const calls[] = {"propose",         "transfer",       "members_add",
-                                        "members_promote", "members_remove", NULL};
-    char call[32];
     struct buffer *out = NULL;
     if (is_one_of(bytes_of_string(method), faults)) {
         out = &r->faults;
-    } else if (strcmp(method, "node_call") == 0 &&
-               is_one_of(bytes_of_string(view_as_text(view_at(params, 2), call, sizeof call)),
-                         calls)) {
+    } else if (is_changing_call(method, params)) {
         out = &r->calls;
     }
     if (out != NULL) {
@@ -137,7 +149,8 @@ void recording_add_request(struct recording *r, uint64_t time_us, const char *me
 
 /* ---- what the target knows ------------------------------------------------------------------- */
 
-/* An array is much smaller than a map, and actions are the bulk of most recordings. */
+/* Writes an action in the order that parseAction() in the page expects. An array is much smaller
+ * than a map, and actions are the bulk of most recordings. */
 static void write_action(struct buffer *out, const struct script_action *a)
 {
     write_array(out, 12);
@@ -190,6 +203,7 @@ static void write_programs(struct buffer *out, struct target *t)
     if (t->vtable->programs != NULL) {
         t->vtable->programs(t, &(struct run_filter){.end = UINT64_MAX}, &runs);
     }
+    /* write_list() takes the elements without the header of their array. */
     struct reader r = reader_of(buffer_bytes(&runs));
     read_array(&r);
     write_list(out, "programs", bytes_of(r.at, runs.size > 0 ? reader_left(&r) : 0));
@@ -224,7 +238,7 @@ void recording_write(const struct recording *r, struct target *t, uint64_t end_u
     write_u64_field(out, "start_us", r->start_us);
     write_u64_field(out, "end_us", end_us);
     write_text(out, "lists");
-    write_map(out, 9);
+    write_map(out, 9); /* write_actions() writes three of the lists. */
     write_list(out, "states", buffer_bytes(&r->marks.states));
     write_list(out, "logs", buffer_bytes(&r->marks.logs));
     write_list(out, "faults", buffer_bytes(&r->faults));

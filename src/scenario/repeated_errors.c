@@ -6,8 +6,9 @@
 
 #include "base/alloc.h"
 
-/* A timeline truncates long lines, and the lengths of their numbers determine where. A key is short
- * enough to end before that point. */
+/* A timeline truncates long lines, so two repetitions of an error can end at different points if
+ * their numbers differ in length. KEY_BYTES is small enough for a key to end before either
+ * point. */
 enum { KEY_BYTES = 300, INDENT = 16 };
 
 static const char traceback_field[] = " traceback=\"stack traceback:";
@@ -41,6 +42,7 @@ static void set_key(struct line *line)
     if (!is_error) {
         return;
     }
+    /* True if the last character other than a digit was the colon of ".lua:". */
     bool is_source_line = false;
     size_t size = 0;
     for (; *at != 0 && size < KEY_BYTES - 1 && !starts_with(at, traceback_field); at++) {
@@ -53,6 +55,7 @@ static void set_key(struct line *line)
     }
 }
 
+/* Returns the line with this key, or NULL. An empty key matches nothing. */
 static struct line *find_error(struct line *lines, size_t count, const char *key)
 {
     for (size_t i = 0; i < count && key[0] != 0; i++) {
@@ -80,6 +83,8 @@ static const char *add_frames(const char *at, struct buffer *out)
     return *at == '"' ? at + 1 : at;
 }
 
+/* Appends a line, with its traceback moved behind the other fields, and its number of
+ * repetitions. */
 static void add_line(const struct line *line, struct buffer *out)
 {
     const char *field = strstr(line->text, traceback_field);

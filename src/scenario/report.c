@@ -121,7 +121,7 @@ void report_trace(const struct scenario_result *failure, struct buffer *out)
     struct buffer text = {0};
     struct trace_lines lines = {.out = &text};
     each_line(buffer_bytes(&failure->trace), add_trace_line, &lines);
-    if (lines.count > 1) {
+    if (lines.count > 1) { /* A single frame would only repeat the location in the message. */
         buffer_add_bytes(out, buffer_bytes(&text));
     }
     buffer_close(&text);
@@ -212,15 +212,16 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
     add_block(out, "script actions around the faults and before the failure", &failure->actions);
     add_block(out, "test output", &failure->log);
     /* A search can report several failures, and their causes are rarely in the last events. */
-    if (c->search_runs == 0) {
+    const bool is_search = c->search_runs > 0;
+    if (!is_search) {
         add_block(out, "recent events (seconds, node, event)", &failure->timeline);
     }
     buffer_add_format(out, "\n%*s", INDENT, "");
-    if (c->search_runs == 0 && c->runs > 1) {
+    if (!is_search && c->runs > 1) {
         buffer_add_format(out, "failed with ");
         add_failed_seeds(c, out);
         buffer_add_format(out, "; showing seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
-    } else if (c->search_runs == 0 && !style->real) {
+    } else if (!is_search && !style->real) {
         buffer_add_format(out, "seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
     }
     buffer_add_format(out, "to reproduce: ");
@@ -231,7 +232,8 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
 void report_case(const struct suite *s, const struct suite_case *c,
                  const struct report_style *style, struct buffer *out)
 {
-    if (c == s->cases || c[-1].file != c->file) {
+    const bool is_first_in_file = c == s->cases || c[-1].file != c->file;
+    if (is_first_in_file) {
         buffer_add_format(out, "%s\n", c->file->path);
     }
     const char *name = suite_case_definition(c)->name;
@@ -335,13 +337,13 @@ void report_summary(const struct suite *s, const struct report_style *style, str
 
 /* ---- TAP ------------------------------------------------------------------------------------- */
 
-/* The prove of Debian 12 rejects version 14. */
+/* prove(1), the usual consumer of TAP, rejects version 14 on Debian 12. */
 void report_tap_plan(const struct suite *s, struct buffer *out)
 {
     buffer_add_format(out, "TAP version 13\n1..%u\n", s->cases_count);
 }
 
-/* prove ends a block at an empty line, unless that is indented too. */
+/* Indents even an empty line, at which prove would otherwise end the block. */
 static void add_yaml_line(void *ctx, struct bytes line)
 {
     struct buffer *out = ctx;
@@ -349,7 +351,7 @@ static void add_yaml_line(void *ctx, struct bytes line)
 }
 
 /* Appends a YAML literal block. Omits the white space at the start of the text, which would require
- * an indentation indicator that prove cannot read. Consumes text. */
+ * an indentation indicator that prove cannot read. Leaves text empty for the next block. */
 static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
 {
     struct buffer plain = {0};
@@ -375,22 +377,10 @@ static void add_tap_text(struct buffer *out, struct bytes text)
     }
 }
 
-void report_tap_case(const struct suite *s, const struct suite_case *c,
-                     const struct report_style *style, struct buffer *out)
+/* Ends the result line, and appends the YAML document that describes the failures. */
+static void add_tap_failures(const struct suite_case *c, const struct report_style *style,
+                             struct buffer *out)
 {
-    buffer_add_format(out, "%s %u - ", c->failed > 0 ? "not ok" : "ok",
-                      (unsigned)(c - s->cases) + 1);
-    add_tap_text(out, bytes_of_string(c->file->path));
-    buffer_add_format(out, ": ");
-    add_tap_text(out, bytes_of_string(suite_case_definition(c)->name));
-    if (c->failed == 0) {
-        if (c->skipped > 0) {
-            buffer_add_format(out, " # SKIP ");
-            add_tap_text(out, buffer_bytes(&c->skip_reason));
-        }
-        buffer_add_u8(out, '\n');
-        return;
-    }
     const struct scenario_result *first = &c->failures[0];
     struct buffer text = {0};
     buffer_add_format(out, "\n  ---\n");
@@ -417,6 +407,25 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
     buffer_add_bytes(&text, buffer_bytes(&first->timeline));
     add_yaml(out, "timeline", &text);
     buffer_add_format(out, "  ...\n");
+}
+
+void report_tap_case(const struct suite *s, const struct suite_case *c,
+                     const struct report_style *style, struct buffer *out)
+{
+    buffer_add_format(out, "%s %u - ", c->failed > 0 ? "not ok" : "ok",
+                      (unsigned)(c - s->cases) + 1);
+    add_tap_text(out, bytes_of_string(c->file->path));
+    buffer_add_format(out, ": ");
+    add_tap_text(out, bytes_of_string(suite_case_definition(c)->name));
+    if (c->failed > 0) {
+        add_tap_failures(c, style, out);
+        return;
+    }
+    if (c->skipped > 0) {
+        buffer_add_format(out, " # SKIP ");
+        add_tap_text(out, buffer_bytes(&c->skip_reason));
+    }
+    buffer_add_u8(out, '\n');
 }
 
 /* ---- JUnit ----------------------------------------------------------------------------------- */

@@ -9,6 +9,7 @@
 #include "scenario/file.h"
 #include "wire/writer.h"
 
+/* The files in page/, which the build embeds. */
 extern const struct embedded_file *const report_page_files;
 
 /* Further runs are left out once the page has this much data. */
@@ -92,6 +93,7 @@ static void write_data(const struct suite *s, const struct report_style *style, 
         for (uint32_t failure = 0; failure < c->failures_count; failure++) {
             add_run(&runs, c, &c->failures[failure], style);
         }
+        /* Passing runs are shown only if the whole suite has passed. */
         if (failed == 0 && c->skipped == 0) {
             add_run(&runs, c, &c->first_result, style);
         }
@@ -153,7 +155,10 @@ enum err report_page_write_data(struct bytes data, const char *path, struct errm
         } else {
             buffer_add_format(&page, "%.*s\n", (int)size, line);
         }
-        line += size + (line[size] != 0);
+        line += size;
+        if (*line == '\n') {
+            line++;
+        }
     }
     enum err e = scenario_file_write(path, buffer_bytes(&page), errmsg);
     buffer_close(&page);

@@ -67,15 +67,16 @@ struct scenario_result {
     struct buffer log;        /* test output */
     struct buffer coverage;   /* input for line_coverage_merge() */
     struct buffer recordings; /* output of recording_write() for each cluster */
-    struct buffer faults;     /* a line of text for each aimed fault */
+    struct buffer faults;     /* a line of text for each fault aimed at a script's action */
     struct buffer actions;    /* lines of text: the scripts' actions around those faults */
     struct buffer notes;      /* lines of text: the longest outages and the tolerated errors */
     struct buffer checks;     /* input for matches_add_run() */
     /* The MessagePack report of c:explore for the search, or empty if the test did not explore. */
     struct buffer exploration;
-    /* Copied from the run by scenario_result_of_job(). */
+    /* These two are copied from the run by scenario_result_of_job(). */
     uint64_t seed;
     struct buffer schedule;
+
     uint64_t simulated_us;
     uint64_t trace_hash; /* 0 in real mode */
 };

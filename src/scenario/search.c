@@ -16,7 +16,9 @@ struct trunk {
     struct branches branches; /* in the order of the batch */
 };
 
-/* Runs that execute in parallel. Their schedules are borrowed from a Lua table. */
+/* Runs that execute in parallel. Their schedules are borrowed from a Lua table. A run is either a
+ * branch of the trunk for its seed, or a "single", which has its own process from the start. Each
+ * array has room for `count` elements. */
 struct batch {
     const struct search_options *options;
     uint64_t count;
@@ -25,7 +27,7 @@ struct batch {
     bool *has_result; /* false for the runs that an interrupt has ended or prevented */
     struct trunk *trunks;
     uint64_t trunks_count;
-    uint64_t *singles; /* the indexes of the runs that have a process from the start */
+    uint64_t *singles; /* indexes into runs */
     uint64_t singles_count;
 };
 
@@ -50,6 +52,7 @@ static bool on_single_finished(void *ctx, const struct jobs_result *end)
     return true;
 }
 
+/* Adds a run to the trunk for its seed or, if there is none, to the first unused trunk. */
 static void add_to_trunk(struct batch *b, const struct scenario_run *run)
 {
     struct trunk *t = b->trunks;
@@ -82,6 +85,7 @@ static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
 {
     struct batch *b = ctx;
     const struct trunk *t = &b->trunks[end->number];
+    /* The children are not timed, so each is assigned an equal share of the trunk's processes. */
     const uint64_t duration_us = end->duration_us * t->branches.children_max / t->branches.count;
     struct buffer encoded = {0};
     for (uint32_t i = 0, branch = 0; i < b->count; i++) {
@@ -90,6 +94,7 @@ static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
         }
         buffer_clear(&encoded);
         branches_read_result(&t->branches, branch++, &encoded);
+        /* The exit status of the child is unknown. After a crash, its output fails to decode. */
         const struct jobs_result child = {.result = buffer_bytes(&encoded)};
         b->has_result[i] = scenario_result_of_job(&b->runs[i], &child, 0, &b->results[i]);
         if (b->has_result[i]) {
@@ -103,6 +108,7 @@ static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
     return true;
 }
 
+/* If shares_prefix is true, the runs of each seed branch from one trunk. */
 static enum err run_batch(struct batch *b, bool shares_prefix, struct errmsg *errmsg)
 {
     for (uint64_t i = 0; i < b->count; i++) {
@@ -148,6 +154,7 @@ static bool execute_batch(lua_State *L, int list, bool shares_prefix,
                           const struct search_options *o, struct batch *out)
 {
     *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
+    /* The extra element avoids allocations of size 0 for an empty list. */
     out->runs = alloc_zeroed(out->count + 1, sizeof *out->runs);
     out->results = alloc_zeroed(out->count + 1, sizeof *out->results);
     out->has_result = alloc_zeroed(out->count + 1, sizeof *out->has_result);
@@ -257,7 +264,7 @@ static int require_embedded(lua_State *L)
 {
     const char *name =
         lua_pushfstring(L, "@%s.lua", luaL_gsub(L, luaL_checkstring(L, 1), ".", "/"));
-    struct bytes source = embed_find(name + 1);
+    struct bytes source = embed_find(name + 1); /* The "@" belongs only to the chunk name. */
     ASSERT(source.data != NULL);
     if (luaL_loadbuffer(L, (const char *)source.data, source.size, name) != LUA_OK) {
         return lua_error(L);
@@ -299,7 +306,7 @@ static void report_failures(lua_State *L, const struct search_options *o)
     }
     for (uint64_t i = 0; i < batch.count; i++) {
         struct scenario_result *result = &batch.results[i];
-        if (!batch.has_result[i]) {
+        if (!batch.has_result[i]) { /* An interrupt has prevented the repetition. */
             recall_failure(L, &batch, i);
         } else if (result->outcome != SCENARIO_FAILED) {
             result->outcome = SCENARIO_FAILED;
@@ -308,7 +315,7 @@ static void report_failures(lua_State *L, const struct search_options *o)
                               "have changed during the search, or the host may be overloaded");
         }
         o->on_failure(o->ctx, result);
-        *result = (struct scenario_result){0};
+        *result = (struct scenario_result){0}; /* The callback has taken the buffers. */
     }
     batch_close(&batch);
 }

@@ -10,7 +10,7 @@
 #include "scenario/jobs.h"
 #include "scenario/search.h"
 
-enum { LIMIT_MS = 600000 };
+enum { DEFAULT_LIMIT_MS = 600000 }; /* real time per run */
 
 const struct scenario_case *suite_case_definition(const struct suite_case *c)
 {
@@ -66,7 +66,7 @@ static void choose_seeds(struct suite_case *c, const struct suite_options *o)
     }
 }
 
-static bool matches(const struct suite_filter *filter, const char *name)
+static bool filter_matches(const struct suite_filter *filter, const char *name)
 {
     for (uint32_t i = 0; i < filter->count; i++) {
         if (strstr(name, filter->texts[i]) != NULL) {
@@ -76,12 +76,19 @@ static bool matches(const struct suite_filter *filter, const char *name)
     return false;
 }
 
+static bool passes_filters(const struct suite_options *o, const char *name)
+{
+    const bool is_included = o->filter.count == 0 || filter_matches(&o->filter, name);
+    return is_included && !filter_matches(&o->filter_out, name);
+}
+
+/* Adds a test to the suite, unless the options exclude it. A test that needs the other mode is
+ * added without runs, so that it is reported as skipped. */
 static void select_case(struct suite *s, const struct suite_options *o,
                         const struct scenario_file *file, uint32_t number)
 {
     const struct scenario_case *c = &file->cases[number];
-    if ((o->filter.count > 0 && !matches(&o->filter, c->name)) ||
-        matches(&o->filter_out, c->name)) {
+    if (!passes_filters(o, c->name)) {
         return;
     }
     s->cases = alloc_resize(s->cases, s->cases_count + 1, sizeof *s->cases);
@@ -90,7 +97,7 @@ static void select_case(struct suite *s, const struct suite_options *o,
     if (o->real ? c->real : c->sim) {
         choose_seeds(chosen, o);
         if (chosen->runs == 0) {
-            s->cases_count--;
+            s->cases_count--; /* Its only seed was omitted. */
         }
     } else {
         buffer_add_format(&chosen->skip_reason, "needs mode \"%s\"", o->real ? "sim" : "real");
@@ -177,7 +184,8 @@ static void append_failure(struct suite_case *c, struct scenario_result *result_
     *result_take = (struct scenario_result){0};
 }
 
-/* Takes the result if it has the lowest failing seed so far. */
+/* Counts a failed run. Only one result is kept, so this takes the result if it has the lowest
+ * failing seed so far. The caller closes *result in either case. */
 static void add_failed_seed(struct suite_case *c, struct scenario_result *result)
 {
     if (c->failed < SUITE_FAILED_SEEDS) {
@@ -200,7 +208,7 @@ static void replace(struct buffer *out, const struct buffer *contents)
 
 static uint64_t time_limit_ms(const struct suite_options *o)
 {
-    uint64_t limit_ms = o->limit_ms > 0 ? o->limit_ms : LIMIT_MS;
+    uint64_t limit_ms = o->limit_ms > 0 ? o->limit_ms : DEFAULT_LIMIT_MS;
     return o->timeout_scale > 0 ? o->timeout_scale * limit_ms : limit_ms;
 }
 
@@ -209,6 +217,7 @@ static uint32_t count_jobs(const struct suite_options *o)
     if (o->jobs > 0) {
         return o->jobs;
     }
+    /* Parallel runs would disturb the timing of real processes, or mix their lines in the trace. */
     return o->real || o->trace != NULL ? 1 : jobs_cpu_count();
 }
 
@@ -222,6 +231,7 @@ static void add_totals(struct suite *s, struct suite_case *c, const struct scena
     matches_add_run(&c->matches, buffer_bytes(&result->checks));
 }
 
+/* Fails every run of the test, because the check has matched nothing in any of them. */
 static void fail_unmatched(struct suite_case *c, const struct check_match *check)
 {
     for (uint64_t number = 0; number < c->runs; number++) {
@@ -238,7 +248,8 @@ static void fail_unmatched(struct suite_case *c, const struct check_match *check
 static void finish_case(const struct runner *r, struct suite_case *c)
 {
     const struct check_match *unmatched = matches_find_unmatched(&c->matches);
-    /* A single schedule may well prevent all effects. */
+    /* A check that never matched fails an otherwise passing test. A run with --schedule is exempt,
+     * because its faults may prevent everything that the check would match. */
     if (unmatched != NULL && c->failed == 0 && c->skipped == 0 && r->options->schedule == NULL) {
         fail_unmatched(c, unmatched);
     }
@@ -272,6 +283,17 @@ static void add_outcome(struct suite_case *c, bool is_first_run, struct scenario
     }
 }
 
+/* Keeps the report of c:explore from the lowest seed, so that the search does not depend on the
+ * order in which the runs finish. */
+static void keep_exploration(struct suite_case *c, const struct scenario_result *result)
+{
+    const bool is_lowest = c->exploration.size == 0 || result->seed < c->exploration_seed;
+    if (result->exploration.size > 0 && is_lowest) {
+        replace(&c->exploration, &result->exploration);
+        c->exploration_seed = result->seed;
+    }
+}
+
 /* Reports tests in their order, up to the first one that still has runs or needs a search. */
 static void report_finished_cases(struct runner *r)
 {
@@ -297,11 +319,7 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     scenario_result_of_job(&run, end, time_limit_ms(r->options), &result);
     c->done++;
     add_totals(r->suite, c, &result, end->duration_us);
-    if (result.exploration.size > 0 &&
-        (c->exploration.size == 0 || run.seed < c->exploration_seed)) {
-        replace(&c->exploration, &result.exploration);
-        c->exploration_seed = run.seed;
-    }
+    keep_exploration(c, &result);
     if (number == 0) {
         replace(&c->notes, &result.notes);
     }

@@ -36,8 +36,11 @@ enum { SUITE_FAILED_SEEDS = 8 };
 /* A selected test and its aggregated results. */
 struct suite_case {
     const struct scenario_file *file;
-    uint32_t number; /* index within the file */
-    uint64_t first_seed, runs;
+    uint32_t number;           /* index within the file */
+    uint64_t first_seed, runs; /* one run for each seed; the runs of a search are not included */
+    /* Numbers of runs that have ended, in total and by outcome. `failed` also counts the failures
+     * that a search found. `skipped` is 1 for a test that needs the other mode or was
+     * interrupted. */
     uint64_t done, passed, failed, skipped;
     uint64_t simulated_us, duration_us;
     uint64_t trace_hash;                       /* order-independent sum over all runs */
@@ -49,8 +52,8 @@ struct suite_case {
     struct buffer skip_reason;
     struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
     uint64_t exploration_seed;
-    uint64_t search_runs;
-    struct matches matches;
+    uint64_t search_runs;   /* number of runs of the search; 0 if there was none */
+    struct matches matches; /* merged from all runs */
     /* Lines of text: the summary of the search, or the notes of the first seed. */
     struct buffer notes;
 };

@@ -6,7 +6,7 @@
  * backends.
  *
  * Everything runs on one thread. An asynchronous operation calls its reply function exactly once,
- * either before returning or from stage_run(). No other activity occurs outside stage_run().
+ * either before returning or from the stage's run(). No other activity occurs outside run().
  * Results are MessagePack and are valid only during the callback. Errors include a descriptive
  * message.
  *
@@ -105,7 +105,7 @@ struct target_delay { /* replaces the latency of the link */
     uint64_t min_us, max_us;
 };
 
-/* ---- simulation-only faults ------------------------------------------------------------------ */
+/* ---- faults, mocks and requests -------------------------------------------------------------- */
 
 struct target_disk {
     const char *kind;   /* "ok", "slow", "stall", "fsync_fail", ...: sim/fs/disk.h */
@@ -127,7 +127,7 @@ struct target_program {
     bool handles_stop; /* exit stop_us after a signal instead of immediately */
     uint64_t stop_us;
     bool ignores_stop;
-    struct mock_handler handler;
+    struct mock_handler handler; /* the test's function that decides each run; zeroed if none */
 };
 
 /* A request to a node's HTTP listener. */
@@ -253,8 +253,8 @@ struct target_vtable {
     void (*list_hints)(struct target *t, bool omits_clocks, struct buffer *out);
     /* Sets the callback for new timeline lines. NULL disables it. */
     void (*set_live)(struct target *t, void (*live)(void *ctx, const char *line), void *ctx);
-    /* Returns true if `close` would complete no request, so that the test cannot tell when it is
-     * called. May be NULL. */
+    /* Returns true if close() would complete no pending request. The driver can then postpone
+     * close() without the test noticing. May be NULL. */
     bool (*is_idle)(struct target *t);
     /* Returns the trace hash, or 0 in real mode. */
     uint64_t (*trace_hash)(const struct target *t);
@@ -270,7 +270,10 @@ struct target_vtable {
     enum err (*file)(struct target *t, uint32_t node, const struct files_request *request,
                      struct buffer *result, struct errmsg *errmsg);
 
-    /* Simulation only; NULL elsewhere. Errors: INVALID, NOT_FOUND. */
+    /* All remaining operations exist only in simulation, and are NULL in real mode. Errors:
+     * INVALID, NOT_FOUND. */
+
+    /* Offsets a node's clock, and changes its rate by ppm parts per million. */
     enum err (*skew)(struct target *t, uint32_t node, int64_t offset_ms, int32_t ppm,
                      struct errmsg *errmsg);
     int64_t (*wall_ms)(const struct target *t, uint32_t node);

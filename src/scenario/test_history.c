@@ -12,14 +12,15 @@
 
 enum { NAME_MAX_BYTES = 64 };
 
-/* A key excluded because it was used in a transaction or attached to a lease. */
+/* A key that can change in ways that the checker does not know, in the form of format_value(). */
 struct excluded {
     UT_hash_handle hh;
     size_t size;
     uint8_t key[];
 };
 
-/* Keys with from <= key < to. If `to` is empty, there is no upper bound. */
+/* Excluded keys with from <= key < to. If `to` is empty, there is no upper bound. The bounds have
+ * no quotes, which would change the order of the keys. */
 struct excluded_range {
     struct slice from, to;
     bool is_prefix; /* treat from as a prefix */
@@ -28,13 +29,14 @@ struct excluded_range {
 /* Calls are buffered until the check, when all exclusions are known. */
 struct call {
     enum history_function function;
-    struct slice key, value;
-    bool has_value; /* false for a delete */
-    struct slice result;
-    bool has_result;
+    struct slice key, value; /* from format_value(), because the checker prints them as they are */
+    bool has_value;          /* false for a delete */
+    struct slice result;     /* the value that a read returned, in the same form */
+    bool has_result;         /* false if the read found no value */
     enum history_outcome outcome;
 };
 
+/* The invocation or the end of a call. The events are in the order of their occurrence. */
 struct call_event {
     uint32_t call;
     bool is_end;
@@ -88,7 +90,7 @@ static void add_event(struct test_history *h, struct call_event event)
     h->events[h->events_count++] = event;
 }
 
-static void exclude(struct test_history *h, struct bytes key)
+static void exclude_key(struct test_history *h, struct bytes key)
 {
     struct excluded *e;
     HASH_FIND(hh, h->excluded, key.data, key.size, e);
@@ -101,23 +103,6 @@ static void exclude(struct test_history *h, struct bytes key)
 }
 
 /* ---- reading calls --------------------------------------------------------------------------- */
-
-/* Returns the encoded value of a map field, or empty bytes if absent. */
-static struct bytes field(struct bytes map, const char *name)
-{
-    struct reader r = reader_of(map);
-    struct bytes found = {0};
-    uint32_t count = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0;
-    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        struct bytes key = read_raw(&r);
-        struct bytes value = read_raw(&r);
-        struct reader k = reader_of(key);
-        if (bytes_is(read_str_or_bin(&k, NAME_MAX_BYTES), name)) {
-            found = value;
-        }
-    }
-    return r.err == ERR_OK ? found : (struct bytes){0};
-}
 
 /* Formats a value for reports. Strings are quoted, integers are written in decimal, and other types
  * keep their encoding. Distinct values remain distinct. */
@@ -142,7 +127,7 @@ static struct slice format_value(struct bytes raw)
 
 static struct slice text_field(struct bytes map, const char *name)
 {
-    struct bytes raw = field(map, name);
+    struct bytes raw = view_get(map, name);
     struct reader r = reader_of(raw);
     return slice_copy(raw.size > 0 ? read_str_or_bin(&r, raw.size) : raw);
 }
@@ -150,7 +135,7 @@ static struct slice text_field(struct bytes map, const char *name)
 /* Excludes the keys selected by {prefix =} or {from =, to =}. */
 static void exclude_range(struct test_history *h, struct bytes args)
 {
-    bool is_prefix = field(args, "prefix").size > 0;
+    bool is_prefix = view_get(args, "prefix").size > 0;
     h->ranges = alloc_resize(h->ranges, h->ranges_count + 1, sizeof *h->ranges);
     h->ranges[h->ranges_count++] =
         (struct excluded_range){.from = text_field(args, is_prefix ? "prefix" : "from"),
@@ -160,17 +145,20 @@ static void exclude_range(struct test_history *h, struct bytes args)
 
 static void exclude_operations(struct test_history *h, struct bytes ops);
 
-/* Excludes all keys that a command or transaction operation may modify. */
-static void exclude_all(struct test_history *h, struct bytes args)
+/* Excludes all keys that a command or transaction operation may modify. The fields of the arguments
+ * tell which keys those are: a single key, those of a transaction's operations, or a range.
+ * Arguments with none of these fields count as an unbounded range. That excludes every key, which
+ * can hide a violation but cannot cause a false one. */
+static void exclude_affected_keys(struct test_history *h, struct bytes args)
 {
-    struct bytes key = field(args, "key");
+    struct bytes key = view_get(args, "key");
     if (key.size > 0) {
         struct slice name = format_value(key);
-        exclude(h, slice_bytes(name));
+        exclude_key(h, slice_bytes(name));
         slice_close(&name);
-    } else if (field(args, "ops").size > 0 || field(args, "compare").size > 0) {
-        exclude_operations(h, field(args, "ops"));
-        exclude_operations(h, field(args, "otherwise"));
+    } else if (view_get(args, "ops").size > 0 || view_get(args, "compare").size > 0) {
+        exclude_operations(h, view_get(args, "ops"));
+        exclude_operations(h, view_get(args, "otherwise"));
     } else {
         exclude_range(h, args);
     }
@@ -181,55 +169,67 @@ static void exclude_operations(struct test_history *h, struct bytes ops)
     struct reader r = reader_of(ops);
     uint32_t count = reader_peek(&r) == WIRE_ARRAY ? read_array(&r) : 0;
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        exclude_all(h, read_raw(&r));
+        exclude_affected_keys(h, read_raw(&r));
     }
 }
 
-/* Parses a call as a read or write. Returns false if it is not tracked. */
-static bool classify(struct test_history *h, const char *method, struct reader *params,
-                     struct call *call)
+/* An RPC call to the kv state machine. */
+struct kv_request {
+    const char *method;
+    struct bytes name, args, options; /* name is that of the command or query */
+};
+
+/* Parses [machine, name, args, options]. Returns false unless the machine is kv. */
+static bool parse_kv_request(const char *method, struct bytes params, struct kv_request *out)
 {
-    struct bytes machine = read_str_or_bin(params, NAME_MAX_BYTES);
-    struct bytes name = read_str_or_bin(params, NAME_MAX_BYTES);
-    struct bytes args = read_raw(params);
-    struct bytes options = read_raw(params);
-    if (params->err != ERR_OK || !bytes_is(machine, "kv")) {
-        return false;
-    }
-    if (strcmp(method, "propose") == 0) {
-        if (bytes_is(name, "txn") || bytes_is(name, "create") || bytes_is(name, "delete_range")) {
-            exclude_all(h, args);
-            return false;
-        }
-        if (!bytes_is(name, "set") && !bytes_is(name, "delete")) {
-            return false;
-        }
-        call->function = HISTORY_WRITE;
-        call->has_value = bytes_is(name, "set");
-        call->value = format_value(field(args, "value"));
-    } else {
-        struct reader level = reader_of(field(options, "read"));
-        bool is_local = bytes_is(read_str_or_bin(&level, NAME_MAX_BYTES), "local");
-        if (strcmp(method, "query") != 0 || !bytes_is(name, "get") || is_local) {
-            return false;
-        }
-        call->function = HISTORY_READ;
-    }
-    call->key = format_value(field(args, "key"));
-    if (!view_is_nil(field(args, "lease"))) {
-        exclude(h, slice_bytes(call->key));
-    }
-    return true;
+    struct reader r = reader_of(params);
+    read_array(&r);
+    struct bytes machine = read_str_or_bin(&r, NAME_MAX_BYTES);
+    out->method = method;
+    out->name = read_str_or_bin(&r, NAME_MAX_BYTES);
+    out->args = read_raw(&r);
+    out->options = read_raw(&r);
+    return r.err == ERR_OK && bytes_is(machine, "kv");
+}
+
+static bool is_command(const struct kv_request *request, const char *name)
+{
+    return strcmp(request->method, "propose") == 0 && bytes_is(request->name, name);
+}
+
+static bool is_linearizable_get(const struct kv_request *request)
+{
+    struct reader level = reader_of(view_get(request->options, "read"));
+    bool is_local = bytes_is(read_str_or_bin(&level, NAME_MAX_BYTES), "local");
+    return strcmp(request->method, "query") == 0 && bytes_is(request->name, "get") && !is_local;
 }
 
 uint32_t test_history_begin(struct test_history *h, const char *method, struct bytes params,
                             uint64_t now_us)
 {
-    struct reader r = reader_of(params);
-    struct call call = {.outcome = HISTORY_UNKNOWN};
-    read_array(&r);
-    if (!classify(h, method, &r, &call)) {
+    struct kv_request request;
+    if (!parse_kv_request(method, params, &request)) {
         return TEST_HISTORY_NONE;
+    }
+    if (is_command(&request, "txn") || is_command(&request, "create") ||
+        is_command(&request, "delete_range")) {
+        exclude_affected_keys(h, request.args);
+        return TEST_HISTORY_NONE;
+    }
+    struct call call = {.outcome = HISTORY_UNKNOWN};
+    if (is_command(&request, "set") || is_command(&request, "delete")) {
+        call.function = HISTORY_WRITE;
+        call.has_value = is_command(&request, "set");
+        call.value = format_value(view_get(request.args, "value"));
+    } else if (is_linearizable_get(&request)) {
+        call.function = HISTORY_READ;
+    } else {
+        return TEST_HISTORY_NONE;
+    }
+    call.key = format_value(view_get(request.args, "key"));
+    /* The end of a lease deletes the key without a call that the history could record. */
+    if (!view_is_nil(view_get(request.args, "lease"))) {
+        exclude_key(h, slice_bytes(call.key));
     }
     ARRAY_MAKE_ROOM(h->calls, h->calls_count, h->calls_capacity, 128);
     h->calls[h->calls_count] = call;
@@ -270,7 +270,7 @@ void test_history_end(struct test_history *h, uint32_t number, const struct node
     struct call *call = &h->calls[number];
     call->outcome = classify_outcome(reply->err);
     if (call->function == HISTORY_READ) {
-        struct bytes value = field(reply->result, "value");
+        struct bytes value = view_get(reply->result, "value");
         call->has_result = !view_is_nil(value);
         call->result = format_value(value);
     }
@@ -295,10 +295,11 @@ static bool is_excluded(const struct test_history *h, const struct call *call)
     if (e != NULL) {
         return true;
     }
+    /* Ranges apply to the key without the quotes that format_value() has added. */
     if (call->key.size < 2) {
         return false;
     }
-    struct bytes key = bytes_of(call->key.data + 1, call->key.size - 2); /* strip the quotes */
+    struct bytes key = bytes_of(call->key.data + 1, call->key.size - 2);
     for (size_t i = 0; i < h->ranges_count; i++) {
         if (range_contains(&h->ranges[i], key)) {
             return true;
@@ -312,6 +313,8 @@ static struct bytes optional_bytes(struct slice value, bool has_value)
     return has_value ? slice_bytes(value) : (struct bytes){0};
 }
 
+/* Passes an event to the checker's history, unless its key is excluded. numbers maps each call to
+ * its number in that history. Calls can overlap, so each counts as a separate client. */
 static enum err replay_event(struct history *history, const struct test_history *h,
                              const struct call_event *event, uint32_t *numbers)
 {

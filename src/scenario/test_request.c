@@ -84,6 +84,7 @@ bool test_request_next_fields(struct test_request *request, test_option_fn *pars
                               const char *known)
 {
     struct reader *r = &request->params;
+    /* An empty table may be encoded as an array. */
     uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : read_map(r);
     for (uint32_t i = 0; i < count && r->err == ERR_OK; i++) {
         struct bytes key = read_str_or_bin(r, TEST_REQUEST_NAME_MAX);
@@ -104,7 +105,7 @@ bool test_request_next_fields(struct test_request *request, test_option_fn *pars
 uint64_t read_ms_as_us(struct reader *r)
 {
     double ms = read_f64(r);
-    if (!(ms >= 0 && ms <= 1e9)) {
+    if (!(ms >= 0 && ms <= 1e9)) { /* This form also rejects NaN. */
         reader_fail(r, ERR_INVALID);
         return 0;
     }

@@ -11,18 +11,20 @@ enum { TEST_REQUEST_NAME_MAX = 64 }; /* maximum length of an option, method or r
 struct test_request {
     struct driver *driver;
     uint64_t id;
-    struct reader params;
-    struct driver_cluster *cluster;
-    uint32_t node;    /* target node, or 0 */
-    uint32_t to;      /* the other end of a link */
-    uint32_t waiting; /* outstanding node replies */
+    struct reader params;           /* valid only until the action's handler returns */
+    struct driver_cluster *cluster; /* NULL if the action has no cluster */
+    uint32_t node;                  /* target node, or 0 */
+    uint32_t to;                    /* the other end of a link */
+
+    /* State of the actions that reply later. */
+    uint32_t waiting; /* outstanding node replies, plus 1 while the calls are being issued */
     enum err err;     /* first error among the replies */
     struct errmsg errmsg;
     uint32_t history;    /* number of the call in the cluster's history */
     bool checks_history; /* used by action_check() */
     bool ready_only;     /* used by action_leader() */
     uint64_t best_term;  /* highest leader term seen by action_leader() */
-    uint32_t best_node;
+    uint32_t best_node;  /* leader of that term; 0 if none, or if ready_only rules it out */
 };
 
 /* ---- replies --------------------------------------------------------------------------------- */
@@ -43,6 +45,7 @@ void test_request_forward_reply(void *ctx, const struct node_reply *reply);
 
 /* ---- parameters ---- */
 
+/* Returns true if the next parameter is nil or missing. Does not consume it. */
 bool test_request_next_is_nil(struct test_request *request);
 /* Reads the next parameter as a NUL-terminated string; nil becomes "". */
 void test_request_next_text(struct test_request *request, char *out, size_t capacity);

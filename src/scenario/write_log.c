@@ -89,6 +89,7 @@ enum err write_log(const struct write_log *w, struct errmsg *errmsg)
     if (write_state.err != ERR_OK || write_state.durable) {
         return write_state.err;
     }
+    /* A write that has neither failed nor completed is waiting for space. */
     return err_format(errmsg, ERR_NO_SPACE, "cannot write the log of %s: no space left",
                       node->name);
 }
