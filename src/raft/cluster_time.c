@@ -79,7 +79,7 @@ void cluster_time_advance(struct raft *r)
     uint64_t to_us = min_u64(r->now_us, ct->until_us);
     ct->counted_us = max_u64(ct->counted_us, to_us);
     if (r->now_us + r->options.election_min_us / 2 < ct->until_us) {
-        return; /* Fast path: the limit does not need extending yet. */
+        return; /* The limit is more than half a timeout away, so it need not be extended yet. */
     }
     uint64_t until_us = leader_quorum_ack_us(r) + r->options.election_min_us;
     if (until_us > ct->until_us) {

@@ -84,6 +84,7 @@ static void describe_append(const struct raft_append *a, struct buffer *out)
     add_pos(out, "prev", a->prev);
     add_u64(out, "count", a->count);
     if (a->entries != NULL && a->count > 0) {
+        /* The suffix "c" marks a configuration entry. */
         buffer_add_format(out, " terms=");
         for (uint32_t i = 0; i < a->count; i++) {
             buffer_add_format(out, "%s%" PRIu64 "%s", i == 0 ? "" : ",", a->entries[i].term,
@@ -165,7 +166,7 @@ void raft_describe_message(const struct raft_message *m, struct buffer *out)
 
 /* ---- events --------------------------------------------------------------------------------- */
 
-/* m may be NULL. */
+/* Lists the member IDs, with the suffix "l" for a learner. m may be NULL. */
 static void describe_members(const struct raft_members *m, struct buffer *out)
 {
     if (m == NULL) {
@@ -244,7 +245,7 @@ void raft_describe_event(const struct raft_event *e, struct buffer *out)
         add_pos(out, "floor", e->vote_floor);
         break;
     case RAFT_EVENT_PEER_UNREACHABLE:
-    case RAFT_EVENT_PEER_REACHABLE:
+    case RAFT_EVENT_PEER_REACHABLE: /* The two payloads overlap in the union. */
         add_u64(out, "peer", e->peer_unreachable.id);
         break;
     case RAFT_EVENT_TIMEOUT:

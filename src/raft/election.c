@@ -19,6 +19,7 @@ static bool is_sole_voter(const struct raft *r)
     return r->self_voter && membership_voters(r) == 1;
 }
 
+/* Sets the election timer to due_us, or later if a promise requires it. */
 static void schedule_campaign(struct raft *r, uint64_t due_us)
 {
     uint64_t earliest_us = earliest_campaign_us(r);
@@ -126,6 +127,7 @@ void election_timeout(struct raft *r)
 
 /* ---- Candidate ------------------------------------------------------------------------------- */
 
+/* Counts this node's own vote if it is a voter. The caller checks that this vote is durable. */
 static bool majority_granted(const struct raft *r)
 {
     uint32_t granted = r->self_voter;
@@ -151,6 +153,7 @@ static bool is_election_lost(const struct raft *r)
     return left <= membership_voters(r) / 2;
 }
 
+/* Sends a request to each voter that has not granted one in this campaign. */
 static void request_votes(struct raft *r, bool prevote)
 {
     for (uint32_t i = 0; i < r->peers_count; i++) {
@@ -189,8 +192,9 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
 
 void election_after_quorum_loss(struct raft *r)
 {
-    /* A node that receives votes but cannot replicate would win every election. The others' timers
-     * expire within one timeout, and the second one lets them repeat a split vote. */
+    /* A node that receives votes but cannot replicate would win every election, so a leader that
+     * has committed nothing in its term waits for two timeouts. The timers of the others expire
+     * within the first, and the second lets them repeat a split vote. */
     if (r->commit_index < r->lead.noop_index) {
         election_schedule(r, 2 * r->options.election_max_us);
         return;
@@ -230,6 +234,7 @@ void election_tick(struct raft *r)
     bool is_vote_pending =
         r->vote != 0 && (r->durable_term != r->term || r->durable_vote != r->vote);
     if (r->now_us < r->election_due_us) {
+        /* Only the timer for repeating the requests has expired. */
         request_votes(r, r->role == RAFT_PRE_CANDIDATE);
         schedule_resend(r, 2 * r->resend_interval_us);
     } else if (is_vote_pending && r->leader == 0) {
@@ -244,6 +249,7 @@ void election_tick(struct raft *r)
 void election_allow_for_disk(struct raft *r, uint64_t took_us)
 {
     uint64_t due_us = r->now_us + 2 * min_u64(took_us, r->options.disk_timeout_us);
+    /* A vote without a known leader means that this node takes part in an election. */
     if (r->leader == 0 && r->vote != 0 && due_us > r->election_due_us) {
         r->election_due_us = due_us;
     }
@@ -391,6 +397,7 @@ static bool has_active_leader(const struct raft *r, raft_id candidate)
 static bool should_yield(const struct raft *r, const struct raft_message *m)
 {
     struct raft_pos local = trail_last(&r->trail);
+    /* The caller has granted the pre-vote, so a log that differs from the local one is newer. */
     bool same_log = m->vote.last.term == local.term && m->vote.last.index == local.index;
     return r->role == RAFT_PRE_CANDIDATE && (!same_log || m->from > r->options.self);
 }
@@ -431,6 +438,7 @@ static void reject_vote(struct raft *r, raft_id candidate)
     reply->vote_reply = (struct raft_vote_reply){0};
 }
 
+/* Answers a request for a real vote, as opposed to a pre-vote. */
 static void receive_request(struct raft *r, const struct raft_message *m)
 {
     if (m->term < r->term) {

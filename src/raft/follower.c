@@ -77,11 +77,12 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
 
 /* ---- the log ------------------------------------------------------------------------------- */
 
+/* Returns true if a log that contains pos cannot also contain this node's committed entries. */
 static bool contradicts_committed(const struct raft *r, struct raft_pos pos)
 {
     const raft_index committed = raft_protected_index(r);
-    /* If the entries cannot be compared directly, use the fact that terms never decrease within a
-     * log. */
+    /* An entry that is not yet committed here, or is already compacted, cannot be compared
+     * directly. Its term must still fit, because terms never decrease within a log. */
     if (pos.index > committed) {
         return pos.term < trail_term(&r->trail, committed);
     }
@@ -100,6 +101,8 @@ bool follower_detect_conflict(struct raft *r, struct raft_pos pos)
     return conflict;
 }
 
+/* Applies follower_detect_conflict() to prev, and to each entry at an index that is committed
+ * here. */
 static bool detect_append_conflict(struct raft *r, const struct raft_append *a)
 {
     const raft_index committed = raft_protected_index(r);
@@ -168,6 +171,8 @@ static bool append_entries(struct raft *r, const struct raft_event *event)
         }
         truncate_log(r, first);
     }
+    /* configs has an element for each configuration entry of the message, so it also advances past
+     * the entries that are already in the log. */
     const struct raft_members *config = event->receive.configs;
     for (uint32_t i = 0; i < a->count; i++) {
         const struct raft_entry *entry = &a->entries[i];
@@ -219,6 +224,7 @@ void follower_on_persisted(struct raft *r)
  * term. */
 static void reject_append(struct raft *r, const struct raft_append *a)
 {
+    /* prev.index is positive, because the start of the log always matches. */
     raft_index agree = trail_find_match(&r->trail, a->prev.index - 1, a->prev.term);
     /* Every leader has the committed entries, so it need not search below them. */
     if (agree < r->commit_index) {
@@ -235,6 +241,8 @@ static void reject_append(struct raft *r, const struct raft_append *a)
     };
 }
 
+/* Handles an append whose entries are now all in the log: commits as far as the leader allows, and
+ * acknowledges now or after the next write. */
 static void accept_append(struct raft *r, const struct raft_append *a)
 {
     raft_index end = a->prev.index + a->count;

@@ -31,6 +31,7 @@ static void check_durability(const struct raft *r)
         ASSERT(r->durable_vote == r->vote);
         ASSERT(r->durable_index == r->trail.last);
     }
+    /* The pending writes end in log order. A hi of 0 marks a write without entries. */
     raft_index hi = 0;
     for (uint32_t i = 0; i < w->count; i++) {
         const struct write *write = &w->ring[(w->head + i) & (w->capacity - 1)];
@@ -84,6 +85,7 @@ static void check_role(const struct raft *r)
         ASSERT(!membership_can_campaign(r));
         break;
     }
+    /* The remaining assertions hold in every role but that of the leader. */
     ASSERT(r->leader != r->options.self);
     ASSERT(r->lead.reads_count == 0);
     ASSERT(r->lead.transfer_target == 0);

@@ -88,7 +88,7 @@ uint64_t raft_effective_lease_us(const struct raft_options *o)
 uint64_t lease_until(const struct raft *r)
 {
     /* A promise starts when its message arrives, so a lease that starts at the send time ends
-     * first. */
+     * first. sent_us is 0 until a quorum has replied in this term. */
     uint64_t sent_us = leader_quorum_ack_us(r);
     return sent_us == 0 ? 0 : sent_us + raft_effective_lease_us(&r->options);
 }
@@ -98,6 +98,7 @@ uint64_t lease_until(const struct raft *r)
 void lease_convert_to_promise(struct raft *r)
 {
     if (raft_has_lease(r, r->now_us)) {
+        /* The incarnation is left unknown, so no exit proof can void this promise. */
         lease_promise(r, r->options.self, lease_until(r) - r->now_us,
                       &(struct raft_incarnation){0});
     }

@@ -33,6 +33,8 @@ bool membership_valid(const struct raft_members *m)
         return false;
     }
     for (uint32_t i = 0; i < m->count; i++) {
+        /* find_member() returns the first match, so it returns another element for a duplicate
+         * ID. */
         if (m->at[i].id == 0 || find_member(m, m->at[i].id) != &m->at[i]) {
             return false;
         }
@@ -121,6 +123,7 @@ static void push_config(struct raft *r, raft_index index, const struct raft_memb
     r->configs[r->configs_count++] = (struct raft_config){.index = index, .members = *m};
 }
 
+/* Replaces all configurations with a committed one. */
 void membership_init(struct raft *r, const struct raft_members *m, raft_index index)
 {
     r->configs_count = 0;
@@ -135,6 +138,7 @@ void membership_append(struct raft *r, raft_index index, const struct raft_membe
     apply_config(r);
 }
 
+/* Discards the configurations at or after index `from`. The first one is committed, and remains. */
 void membership_truncate(struct raft *r, raft_index from)
 {
     uint32_t count = r->configs_count;
@@ -147,6 +151,8 @@ void membership_truncate(struct raft *r, raft_index from)
     }
 }
 
+/* Discards the configurations that precede the latest committed one. A follower whose removal or
+ * demotion has now committed becomes a learner. */
 void membership_committed(struct raft *r)
 {
     uint32_t superseded = 0;

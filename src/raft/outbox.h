@@ -26,14 +26,15 @@ struct outbox {
     uint32_t reads_count;
     uint32_t reads_capacity;
 
-    struct raft_message *held;
+    struct raft_message *held; /* OUTBOX_HELD_MAX slots for messages that wait for a write */
     uint32_t held_count;
 
-    /* This step's write. */
+    /* This step's write: a truncation, unless truncate_from is 0, and the entries [lo, hi). */
     raft_index truncate_from;
     raft_index lo;
     raft_index hi;
 
+    /* This step's other results; see struct raft_effects. */
     bool promise_changed;
     raft_id snapshot_needed_by;
     bool snapshot_store;
@@ -60,7 +61,10 @@ void outbox_drop_held(struct raft *r);
 /* Discards held vote requests when a campaign is abandoned. Held replies are kept. */
 void outbox_drop_requests(struct raft *r);
 
+/* Queues a note in the current term and returns it for the caller to fill in. The pointer is valid
+ * until the next call. */
 struct raft_note *outbox_note(struct raft *r, enum raft_note_type type);
+/* Queues the result of a read. */
 void outbox_read(struct raft *r, struct raft_read_result result);
 
 #endif

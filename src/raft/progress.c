@@ -32,6 +32,7 @@ raft_index progress_sendable(const struct progress *p, const struct trail *t,
             return p->next;
         }
     } else {
+        /* The append must also fit in the unused part of the window. */
         uint64_t in_flight = p->next - 1 - p->match;
         uint64_t used_bytes = in_flight_bytes(p, t);
         if (in_flight >= limits->window_entries || used_bytes >= limits->window_bytes) {

@@ -25,8 +25,10 @@ struct progress {
 };
 
 struct progress_limits {
+    /* Limits on what is in flight in replicate mode. */
     uint32_t window_entries;
     uint32_t window_bytes;
+    /* Limits on one append. An entry that exceeds a limit on bytes is sent by itself. */
     uint32_t append_entries_max;
     uint32_t append_bytes_max;
 };
@@ -57,6 +59,7 @@ struct progress_rejection {
 bool progress_rejected(struct progress *p, struct progress_rejection rejection, uint64_t now_us);
 /* Treats in-flight entries as lost and resumes probing after match. */
 void progress_lost(struct progress *p, uint64_t now_us);
+/* Switches to snapshot mode. */
 void progress_need_snapshot(struct progress *p);
 /* Records that the follower installed a snapshot ending at last. */
 void progress_snapshot_installed(struct progress *p, raft_index last);
