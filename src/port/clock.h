@@ -24,6 +24,7 @@ static inline int64_t clock_wall_ms(const struct clock_port *c)
 {
     return c->wall_ms(c->ctx);
 }
+/* Returns 0 if the port has no CPU clock. */
 static inline uint64_t clock_cpu_us(const struct clock_port *c)
 {
     return c->cpu_us != NULL ? c->cpu_us(c->ctx) : 0;

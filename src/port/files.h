@@ -44,7 +44,7 @@ enum files_operation {
     /* Appends to a file, which is created with the given mode, and replies with nil. A failure may leave
      * a part of the data in the file. Errors: as for FILES_WRITE. */
     FILES_APPEND_UNSYNCED,
-    /* Otherwise like FILES_REMOVE. */
+    /* Like FILES_REMOVE, but replies without waiting for the removal to be durable. */
     FILES_DISCARD,
 };
 

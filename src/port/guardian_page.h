@@ -55,13 +55,13 @@ struct guardian_crashes {
 };
 
 /* Records a crash during the given activity. */
-static inline void guardian_record_crash(struct guardian_crashes *d, uint64_t work)
+static inline void guardian_record_crash(struct guardian_crashes *c, uint64_t work)
 {
     if (guardian_work_is_entry(work)) {
-        d->times = d->entry == work ? d->times + 1 : 1;
-        d->entry = work;
+        c->times = c->entry == work ? c->times + 1 : 1;
+        c->entry = work;
     } else if (work == GUARDIAN_WORK_WAKE) {
-        d->wakes++;
+        c->wakes++;
     }
 }
 
@@ -100,25 +100,25 @@ struct guardian_page {
     /* Written by the guardian at any time. The ring holds the secrets most recently sent to peers,
      * so that the next node process can release leases even if it has no peers. */
     uint8_t revealed[GUARDIAN_SECRETS_MAX][16];
-    _Atomic uint32_t revealed_count;
-    _Atomic int32_t orphan; /* A process of an exited node that is still running, or 0. */
+    _Atomic uint32_t revealed_count; /* Total so far; the ring position is derived from it. */
+    _Atomic int32_t orphan;          /* A process of an exited node that is still running, or 0. */
 
     /* Written by the guardian before each start of the node. */
     uint8_t incarnation[16]; /* Random secret; handshakes carry its SHA-256. */
     bool guardian_is_new;    /* First start under this guardian; earlier promises may be lost. */
-    uint32_t starts;
+    uint32_t starts;         /* Number of node processes that this guardian has started. */
     struct guardian_crashes crashes;
     struct guardian_exit last_exit; /* Exit of the previous node process of this guardian. */
     char boot_id[40];               /* Changes when the host boots. Empty if unknown. */
 
     /* Written by the node. */
     void *frames[GUARDIAN_FRAMES_MAX]; /* Stack of the thread that has crashed. */
-    _Atomic uint32_t promise_seq;
+    _Atomic uint32_t promise_seq;      /* Seqlock of promise. */
     struct guardian_promise promise;
     /* The node grants no votes before this time, because promises made under a previous guardian
      * are unknown. Preserved across restarts. */
     _Atomic uint64_t quiet_until_us;
-    _Atomic uint32_t peers_seq;
+    _Atomic uint32_t peers_seq; /* Seqlock of peers_count and peers. */
     uint32_t peers_count;
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
     struct guardian_cleanup cleanups[GUARDIAN_CLEANUPS_MAX];

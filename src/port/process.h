@@ -68,7 +68,8 @@ struct process_failed_cleanup {
 };
 typedef void process_failure_fn(void *ctx, const struct process_failed_cleanup *failure);
 
-/* Returns the delay before a cleanup command's next attempt. */
+/* Returns the delay before a cleanup command's next attempt. It is 50 ms after the first failure,
+ * and doubles up to 800 ms. */
 static inline uint64_t process_cleanup_retry_us(uint32_t failures)
 {
     return UINT64_C(25000) << (failures < 5 ? failures : 5);
@@ -128,7 +129,8 @@ static inline uint64_t process_deadline_us(uint64_t lease_until_us, uint64_t hol
 static inline uint64_t process_cleanup_end_us(uint64_t now_us, uint64_t deadline_us,
                                               uint64_t timeout_us)
 {
-    return (deadline_us > now_us + timeout_us ? deadline_us : now_us + timeout_us) + timeout_us;
+    const uint64_t start_us = deadline_us > now_us + timeout_us ? deadline_us : now_us + timeout_us;
+    return start_us + timeout_us;
 }
 
 struct process_port {
@@ -161,7 +163,7 @@ struct process_port {
     void (*hold)(void *ctx, uint64_t process, uint64_t until_us);
     /* Extends the lease deadline of all processes started with this token. */
     void (*lease)(void *ctx, uint64_t token, uint64_t until_us);
-    /* Returns at once. */
+    /* Tells whether programs can run under an account. Returns at once. */
     enum process_user_state (*check_user)(void *ctx, const char *user);
     /* Returns true if a cleanup command of the group has not finished, including one of an earlier
      * node process. Returns at once. */
